@@ -1,8 +1,8 @@
 //! Applies the updates from one chunk of `__consumer_offsets` to a table of offsets, in a way that overlaps their cache
 //! misses.
 //!
-//! An *update* is one record. A *row* holds up to 16 neighbouring partitions of a group's topic, and a *cell* holds one
-//! partition's value. This file has the effect of this loop:
+//! An *update* is one record. The table's hash *buckets* point to *rows*. A row holds up to 16 neighbouring partitions
+//! of a group's topic, and points to a *cell* with each partition's value. This file has the effect of this loop:
 //!
 //! ```text
 //! for each update:
@@ -19,10 +19,13 @@
 //! 4. Compare the whole key with the row, and apply the update. So a wrong or outdated guess costs only time.
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
+//!
+//! Both variants use the table's *fast path*, which declines an unusual update, such as one that needs a new row. That
+//! update takes the *slow path*, the two calls shown above, and then the fast path continues.
 
 use std::io;
 
-use super::common::Common;
+use super::common::FastPathTable;
 use super::fields::UNIT;
 use super::table::OffsetTable;
 use super::update::{RecordBuffers, Update};
@@ -31,7 +34,7 @@ use crate::machine::prefetch::prefetch_at;
 
 /// The number of steps between two stages of an update. Together they should take as long as a cache miss.
 const DISTANCE: usize = 12;
-/// By how many steps each stage follows the prefetch of the bucket.
+/// By how many steps stages 2, 3 and 4 follow stage 1, the prefetch of the bucket.
 const GUESS_LAG: usize = DISTANCE;
 const CELL_LAG: usize = 2 * DISTANCE;
 const APPLY_LAG: usize = 3 * DISTANCE;
@@ -54,14 +57,14 @@ impl Work for Apply<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
         let Self { table, mut updates, buffers } = self;
-        // The first loop is for a table that fits the cache, and the second for a larger one. Both run the fast path
-        // until it meets an update that it cannot apply, and then apply that update by the slow path.
+        // As long as the table fits the cache, use two stages. The fast path returns the updates that are left. It has
+        // declined the first of them, which therefore takes the slow path.
         while table.bytes() <= CACHED_BYTES {
             updates = cpu.call(
                 loops::ApplyCachedOffsets,
                 #[inline(always)]
                 || {
-                    table.with_common(
+                    table.with_fast_path(
                         #[inline(always)]
                         |table| apply_cached(cpu, table, updates, &buffers),
                     )
@@ -73,19 +76,20 @@ impl Work for Apply<'_> {
             updates = rest;
         }
 
+        // The table is too large for the cache, so use four stages for the remaining updates.
         let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
         loop {
-            let stopped = cpu.call(
+            let declined = cpu.call(
                 loops::ApplyPrefetchedOffsets,
                 #[inline(always)]
                 || {
-                    table.with_common(
+                    table.with_fast_path(
                         #[inline(always)]
                         |table| pipeline.run(cpu, table),
                     )
                 },
             );
-            let Some(number) = stopped else { return Ok(()) };
+            let Some(number) = declined else { return Ok(()) };
             let row_at = table.prepare_row(&updates[number..], &buffers)?;
             table.update(row_at, &updates[number], &buffers)?;
             pipeline.correct_guesses(number, row_at);
@@ -97,17 +101,17 @@ impl Work for Apply<'_> {
 #[inline(always)]
 fn apply_cached<'u>(
     cpu: impl Cpu,
-    table: &mut Common<'_>,
+    table: &mut FastPathTable<'_>,
     mut updates: &'u [Update],
     buffers: &RecordBuffers<'_>,
 ) -> &'u [Update] {
-    // The guesses are lost when an update needs the slow path, which is frequent in a new table. So start with a few at
-    // a time.
-    let mut count = 2;
+    // Each round guesses the rows of some updates, and then applies them. A declined update wastes the other
+    // guesses of its round, and a new table declines many. So the rounds start short, and double in length.
+    let mut round_len = 2;
     let mut rows = [0; GUESSES];
     while !updates.is_empty() {
-        let (next, rest) = updates.split_at(count.min(updates.len()));
-        for (row_at, update) in rows.iter_mut().zip(next) {
+        let (round, rest) = updates.split_at(round_len.min(updates.len()));
+        for (row_at, update) in rows.iter_mut().zip(round) {
             *row_at = table.guess_row(cpu, update);
             table.prefetch_row(update, *row_at);
             // Prefetch the record too, because a chunk does not fit the L2 cache.
@@ -116,13 +120,14 @@ fn apply_cached<'u>(
             prefetch_at(bytes, update.end());
         }
 
-        for (number, (row_at, update)) in rows.iter().zip(next).enumerate() {
-            if table.apply(cpu, update, *row_at, buffers).is_none() {
+        for (number, (row_at, update)) in rows.iter().zip(round).enumerate() {
+            let applied = table.apply(cpu, update, *row_at, buffers);
+            if applied.is_none() {
                 return &updates[number..];
             }
         }
         updates = rest;
-        count = GUESSES.min(2 * count);
+        round_len = GUESSES.min(2 * round_len);
     }
     updates
 }
@@ -141,40 +146,43 @@ struct Pipeline<'a> {
 impl Pipeline<'_> {
     /// Continues until all updates are applied, or returns the number of one that needs the slow path.
     #[inline(always)]
-    fn run(&mut self, cpu: impl Cpu, table: &mut Common<'_>) -> Option<usize> {
+    fn run(&mut self, cpu: impl Cpu, table: &mut FastPathTable<'_>) -> Option<usize> {
         let updates = self.updates;
-        let mut guessed_hash = 0;
+        // The hash of the update whose row was guessed last.
+        let mut previous_hash = 0;
         for step in self.step..updates.len() + APPLY_LAG {
             if let Some(update) = updates.get(step) {
                 table.prefetch_bucket(update);
             }
 
-            // In the first steps these subtractions wrap, and `get` finds no update.
-            let number = step.wrapping_sub(GUESS_LAG);
-            if let Some(update) = updates.get(number) {
-                // A batch usually has several consecutive partitions of one topic, which share a row.
-                let row_at = if update.hash == guessed_hash {
-                    self.guess(number.wrapping_sub(1))
+            // In the first steps, no update has reached the later stages. The subtractions then wrap, and `get` finds
+            // nothing.
+            let to_guess = step.wrapping_sub(GUESS_LAG);
+            if let Some(update) = updates.get(to_guess) {
+                // A batch usually has several consecutive partitions of one topic, which share a row and its hash.
+                let row_at = if update.hash == previous_hash {
+                    self.guess(to_guess.wrapping_sub(1))
                 } else {
                     let row_at = table.guess_row(cpu, update);
                     table.prefetch_row(update, row_at);
                     row_at
                 };
-                guessed_hash = update.hash;
-                self.guesses[number % GUESSES] = (row_at / UNIT) as u32;
+                previous_hash = update.hash;
+                self.guesses[to_guess % GUESSES] = (row_at / UNIT) as u32;
             }
 
-            let number = step.wrapping_sub(CELL_LAG);
-            if let Some(update) = updates.get(number) {
-                table.prefetch_cell(update, self.guess(number));
+            let to_prefetch = step.wrapping_sub(CELL_LAG);
+            if let Some(update) = updates.get(to_prefetch) {
+                table.prefetch_cell(update, self.guess(to_prefetch));
             }
 
-            let number = step.wrapping_sub(APPLY_LAG);
-            if let Some(update) = updates.get(number)
-                && table.apply(cpu, update, self.guess(number), &self.buffers).is_none()
-            {
-                self.step = step + 1;
-                return Some(number);
+            let to_apply = step.wrapping_sub(APPLY_LAG);
+            if let Some(update) = updates.get(to_apply) {
+                let applied = table.apply(cpu, update, self.guess(to_apply), &self.buffers);
+                if applied.is_none() {
+                    self.step = step + 1;
+                    return Some(to_apply);
+                }
             }
         }
         None

@@ -27,13 +27,27 @@ pub(super) fn table_of(hash: u64, tables: usize) -> usize {
     hash as usize & (tables - 1)
 }
 
+/// The number of tables for a partition, which is a power of two.
+fn table_count(listing: &LogListing, context: &LoadContext<'_>) -> usize {
+    let chunks = usize::try_from(listing.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
+    let threads = context.threads.min(chunks);
+    // A partition that is mostly scanned by one thread gets one table. Its updates then need no sorting, and their
+    // records are read in order.
+    if !context.is_shared(listing) || threads <= 1 {
+        return 1;
+    }
+    (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two()
+}
+
 /// The map of a partition of `__consumer_offsets` while it loads.
 #[derive(Debug)]
 pub(crate) struct OffsetsBuilder {
     tables: Vec<Mutex<OffsetTable>>,
     /// The memory of all tables, in bytes.
+    /// The number of keys in all tables.
     bytes: AtomicUsize,
     keys: AtomicUsize,
+    /// The transactions that the chunks so far leave undecided.
     transactions: Mutex<TransactionSpans>,
     producer_hash: ProducerHash,
     transactional_records: AtomicU64,
@@ -60,11 +74,12 @@ impl OffsetsBuilder {
         by_table: &mut Vec<Vec<Update>>,
     ) -> Result<(), Error> {
         let apply = |table: &mut OffsetTable, updates: &[Update]| {
-            let before = (table.bytes(), table.len());
+            let bytes_before = table.bytes();
+            let keys_before = table.len();
             let applied = partition.context.config.cpu.run(Apply { table, updates, buffers });
-            if before != (table.bytes(), table.len()) {
-                self.bytes.fetch_add(table.bytes() - before.0, Ordering::Relaxed);
-                self.keys.fetch_add(table.len() - before.1, Ordering::Relaxed);
+            if table.bytes() != bytes_before || table.len() != keys_before {
+                self.bytes.fetch_add(table.bytes() - bytes_before, Ordering::Relaxed);
+                self.keys.fetch_add(table.len() - keys_before, Ordering::Relaxed);
             }
             applied.map_err(|source| self.allocation_failed(partition, &source))
         };
@@ -77,17 +92,24 @@ impl OffsetsBuilder {
         by_table.iter_mut().for_each(Vec::clear);
         updates.iter().for_each(|update| by_table[table_of(update.hash, self.tables.len())].push(*update));
 
-        // Skip the tables that another thread has locked, and wait for them only in a second round.
-        for waits in [false, true] {
-            for (table, updates) in
-                self.tables.iter().zip(&mut *by_table).filter(|(_, left)| !left.is_empty())
-            {
-                let Some(mut table) = (if waits { Some(table.lock()) } else { table.try_lock() }) else {
-                    continue;
-                };
-                apply(&mut table, updates)?;
-                updates.clear();
+        // First update the tables that no other thread has locked.
+        for (table, updates) in self.tables.iter().zip(&mut *by_table) {
+            if updates.is_empty() {
+                continue;
             }
+            let Some(mut table) = table.try_lock() else { continue };
+            apply(&mut table, updates)?;
+            updates.clear();
+        }
+
+        // Then wait for the tables that were skipped.
+        for (table, updates) in self.tables.iter().zip(&mut *by_table) {
+            if updates.is_empty() {
+                continue;
+            }
+            let mut table = table.lock();
+            apply(&mut table, updates)?;
+            updates.clear();
         }
         Ok(())
     }
@@ -117,34 +139,32 @@ impl MapBuilder for OffsetsBuilder {
     type Built = BuiltOffsets;
     type Input = ();
 
-    /// Keeps the mappings on several threads, which would wait for each other if each chunk mapped its segment again.
+    /// Keeps the segments mapped if the load has several threads. If each chunk mapped its segment again, the threads
+    /// would wait for each other.
     fn keeps_mappings(log: &LogListing, context: &LoadContext<'_>) -> bool {
         context.threads > 1 && context.can_keep_mappings(log)
     }
 
     fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
         let PartitionContext { listing, context, charge, .. } = partition;
-        let chunks = usize::try_from(listing.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
-        let count = match context.threads.min(chunks) {
-            // With one table, the updates need no sorting, and their records are read in order.
-            _ if !context.is_shared(listing) => 1,
-            0 | 1 => 1,
-            threads => (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two(),
-        };
+        let count = table_count(listing, context);
         let tables: io::Result<Vec<_>> = (0..count).map(|_| OffsetTable::new()).collect();
-        let tables = tables.map_err(|source| charge.allocation_failed(0, &source))?;
+        let keys = 0;
+        let tables = tables.map_err(|source| charge.allocation_failed(keys, &source))?;
 
         let producer_hash = ProducerHash::default();
         let builder = Self {
             bytes: AtomicUsize::new(tables.iter().map(OffsetTable::bytes).sum()),
-            keys: AtomicUsize::new(0),
+            keys: AtomicUsize::new(keys),
             tables: tables.into_iter().map(Mutex::new).collect(),
             transactions: Mutex::new(TransactionSpans::new(partition.first_address(), producer_hash)),
             producer_hash,
             transactional_records: AtomicU64::new(0),
             group_records: AtomicU64::new(0),
         };
-        builder.charge(partition, 0).map(|_| builder)
+        let held_bytes = 0;
+        builder.charge(partition, held_bytes)?;
+        Ok(builder)
     }
 
     fn apply(
@@ -156,9 +176,12 @@ impl MapBuilder for OffsetsBuilder {
         let OffsetCandidates {
             updates, group_updates, copied, events, group_records, ended, by_table, ..
         } = found;
+        // An update's key and value are either in the scanned bytes of the log or among the copies.
         let buffers = [scanned.window, &copied[..]];
+
         // Apply the updates whose outcome this chunk decides by itself. The transactional updates whose marker is not
-        // in the chunk move to `span`, which summarizes the chunk's undecided transactions.
+        // in the chunk move to `span`, which summarizes the chunk's undecided transactions. The span is `None` if those
+        // are too large, which is reported below.
         let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
@@ -169,8 +192,8 @@ impl MapBuilder for OffsetsBuilder {
         self.transactional_records.fetch_add(records.sum::<usize>() as u64, Ordering::Relaxed);
         self.group_records.fetch_add(*group_records, Ordering::Relaxed);
 
-        // Join the span with those of the neighbouring chunks, and apply the transactions whose markers are found
-        // there.
+        // Join the span with those of the neighbouring chunks. That can bring a transaction together with its marker.
+        // The updates of such transactions go to `ended`, and are applied once the lock is released.
         let mut transactions = self.transactions.lock();
         ended.clear();
         let added = span.and_then(|span| transactions.add(span, ended));

@@ -20,7 +20,7 @@ pub(crate) struct OffsetCandidates {
     pub(super) group_records: u64,
     /// The layouts of recent records, with which the fast path validates new ones.
     pub(super) shapes: Shapes,
-    /// The transactions that the last chunk ended.
+    /// The held updates of the transactions whose marker was found when the last chunk was applied.
     pub(super) ended: Ended,
     /// Scratch space for the updates of each table.
     pub(super) by_table: Vec<Vec<Update>>,
@@ -34,7 +34,8 @@ pub(crate) fn awaits_marker(frame: &BatchFrame<'_>) -> bool {
 }
 
 impl OffsetCandidates {
-    /// If a batch must wait for a marker, records which updates belong to it: those at or after index `first`.
+    /// Call this after adding a batch's updates, which start at index `first`. If the batch must wait for a marker,
+    /// this adds its event.
     #[inline(always)]
     pub(super) fn end_batch(&mut self, frame: &BatchFrame<'_>, first: usize) {
         if awaits_marker(frame) {

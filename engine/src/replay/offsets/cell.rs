@@ -1,8 +1,9 @@
 //! A *cell* holds the newest value and the newest tombstone of one key of `__consumer_offsets`.
 //!
 //! An offset commit without metadata has 24 bytes, its *head*. Since Kafka 4.1 the topic id adds a *tail* of 18 bytes,
-//! which is the same for all partitions of the topic. A *compact* cell has only the head. Its tail is in the *row* that
-//! it shares with neighbouring partitions. Any other value, and any key with a tombstone, has a *full* cell.
+//! which is the same for all partitions of the topic. So the tail is stored only once, in the *row* that the key shares
+//! with neighbouring partitions, and a *compact* cell has only the head. Any other value, and any key with a tombstone,
+//! has a *full* cell. A value is *live* unless a tombstone follows it in the log.
 //!
 //! A *rank* is a log offset plus one, so that 0 means none. A *unit* is 32 bytes, and the `units` field is a full
 //! cell's size. Byte 8 is the length of a compact value, or 0 in a full cell.
@@ -22,11 +23,11 @@ use super::fields::{OffsetRank, UNIT, read_u32, write_u32};
 use crate::types::Offset;
 
 // The positions of the fields in the drawing.
-const COMMITTED: usize = 0;
+const VALUE_RANK: usize = 0;
 /// The length of a compact cell's value, or [`FULL`].
 const FORM: usize = 8;
 const VALUE_LEN: usize = 12;
-const DELETED: usize = 16;
+const TOMBSTONE_RANK: usize = 16;
 const UNITS: usize = 24;
 const VALUE: usize = 28;
 
@@ -85,16 +86,16 @@ impl<'a> Cell<'a> {
     /// The rank of the last committed value, even if a tombstone follows it.
     #[inline(always)]
     pub(super) fn value_rank(self) -> OffsetRank {
-        OffsetRank::read(self.bytes, COMMITTED)
+        OffsetRank::read(self.bytes, VALUE_RANK)
     }
 
     #[inline(always)]
     pub(super) fn tombstone_rank(self) -> OffsetRank {
-        if self.is_compact() { OffsetRank::NONE } else { OffsetRank::read(self.bytes, DELETED) }
+        if self.is_compact() { OffsetRank::NONE } else { OffsetRank::read(self.bytes, TOMBSTONE_RANK) }
     }
 
     /// The log offset of the last tombstone.
-    pub(super) fn deleted(self) -> Option<Offset> {
+    pub(super) fn tombstone_offset(self) -> Option<Offset> {
         self.tombstone_rank().offset()
     }
 
@@ -134,6 +135,7 @@ impl<'a> Cell<'a> {
             return Some((offset, &self.bytes[VALUE..][..len]));
         }
         scratch[..HEAD_BYTES].copy_from_slice(&self.bytes[FORM..UNIT]);
+        // The cell stores the value's length in place of the head's first byte, which is always 0.
         scratch[0] = 0;
         scratch[HEAD_BYTES..].copy_from_slice(self.tail);
         Some((offset, &scratch[..len]))
@@ -145,7 +147,7 @@ impl<'a> Cell<'a> {
 pub(super) fn write_compact(cell: &mut [u8], rank: OffsetRank, head: &Head, len: usize) {
     debug_assert!(len == HEAD_BYTES || len == COMPACT_BYTES_MAX);
     let cell = &mut cell[..UNIT];
-    rank.write(cell, COMMITTED);
+    rank.write(cell, VALUE_RANK);
     cell[FORM..].copy_from_slice(head);
     cell[FORM] = len as u8;
 }
@@ -167,10 +169,10 @@ pub(super) struct Full<'a> {
 impl Full<'_> {
     /// Writes the cell, which takes all the space of `cell`.
     pub(super) fn write(self, cell: &mut [u8]) {
-        self.value_rank.write(cell, COMMITTED);
+        self.value_rank.write(cell, VALUE_RANK);
         cell[FORM] = FULL;
         write_u32(cell, VALUE_LEN, self.value.len());
-        self.tombstone_rank.write(cell, DELETED);
+        self.tombstone_rank.write(cell, TOMBSTONE_RANK);
         write_u32(cell, UNITS, cell.len() / UNIT);
         cell[VALUE..][..self.value.len()].copy_from_slice(self.value);
     }
@@ -179,7 +181,7 @@ impl Full<'_> {
 /// Replaces the value of a full cell by one of the same length.
 #[inline(always)]
 pub(super) fn overwrite_full(cell: &mut [u8], rank: OffsetRank, value: &[u8]) {
-    rank.write(cell, COMMITTED);
+    rank.write(cell, VALUE_RANK);
     let to = &mut cell[VALUE..][..value.len()];
     match value.len() {
         32..=64 => copy_ends::<32>(to, value),
@@ -199,5 +201,5 @@ fn copy_ends<const N: usize>(to: &mut [u8], from: &[u8]) {
 /// Sets the tombstone of a full cell.
 pub(super) fn set_tombstone(cell: &mut [u8], rank: OffsetRank) {
     debug_assert_eq!(cell[FORM], FULL);
-    rank.write(cell, DELETED);
+    rank.write(cell, TOMBSTONE_RANK);
 }

@@ -1,12 +1,14 @@
 //! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new
 //! or keeps its length.
 //!
-//! A *row* holds up to 16 neighbouring partitions of a group's topic, with a pointer to each one's *cell*, which holds
-//! its value. Rows and cells are stored in the table's *arena*, and hash buckets point to the rows.
+//! A *row* holds up to 16 neighbouring partitions of a group's topic. It has a *column* for each, with a pointer to the
+//! *cell* that holds the partition's value. Rows and cells are stored in one buffer, the *arena*, and the slots of the
+//! hash buckets point to the rows. A *compact* cell stores only the start of its value, the *head*, and shares the rest
+//! with its row. A *full* cell stores the whole value.
 //!
 //! For the usual commits, this has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it
-//! calls no function, and it reads through *views*: slices of a fixed size. A view is so large that an index made of
-//! one-byte lengths needs no bounds check.
+//! calls no function, and it reads through *views*: slices of a fixed size. It accepts only keys and values of up to
+//! 255 bytes, so the compiler can prove that every index is within the view, and omits the bounds checks.
 
 use super::cell::{self, Cell};
 use super::fields::{OffsetRank, UNIT};
@@ -22,7 +24,7 @@ use crate::machine::prefetch::prefetch_at;
 pub(super) const VIEW: usize = 768;
 
 /// A table, while the fast path works on it.
-pub(super) struct Common<'a> {
+pub(super) struct FastPathTable<'a> {
     pub(super) buckets: &'a mut [Line],
     pub(super) arena: &'a mut [u8],
     /// Bytes of `arena` in use.
@@ -31,7 +33,7 @@ pub(super) struct Common<'a> {
     pub(super) added_bytes: usize,
 }
 
-impl Common<'_> {
+impl FastPathTable<'_> {
     #[inline(always)]
     pub(super) fn prefetch_bucket(&self, update: &Update) {
         prefetch_at(self.buckets, bucket(tag(update.hash), self.buckets.len()));
@@ -42,9 +44,11 @@ impl Common<'_> {
     #[inline(always)]
     pub(super) fn guess_row(&mut self, cpu: impl Cpu, update: &Update) -> usize {
         let slots = self.buckets[bucket(tag(update.hash), self.buckets.len())].words();
-        let (equal, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
-        // Without a match this takes the last slot, which is usually empty.
-        position(slots[(equal | 1 << (WORDS - 1)).trailing_zeros() as usize])
+        let (matching_slots, _) = cpu.probe(slots, u32::MAX, tag(update.hash));
+        // `matching_slots` has a bit for each slot with the update's tag. Take the first such slot. Setting the bit of
+        // the last slot, which is usually empty, provides a result without a branch if none matches.
+        let first_match = (matching_slots | (1 << (WORDS - 1))).trailing_zeros();
+        position(slots[first_match as usize])
     }
 
     #[inline(always)]
@@ -60,12 +64,13 @@ impl Common<'_> {
         let Some(pointer) = self.arena.get(pointer_at..pointer_at + row::POINTER_BYTES) else { return };
         let cell_at = row::read_pointer(pointer, 0);
         prefetch_at(self.arena, cell_at);
+        // A value that is too long for a compact cell may reach into the next cache line.
         if update.value_len as usize > cell::COMPACT_BYTES_MAX {
             prefetch_at(self.arena, cell_at + BLOCK);
         }
     }
 
-    /// Applies an update to the row that was guessed for it. If the update is not common or the guess is wrong, this
+    /// Applies an update to the row that was guessed for it. If the update is unusual or the guess is wrong, this
     /// changes nothing and returns `None`.
     #[inline(always)]
     pub(super) fn apply(
@@ -80,6 +85,7 @@ impl Common<'_> {
         let record = view(buffers[usize::from(update.is_copied)], update.key_at as usize)?;
 
         let row_bytes = view(self.arena, row_at)?;
+        // Decline unless this is a commit, the row has the update's column, and the row has the update's key.
         let row = OffsetRow::new(row_bytes, 0);
         let column = row::column(update.last_byte);
         if update.effect != Effect::Commit || column >= row.width() || !row.is_for_short(cpu, record, key_len)
@@ -94,24 +100,30 @@ impl Common<'_> {
         let rank = OffsetRank::of(update.offset);
         let is_newer = rank > cell.value_rank();
 
-        // There are three usual cases: a compact cell, no cell yet (position 0), and a full cell with a value of the
-        // same length. A compact cell stores only the value's head, and shares the rest with its row. Updates arrive in
-        // any order, so one that is older than the cell's value writes nothing.
+        // There are three usual cases. Updates arrive in any order, so in each case an update that is older than the
+        // cell's value writes nothing.
         if cell.is_compact() {
+            // A compact cell. The new value must also be compact, and have the same length.
             let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
             if is_newer {
                 cell::write_compact(view_mut(self.arena, cell_at)?, rank, head, value_len);
             }
-        } else if cell_at == 0 {
+        } else if cell_at == row::NO_CELL {
+            // A new key gets a compact cell at the end of the arena. Only an offset commit may take this path, because
+            // the table counts every cell that is added here as a committed offset.
             let head = row.head_of(value).filter(|_| row::is_offset_key(record))?;
             cell::write_compact(view_mut(self.arena, self.used)?, rank, head, value_len);
             row::write_pointer(&mut self.arena[row_at..row_at + VIEW], pointer_at, self.used);
             self.used += UNIT;
             self.added_bytes += usize::from(key_len) + value_len;
-        } else if cell.live_len() != Some(value_len) {
-            return None;
-        } else if is_newer {
-            cell::overwrite_full(view_mut(self.arena, cell_at)?, rank, value);
+        } else {
+            // A full cell. The new value must have the length of the old one.
+            if cell.live_len() != Some(value_len) {
+                return None;
+            }
+            if is_newer {
+                cell::overwrite_full(view_mut(self.arena, cell_at)?, rank, value);
+            }
         }
 
         row::count_value(&mut self.arena[row_at..row_at + VIEW]);

@@ -63,7 +63,7 @@ const _: () = assert!(RECORD_BYTES_BOUND <= RECORD_BYTES_MIN);
 // A key's position in its record fits one byte. A block that is loaded from any such position must be in the view.
 const _: () = assert!(u8::MAX as usize + BLOCK <= size_of::<RecordView>());
 
-/// Reads and counts the batches that start within `positions`.
+/// Reads and counts the batches that start within `positions`, a range of `window`.
 pub(super) struct ReadOffsetBatches<'a, 's> {
     pub(super) scan: &'a mut BatchScanner<'s, OffsetCandidates>,
     pub(super) window: &'a [u8],
@@ -85,7 +85,8 @@ impl Work for ReadOffsetBatches<'_, '_> {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
             fault_ahead(window, at);
             let base = frame.base_offset();
-            let first = found.updates.len();
+            let updates_before = found.updates.len();
+            // Leave the batch to the slow path if it is out of order, compressed, empty or corrupt.
             if base < tracker.expected
                 || frame.last_offset() > last_offset
                 || frame.compression() != Ok(Compression::None)
@@ -96,20 +97,22 @@ impl Work for ReadOffsetBatches<'_, '_> {
             }
 
             if frame.is_control() {
-                let Some(committed) = marker(&frame) else { break };
+                let Some(committed) = read_marker(&frame) else { break };
                 found.events.push(ProducerEvent::Marker { producer_id: frame.producer_id(), committed });
                 stats.control_batches += 1;
-            } else if let Some(tombstones) = cpu.call(
-                loops::ReadOffsetCommits,
-                #[inline(always)]
-                || commits(cpu, hasher, window, at, &frame, found),
-            ) {
-                found.end_batch(&frame, first);
+            } else {
+                let read = cpu.call(
+                    loops::ReadOffsetCommits,
+                    #[inline(always)]
+                    || read_commits(cpu, hasher, window, at, &frame, found),
+                );
+                let Some(tombstones) = read else {
+                    found.updates.truncate(updates_before);
+                    break;
+                };
+                found.end_batch(&frame, updates_before);
                 stats.records += u64::from(frame.records_count().unsigned_abs());
                 stats.tombstones += tombstones;
-            } else {
-                found.updates.truncate(first);
-                break;
             }
 
             tracker.accept(&frame, stats);
@@ -122,9 +125,14 @@ impl Work for ReadOffsetBatches<'_, '_> {
 
 /// Reads a control batch of one marker. Returns whether it commits, or `None` if the batch is anything else.
 #[inline(always)]
-fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
-    // As a broker writes it: a length of 16, no attributes and deltas; a key of 4 bytes with version 0 and the type; a
-    // value of 6 bytes with version 0 and the coordinator epoch; no headers.
+fn read_marker(frame: &BatchFrame<'_>) -> Option<bool> {
+    // The pattern is a marker as a broker writes it. Lengths are zigzag-encoded, and therefore doubled.
+    //
+    //   32                    the record has 16 bytes
+    //   0, 0, 0               no attributes, timestamp delta or offset delta
+    //   8, 0, 0, 0, kind      a key of 4 bytes: version 0, and the type (0 aborts, 1 commits)
+    //   12, 0, 0, _, _, _, _  a value of 6 bytes: version 0, and the coordinator epoch
+    //   0                     no headers
     match frame.bytes()[HEADER_LEN..] {
         [32, 0, 0, 0, 8, 0, 0, 0, kind @ (0 | 1), 12, 0, 0, _, _, _, _, 0] if frame.records_count() == 1 => {
             Some(kind == 1)
@@ -133,7 +141,7 @@ fn marker(frame: &BatchFrame<'_>) -> Option<bool> {
     }
 }
 
-/// [`marker`] for any encoding. For example, compaction gives a marker a timestamp delta.
+/// [`read_marker`] for any encoding. For example, compaction gives a marker a timestamp delta.
 #[inline(never)]
 fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
     let record = Records::uncompressed(frame).next()?.ok()?;
@@ -143,8 +151,12 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
 
 /// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the
 /// batch needs the slow path.
+///
+/// It reads the records in *runs* that have one shape. The map stores keys that differ only in the end of the partition
+/// number in one *row*. So an update's hash is that of its row: the hash of the key's *stem*, which is the key without
+/// its last byte, combined with the upper half of that byte.
 #[inline(always)]
-fn commits(
+fn read_commits(
     cpu: impl Cpu,
     hasher: &IdHasher,
     window: &[u8],
@@ -154,50 +166,54 @@ fn commits(
 ) -> Option<u64> {
     let mut at = start + HEADER_LEN;
     let end = start + frame.size();
-    // The CRC reads a whole batch before its records are parsed, so this prefetches the next one.
-    let ahead = frame.size().clamp(AHEAD_MIN, AHEAD_MAX);
-    let keys = hasher.short_keys()?;
+    // The CRC reads a whole batch before its records are parsed. So the loop prefetches one batch ahead.
+    let prefetch_distance = frame.size().clamp(AHEAD_MIN, AHEAD_MAX);
+    let hash_keys = hasher.short_keys()?;
     let first = updates.len();
-    let base = frame.base_offset().0;
+    let base_offset = frame.base_offset().0;
     let count = frame.records_count() as usize;
 
-    // Offset deltas stay zigzag-encoded: 2n for n, and odd if negative. So adding 2 gives the next delta. `all_deltas`
-    // is the OR of all of them, so its lowest bit shows whether any was negative.
-    let mut next_delta = 0;
+    // Offset deltas stay zigzag-encoded: n is stored as 2n, and a negative delta as an odd number. So the lowest delta
+    // that may follow another is 2 higher. `all_deltas` is the bitwise OR of all deltas, so it is odd if any was
+    // negative.
+    let mut next_delta_min = 0;
     let mut all_deltas = 0;
     let mut tombstones = 0;
     let mut done = 0;
 
     // The count is not trusted until the records are read, so it is limited by what the batch can hold.
     updates.resize(first + count.min(frame.size() / RECORD_BYTES_BOUND), Update::NONE);
-    let slots = &mut updates[first..];
+    let new_updates = &mut updates[first..];
 
-    while done < slots.len() {
+    while done < new_updates.len() {
         let mut record: &RecordView = window.get(at..)?.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
         let run_start = done;
-        // The cast loses nothing. It shows the compiler that the key starts in the view.
+        // The two casts to `u8` lose nothing. They show the compiler that the key's first and last byte are in the
+        // view.
         debug_assert!(shape.update.key_at <= u8::MAX.into());
         let key_at = usize::from(shape.update.key_at as u8);
-        // The same cast for the key's last byte. The key without that byte, its stem, is hashed separately.
         let stem_len = shape.update.key_len as usize - 1;
         let last_byte_at = usize::from((key_at + stem_len) as u8);
 
         // Read consecutive records while they have this shape, as the records of one topic usually do.
-        while let Some(slot) = slots.get_mut(done) {
-            prefetch_far(record, ahead, AHEAD_LINES);
+        while let Some(update) = new_updates.get_mut(done) {
+            prefetch_far(record, prefetch_distance, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
-            if delta < next_delta {
+            if delta < next_delta_min {
                 return None;
             }
-            next_delta = delta + 2;
+            next_delta_min = delta + 2;
             all_deltas |= delta;
-            *slot = shape.update;
-            slot.last_byte = record[last_byte_at];
-            (slot.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, keys);
-            slot.offset = Offset(base.wrapping_add((delta / 2) as i64));
+
+            *update = shape.update;
+            update.last_byte = record[last_byte_at];
+            // This is only the first step of the hash, and covers at most one 64-byte block of the stem.
+            (update.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
+            update.offset = Offset(base_offset.wrapping_add((delta / 2) as i64));
             // A segment is smaller than 2³¹ bytes, so the position fits.
-            slot.key_at = (at + key_at) as u32;
+            update.key_at = (at + key_at) as u32;
+
             at += shape.size;
             done += 1;
             record = window.get(at..at + size_of::<RecordView>())?.first_chunk()?;
@@ -206,15 +222,16 @@ fn commits(
             }
         }
 
-        // Finish the hashes, as `short_hash` would. In the loop above, this chain of dependent instructions would stall
-        // the next record.
-        for slot in &mut slots[run_start..done] {
+        // Finish the hashes of the run, or compute them again if the stem is longer than one block. These instructions
+        // depend on each other, so in the loop above they would stall the next record.
+        for update in &mut new_updates[run_start..done] {
             let stem_hash = if stem_len <= BLOCK {
-                finish_quick(slot.hash.wrapping_add(stem_len as u64))
+                finish_quick(update.hash.wrapping_add(stem_len as u64))
             } else {
-                hasher.hash_prefix(cpu, &window[slot.key_at as usize..], stem_len).0
+                let (hash, _is_ascii) = hasher.hash_prefix(cpu, &window[update.key_at as usize..], stem_len);
+                hash
             };
-            slot.hash = row_hash(stem_hash, slot.last_byte);
+            update.hash = row_hash(stem_hash, update.last_byte);
         }
         if shape.update.effect == Effect::Delete {
             tombstones += (done - run_start) as u64;
@@ -222,6 +239,7 @@ fn commits(
     }
 
     // The checks that the loop left out: no delta is negative, the last is within the batch, and the records fill it.
-    let is_ordered = all_deltas & 1 == 0 && next_delta as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
+    let is_ordered =
+        all_deltas & 1 == 0 && next_delta_min as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
     (at == end && done == count && is_ordered).then_some(tombstones)
 }

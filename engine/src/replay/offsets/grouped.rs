@@ -33,9 +33,25 @@ pub(crate) struct GroupedMap {
     indexes: Vec<Vec<IndexEntry>>,
 }
 
-/// A [slot](super::slot) of the hash table with its halves swapped, so that entries sort by tag. The upper half is the
-/// tag, here 32 bits of the hash of the row's group id. The lower half is the position of the row.
+/// An entry for one row. The upper half is the *tag*, 32 bits of the hash of the row's group id, so that entries sort
+/// by tag. The lower half is the position of the row. This is the format of the table's [slots](super::slot) with the
+/// halves swapped.
 type IndexEntry = u64;
+
+#[inline]
+fn new_entry(tag: u32, row_at: usize) -> IndexEntry {
+    slot::new(tag, row_at).rotate_left(32)
+}
+
+#[inline]
+fn entry_tag(entry: IndexEntry) -> u64 {
+    entry >> 32
+}
+
+#[inline]
+fn entry_row_at(entry: IndexEntry) -> usize {
+    slot::position(entry.rotate_left(32))
+}
 
 impl GroupedMap {
     pub(crate) fn new(map: OffsetMap) -> Self {
@@ -81,8 +97,8 @@ impl CommittedGroups for GroupedMap {
         ids
     }
 
-    /// A group's record is in column 0 of a row of its own. The stored value starts with the record type, which shows
-    /// whether the group is classic.
+    /// A group's record is in column 0 of a row of its own, whose key ends with the extra byte `OWN_ROW`. The stored
+    /// value is the record type, followed by the metadata if the type is that of a classic group.
     fn metadata(&self, group: &[u8]) -> Option<Vec<u8>> {
         let mut key = Vec::new();
         encode_group_key(group, &mut key).ok()?;
@@ -103,11 +119,15 @@ impl CommittedGroups for GroupedMap {
         let tag = u64::from(slot::tag(self.map.hasher.hash(group)));
         let mut rows = Vec::new();
         for (table, index) in self.map.tables.iter().zip(&self.indexes) {
-            let start = index.partition_point(|entry| entry >> 32 < tag);
-            for entry in index[start..].iter().take_while(|entry| **entry >> 32 == tag) {
-                let row = table.row(slot::position(entry.rotate_left(32)));
-                // Another group can have the same tag, so compare the ids. Keep only rows of offsets.
-                rows.extend(first_key(row).filter(|first| first.group == group).map(|first| (first, row)));
+            let start = index.partition_point(|entry| entry_tag(*entry) < tag);
+            for entry in index[start..].iter().take_while(|entry| entry_tag(**entry) == tag) {
+                let row = table.row(entry_row_at(*entry));
+                // Keep only rows of offsets. Another group can have the same tag, so also compare the ids.
+                if let Some(first) = first_key(row)
+                    && first.group == group
+                {
+                    rows.push((first, row));
+                }
             }
         }
         rows.cold_sort_by_key(|(first, _)| (first.topic, first.partition));
@@ -121,7 +141,7 @@ impl CommittedGroups for GroupedMap {
     }
 }
 
-/// Builds the index of one table.
+/// Builds the index of one table. It takes a copy of the table's slots, and turns each into an entry in place.
 fn index(table: &OffsetTable, hasher: &IdHasher) -> Vec<IndexEntry> {
     let mut slots = table.used_slots();
     for number in 0..slots.len() {
@@ -130,14 +150,14 @@ fn index(table: &OffsetTable, hasher: &IdHasher) -> Vec<IndexEntry> {
         }
         let position = slot::position(slots[number]);
         let tag = slot::tag(hasher.hash(group_of(table.row(position))));
-        slots[number] = slot::new(tag, position).rotate_left(32);
+        slots[number] = new_entry(tag, position);
     }
     slots.sort_unstable();
     slots
 }
 
-/// The group id of a row, or an empty id for a member's row. A member's key may not be UTF-8, and it is not needed
-/// here, because the member's group has a row of its own.
+/// The group id of a row. For the row of a group's member, it returns an empty id: the id in a member's key may not be
+/// valid UTF-8, and the member's group is found through the group's own row.
 fn group_of(row: OffsetRow<'_>) -> &[u8] {
     match Key::parse(row.key()) {
         Ok(Key::Offset(key)) => key.group,
@@ -159,6 +179,7 @@ fn offset_in<'a>(row: OffsetRow<'a>, first: OffsetKey<'a>, column: usize) -> Opt
     let cell = row.cell(column);
     let mut scratch = ValueBuffer::default();
     let (log_offset, value) = cell.live(&mut scratch)?;
+    // `value` may be in `scratch`, which ends with this call. So copy its start, and borrow the rest from the table.
     let SplitValue { head, head_len, .. } = SplitValue::new(value);
     Some(OffsetRef {
         topic: first.topic,

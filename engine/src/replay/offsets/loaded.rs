@@ -54,6 +54,7 @@ pub(in crate::replay) struct OffsetsLog;
 
 impl LogKind for OffsetsLog {
     type Builder = OffsetsBuilder;
+    /// This log has no checkpoints, so no part of it is skipped: the scan always starts at the default, its first byte.
     type Covered = ScanStart;
     type Map = OffsetMap;
     type Outcome = OffsetsPartition;

@@ -2,7 +2,8 @@
 //! returns.
 //!
 //! The map keeps records undecoded, in *rows* of up to 16 partitions of one group's topic, with a *cell* for each
-//! partition's value. A query decodes only what it returns.
+//! partition's newest value and tombstone. A value is *live* unless a tombstone follows it in the log. The record of a
+//! group, and that of each member, has a row to itself with one cell. A query decodes only what it returns.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -119,7 +120,10 @@ pub struct OffsetCounts {
 pub struct OffsetMap {
     pub(super) tables: Vec<OffsetTable>,
     pub(super) hasher: Arc<IdHasher>,
-    open: Vec<UndecidedTransaction>,
+    /// For each producer, the offsets that still wait for a marker. As in Kafka, every batch with a producer id waits,
+    /// even if it lacks the transactional flag.
+    undecided: Vec<UndecidedTransaction>,
+    /// The public summary of those entries of `undecided` whose first batch has the transactional flag.
     open_transactions: Vec<OpenTransaction>,
     counts: OffsetCounts,
 }
@@ -127,7 +131,9 @@ pub struct OffsetMap {
 /// The parts of a group, before they are decoded.
 #[derive(Default)]
 struct GroupParts<'a> {
+    /// The rows of the group's committed offsets.
     offsets: Vec<OffsetRow<'a>>,
+    /// The cell of the record that describes the group itself.
     group: Option<Cell<'a>>,
     /// The log offset of each member's record.
     members: Vec<Offset>,
@@ -136,7 +142,7 @@ struct GroupParts<'a> {
 
 impl OffsetMap {
     pub(super) fn new(built: BuiltOffsets, hasher: Arc<IdHasher>) -> Self {
-        let BuiltOffsets { tables, open, transactional_records, group_records, .. } = built;
+        let BuiltOffsets { tables, open: undecided, transactional_records, group_records, .. } = built;
         let counts = OffsetCounts {
             offsets: tables.iter().map(|table| table.live().offsets).sum(),
             live_bytes: tables.iter().map(|table| table.live().bytes).sum(),
@@ -144,17 +150,15 @@ impl OffsetMap {
             group_records,
         };
 
-        let mut open_transactions =
-            Vec::from_iter(open.iter().filter(|open| open.first.is_transactional).map(|open| {
-                OpenTransaction {
-                    producer_id: open.first.producer_id,
-                    producer_epoch: open.producer_epoch,
-                    first_offset: open.first.offset,
-                    first_timestamp_ms: open.first.timestamp_ms,
-                }
-            }));
+        let transactional = undecided.iter().filter(|open| open.first.is_transactional);
+        let mut open_transactions = Vec::from_iter(transactional.map(|open| OpenTransaction {
+            producer_id: open.first.producer_id,
+            producer_epoch: open.producer_epoch,
+            first_offset: open.first.offset,
+            first_timestamp_ms: open.first.timestamp_ms,
+        }));
         open_transactions.sort_unstable_by_key(|open| open.first_offset);
-        Self { tables, hasher, open, open_transactions, counts }
+        Self { tables, hasher, undecided, open_transactions, counts }
     }
 
     /// A group's committed offset in one partition. Pending offsets do not count.
@@ -175,13 +179,14 @@ impl OffsetMap {
     pub fn groups(&self) -> impl Iterator<Item = Group> + '_ {
         let mut groups: BTreeMap<Cow<'_, str>, GroupParts<'_>> = BTreeMap::new();
         for row in self.tables.iter().flat_map(OffsetTable::rows) {
-            // The key of a group or member ends with an extra byte, which gives it a row of its own. Parsing ignores
-            // that byte.
+            // The stored key of a group or member has one byte appended, so that it shares its row with no other key.
+            // `Key::parse` ignores that byte.
             match Key::parse(row.key()) {
                 Ok(Key::Offset(key)) => groups.entry(decode_utf8(key.group)).or_default().offsets.push(row),
                 Ok(Key::Group { record_type, group }) => {
                     let parts = groups.entry(decode_utf8(group)).or_default();
                     let cell = row.cell(0);
+                    // The record of a group of any type is stored under a classic group's key. Other keys are members.
                     if record_type == GroupType::Classic.main_record() {
                         parts.group = Some(cell);
                     } else {
@@ -209,13 +214,13 @@ impl OffsetMap {
         &'a self,
         mut visit: impl FnMut(&UndecidedTransaction, OffsetKey<'a>, (Offset, &[u8])),
     ) {
-        for open in &self.open {
+        for open in &self.undecided {
             let buffers = open.held.buffers();
             for update in &open.held.updates {
-                // A tombstone also removes the key from every open transaction. So visit the value only if the key has
-                // no tombstone (`None` compares lowest), or only an earlier one.
-                let deleted = self.cell(update.hash, update.key(&buffers)).and_then(Cell::deleted);
-                if deleted < Some(update.offset)
+                // A tombstone also removes the key from every open transaction. So skip a value that a tombstone
+                // follows.
+                let tombstone = self.cell(update.hash, update.key(&buffers)).and_then(Cell::tombstone_offset);
+                if follows_tombstone(Some(update.offset), tombstone)
                     && let Ok(Key::Offset(key)) = Key::parse(update.key(&buffers))
                 {
                     visit(open, key, (update.offset, update.value(&buffers)));
@@ -238,57 +243,83 @@ impl OffsetMap {
 impl GroupParts<'_> {
     fn decode(self, id: String) -> Group {
         let Self { offsets: rows, group, members, mut pending } = self;
-        pending.sort_unstable_by(|a, b| {
-            let x = &a.offset;
-            let y = &b.offset;
-            (&x.topic, x.partition, a.producer_id).cmp(&(&y.topic, y.partition, b.producer_id))
-        });
+        pending.sort_unstable_by(|a, b| pending_order(a).cmp(&pending_order(b)));
 
-        // The value in the group's cell is the record type that decided the group's type, followed by the metadata if
-        // the group is classic. `deleted` is the log offset of the group's last tombstone.
-        let deleted = group.and_then(Cell::deleted);
-        let mut scratch = ValueBuffer::default();
-        let record = group.and_then(|cell| cell.live(&mut scratch));
-        let record = record.and_then(|(_, value)| value.split_first_chunk());
-        let stated =
-            record.and_then(|(record_type, _)| GroupType::of_record(i16::from_be_bytes(*record_type)));
-        // A group without a record of its own is simple if an offset value follows its last tombstone. Even an aborted
-        // value counts.
-        let is_simple = stated.is_none() && rows.iter().any(|row| row.written() > deleted);
-        let classic = record.filter(|_| stated == Some(GroupType::Classic));
-        let classic = classic.and_then(|(_, value)| ClassicGroup::parse(value).ok());
+        let tombstone = group.and_then(Cell::tombstone_offset);
+        let StoredGroup { group_type, classic } = group.and_then(StoredGroup::decode).unwrap_or_default();
+        // A group without a record of its own is simple if an offset value follows the group's last tombstone. Even an
+        // aborted value counts.
+        let is_simple = group_type.is_none()
+            && rows.iter().any(|row| follows_tombstone(row.last_value_offset(), tombstone));
 
         Group {
             id,
-            group_type: stated.or(is_simple.then_some(GroupType::Classic)),
+            group_type: if is_simple { Some(GroupType::Classic) } else { group_type },
             is_simple,
             members: match &classic {
                 Some(classic) => classic.members.len(),
-                // Count the members that were written after the group's last tombstone.
-                None => members.into_iter().filter(|offset| Some(*offset) > deleted).count(),
+                None => {
+                    members.into_iter().filter(|offset| follows_tombstone(Some(*offset), tombstone)).count()
+                }
             },
             classic,
-            commits: rows.iter().map(|row| row.values()).sum(),
+            commits: rows.iter().map(|row| row.value_count()).sum(),
             offsets: committed_offsets(&rows),
             pending,
         }
     }
 }
 
+/// The sort key of a group's pending offsets.
+fn pending_order(pending: &PendingOffset) -> (&str, i32, ProducerId) {
+    (pending.offset.topic.as_str(), pending.offset.partition, pending.producer_id)
+}
+
+/// The decoded record of a group. The default stands for a group without a live record.
+#[derive(Default)]
+struct StoredGroup {
+    group_type: Option<GroupType>,
+    /// The metadata, if the group is classic.
+    classic: Option<ClassicGroup>,
+}
+
+impl StoredGroup {
+    /// Decodes the live value of a group's cell. Its first two bytes are the type of the record that decided the
+    /// group's type. For a classic group, the metadata follows.
+    fn decode(cell: Cell<'_>) -> Option<Self> {
+        let mut scratch = ValueBuffer::default();
+        let (_, value) = cell.live(&mut scratch)?;
+        let (record_type, metadata) = value.split_first_chunk::<2>()?;
+        let group_type = GroupType::of_record(i16::from_be_bytes(*record_type));
+        let is_classic = group_type == Some(GroupType::Classic);
+        let classic = if is_classic { ClassicGroup::parse(metadata).ok() } else { None };
+        Some(Self { group_type, classic })
+    }
+}
+
+/// Whether there is a record, and it is later in the log than the tombstone, if there is one. Both are log offsets.
+fn follows_tombstone(record: Option<Offset>, tombstone: Option<Offset>) -> bool {
+    // `None` compares lower than any offset.
+    record > tombstone
+}
+
 /// The offsets in the rows of one group, by topic and partition.
 fn committed_offsets(rows: &[OffsetRow<'_>]) -> Vec<CommittedOffset> {
+    // A row's key is that of its first partition. Its cells are those of consecutive partitions.
     let mut rows = Vec::from_iter(rows.iter().filter_map(|row| match Key::parse(row.key()) {
         Ok(Key::Offset(first)) => Some((first, row)),
         _ => None,
     }));
     rows.sort_unstable_by_key(|(first, _)| (first.topic, first.partition));
-    let live = |row: &OffsetRow<'_>| row.cells().filter_map(Cell::live_offset).count();
-    let mut offsets = Vec::with_capacity(rows.iter().map(|(_, row)| live(row)).sum());
+
+    let live_cells = |row: &OffsetRow<'_>| row.cells().filter_map(Cell::live_offset).count();
+    let mut offsets = Vec::with_capacity(rows.iter().map(|(_, row)| live_cells(row)).sum());
     let mut scratch = ValueBuffer::default();
     for (first, row) in rows {
         for (cell, column) in row.cells().zip(0..) {
             let key = OffsetKey { partition: first.partition + column, ..first };
-            offsets.extend(cell.live(&mut scratch).and_then(|live| CommittedOffset::new(key, live)));
+            let Some(value) = cell.live(&mut scratch) else { continue };
+            offsets.extend(CommittedOffset::new(key, value));
         }
     }
     offsets

@@ -29,14 +29,19 @@ use crate::offsets_log::{
 use crate::scan::stats::UnknownKind;
 use crate::scan::{BatchFailure, BatchScanner, Candidates, FastRead, ScanError, ScanWindow, SegmentContext};
 use crate::transaction_log::decode_utf8;
-use crate::types::Offset;
+use crate::types::{Offset, ProducerId};
 
 /// The record types of the members of consumer, share and streams groups.
 const MEMBER_RECORDS: [i16; 3] = [5, 10, 19];
 
-/// The scan takes short steps (see `step_bytes`) only while few updates have to wait for a marker in another step. This
-/// is the limit on the waiting updates that one step resolves. It is about a twentieth of a short step's records.
+/// If a step of the scan ends transactions that had at least this many updates waiting from other steps, the next step
+/// is a long one (see `step_bytes`). The limit is about a twentieth of a short step's records.
 const HELD_UPDATES_MAX: usize = 128;
+/// The size of a short step of the scan.
+const SHORT_STEP_BYTES: usize = 256 << 10;
+
+/// The size of the record type, with which every key starts.
+const RECORD_TYPE_BYTES: usize = 2;
 
 /// The last byte of a key that has no partition. The whole key then names a [row](super::row), with its value in the
 /// first column.
@@ -49,17 +54,18 @@ pub(crate) fn replaces_group(record_type: i16, value: Option<&[u8]>) -> bool {
 }
 
 impl OffsetCandidates {
-    /// Copies a key, which the closure `key` writes, and the two parts of a value. Returns their update.
+    /// Copies a key and a value to `self.copied`, and returns their update. `write_key` appends the key. The value is
+    /// given in two parts, which are concatenated, or is `None` for a tombstone.
     fn copy(
         &mut self,
         hasher: &IdHasher,
         offset: Offset,
-        key: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>,
+        write_key: impl FnOnce(&mut Vec<u8>) -> Result<(), FormatError>,
         value: Option<[&[u8]; 2]>,
     ) -> Result<Update, ScanError> {
         let key_at = self.copied.len();
         // Encoding can fail, because replacing malformed UTF-8 makes a name up to three times as long.
-        key(&mut self.copied).map_err(|fault| undecodable(offset, "key", fault))?;
+        write_key(&mut self.copied).map_err(|fault| undecodable(offset, "key", fault))?;
         let value_at = self.copied.len();
         value.into_iter().flatten().for_each(|part| self.copied.extend_from_slice(part));
         if u32::try_from(self.copied.len()).is_err() {
@@ -102,7 +108,10 @@ pub(crate) fn check_record(
         Key::Offset(_) => value.map_or(Ok(()), OffsetCommit::check).map_err(bad_value),
         Key::Group { record_type, .. } => {
             let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
-            key_table.visit(0, &stored[2..], &mut ()).map_err(|fault| ("key", fault))?;
+            let key_version = 0;
+            key_table
+                .visit(key_version, &stored[RECORD_TYPE_BYTES..], &mut ())
+                .map_err(|fault| ("key", fault))?;
             let check = |value| match GroupType::of_record(record_type) {
                 // Parse a classic group fully, because the map decodes it later and must not fail then.
                 Some(GroupType::Classic) => ClassicGroup::parse(value).map(drop),
@@ -125,33 +134,40 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
 
     match key {
         Key::Offset(OffsetKey { group, topic, partition }) => {
+            // Encode the key again, as record type 1 and with valid UTF-8, so that equal keys have equal bytes.
             let group = decode_utf8(group);
             let topic = decode_utf8(topic);
             let key = OffsetKey { group: group.as_bytes(), topic: topic.as_bytes(), partition };
-            let update =
-                found.copy(scan.hasher, offset, |out| key.encode(out), value.map(|value| [value, &[]]))?;
+            let parts: Option<[&[u8]; 2]> = value.map(|value| [value, &[]]);
+            let update = found.copy(scan.hasher, offset, |out| key.encode(out), parts)?;
             found.updates.push(update);
         }
         Key::Group { record_type, group } => {
             let group_type = GroupType::of_record(record_type);
             if replaces_group(record_type, value) {
-                let key = |out: &mut Vec<u8>| {
+                let write_key = |out: &mut Vec<u8>| {
                     encode_group_key(decode_utf8(group).as_bytes(), out)?;
                     out.push(OWN_ROW);
                     Ok(())
                 };
-                // The stored value is the record type, which starts the key, and then a classic group's metadata.
-                let classic = value.filter(|_| group_type == Some(GroupType::Classic)).unwrap_or_default();
-                let update = found.copy(scan.hasher, offset, key, value.map(|_| [&stored[..2], classic]))?;
+                // The stored value is the record type, followed by the metadata if the group is classic.
+                let is_classic = group_type == Some(GroupType::Classic);
+                let parts = value.map(|value| {
+                    let metadata: &[u8] = if is_classic { value } else { &[] };
+                    [&stored[..RECORD_TYPE_BYTES], metadata]
+                });
+                let update = found.copy(scan.hasher, offset, write_key, parts)?;
                 found.group_updates.push(update);
             }
             if MEMBER_RECORDS.contains(&record_type) {
-                let key = |out: &mut Vec<u8>| {
+                let write_key = |out: &mut Vec<u8>| {
                     out.extend_from_slice(stored);
                     out.push(OWN_ROW);
                     Ok(())
                 };
-                let update = found.copy(scan.hasher, offset, key, value.map(|_| Default::default()))?;
+                // Members are only counted, so the stored value is empty.
+                let parts: Option<[&[u8]; 2]> = value.map(|_| Default::default());
+                let update = found.copy(scan.hasher, offset, write_key, parts)?;
                 found.group_updates.push(update);
             }
             found.group_records += 1;
@@ -166,12 +182,26 @@ fn read_record(scan: &mut BatchScanner<'_, OffsetCandidates>, record: &Record<'_
     Ok(())
 }
 
+/// Adds the event for a control record, if that record is a transaction marker.
+fn read_control_record(
+    found: &mut OffsetCandidates,
+    producer_id: ProducerId,
+    record: &Record<'_>,
+) -> Result<(), ScanError> {
+    let control = ControlRecord::parse(record)
+        .map_err(|fault| Reason::Records(format!("the record at offset {}: {fault}", record.offset)))?;
+    if let Some(marker) = control.marker {
+        found.events.push(ProducerEvent::Marker { producer_id, committed: marker.committed });
+    }
+    Ok(())
+}
+
 impl Candidates for OffsetCandidates {
-    /// The bytes to scan before the updates are applied. A short step keeps its records in the L2 cache until then. But
-    /// the end of each step copies the commits of all open transactions. So with many of them it is faster to scan the
-    /// thread's whole chunk of the log in one step.
+    /// The size of a *step*: the bytes to scan before the updates are applied. A short step keeps its records in the L2
+    /// cache until then. But the end of each step copies the commits of all open transactions. If those are many, it is
+    /// faster to scan the whole range that the thread has claimed in one step.
     fn step_bytes(&self) -> usize {
-        if self.ended.copies.updates.len() < HELD_UPDATES_MAX { 256 << 10 } else { usize::MAX }
+        if self.ended.copies.updates.len() < HELD_UPDATES_MAX { SHORT_STEP_BYTES } else { usize::MAX }
     }
 
     fn read_fast(
@@ -180,6 +210,7 @@ impl Candidates for OffsetCandidates {
         window: ScanWindow<'_>,
         positions: Range<usize>,
     ) -> FastRead {
+        // The offsets of a segment are at most `i32::MAX` above its base offset.
         let last_offset = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
         scan.config.cpu.run(ReadOffsetBatches { scan, window: window.log(), positions, last_offset })
     }
@@ -199,17 +230,14 @@ impl Candidates for OffsetCandidates {
         let group_records_before = found.group_records;
 
         let read = scan.each_record(batch, segment, position, |scan, record| {
-            if !frame.is_control() {
-                return read_record(scan, record).map_err(|fault| (fault, None));
-            }
-            let control = ControlRecord::parse(record).map_err(|fault| {
-                (Reason::Records(format!("the record at offset {}: {fault}", record.offset)).into(), None)
-            })?;
-            let producer_id = frame.producer_id();
-            scan.found.events.extend(
-                control.marker.map(|end| ProducerEvent::Marker { producer_id, committed: end.committed }),
-            );
-            Ok(())
+            let read = if frame.is_control() {
+                read_control_record(&mut scan.found, frame.producer_id(), record)
+            } else {
+                read_record(scan, record)
+            };
+            // A failure can name the record in question, but this log provides no names.
+            let record_name = None;
+            read.map_err(|fault| (fault, record_name))
         });
 
         // A batch with an error adds nothing.

@@ -2,8 +2,10 @@
 //!
 //! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*,
 //! and those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes
-//! one slot of the hash table. Each column points to a *cell* with the start of that partition's value. The end of the
-//! value, with the topic id, is the row's *tail*. The row's *width* is the number of columns that it has space for.
+//! one slot of the hash table. The row's *width* is the number of columns that it has space for.
+//!
+//! Each column points to a *cell* with that partition's value. The usual, *compact* cell has only the start of the
+//! value, its *head*. The end of the value, with the topic id, is the same for all columns, and is the row's *tail*.
 //!
 //! A row is laid out like this. The constants below describe its fields.
 //!
@@ -33,11 +35,14 @@ pub(super) const KEY: usize = TAIL + TAIL_BYTES;
 
 pub(super) const COLUMNS: usize = 16;
 pub(super) const POINTER_BYTES: usize = 4;
+/// The cell position of a key that has no cell. The table starts with zeros, which read as a cell without a value.
+pub(super) const NO_CELL: usize = 0;
 
 /// One more than the longest key that [`OffsetRow::is_for_short`] takes.
 const SHORT_KEY_END: usize = 4 * BLOCK;
-/// Comparison masks for keys of any length. The mask for `n` bytes starts at position `SHORT_KEY_END - n`. It selects
-/// the bits that all keys of a row share: all but the last four.
+/// Masks for comparing a key with a row's key. A mask selects the bits that all keys of a row share: all but the last
+/// four. The array is a run of `ff`, one `f0`, and a run of zeros. So the mask for a key of `n` bytes is the part that
+/// starts at position `SHORT_KEY_END - n`.
 static KEY_MASKS: [u8; 2 * SHORT_KEY_END] = {
     let mut masks = [0; _];
     let mut at = 0;
@@ -51,6 +56,7 @@ static KEY_MASKS: [u8; 2 * SHORT_KEY_END] = {
 /// Whether a key is that of an offset commit, and not of a group or member.
 #[inline(always)]
 pub(super) fn is_offset_key(key: &[u8]) -> bool {
+    // A key starts with its record type, and offset commits are stored as type 1.
     key.starts_with(&[0, 1])
 }
 
@@ -126,21 +132,23 @@ impl<'a> OffsetRow<'a> {
     /// Whether a key belongs in this row.
     pub(super) fn is_for(self, key: &[u8]) -> bool {
         let stem_len = key.len() - 1;
+        // The row stores the key of column 0, which has the same stem, but the last byte without the column's bits.
         self.key().split_last() == Some((&first_in_row(key[stem_len]), &key[..stem_len]))
     }
 
     /// [`is_for`](Self::is_for) for a key of `key_len` bytes at the start of `record`. Both the row and the record must
-    /// be followed by enough bytes to compare whole blocks.
+    /// be followed by enough bytes to compare whole blocks of 64 bytes.
     #[inline(always)]
     pub(super) fn is_for_short(self, cpu: impl Cpu, record: &[u8], key_len: u8) -> bool {
         let key_len = usize::from(key_len);
         let masks = &KEY_MASKS[SHORT_KEY_END - key_len..];
         let own = &self.bytes[KEY..];
+        // A key has up to four blocks. The mask is 0 after the key, so comparing one block too many does no harm.
         read_u32(self.bytes, KEY_LEN) == key_len
             && is_same_block(cpu, own, record, masks, 0)
             && (key_len <= BLOCK || is_same_block(cpu, own, record, masks, 1))
             && (key_len <= 2 * BLOCK
-                || is_same_block(cpu, own, record, masks, 2) && is_same_block(cpu, own, record, masks, 3))
+                || (is_same_block(cpu, own, record, masks, 2) && is_same_block(cpu, own, record, masks, 3)))
     }
 
     #[inline(always)]
@@ -166,10 +174,10 @@ impl<'a> OffsetRow<'a> {
         Cell::new(&self.table[at..], self.tail())
     }
 
-    /// The cell of a column. Beyond the width it is the empty cell at position 0 of the table.
+    /// The cell of a column. A column beyond the width has the empty cell.
     pub(super) fn cell(self, column: usize) -> Cell<'a> {
         let pointer_at = pointer_at(self.key().len(), column);
-        self.cell_at(if column < self.width() { read_pointer(self.bytes, pointer_at) } else { 0 })
+        self.cell_at(if column < self.width() { read_pointer(self.bytes, pointer_at) } else { NO_CELL })
     }
 
     /// The cells of the columns within the width.
@@ -178,16 +186,14 @@ impl<'a> OffsetRow<'a> {
     }
 
     /// How many values the log has for the keys of this row.
-    pub(super) fn values(self) -> u64 {
+    pub(super) fn value_count(self) -> u64 {
         read_u64(self.bytes, VALUES)
     }
 
     /// The log offset of the last value in the log for this row, whether or not it was committed.
-    pub(super) fn written(self) -> Option<Offset> {
-        self.cells()
-            .map(Cell::value_rank)
-            .fold(OffsetRank::read(self.bytes, UNCOMMITTED), OffsetRank::max)
-            .offset()
+    pub(super) fn last_value_offset(self) -> Option<Offset> {
+        let last_uncommitted = OffsetRank::read(self.bytes, UNCOMMITTED);
+        self.cells().map(Cell::value_rank).fold(last_uncommitted, OffsetRank::max).offset()
     }
 }
 
@@ -203,7 +209,7 @@ fn is_same_block(cpu: impl Cpu, one: &[u8], other: &[u8], masks: &[u8], number: 
     cpu.is_like(&one.as_chunks().0[number], &other.as_chunks().0[number], &masks.as_chunks().0[number])
 }
 
-/// The position of the cell that a pointer refers to; 0 for none.
+/// The position of the cell that a pointer refers to, or `NO_CELL`. A pointer counts in multiples of `UNIT` bytes.
 #[inline(always)]
 pub(super) fn read_pointer(bytes: &[u8], at: usize) -> usize {
     read_u32(bytes, at) * UNIT

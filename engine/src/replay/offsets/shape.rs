@@ -44,11 +44,14 @@ const RECORD_BYTES_MAX: usize = 4 * BLOCK;
 /// No record with a shape is smaller: a tombstone has seven bytes around its key, and a key with empty names has ten.
 pub(super) const RECORD_BYTES_MIN: usize = 7 + 10;
 const CACHED_SHAPES: usize = 128;
-/// The bits of a common record's first eight bytes that differ between shapes and not within one: the record length,
-/// the widths of both deltas and the key length.
+/// The bits of a common record's first eight bytes that help to tell shapes apart: the record length, the widths of
+/// both deltas, and the key length. All records of one shape have the same bits here.
 const LEAD_MASK: u64 = u64::from_be_bytes([0xff, 0xff, 0, 0x80, 0x80, 0xff, 0, 0]);
-/// The low byte of the group length in a common record. It is one later if a varint before it has another byte.
+/// The position of the group length's low byte in a common record. If one of the varints before it has an extra byte,
+/// the position is one higher. So the cache of shapes hashes the bytes at both positions.
 const GROUP_LENGTH_LOW_AT: usize = 9;
+/// The value length of a tombstone.
+const NULL_LENGTH: i32 = -1;
 
 const _: () = assert!(RECORD_BYTES_MAX <= u8::MAX as usize + 1, "a position in a record fits a byte");
 
@@ -59,8 +62,11 @@ pub(super) type RecordView = [u8; RECORD_BYTES_MAX + BLOCK];
 #[derive(Clone, Debug)]
 #[repr(C, align(64))]
 pub(super) struct RecordShape {
+    /// The record from which the shape was made.
     expected: [u8; RECORD_BYTES_MAX],
+    /// The bits in which another record must equal `expected`.
     mask: [u8; RECORD_BYTES_MAX],
+    /// The size of such a record in bytes.
     pub(super) size: usize,
     /// The position of the offset delta, which has one or two bytes.
     pub(super) delta_at: u8,
@@ -74,12 +80,13 @@ impl RecordShape {
         let record = record.as_chunks().0;
         let expected = self.expected.as_chunks().0;
         let mask = self.mask.as_chunks().0;
-        let short = cpu.is_like(&record[0], &expected[0], &mask[0])
+        // Most records fit two blocks of 64 bytes, and need no comparison of the other two.
+        let first_half_matches = cpu.is_like(&record[0], &expected[0], &mask[0])
             && cpu.is_like(&record[1], &expected[1], &mask[1]);
-        short
+        first_half_matches
             && (self.size <= 2 * BLOCK
-                || cpu.is_like(&record[2], &expected[2], &mask[2])
-                    && cpu.is_like(&record[3], &expected[3], &mask[3]))
+                || (cpu.is_like(&record[2], &expected[2], &mask[2])
+                    && cpu.is_like(&record[3], &expected[3], &mask[3])))
     }
 
     /// Parses a record into its shape. Returns `None` unless the record is valid, has no headers, and has a key and
@@ -87,7 +94,12 @@ impl RecordShape {
     fn of(record: &RecordView) -> Option<Self> {
         let mut rest = &record[..];
         let length = usize::try_from(read_varint(&mut rest)?).ok()?;
-        let size = Some(record.len() - rest.len() + length).filter(|size| *size <= RECORD_BYTES_MAX)?;
+        let size = record.len() - rest.len() + length;
+        if size > RECORD_BYTES_MAX {
+            return None;
+        }
+
+        // At first every bit of the record must match. The steps below clear the bits that may differ.
         let mut mask = [0; RECORD_BYTES_MAX];
         mask[..size].fill(0xff);
         // Skip the attributes.
@@ -98,8 +110,11 @@ impl RecordShape {
         let timestamp_at = position(rest);
         read_varlong(&mut rest)?;
         let delta_at = position(rest);
-        // The offset delta may have at most two bytes.
-        read_varint(&mut rest).filter(|_| position(rest) - delta_at <= 2)?;
+        read_varint(&mut rest)?;
+        let delta_bytes = position(rest) - delta_at;
+        if delta_bytes > 2 {
+            return None;
+        }
         mask[timestamp_at..position(rest)].fill(0x80);
 
         let key_len = usize::try_from(read_varint(&mut rest)?).ok()?;
@@ -108,7 +123,7 @@ impl RecordShape {
         relax_key(key, &mut mask[key_at..][..key_len])?;
         let value_len = read_varint(&mut rest)?;
         let value_at = position(rest);
-        if value_len != -1 {
+        if value_len != NULL_LENGTH {
             let value = rest.split_off(..usize::try_from(value_len).ok()?)?;
             relax_value(value, &mut mask[value_at..][..value.len()])?;
         }
@@ -118,11 +133,11 @@ impl RecordShape {
             key_len: key_len as u32,
             value_len: value_len.max(0).unsigned_abs(),
             gap: (value_at - key_at - key_len) as u8,
-            effect: if value_len == -1 { Effect::Delete } else { Effect::Commit },
+            effect: if value_len == NULL_LENGTH { Effect::Delete } else { Effect::Commit },
             ..Update::NONE
         };
         let shape = Self { expected: *record.first_chunk()?, mask, size, delta_at: delta_at as u8, update };
-        // No headers.
+        // All that may follow the value is a header count of 0.
         (rest == [0]).then_some(shape)
     }
 }
@@ -139,9 +154,12 @@ fn relax_key(key: &[u8], mask: &mut [u8]) -> Option<()> {
         }
         at += 2 + name.len();
     }
+    // Any partition is valid.
     mask[at..].fill(0);
-    // Accept only record type 1, with nothing after the partition.
-    (key[1] == 1 && key.len() == at + size_of_val(&names.partition)).then_some(())
+
+    let record_type = key[1];
+    let ends_after_partition = key.len() == at + size_of_val(&names.partition);
+    (record_type == 1 && ends_after_partition).then_some(())
 }
 
 /// Validates a value, and clears its mask except for the version, the length of the metadata and the tags.
@@ -153,12 +171,15 @@ fn relax_value(value: &[u8], mask: &mut [u8]) -> Option<()> {
 
     OffsetCommit::check(value).ok()?;
     mask[2..].fill(0);
-    match value[1] {
+    let version = value[1];
+    match version {
+        // Version 3 stores the metadata's length in two bytes.
         3 => mask[METADATA_AT..][..2].fill(0xff),
         // Version 4 stores the metadata's length as a varint. Accept it only if that has one byte.
         4 if value[METADATA_AT] < 0x80 => {
             mask[METADATA_AT] = 0xff;
-            // The stored length counts its own byte. The commit time follows the metadata.
+            // The stored length is one more than the metadata's, so it also covers its own byte. The commit time of 8
+            // bytes follows the metadata.
             let tags_at = METADATA_AT + usize::from(value[METADATA_AT]) + 8;
             let tags = TAGS.into_iter().find(|tags| value[tags_at..].starts_with(tags))?;
             mask[tags_at..][..tags.len()].fill(0xff);
@@ -186,8 +207,8 @@ impl Shapes {
         // then has another shape, and the record is parsed.
         let lead = u64::from_be_bytes(*record.first_chunk()?) & LEAD_MASK;
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
-        let lead = lead | u64::from(u16::from_be_bytes(group_length));
-        let slot = &mut self.0[crate::hash::mix(lead) as usize % CACHED_SHAPES];
+        let cache_key = lead | u64::from(u16::from_be_bytes(group_length));
+        let slot = &mut self.0[crate::hash::mix(cache_key) as usize % CACHED_SHAPES];
         match slot {
             Some(shape) if shape.matches(cpu, record) => {}
             _ => replace(slot, record)?,

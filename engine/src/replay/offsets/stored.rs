@@ -81,7 +81,7 @@ impl OffsetRef<'_> {
 /// Offsets in the order of their topics and partitions.
 pub(crate) type SortedOffsets<'a> = Box<dyn Iterator<Item = OffsetRef<'a>> + 'a>;
 
-/// A part of the committed groups.
+/// The part of the committed groups that a query needs in memory.
 #[derive(Clone, Copy)]
 pub(crate) enum Wanted<'a> {
     /// One offset of a group.

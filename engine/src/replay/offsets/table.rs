@@ -1,11 +1,14 @@
 //! The hash table from the keys of `__consumer_offsets` to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight [slots](super::slot), each with the position of a [row](super::row). A row stands
-//! for up to 16 keys that differ only in the partition, and has the position of each key's [cell](super::cell), which
-//! holds its value. A *compact* cell has only the start of the value, and shares the end, the *tail*, with the other
-//! cells of its row. A *full* cell has the whole value, and can also record a tombstone.
+//! A bucket is a cache line of eight [slots](super::slot). A slot has a *tag* of 32 hash bits, and the position of a
+//! [row](super::row). A row stands for up to 16 keys that differ only in the partition. It has a *column* for each,
+//! with the position of the [cell](super::cell) that holds the key's value. The row's *width* is its number of columns.
+//!
+//! A *compact* cell has only the start of the value, and shares the end, the *tail*, with the other cells of its row. A
+//! *full* cell has the whole value, and can also record a tombstone.
 //!
 //! Updates arrive in any order. So each value and tombstone has a *rank*, its log offset plus one, and the higher wins.
+//! A value is *live* unless a tombstone has a higher rank.
 //!
 //! Rows and cells are appended to one buffer, the *arena*. Faulting in its fresh pages is the largest cost of loading a
 //! compacted log. Nothing is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to
@@ -15,9 +18,9 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use super::cell::{self, Cell, Full, ValueBuffer};
-use super::common::{Common, VIEW};
+use super::common::{FastPathTable, VIEW};
 use super::fields::{OffsetRank, UNIT};
-use super::row::{self, COLUMNS, OffsetRow};
+use super::row::{self, COLUMNS, NO_CELL, OffsetRow};
 use super::slot::{self, bucket, position, tag};
 use super::update::{Effect, RecordBuffers, Update};
 use crate::machine::lines::{Lines, WORDS};
@@ -54,6 +57,14 @@ impl Live {
 struct KeyPlace {
     row: usize,
     pointer: usize,
+}
+
+/// The result of searching the buckets for a row.
+struct RowSearch {
+    /// The index of the row's slot. If there is no such row, this is the free slot in which it belongs.
+    slot_index: usize,
+    /// The position of the row in the arena, if it exists.
+    row_at: Option<usize>,
 }
 
 /// A hash table with the keys of one partition. If the partition has several tables, they divide its keys by hash.
@@ -100,8 +111,8 @@ impl OffsetTable {
     }
 
     pub(super) fn row_of(&self, hash: u64, key: &[u8]) -> Option<OffsetRow<'_>> {
-        let (_, found) = self.find(tag(hash), |at| self.row(at).is_for(key));
-        found.map(|at| self.row(at))
+        let search = self.find(tag(hash), |at| self.row(at).is_for(key));
+        search.row_at.map(|at| self.row(at))
     }
 
     /// All rows, in the order of their memory.
@@ -131,33 +142,39 @@ impl OffsetTable {
         OffsetRow::new(&self.arena, at)
     }
 
-    /// Searches for a row. Returns its slot's index and its position, or the index of the first free slot and `None`.
-    fn find(&self, tag: u32, is_row: impl Fn(usize) -> bool) -> (usize, Option<usize>) {
+    /// Searches for a row by linear probing. `is_row` is called with the position of each row that has the tag.
+    fn find(&self, tag: u32, is_row: impl Fn(usize) -> bool) -> RowSearch {
         let slots = self.buckets.flat();
-        let mut number = bucket(tag, self.buckets.len()) * WORDS;
+        let mut slot_index = bucket(tag, self.buckets.len()) * WORDS;
         loop {
-            match slots[number].load(Ordering::Relaxed) {
-                0 => return (number, None),
-                slot if slot as u32 == tag && is_row(position(slot)) => {
-                    return (number, Some(position(slot)));
-                }
-                _ => number = (number + 1) & (slots.len() - 1),
+            let slot = slots[slot_index].load(Ordering::Relaxed);
+            if slot == 0 {
+                return RowSearch { slot_index, row_at: None };
             }
+            let slot_tag = slot as u32;
+            if slot_tag == tag && is_row(position(slot)) {
+                return RowSearch { slot_index, row_at: Some(position(slot)) };
+            }
+            slot_index = (slot_index + 1) & (slots.len() - 1);
         }
     }
 
     /// Lends the table to the [fast path](super::common).
     #[inline(always)]
-    pub(super) fn with_common<T>(&mut self, work: impl FnOnce(&mut Common<'_>) -> T) -> T {
-        let mut common =
-            Common { buckets: &mut self.buckets, arena: &mut self.arena, used: self.used, added_bytes: 0 };
-        let result = work(&mut common);
-        // The fast path adds only compact cells of one unit, each for a new key with a committed offset.
-        let added = (common.used - self.used) / UNIT;
-        self.used = common.used;
+    pub(super) fn with_fast_path<T>(&mut self, work: impl FnOnce(&mut FastPathTable<'_>) -> T) -> T {
+        let mut lent = FastPathTable {
+            buckets: &mut self.buckets,
+            arena: &mut self.arena,
+            used: self.used,
+            added_bytes: 0,
+        };
+        let result = work(&mut lent);
+        // The fast path adds only compact cells of `UNIT` bytes, each for a new key with a committed offset.
+        let added = (lent.used - self.used) / UNIT;
+        self.used = lent.used;
         self.cells += added;
         self.live.offsets += added as u64;
-        self.live.bytes += common.added_bytes as u64;
+        self.live.bytes += lent.added_bytes as u64;
         result
     }
 
@@ -176,13 +193,13 @@ impl OffsetTable {
         let update = &updates[0];
         let key = update.key(buffers);
         let tag = tag(update.hash);
-        let (number, found) = self.find(tag, |at| self.row(at).is_for(key));
-        let at = match found {
+        let RowSearch { slot_index, row_at } = self.find(tag, |at| self.row(at).is_for(key));
+        let at = match row_at {
             Some(at) if row::column(update.last_byte) < self.row(at).width() => return Ok(at),
             Some(at) => self.widen(at)?,
             None => {
-                let run = updates.iter().take(COLUMNS).take_while(|next| next.hash == update.hash);
-                let width = run.map(|next| row::column(next.last_byte) + 1).fold(0, usize::max);
+                let same_row = updates.iter().take(COLUMNS).take_while(|next| next.hash == update.hash);
+                let width = same_row.map(|next| row::column(next.last_byte) + 1).fold(0, usize::max);
                 let at = self.allocate(row::size(key.len(), width))?;
                 row::write_new(&mut self.arena[at..self.used], key);
                 self.rows += 1;
@@ -190,7 +207,7 @@ impl OffsetTable {
             }
         };
 
-        self.buckets.flat()[number].store(slot::new(tag, at), Ordering::Relaxed);
+        self.buckets.flat()[slot_index].store(slot::new(tag, at), Ordering::Relaxed);
         Ok(at)
     }
 
@@ -217,6 +234,7 @@ impl OffsetTable {
         let place = KeyPlace { row, pointer: row + row::pointer_of(update) };
         let key = update.key(buffers);
         let rank = OffsetRank::of(update.offset);
+        // Count each value once. A `LateCommit` was already counted while its transaction was open.
         if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
             row::count_value(&mut self.arena[row..]);
         }
@@ -224,12 +242,13 @@ impl OffsetTable {
             Effect::Commit | Effect::LateCommit => self.commit(place, key, rank, update.value(buffers))?,
             Effect::Uncommitted => row::note_uncommitted(&mut self.arena[row..], rank),
             Effect::Delete => self.delete(place, key, rank)?,
+            // A copy of this update waits for its transaction's marker.
             Effect::Held => {}
         }
         Ok(())
     }
 
-    /// The position of a key's cell, which is 0 if it has none, and the cell.
+    /// The position of a key's cell, or `NO_CELL`, and the cell.
     #[inline(always)]
     fn cell(&self, place: KeyPlace) -> (usize, Cell<'_>) {
         let at = row::read_pointer(&self.arena, place.pointer);
@@ -238,6 +257,7 @@ impl OffsetTable {
 
     /// Stores a committed value, unless the key has a later one.
     fn commit(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank, value: &[u8]) -> io::Result<()> {
+        // The first value with a tail gives the row its tail.
         if let Some((_, Some(tail))) = cell::split(value) {
             row::offer_tail(&mut self.arena[place.row..], tail);
         }
@@ -246,18 +266,19 @@ impl OffsetTable {
             return Ok(());
         }
 
-        let before = cell.live_len();
+        let len_before = cell.live_len();
         let tombstone_rank = cell.tombstone_rank();
         match self.row(place.row).head_of(value) {
             // Write a compact cell only if the key has no cell or a compact one. A full cell must stay full, because a
             // compact one could record neither its larger size nor its tombstone.
-            Some(head) if at == 0 || cell.is_compact() => {
-                let at = if at == 0 { self.new_cell(place, UNIT)? } else { at };
+            Some(head) if at == NO_CELL || cell.is_compact() => {
+                let at = if at == NO_CELL { self.new_cell(place, UNIT)? } else { at };
                 cell::write_compact(&mut self.arena[at..], rank, head, value.len());
             }
             _ => self.write_full(place, Full { value_rank: rank, tombstone_rank, value })?,
         }
-        self.live.change(key, before, (rank > tombstone_rank).then_some(value.len()));
+        let len_after = (rank > tombstone_rank).then_some(value.len());
+        self.live.change(key, len_before, len_after);
         Ok(())
     }
 
@@ -269,18 +290,22 @@ impl OffsetTable {
         }
 
         let value_rank = cell.value_rank();
-        let before = cell.live_len();
-        // The value survives if it is later than the tombstone, and was only applied first.
-        let after = before.filter(|_| value_rank > rank);
-        if at == 0 || cell.is_compact() {
+        let len_before = cell.live_len();
+        // The value survives if it is later in the log than the tombstone, although it was applied first.
+        let len_after = if value_rank > rank { len_before } else { None };
+        if at == NO_CELL || cell.is_compact() {
             // Only a full cell can record a tombstone. Write one, with the value if it survives.
-            let kept = after.and_then(|_| Some(cell.live(&mut ValueBuffer::default())?.1.to_vec()));
-            let value = kept.as_deref().unwrap_or_default();
+            let surviving_value = if len_after.is_some() {
+                cell.live(&mut ValueBuffer::default()).map(|(_, value)| value.to_vec())
+            } else {
+                None
+            };
+            let value = surviving_value.as_deref().unwrap_or_default();
             self.write_full(place, Full { value_rank, tombstone_rank: rank, value })?;
         } else {
             cell::set_tombstone(&mut self.arena[at..], rank);
         }
-        self.live.change(key, before, after);
+        self.live.change(key, len_before, len_after);
         Ok(())
     }
 
@@ -292,7 +317,7 @@ impl OffsetTable {
         if needed > size {
             // Growing by half bounds the space of all abandoned copies to twice the cell's.
             size = needed.max((size + size / 2).next_multiple_of(UNIT));
-            let had_cell = at != 0;
+            let had_cell = at != NO_CELL;
             at = self.new_cell(place, size)?;
             // `new_cell` has counted a new key. Undo that if the key only moved to a larger cell.
             self.cells -= usize::from(had_cell);
@@ -315,6 +340,7 @@ impl OffsetTable {
     fn allocate(&mut self, size: usize) -> io::Result<usize> {
         debug_assert!(size.is_multiple_of(UNIT));
         let end = self.used + size;
+        // The fast path reads `VIEW` bytes from the start of any row or cell, so keep that many spare.
         if end + VIEW > self.arena.len() {
             self.grow_arena(end + VIEW)?;
         }
@@ -334,8 +360,10 @@ impl OffsetTable {
         let larger = Lines::populated(2 * self.buckets.len())?;
         let old = std::mem::replace(&mut self.buckets, larger);
         for slot in old.flat().iter().map(|slot| slot.load(Ordering::Relaxed)).filter(|slot| *slot != 0) {
-            // Accepting no row makes `find` return the first free slot.
-            self.buckets.flat()[self.find(slot as u32, |_| false).0].store(slot, Ordering::Relaxed);
+            // The search accepts no row, so it ends at the first free slot for this tag.
+            let slot_tag = slot as u32;
+            let free_slot = self.find(slot_tag, |_| false).slot_index;
+            self.buckets.flat()[free_slot].store(slot, Ordering::Relaxed);
         }
         Ok(())
     }

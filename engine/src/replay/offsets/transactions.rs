@@ -9,6 +9,17 @@
 //!
 //! Adjacent spans are joined as soon as both exist, so memory depends on the open transactions and not on the length of
 //! the log. The functions here return `None` only if copies of records would exceed 4 GiB.
+//!
+//! An update's *effect* tells the map of offsets what to do. The map counts every value in the log exactly once, even
+//! if the value is aborted or superseded:
+//!
+//! | effect | the map |
+//! |---|---|
+//! | `Commit` | counts the value and stores it |
+//! | `Uncommitted` | only counts the value |
+//! | `LateCommit` | only stores the value, which it has already counted as `Uncommitted` |
+//! | `Delete` | records the tombstone, which never waits for a marker |
+//! | `Held` | does not get the update; this effect marks the entries to remove from a list |
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -59,17 +70,18 @@ impl Copies {
         self.bytes.clear();
     }
 
-    /// Copies updates whose records are consecutive in one buffer. `effect` gives each copy its effect, or `None` to
-    /// drop it. Returns `None` if the copies would exceed 4 GiB.
+    /// Copies updates whose records are consecutive in one buffer. `new_effect` maps an update's effect to that of its
+    /// copy, or to `None` to drop the update. Returns `None` if the copies would exceed 4 GiB.
     fn add(
         &mut self,
         updates: &[Update],
         buffers: &RecordBuffers<'_>,
-        effect: impl Fn(Effect) -> Option<Effect>,
+        new_effect: impl Fn(Effect) -> Option<Effect>,
     ) -> Option<()> {
         let (Some(first), Some(last)) = (updates.first(), updates.last()) else { return Some(()) };
         let bytes = &buffers[usize::from(first.is_copied)][first.key_at as usize..last.end()];
         u32::try_from(self.bytes.len() + bytes.len()).ok()?;
+        // The distance by which each key's position changes. It wraps if the new position is lower.
         let shift = (self.bytes.len() as u32).wrapping_sub(first.key_at);
         self.bytes.extend_from_slice(bytes);
 
@@ -81,7 +93,7 @@ impl Copies {
         for update in &mut self.updates[start..] {
             update.key_at = update.key_at.wrapping_add(shift);
             update.is_copied = true;
-            update.effect = effect(update.effect).unwrap_or(Effect::Held);
+            update.effect = new_effect(update.effect).unwrap_or(Effect::Held);
             has_dropped |= update.effect == Effect::Held;
         }
         if has_dropped {
@@ -105,7 +117,7 @@ impl Ended {
     }
 
     /// Keeps the buffers of an ended transaction for reuse, within the limits.
-    fn keep(&mut self, mut buffers: Copies) {
+    fn recycle(&mut self, mut buffers: Copies) {
         if self.spare.len() < SPARE_MAX && buffers.bytes.capacity() <= SPARE_BYTES_MAX {
             buffers.clear();
             self.spare.push(buffers);
@@ -116,6 +128,7 @@ impl Ended {
 /// A transaction whose marker has not been found.
 #[derive(Debug)]
 pub(super) struct UndecidedTransaction {
+    /// Its first batch.
     pub(super) first: DataBatch,
     /// The epoch of its last batch.
     pub(super) producer_epoch: i16,
@@ -130,30 +143,44 @@ impl UndecidedTransaction {
         Self { first: first.clone(), producer_epoch: first.producer_epoch, held, distinct: 0 }
     }
 
-    /// Adds the transaction's updates to `ended`, as committed or as aborted.
-    fn end(&self, commits: bool, ended: &mut Ended) -> Option<()> {
-        // After an abort, a value is only counted. A `LateCommit` was counted before, so it is dropped.
-        let aborted = |effect| (effect == Effect::Commit).then_some(Effect::Uncommitted);
+    /// Copies the held updates to `ended`, from where they are applied: as committed values, or else only to be
+    /// counted.
+    fn copy_to(&self, ended: &mut Ended, is_committed: bool) -> Option<()> {
+        // A value that is not committed is only counted. A `LateCommit` was counted before, so it is dropped.
+        let count_only = |effect| (effect == Effect::Commit).then_some(Effect::Uncommitted);
         ended.copies.add(&self.held.updates, &self.held.buffers(), |effect| {
-            if commits { Some(effect) } else { aborted(effect) }
+            if is_committed { Some(effect) } else { count_only(effect) }
         })
     }
 
-    /// Keeps only the last value of each key, which bounds the memory of a long transaction. All values so far are
-    /// first passed to `ended` as uncommitted, so that the table counts them.
+    /// Keeps only the last value of each key, which bounds the memory of a long transaction.
     fn remove_repeated(&mut self, ended: &mut Ended) -> Option<()> {
-        self.end(false, ended)?;
+        // The map must also count the values that are about to be removed. So let it count all values now.
+        let is_committed = false;
+        self.copy_to(ended, is_committed)?;
+
+        // Sort the newest value of each key first, because that is the one that `dedup_by_key` keeps.
         let Copies { mut updates, bytes } = std::mem::take(&mut self.held);
         let buffers = [&[], &bytes[..]];
         updates.sort_unstable_by_key(|update| (update.hash, update.key(&buffers), Reverse(update.offset)));
         updates.dedup_by_key(|update| update.key(&buffers));
         self.distinct = updates.len();
+
+        // The remaining records are no longer consecutive, so copy them one at a time. They have now been counted.
         updates.chunks(1).try_for_each(|update| self.held.add(update, &buffers, |_| Some(Effect::LateCommit)))
     }
 
     fn bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&self.held.updates[..]) + self.held.bytes.len()
     }
+}
+
+/// Where a span starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SpanStart {
+    /// After a part of the log that has not arrived yet.
+    AfterGap,
+    LogStart,
 }
 
 /// What a range of the log leaves undecided.
@@ -200,13 +227,17 @@ impl LogSpan {
                     span.first_markers.insert(*producer_id, *committed);
                 }
                 ProducerEvent::Data(batch) => match span.first_markers.get(&batch.producer_id) {
+                    // The transaction commits, so its values keep their effect.
                     Some(true) => {}
+                    // The transaction aborts.
                     Some(false) => set_effect(&mut updates[batch.updates.clone()], Effect::Uncommitted),
+                    // The marker is not in this chunk.
                     None => undecided.push(batch),
                 },
             }
         }
 
+        // Move the values of the undecided batches to the span, in log order. `undecided` is in reverse order.
         span.open.reserve(undecided.len());
         let first_held = undecided.last().map_or(updates.len(), |batch| batch.updates.start);
         for batch in undecided.into_iter().rev() {
@@ -215,9 +246,10 @@ impl LogSpan {
                 .entry(batch.producer_id)
                 .or_insert_with(|| UndecidedTransaction::new(batch, ended.spare.pop().unwrap_or_default()));
             open.producer_epoch = batch.producer_epoch;
-            let updates = &mut updates[batch.updates.clone()];
-            open.held.add(updates, buffers, |effect| (effect == Effect::Commit).then_some(effect))?;
-            set_effect(updates, Effect::Held);
+            let batch_updates = &mut updates[batch.updates.clone()];
+            let values_only = |effect: Effect| (effect == Effect::Commit).then_some(effect);
+            open.held.add(batch_updates, buffers, values_only)?;
+            set_effect(batch_updates, Effect::Held);
         }
 
         updates.extract_if(first_held.., |update| update.effect == Effect::Held).for_each(drop);
@@ -225,22 +257,25 @@ impl LogSpan {
         Some(span)
     }
 
-    /// Extends the span by a later one, and adds the updates that this decides to `ended`. `is_first` says that this
-    /// span starts with the log.
-    fn join(&mut self, next: Self, is_first: bool, ended: &mut Ended) -> Option<()> {
+    /// Extends the span by a later one, and adds the updates that this decides to `ended`. `start` is where `self`
+    /// starts.
+    fn join(&mut self, next: Self, start: SpanStart, ended: &mut Ended) -> Option<()> {
         self.addresses.end = next.addresses.end;
-        for (producer_id, commits) in next.first_markers {
+
+        // The first markers of the later span end the open transactions of this one.
+        for (producer_id, is_committed) in next.first_markers {
             if let Some(open) = self.open.remove(&producer_id) {
                 self.bytes -= open.bytes();
-                open.end(commits, ended)?;
-                ended.keep(open.held);
+                open.copy_to(ended, is_committed)?;
+                ended.recycle(open.held);
             }
-            // The first span need not keep markers, because no commits precede it.
-            if !is_first {
-                self.first_markers.entry(producer_id).or_insert(commits);
+            // Keep the marker only if earlier commits can still arrive.
+            if start == SpanStart::AfterGap {
+                self.first_markers.entry(producer_id).or_insert(is_committed);
             }
         }
 
+        // Each open transaction of the later span is either new, or continues one that is still open in this span.
         for (producer_id, later) in next.open {
             let open = match self.open.entry(producer_id) {
                 Entry::Vacant(entry) => entry.insert(later),
@@ -248,7 +283,9 @@ impl LogSpan {
                     let open = entry.into_mut();
                     self.bytes -= open.bytes();
                     open.producer_epoch = later.producer_epoch;
-                    open.held.add(&later.held.updates, &later.held.buffers(), Some)?;
+                    let same_effect = Some;
+                    open.held.add(&later.held.updates, &later.held.buffers(), same_effect)?;
+                    // Waiting until the updates have doubled keeps the amortized cost of sorting them low.
                     if open.held.updates.len() > 2 * open.distinct {
                         open.remove_repeated(ended)?;
                     }
@@ -289,24 +326,36 @@ impl TransactionSpans {
         if start == end {
             return Some(());
         }
+
         if let Some(next) = self.later.remove(&end) {
-            span.join(next, false, ended)?;
+            span.join(next, SpanStart::AfterGap, ended)?;
         }
-        match self.later.range_mut(..start).next_back() {
-            Some((_, before)) if before.addresses.end == start => before.join(span, false, ended)?,
-            _ if self.first.addresses.end == start => self.first.join(span, true, ended)?,
-            _ => _ = self.later.insert(start, span),
+
+        if let Some((_, previous)) = self.later.range_mut(..start).next_back()
+            && previous.addresses.end == start
+        {
+            return previous.join(span, SpanStart::AfterGap, ended);
         }
+        if self.first.addresses.end == start {
+            return self.first.join(span, SpanStart::LogStart, ended);
+        }
+        self.later.insert(start, span);
         Some(())
     }
 
     /// Joins all spans, across any ranges that were not read, and takes out the open transactions, without repeated
     /// keys.
     pub(super) fn finish(&mut self, ended: &mut Ended) -> Option<Vec<UndecidedTransaction>> {
-        std::mem::take(&mut self.later)
-            .into_values()
-            .try_for_each(|span| self.first.join(span, true, ended))?;
-        self.first.open.drain().map(|(_, mut open)| open.remove_repeated(ended).map(|()| open)).collect()
+        for span in std::mem::take(&mut self.later).into_values() {
+            self.first.join(span, SpanStart::LogStart, ended)?;
+        }
+
+        let mut still_open = Vec::new();
+        for (_, mut open) in self.first.open.drain() {
+            open.remove_repeated(ended)?;
+            still_open.push(open);
+        }
+        Some(still_open)
     }
 
     /// The memory of the held commits and markers.

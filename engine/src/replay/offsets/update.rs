@@ -12,8 +12,10 @@ pub(super) enum Effect {
     Commit,
     /// An aborted value, or one whose marker has not been found. It is only counted.
     Uncommitted,
-    /// A committed value that was already counted as uncommitted, and must not be counted again.
+    /// A committed value that was already counted as uncommitted, while its transaction was open. It is stored, but not
+    /// counted again.
     LateCommit,
+    /// A tombstone.
     Delete,
     /// Moved to its open transaction, and not to be applied now.
     Held,
