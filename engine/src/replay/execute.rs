@@ -1,8 +1,9 @@
 //! The second step of a *load*, which replays the partitions of a coordinator's log into maps. The first step has made
 //! a plan, with one job per partition. This step runs the scheduler on the plan's threads.
 //!
-//! The workers send each partition's *outcome*, which is its map or the reason for refusing it, to the calling thread.
-//! That thread collects the outcomes and reports the progress, so the observer never runs on a worker.
+//! A partition's *outcome* is its map, or the reason for refusing it. A worker *publishes* an outcome by sending it to
+//! the calling thread. That thread collects the outcomes and reports the progress, so the caller's observer never runs
+//! on a worker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
@@ -24,8 +25,8 @@ use crate::hash::IdHasher;
 use crate::pool::{for_each_on_threads, run_on_pool};
 use crate::scan::{Cancel, LoadContext, MapBudget, Mappings, ScanConfig, Totals};
 
-/// Work on an outcome after it is published, such as counting its live bytes. It gets the scan's mappings of the log,
-/// unless the partition was reloaded.
+/// Work on an outcome after it is published, such as counting its live bytes. The function gets the memory mappings
+/// through which the log was scanned. It gets `None` if the scan failed to start, or was repeated on a new listing.
 type Revisit<O> = fn(&O, Option<&Mappings<'_>>, &Cancel);
 
 /// What the caller does with the outcomes during the load.
@@ -70,10 +71,13 @@ pub(super) fn execute<K: LogKind>(
 
 /// The threads that run a load.
 enum Workers {
+    /// The threads of the plan. The tracing span `preparing` ends when they have work.
     Planned { preparing: EnteredSpan },
+    /// The calling thread, as a fallback if the pool cannot be started.
     Caller,
 }
 
+/// Makes one attempt at the load: sets up the scheduler, runs it on `workers`, and collects the outcomes.
 fn execute_on<K: LogKind>(
     workers: Workers,
     kind: &K,
@@ -89,6 +93,7 @@ fn execute_on<K: LogKind>(
     let settings = plan.settings;
     let bytes_total = plan.bytes();
     let budget = &MapBudget::new(settings.memory_budget);
+    // The live bytes can be added up from the sizes of the batches, if there is memory to keep those sizes.
     let keeps_sizes =
         settings.live_bytes == LiveBytesCount::DuringLoad && BatchSizes::fit(bytes_total, budget);
     let context = LoadContext {
@@ -119,16 +124,20 @@ fn execute_on<K: LogKind>(
         tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }
 
-    // Starting a pool takes longer than scanning a short tail. `is_covered` means that nothing is left to scan.
-    let is_short = plan.threads == 1 && (is_open_log || plan.is_covered) && callbacks.revisit.is_none();
+    // Starting a pool takes longer than a short load. A one-thread load is expected to be short if it reads a log that
+    // this process has open, or if checkpoints or an earlier load cover everything, so that nothing is left to scan.
+    let expects_little_to_scan = is_open_log || plan.is_covered;
+    let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.revisit.is_none();
+    // A standby coordinator keeps its map current by loading the new end of its open log again and again. A log line
+    // for each of those loads would flood the output.
+    let is_tail_load = is_short && is_open_log;
     let mut collector = Collector {
         plan,
         context: &context,
         scheduler: &scheduler,
         callbacks,
         bytes_total,
-        // A standby loads the tail of its log again and again, which would flood the log output.
-        logs_outcomes: !(is_short && is_open_log),
+        logs_outcomes: !is_tail_load,
         published: Vec::with_capacity(plan.jobs.len()),
         elapsed: Duration::ZERO,
     };
@@ -146,13 +155,14 @@ fn execute_on<K: LogKind>(
     Ok(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() })
 }
 
-/// The calling thread's part of a load.
+/// The calling thread's part of a load: it runs the workers, receives their outcomes and informs the observer.
 struct Collector<'a, 's, 'c, K: LogKind> {
     plan: &'a Plan<'a, K>,
     context: &'a LoadContext<'a>,
     scheduler: &'a LoadScheduler<'s, K>,
     callbacks: &'a mut Callbacks<'c, K::Outcome>,
     bytes_total: u64,
+    /// Whether to write a log line for each outcome.
     logs_outcomes: bool,
     published: Vec<Published<K::Outcome>>,
     /// When the last outcome arrived.
@@ -168,10 +178,10 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
-            // Each thread must run exactly one scheduler loop. A thread that helps to grow a hash table runs the pool's
-            // pending tasks, and would be stuck in a second loop if it found one among them. So the loops are
-            // broadcast, which rules out stealing, and the barrier holds them back until every thread has started its
-            // own.
+            // Each thread must run exactly one scheduler loop. While a thread helps to grow a hash table, it also runs
+            // the pool's pending tasks. If one of those were a second scheduler loop, the thread would be stuck in it.
+            // Two things prevent that. The loops are broadcast, so no thread can steal another thread's loop. And the
+            // barrier holds every loop back until all threads have started theirs, so no loop is still pending.
             let all_running = Barrier::new(threads);
             rayon::broadcast(|_| {
                 all_running.wait();
@@ -179,6 +189,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
             });
         };
 
+        // `load` runs on the pool, while the closure below runs on this thread.
         let mut preparing = Some(preparing);
         run_on_pool(threads, Box::new(load), &mut || {
             // If the observer panics, the workers stop early.
@@ -212,7 +223,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         let scheduler = self.scheduler;
         let (sender, receiver) = channel::unbounded();
         // With nothing to scan, loading a partition is about as much work as listing it. So use as many threads as the
-        // listing did.
+        // listing did, each with one scheduler loop.
         let loops =
             if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
         for_each_on_threads(loops, loops, &|_| scheduler.load(&sender));

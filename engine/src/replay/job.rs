@@ -1,6 +1,10 @@
-//! A *job* is one partition to load: the chosen replica, its listed segments, and the part that need not be scanned.
+//! A *job* is one partition whose log is to be replayed into a map. It has the chosen replica, the segments of that
+//! replica, and the part of the log that need not be scanned.
 //!
 //! The segments are listed once, with their sizes. The scan reads exactly that listing, even if the log keeps growing.
+//!
+//! A partition that cannot be loaded is *refused*: the caller gets an error for it, and the other partitions still
+//! load.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ pub(super) enum LogOrigin<'a> {
     /// The files in a log directory.
     Directory {
         log_dir: &'a LogDir,
-        /// Whether this process has the log open.
+        /// Whether this process owns the log, so that the directory's lock is not that of a running broker.
         is_own: bool,
         /// Whether to stop at the offset up to which the partition is flushed and replicated.
         durable_only: bool,
@@ -59,9 +63,11 @@ pub(super) struct PartitionJob<'a, C> {
     pub(super) origin: LogOrigin<'a>,
     /// Opens only the files that were listed.
     pub(super) storage: Arc<dyn Storage>,
+    /// The start of the log whose state is already known, and which the scan skips.
     pub(super) covered: C,
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,
+    /// Warnings for the caller, such as files that were ignored.
     pub(super) notices: Vec<Notice>,
     /// The segments, unless the partition was refused before the scan.
     pub(super) listing: Option<Arc<LogListing>>,
@@ -91,45 +97,52 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
         notices: Result<Vec<Notice>, Error>,
         begun: Instant,
     ) -> Self {
-        let mut storage = origin.storage();
-        let listed = notices.and_then(|notices| match origin {
-            LogOrigin::Directory { log_dir, is_own, durable_only, until } => {
-                let mut pinned =
-                    log_dir.pin_with(partition, log_dir.is_held() && !is_own, Lengths::OfLogs)?;
-                storage = pinned.storage;
-                let durable_end = log_dir.durable_offset(&pinned.snapshot).filter(|_| durable_only);
-                if let Some(end) = durable_end.into_iter().chain(until).min() {
-                    truncate(&*storage, &mut pinned.snapshot, end)?;
-                }
-                Ok((pinned.snapshot, [notices, pinned.notices].concat()))
-            }
-            LogOrigin::Open(log) => {
-                storage = Arc::new(log.files.clone());
-                Ok((log.wanted()?, notices))
-            }
-        });
-
-        let addressed = listed.and_then(|(listing, notices)| {
-            let addresses = Addresses::of(&listing)?;
-            Ok((Arc::new(listing), addresses, notices))
-        });
-        let (listing, addresses, notices, refusal) = match addressed {
-            Ok((listing, addresses, notices)) => (Some(listing), addresses, notices, None),
-            Err(error) => (None, Addresses::default(), Vec::new(), Some(error)),
-        };
-
-        Self {
+        let mut job = Self {
             origin,
-            storage,
+            storage: origin.storage(),
             covered: C::default(),
             topic_partition: partition.topic_partition.clone(),
             directory: partition.path.clone(),
-            notices,
-            listing,
-            addresses,
-            refusal: Mutex::new(refusal),
-            open: begun.elapsed(),
-        }
+            notices: Vec::new(),
+            listing: None,
+            addresses: Addresses::default(),
+            refusal: Mutex::new(None),
+            open: Duration::ZERO,
+        };
+
+        let listed = notices.and_then(|notices| job.list_segments(partition, notices));
+        *job.refusal.get_mut() = listed.err();
+        job.open = begun.elapsed();
+        job
+    }
+
+    /// Fills in the job's storage, listing, addresses and notices. After an error, the job still has no listing.
+    fn list_segments(&mut self, partition: &PartitionDir, mut notices: Vec<Notice>) -> Result<(), Error> {
+        let listing = match self.origin {
+            LogOrigin::Directory { log_dir, is_own, durable_only, until } => {
+                let is_broker_running = log_dir.is_held() && !is_own;
+                // Pinning lists the segments, and returns a storage that reads exactly those files.
+                let mut pinned = log_dir.pin_with(partition, is_broker_running, Lengths::OfLogs)?;
+                self.storage = pinned.storage;
+
+                // The load stops at the durable end or at `until`, whichever is lower.
+                let durable_end = if durable_only { log_dir.durable_offset(&pinned.snapshot) } else { None };
+                if let Some(end) = durable_end.into_iter().chain(until).min() {
+                    shorten_listing(&*self.storage, &mut pinned.snapshot, end)?;
+                }
+                notices.extend(pinned.notices);
+                pinned.snapshot
+            }
+            LogOrigin::Open(log) => {
+                self.storage = Arc::new(log.files.clone());
+                log.wanted()?
+            }
+        };
+
+        self.addresses = Addresses::of(&listing)?;
+        self.listing = Some(Arc::new(listing));
+        self.notices = notices;
+        Ok(())
     }
 
     /// The bytes to replay.
@@ -139,7 +152,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
 
     /// The load's shared context, with this partition's storage and I/O mode.
     pub(super) fn context<'c>(&'c self, shared: &LoadContext<'c>) -> LoadContext<'c> {
-        // Mapping and direct I/O pay off only for whole segments.
+        // A resumed scan starts in the middle of the log. Mapping and direct I/O pay off only for whole segments.
         let io = if self.covered.end().is_resumed() { IoUsed::Pread } else { shared.io };
         LoadContext { storage: &*self.storage, io, config: shared.config.clone(), ..*shared }
     }
@@ -149,11 +162,13 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
     /// # Errors
     /// The reason for refusing the partition before its scan. Only the first call gets it.
     pub(super) fn take_range(&self, context: &LoadContext<'_>) -> Result<LogRange<'_>, Error> {
-        match &self.listing {
-            Some(_) if context.is_stopped() => Err(Error::Cancelled),
-            Some(listing) => Ok(LogRange { listing, addresses: &self.addresses, start: self.covered.end() }),
-            None => Err(self.refusal.lock().take().unwrap_or(Error::Cancelled)),
+        let Some(listing) = &self.listing else {
+            return Err(self.refusal.lock().take().unwrap_or(Error::Cancelled));
+        };
+        if context.is_stopped() {
+            return Err(Error::Cancelled);
         }
+        Ok(LogRange { listing, addresses: &self.addresses, start: self.covered.end() })
     }
 
     /// Whether a load failed because the log was compacted, or truncated by a running broker, after it was listed.
@@ -177,16 +192,10 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
         let LogOrigin::Directory { log_dir, is_own: false, until: None, .. } = self.origin else {
             return Ok(());
         };
-        let Some(missing) = log_dir.missing_after_scan(
-            &*self.storage,
-            log,
-            stats.log_end_offset,
-            stats.gaps > 0,
-            segment_ends,
-        )?
-        else {
-            return Ok(());
-        };
+        let has_gaps = stats.gaps > 0;
+        let missing =
+            log_dir.missing_after_scan(&*self.storage, log, stats.log_end_offset, has_gaps, segment_ends)?;
+        let Some(missing) = missing else { return Ok(()) };
 
         if !lenient {
             return Err(Error::MissingRecords(Box::new(missing)));
@@ -209,7 +218,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
 
 /// Shortens a listing so that it has no batch with an offset at or after `end`. No file is changed. Corruption is left
 /// for the scan to report.
-fn truncate(storage: &dyn Storage, log: &mut LogListing, end: Offset) -> Result<(), Error> {
+fn shorten_listing(storage: &dyn Storage, log: &mut LogListing, end: Offset) -> Result<(), Error> {
     let end = end.max(log.log_start_offset());
     log.segments.retain(|segment| segment.base_offset <= end);
     let Some(last) = log.segments.last_mut() else { return Ok(()) };

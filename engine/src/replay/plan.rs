@@ -1,7 +1,11 @@
-//! The first step of a load: deciding which partitions to scan, in which order, and with which threads and I/O mode.
+//! The first step of a *load*, which replays the partitions of a coordinator's log into maps. This step decides which
+//! partitions to scan, in which order, and with which threads and I/O mode.
 //!
 //! Each partition becomes a [`PartitionJob`] with its listed segments. Planning reads no batch, except to check a
 //! checkpoint or to find the durable end of a log.
+//!
+//! A checkpoint or an earlier load may already have the state of the start of a log. That part is *covered*, and the
+//! scan *resumes* after it.
 
 use std::time::Instant;
 
@@ -47,7 +51,8 @@ impl<'a, K: LogKind> Plan<'a, K> {
         started: Instant,
         cancel: &Cancel,
     ) -> Result<Self, Error> {
-        // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
+        // A running broker holds the lock of its directory. It may truncate a segment, and reading a mapping of that
+        // segment would then raise SIGBUS. So refuse to map the logs of such a directory.
         let locked = directories.iter().find(|directory| directory.is_held() && !settings.is_own);
         if let (IoChoice::Mmap, Some(locked)) = (settings.io, locked) {
             return Err(Error::HeldByBroker { path: locked.root().to_path_buf() });
@@ -63,11 +68,7 @@ impl<'a, K: LogKind> Plan<'a, K> {
 
         let bytes_to_scan: u64 = jobs.iter().map(PartitionJob::bytes).sum();
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
-        // A thread scans one chunk of the log at a time, so more threads than chunks would have nothing to do. Each
-        // partition can end with a partial chunk.
-        let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
-        let chunks = whole_chunks.saturating_add(jobs.len());
-        let threads = if is_covered { 1 } else { settings.threads.get().min(chunks) };
+        let threads = if is_covered { 1 } else { useful_threads(settings, bytes_to_scan, jobs.len()) };
 
         let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
         let paths = || jobs.iter().flat_map(PartitionJob::segments).map(|segment| segment.path.as_path());
@@ -95,6 +96,15 @@ impl<'a, K: LogKind> Plan<'a, K> {
     pub(super) fn bytes(&self) -> u64 {
         self.jobs.iter().filter_map(|job| Some(job.listing.as_ref()?.bytes())).sum()
     }
+}
+
+/// The configured number of threads, or fewer if there is not enough work for them. A thread scans one *chunk* of
+/// `chunk_bytes` at a time, so more threads than chunks would have nothing to do.
+fn useful_threads(settings: &LoadSettings, bytes_to_scan: u64, partitions: usize) -> usize {
+    let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
+    // Each partition can end with a partial chunk.
+    let chunks = whole_chunks.saturating_add(partitions);
+    settings.threads.get().min(chunks)
 }
 
 /// The job for a log that this process has open. `K::resume` lets it skip what a checkpoint or an earlier load covers.
@@ -138,7 +148,8 @@ fn list_partitions<'a, K: LogKind>(
         let begun = Instant::now();
         let ((log_dir, partition), notices) = match cluster.authoritative(name) {
             Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
-            // The job still needs a directory, so name the first replica. The job carries the error.
+            // No replica could be chosen, and the job will report that error. It still needs a directory to name, so
+            // it gets that of the first replica.
             Err(error) => (cluster.replicas(name)[0], Err(error)),
         };
         let origin = LogOrigin::Directory {
@@ -173,29 +184,31 @@ fn sort(jobs: &mut [PartitionJob<'_, impl Covered>], settings: &LoadSettings) {
 
 /// Samples how much of the log is in the page cache. The time counts as part of opening the sampled partitions.
 fn sample_cache(storage: &dyn Storage, jobs: &mut [PartitionJob<'_, impl Covered>]) -> Cache {
+    // Each segment, with the index of its job.
     let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
-    for (number, job) in jobs.iter().enumerate() {
-        files.extend(job.segments().map(|segment| (number, segment.clone())));
+    for (job_index, job) in jobs.iter().enumerate() {
+        files.extend(job.segments().map(|segment| (job_index, segment.clone())));
     }
 
-    let (sampled, samples) =
-        io_mode::samples(files.len(), files.iter().map(|(_, segment)| segment.len).sum());
-    let mut found = None;
-    for (number, segment) in sampled.map(|file| &files[file]) {
+    let total_bytes: u64 = files.iter().map(|(_, segment)| segment.len).sum();
+    let (sampled_files, pages_per_file) = io_mode::samples(files.len(), total_bytes);
+    // The state that all files have had so far.
+    let mut common_state = None;
+    for (job_index, segment) in sampled_files.map(|file| &files[file]) {
         let begun = Instant::now();
-        let cache = io_mode::residency(storage, &segment.path, segment.len, samples);
-        jobs[*number].open += begun.elapsed();
-        if cache == Cache::Mixed || found.is_some_and(|found| found != cache) {
+        let cache = io_mode::residency(storage, &segment.path, segment.len, pages_per_file);
+        jobs[*job_index].open += begun.elapsed();
+        if cache == Cache::Mixed || common_state.is_some_and(|earlier| earlier != cache) {
             return Cache::Mixed;
         }
-        found = Some(cache);
+        common_state = Some(cache);
     }
 
-    match found {
-        Some(cache) => cache,
-        // No segment was sampled. A partition that resumes from a checkpoint still has records after it to read, and
-        // those are not sampled, so the state of the cache is unknown.
-        None if jobs.iter().any(|job| job.covered.end().is_resumed()) => Cache::Mixed,
-        None => Cache::Warm,
+    if let Some(cache) = common_state {
+        return cache;
     }
+    // No segment was sampled. The segments of a partition that resumes are never sampled, although it may have records
+    // to read. With such a partition, the state of the cache is unknown. Without one, there is nothing to read.
+    let any_resumes = jobs.iter().any(|job| job.covered.end().is_resumed());
+    if any_resumes { Cache::Mixed } else { Cache::Warm }
 }

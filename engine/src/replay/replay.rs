@@ -1,4 +1,6 @@
-//! [`Replay`], the builder that configures a load and runs it.
+//! [`Replay`], the builder that configures a *load* and runs it. A load scans the partitions of a coordinator's log,
+//! and builds for each a *map* of the newest record of every key. A map is *published* when it is handed to the caller.
+//! A partition that cannot be loaded is *refused*, and the others still load.
 //!
 //! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and
 //! report.
@@ -72,8 +74,10 @@ pub fn replay(path: impl AsRef<Path>) -> Result<Replay, Error> {
 /// # Errors
 /// The reason for refusing the partition, such as [`Error::Corrupt`].
 pub fn load_offsets(log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
-    let mut loaded = Replay::open(log.storage(), [] as [PathBuf; 0])?.of_log(log, until).run_offsets()?;
-    loaded.partitions.pop().ok_or(Error::Cancelled)?.result.map(|(map, _)| map)
+    let no_directories: [PathBuf; 0] = [];
+    let mut loaded = Replay::open(log.storage(), no_directories)?.of_log(log, until).run_offsets()?;
+    let only_partition = loaded.partitions.pop().ok_or(Error::Cancelled)?;
+    only_partition.result.map(|(map, _stats)| map)
 }
 
 impl Replay {
@@ -167,7 +171,9 @@ impl Replay {
     /// than appends, this has no effect.
     pub(crate) fn after(mut self, earlier: Arc<ReplayedPartition>, version: &LogVersion) -> Self {
         let open_log = self.settings.open_log.as_ref().expect("an open log");
-        if open_log.version.change_since(version, Offset(0)) == LogChange::Appended {
+        // `applied` only tells the kinds of change apart. Here every change but an append rules out reuse.
+        let applied = Offset(0);
+        if open_log.version.change_since(version, applied) == LogChange::Appended {
             self.settings.earlier = Some(earlier);
         }
         self
@@ -286,13 +292,13 @@ impl Replay {
     /// A published map takes 10 to 20 bytes per id, deleted ids included. A compressed or multi-record batch with a
     /// live record adds about 56 bytes, and 8 per id. An uncompressed batch of tombstones adds only 8.
     ///
-    /// A partition needs more while it loads without mmap, or if it has more than 256 segments. Its table is then twice
-    /// as large. With [`Identity::Exact`], each id is also copied. If the budget is ample, such an id takes up to 18
-    /// more bytes besides its copy.
+    /// A partition needs more memory while it loads without mmap, or if it has more than 256 segments. Its table is
+    /// then twice as large, and with [`Identity::Exact`] it also keeps a copy of each id. If the budget is ample, each
+    /// copied id takes up to 18 bytes in addition to its copy.
     ///
-    /// A mapped partition whose records are mostly updates also uses the larger table and the copies, because they are
-    /// faster. It does so only up to 128 MiB and 2²⁰ ids, and within an eighth of each thread's share of the free
-    /// [`memory_budget`](Self::memory_budget).
+    /// The larger table and the copies are faster if most records update an id that is already known. So a mapped
+    /// partition with such records uses them too, within three limits: 128 MiB, 2²⁰ ids, and an eighth of each thread's
+    /// share of the free [`memory_budget`](Self::memory_budget).
     ///
     /// Each thread uses about 10 MiB, or enough for the largest batch, and at most two descriptors (four with
     /// io_uring). Each partition keeps at most 256 mappings until the load ends.

@@ -56,10 +56,14 @@ impl<O> Report<O> {
 /// Whether the logs may have changed during the load: another process held a directory's lock at its start, or holds it
 /// now.
 fn is_moving(plan: &Plan<'_, impl LogKind>) -> Result<bool, Error> {
-    // Check the locks again only if they were free at the start, and the logs are not this process's own.
-    if plan.is_locked || plan.settings.is_own {
-        return Ok(plan.is_locked);
+    if plan.is_locked {
+        return Ok(true);
     }
+    // The locks on this process's own logs are not those of another process.
+    if plan.settings.is_own {
+        return Ok(false);
+    }
+
     for directory in plan.directories {
         if directory.is_held_now()? {
             return Ok(true);

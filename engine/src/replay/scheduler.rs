@@ -1,9 +1,11 @@
-//! Distributes the partitions of a load over its threads.
+//! Distributes the partitions of a *load*, which replays each partition's log into a map, over its threads.
 //!
-//! A partition is scanned in *chunks*, ranges of its log that any thread can take. Each thread first claims whole
-//! partitions, one at a time, so that threads rarely share an index. When no partition is left to claim, the thread
-//! helps to scan those that are still loading. The thread that completes a partition's last chunk builds and publishes
-//! its map.
+//! Each partition is one *job*. It is scanned in *chunks*, ranges of its log that any thread can take. Each thread
+//! first claims whole partitions, one at a time, so that threads rarely share an index. When no partition is left to
+//! claim, the thread helps to scan those that are still loading.
+//!
+//! The thread that completes a partition's last chunk *publishes* the partition's *outcome*: it sends the map, or the
+//! reason for refusing the partition, to the thread that started the load.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -51,6 +53,7 @@ pub(super) struct LoadScheduler<'a, K: LogKind> {
     /// The first unclaimed job.
     next: AtomicUsize,
     context: &'a LoadContext<'a>,
+    /// For each job, `context` with that job's storage and I/O mode.
     job_contexts: &'a [LoadContext<'a>],
     /// When the load began.
     started: Instant,
@@ -72,28 +75,51 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
     /// for each job. Sending fails only if the load was abandoned, so that error is ignored.
     pub(super) fn load(&self, outcomes: &Sender<Published<K::Outcome>>) {
         let mut worker = Worker::new(self.context);
-        let mut next_job = None;
-        while let Some(job) = next_job.take().or_else(|| self.claim()) {
-            // With io_uring, claim the next partition early, so that its first reads overlap the end of this scan.
+        self.load_unclaimed(&mut worker, outcomes);
+        self.help_with_unfinished(&mut worker, outcomes);
+    }
+
+    /// Claims and scans one partition after another, until all are claimed.
+    fn load_unclaimed(
+        &self,
+        worker: &mut Worker<'_, <K::Builder as MapBuilder>::Candidates>,
+        outcomes: &Sender<Published<K::Outcome>>,
+    ) {
+        let mut claimed_early = None;
+        while let Some(job) = claimed_early.take().or_else(|| self.claim()) {
+            let Some(started) = self.start_once(job, outcomes) else { continue };
+
+            // With io_uring, the scan calls this closure when it has no more reads to submit. The closure claims the
+            // next partition early, so that its first reads overlap the end of this scan.
             let queue_next = &mut |direct: &mut Direct| {
-                if next_job.is_none() {
-                    next_job = self.claim().inspect(|next| self.queue_first_segment(*next, direct));
+                if claimed_early.is_none() {
+                    claimed_early = self.claim();
+                    if let Some(next_job) = claimed_early {
+                        self.queue_first_segment(next_job, direct);
+                    }
                 }
             };
-            // `work_before` and `work` return true if this thread has completed the partition's last chunk.
-            if let Some(started) = self.start_once(job, outcomes)
-                && started.scan.work_before(&mut worker, queue_next)
-            {
+            let completed_last_chunk = started.scan.work_before(worker, queue_next);
+            if completed_last_chunk {
                 let _ = outcomes.send(self.finish(job, started));
             }
         }
+    }
 
-        // Help with the unfinished partitions. The one that started last has the most work left.
+    /// Scans chunks of the partitions that other threads have claimed. It begins with the partition that started last,
+    /// which has the most work left.
+    fn help_with_unfinished(
+        &self,
+        worker: &mut Worker<'_, <K::Builder as MapBuilder>::Candidates>,
+        outcomes: &Sender<Published<K::Outcome>>,
+    ) {
         for job in (0..self.jobs.len()).rev() {
-            if let Some(started) = self.start_once(job, outcomes)
-                && started.scan.has_chunks()
-                && started.scan.work(&mut worker)
-            {
+            let Some(started) = self.start_once(job, outcomes) else { continue };
+            if !started.scan.has_chunks() {
+                continue;
+            }
+            let completed_last_chunk = started.scan.work(worker);
+            if completed_last_chunk {
                 let _ = outcomes.send(self.finish(job, started));
             }
         }
@@ -144,13 +170,14 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         let _span = tracing::trace_span!("finish", partition = job.topic_partition.partition).entered();
         let mut result = scan.finish(|finished| self.build_map(job, log, finished, *begun));
 
-        // Start again if the log changed under the scan. Also do so if a scan that resumed from a checkpoint found
-        // corruption. The checkpoint may only be stale, or the part of the log that it covers may have an earlier
-        // corruption to report.
-        let is_doubtful =
+        // Two kinds of failure cause a reload of the whole log:
+        // - The log was compacted or truncated during the scan, so the job's listing is outdated.
+        // - A scan that resumed from a checkpoint found corruption. The log may be intact, and the checkpoint stale. Or
+        //   the skipped part of the log may have an earlier corruption, which is the one to report.
+        let is_corrupt_after_resume =
             |error: &Error| job.covered.end().is_resumed() && matches!(error, Error::Corrupt(_));
         let reason_to_reload = match &result {
-            Err(error) if job.is_outdated(error) || is_doubtful(error) => Some(error.to_string()),
+            Err(error) if job.is_outdated(error) || is_corrupt_after_resume(error) => Some(error.to_string()),
             _ => None,
         };
         if let Some(reason) = &reason_to_reload {
@@ -174,9 +201,11 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         tracing::info!(partition = %job.topic_partition, reason, "reloading the whole log");
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
-        let covered = job.covered.rejected(reason);
-        let mut job = PartitionJob::list(job.origin, &partition, Ok(Vec::new()), Instant::now());
-        job.covered = covered;
+        let nothing_covered = job.covered.rejected(reason);
+        let no_notices = Ok(Vec::new());
+        let mut job = PartitionJob::list(job.origin, &partition, no_notices, Instant::now());
+        job.covered = nothing_covered;
+
         // Use separate totals, because the first attempt has already counted towards the load's progress.
         let totals = Totals::default();
         let context = LoadContext { totals: &totals, threads: 1, ..job.context(self.context) };
@@ -222,6 +251,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
 
         // Drop the scans first, so that `regions` has the last reference to each mapping.
         drop(self);
+        // The threads get only shared references. The mutex lets a thread take a mapping out, and so unmap it.
         let regions = Vec::from_iter(regions.into_iter().map(|region| Mutex::new(Some(region))));
         map_on_threads(&regions, threads, |region| drop(region.lock().take()));
     }

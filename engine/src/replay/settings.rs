@@ -31,7 +31,7 @@ pub enum Order {
     AsGiven,
 }
 
-/// When a partition's live bytes are counted.
+/// When a partition's *live bytes*, the size of the newest record of every id, are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LiveBytesCount {
     OnFirstUse,
@@ -112,7 +112,7 @@ impl LoadSettings {
     }
 
     /// The number of threads for listing this many partitions. Listing dominates the load of many small partitions, but
-    /// a thread pays only if it gets at least eight.
+    /// a thread is worth starting only if it gets at least eight partitions.
     pub(super) fn listing_threads(&self, partitions: usize) -> usize {
         self.threads.get().min(partitions / 8).max(1)
     }
