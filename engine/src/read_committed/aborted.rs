@@ -1,7 +1,7 @@
 //! Tells a reader which batches belong to aborted transactions.
 //!
-//! A fetch lists each aborted transaction only by its producer and first offset. From that offset to the producer's ABORT
-//! marker, all of the producer's transactional batches are aborted.
+//! A fetch lists each aborted transaction only by its producer and first offset. From that offset to the producer's
+//! ABORT marker, all of the producer's transactional batches are aborted.
 
 use std::collections::BTreeSet;
 
@@ -24,10 +24,12 @@ impl AbortFilter {
         Self { ahead, open: BTreeSet::new() }
     }
 
-    /// Whether a batch or marker belongs to an aborted transaction.
+    /// Whether a batch or marker belongs to an aborted transaction. The call also advances the filter to this batch.
     #[inline(always)]
     pub(super) fn contains(&mut self, frame: &BatchFrame<'_>) -> bool {
-        if self.ahead.is_empty() && self.open.is_empty() || frame.producer_id().0 < 0 {
+        let has_no_aborts = self.ahead.is_empty() && self.open.is_empty();
+        // A negative id means that the batch has no producer.
+        if has_no_aborts || frame.producer_id().0 < 0 {
             return false;
         }
 

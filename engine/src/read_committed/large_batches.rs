@@ -32,8 +32,8 @@ pub(super) struct RecordBlock {
     pub(super) indexes: Range<i32>,
     /// The offset delta of the last record.
     last_delta: i32,
-    /// The checksum of the bytes, computed just after the batch's CRC was verified. Readers check it, because the kernel may
-    /// since have evicted the mapped bytes and read them from the disk again.
+    /// The checksum of the bytes, computed just after the batch's CRC was verified. Readers check it, because the
+    /// kernel may since have evicted the mapped bytes and read them from the disk again.
     crc: u32,
 }
 
@@ -56,6 +56,7 @@ impl CheckedBatch {
     fn new(frame: &BatchFrame<'_>, records: &[u8]) -> Option<Self> {
         let block_bytes = BLOCK_BYTES.get();
         let mut blocks = Vec::new();
+        // The first byte and the record indexes of the block that is being collected.
         let mut start = 0;
         let mut indexes = 0..0;
         let is_valid = all_spans(frame, records, |span| {
@@ -73,6 +74,7 @@ impl CheckedBatch {
             }
         });
 
+        // An uncompressed batch is read from the log, so only a compressed one needs a copy of its records.
         let decompressed = if frame.is_packed() { records } else { &[] };
         is_valid.then(|| Self { decompressed: decompressed.to_vec(), blocks })
     }
@@ -124,8 +126,10 @@ impl LargeBatches {
         let mut entries = self.0.lock();
         entries.retain(|entry| !entry.is_of(frame));
         entries.push(LargeBatch { header: frame.bytes()[..HEADER_LEN].to_vec(), checked: checked.clone() });
+
+        // Evict the oldest entries until the cache is within its limits, but never the one that was just added.
         let mut bytes: usize = entries.iter().map(LargeBatch::memory_bytes).sum();
-        while entries.len() > BATCHES_MAX || entries.len() > 1 && bytes > BYTES_MAX {
+        while entries.len() > BATCHES_MAX || (entries.len() > 1 && bytes > BYTES_MAX) {
             bytes -= entries.remove(0).memory_bytes();
         }
         checked

@@ -8,8 +8,11 @@
 //! loop.
 //!
 //! A reader of a log's segment gets the aborted transactions for one range of offsets at a time. It *pauses* at the end
-//! of each range, until its caller resumes it with the next. A reader that starts inside a large batch may use a cached
-//! form of that batch, which is divided into *blocks* that can be checked on their own.
+//! of each range, until its caller *resumes* it with the aborted transactions of the next range.
+//!
+//! A caller may read a large batch in several pages, each with a new reader that starts inside the batch. So that they
+//! do not all check and decompress the whole batch, these readers share a *cached* form of it. That form is divided
+//! into *blocks* of records, each with its own checksum.
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -35,6 +38,8 @@ const RUN_AHEAD: usize = 4 << 10;
 /// The prefetch distance in bytes at each record. It exceeds the size of a store's batch, because the CRC check reads
 /// the whole next batch before its first record.
 const RECORD_AHEAD: usize = 10 << 10;
+/// The number of cache lines that are prefetched at each record.
+const RECORD_AHEAD_LINES: usize = 2;
 /// A caller asks for runs of this size only during a long read, so the reader then takes its page faults ahead of time.
 const LONG_RUN_BYTES: usize = 20 << 10;
 
@@ -63,6 +68,7 @@ pub struct CommittedRecords<B> {
     bytes: B,
     /// The byte position of the next batch.
     at: usize,
+    /// The lowest offset that is still to be returned.
     next_offset: Offset,
     /// The offset at which the reader pauses, because `aborted` has only the transactions below it.
     pause_offset: Offset,
@@ -71,7 +77,7 @@ pub struct CommittedRecords<B> {
     segment: Option<InSegment>,
     batch: Option<CurrentBatch>,
     /// The cached form of `batch`, if the reader has started inside a large batch.
-    checked: Option<Arc<CheckedBatch>>,
+    cached: Option<Arc<CheckedBatch>>,
     decompressor: Decompressor,
     options: ConsumeOptions,
 }
@@ -79,8 +85,10 @@ pub struct CommittedRecords<B> {
 /// The extra state for reading a segment of an open log, where an incomplete batch or one out of order is an error.
 #[derive(Debug)]
 struct InSegment {
+    /// The offset after the previous batch, and the highest offset that the segment can have.
     order: OffsetOrder,
-    /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not returned.
+    /// The offset up to which the isolation level allows reading. A batch that contains it or follows it is not
+    /// returned.
     visible_end: Offset,
     // Unwind safety: the cache's entries are either complete or absent, so a panic cannot leave one half updated.
     large_batches: AssertUnwindSafe<Arc<LargeBatches>>,
@@ -119,13 +127,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             aborted,
             segment: None,
             batch: None,
-            checked: None,
+            cached: None,
             decompressor: Decompressor::new(),
             options: ConsumeOptions::default(),
         }
     }
 
-    /// Reads `offsets` from the bytes of a segment, starting with the batch at `at`. It is paused until [`resume`](Self::resume).
+    /// Reads `offsets` from the bytes of a segment, starting with the batch at `at`. It is paused until
+    /// [`resume`](Self::resume).
     pub(crate) fn in_segment(
         bytes: B,
         at: usize,
@@ -146,8 +155,10 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// batches.
     pub(crate) fn paused_at(&self) -> Option<Offset> {
         debug_assert!(self.batch.is_none());
-        let after_gap = self.segment.as_ref()?.order.next;
-        (self.at < self.bytes.as_ref().len()).then_some(self.next_offset.max(after_gap))
+        // If the reader has paused before a batch that follows a gap in the offsets, this is that batch's base offset.
+        let next_batch_offset = self.segment.as_ref()?.order.next;
+        let has_more_batches = self.at < self.bytes.as_ref().len();
+        has_more_batches.then_some(self.next_offset.max(next_batch_offset))
     }
 
     /// Lets the reader continue through the batches that start below `until`. `aborted` has their aborted transactions.
@@ -195,7 +206,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     pub fn has_next(&mut self) -> Result<bool, ConsumeError> {
         loop {
             let Some(CurrentBatch { bytes, next_byte, indexes }) = self.batch.clone() else {
-                if self.next_batch(|frame| frame.verify().is_ok())? {
+                let has_advanced = self.next_batch(|frame| frame.verify().is_ok())?;
+                if has_advanced {
                     continue;
                 }
                 return Ok(false);
@@ -206,7 +218,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 continue;
             }
 
-            let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+            let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
             match Records::resume(&frame, &records[next_byte..], indexes.start).peek_offset() {
                 // Skip the records before the fetch offset. As in Kafka, this also skips a record whose offset is not
                 // above the previous one's. That is not corruption: a leader accepts such deltas, and the CRC covers
@@ -224,7 +236,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[bytes.clone()]);
         let base_offset = frame.base_offset();
         let fault = |what| ConsumeError { position: bytes.start, offset: base_offset, what };
-        let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+        let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
         let Some(record) = Records::resume(&frame, &records[*next_byte..], indexes.start).next() else {
             return Ok(None);
         };
@@ -236,9 +248,9 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(Some(ConsumedRecord { record, batch: frame }))
     }
 
-    /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader has
-    /// paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller that stops
-    /// early wastes little work.
+    /// Passes up to `count_max` records of a segment to `sink`, and returns their number, which is 0 only if the reader
+    /// has paused or ended. After the first record, it starts no batch beyond the next `bytes_max` bytes, so a caller
+    /// that stops early wastes little work.
     ///
     /// # Errors
     /// Same as [`next`](Self::next). The records before the error were passed.
@@ -263,12 +275,14 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         until: usize,
         sink: &mut impl RecordSink,
     ) -> usize {
+        // This loop never passes on control records, so it cannot serve a caller that wants them.
         let Some(segment) = self.segment.as_mut().filter(|_| !self.options.control_records) else { return 0 };
         let bytes = self.bytes.as_ref();
         // The highest last offset that this loop accepts. A batch that reaches the pause or the visible end fails the
         // order check below, and is left to `next_batch`.
         let last = Offset(self.pause_offset.min(segment.visible_end).0 - 1).min(segment.order.last);
-        // The reader may be starting inside the next batch, which is then only partly wanted.
+        // If the first wanted offset is above the end of the previous batch, the reader may be starting inside the next
+        // batch. That batch would be only partly wanted.
         if self.next_offset > segment.order.next {
             return 0;
         }
@@ -276,50 +290,48 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         let mut order = OffsetOrder { last, ..segment.order };
         let mut at = self.at;
         let mut count = 0;
+        // `plain` accepts only an uncompressed batch with a usual header.
         while at <= until
             && let Some(frame) = BatchFrame::plain(&bytes[at..], cpu)
         {
             let end = at + frame.size();
             let is_data = !frame.is_control();
             // Stop before a batch that has more records than are still wanted, or whose offsets are out of range.
-            if is_data && frame.records_count() as usize > count_max - count
-                || order.check(frame.base_offset(), frame.last_offset(), &bytes[end..]).is_err()
-            {
+            let has_too_many = is_data && frame.records_count() as usize > count_max - count;
+            if has_too_many || order.check(frame.base_offset(), frame.last_offset(), &bytes[end..]).is_err() {
                 break;
             }
 
-            // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's queue
-            // of memory requests, and stall.
+            // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's
+            // queue of memory requests, and stall.
             prefetch_two_lines(bytes, at + RUN_AHEAD);
             if !has_valid_crc(frame.bytes(), cpu) {
                 break;
             }
 
-            // Pass on the records of a data batch that is not aborted. Skip aborted data, and the markers of committed
-            // transactions.
-            match (is_data, self.aborted.contains(&frame)) {
-                (true, false) => {
-                    let records = &frame.bytes()[HEADER_LEN..];
-                    let mut pushed = 0;
-                    let is_valid = all_spans(
-                        &frame,
-                        records,
-                        #[inline(always)]
-                        |span| {
-                            prefetch_two_lines(records, span.start + BLOCK + RUN_AHEAD);
-                            sink.push(&frame, records, span);
-                            pushed += 1;
-                        },
-                    );
-                    if !is_valid {
-                        sink.take_back(pushed);
-                        break;
-                    }
-                    count += pushed;
+            // Aborted data and the markers of committed transactions take neither branch, and are skipped.
+            let is_aborted = self.aborted.contains(&frame);
+            if is_data && !is_aborted {
+                let records = &frame.bytes()[HEADER_LEN..];
+                let mut pushed = 0;
+                let is_valid = all_spans(
+                    &frame,
+                    records,
+                    #[inline(always)]
+                    |span| {
+                        prefetch_two_lines(records, span.start + BLOCK + RUN_AHEAD);
+                        sink.push(&frame, records, span);
+                        pushed += 1;
+                    },
+                );
+                if !is_valid {
+                    sink.take_back(pushed);
+                    break;
                 }
+                count += pushed;
+            } else if !is_data && is_aborted {
                 // Leave the marker to `next_batch`, which decodes it to end the aborted transaction.
-                (false, true) => break,
-                _ => {}
+                break;
             }
 
             order.next = frame.last_offset().next();
@@ -343,28 +355,29 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     ) -> Result<usize, ConsumeError> {
         let Some(current) = &mut self.batch else { return Ok(0) };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
-        let records = records_of(&frame, self.checked.as_deref(), &self.decompressor);
+        let records = records_of(&frame, self.cached.as_deref(), &self.decompressor);
 
         let last_index = frame.records_count() - 1;
-        let mut first_delta = self.next_offset.0 - frame.base_offset().0;
+        // The lowest offset delta that is still wanted.
+        let mut wanted_delta = self.next_offset.0 - frame.base_offset().0;
         let mut next_byte = current.next_byte;
         let mut indexes = current.indexes.clone();
         let mut count = 0;
         let mut is_valid = true;
         while is_valid && !indexes.is_empty() && count < count_max {
-            let byte = next_byte;
-            // Consumes one record, and passes it on if its offset is wanted. Returns false if bytes follow the last
-            // record.
+            let record_at = next_byte;
+            // Consumes the record at `span`, and passes it on if its offset is wanted. Returns false if the batch is
+            // malformed, because bytes follow its last record.
             let mut take = inlined(
                 #[inline(always)]
                 |span: RecordSpan| {
                     if indexes.start == last_index && span.end != records.len() {
                         return false;
                     }
-                    if i64::from(span.offset_delta) >= first_delta {
-                        prefetch_far(records, span.start + RECORD_AHEAD, 2);
+                    if i64::from(span.offset_delta) >= wanted_delta {
+                        prefetch_far(records, span.start + RECORD_AHEAD, RECORD_AHEAD_LINES);
                         sink.push(&frame, records, &span);
-                        first_delta = i64::from(span.offset_delta) + 1;
+                        wanted_delta = i64::from(span.offset_delta) + 1;
                         count += 1;
                     }
                     next_byte = span.end;
@@ -372,18 +385,18 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                     true
                 },
             );
-            // `take` is called in each branch, because merging the two spans would make the compiler pass them through
-            // memory.
-            is_valid = if let Some(span) = common_span(records, byte) {
+            // `common_span` decodes only the usual records, and `record_span` any valid one. `take` is called in each
+            // branch, because merging the two spans would make the compiler pass them through memory.
+            is_valid = if let Some(span) = common_span(records, record_at) {
                 take(span)
-            } else if let Some(span) = record_span(records, byte) {
+            } else if let Some(span) = record_span(records, record_at) {
                 take(span)
             } else {
                 false
             };
         }
 
-        self.next_offset = Offset(frame.base_offset().0.saturating_add(first_delta));
+        self.next_offset = Offset(frame.base_offset().0.saturating_add(wanted_delta));
         current.next_byte = next_byte;
         current.indexes.start = indexes.start;
         if indexes.is_empty() {
@@ -398,10 +411,11 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         self.read_record().expect_err("both loops accept the same records")
     }
 
-    /// Continues after the last record of `indexes`: with the next block of a large batch, or else by ending the batch.
+    /// Continues once the checked records are used up. A cached batch may have another block. If not, the batch ends.
     #[inline(always)]
     fn end_block(&mut self, last_offset: Offset) -> Result<(), ConsumeError> {
-        if self.checked.is_none() || !self.next_block()? {
+        let has_next_block = self.cached.is_some() && self.next_block()?;
+        if !has_next_block {
             // Use the header's last offset, because compaction may have removed the batch's last records.
             self.next_offset = self.next_offset.max(last_offset.next());
             self.batch = None;
@@ -409,23 +423,25 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(())
     }
 
-    /// Checks the block of a large batch that has the next record, and returns whether there is one.
+    /// Moves to the block of the cached batch that has the next record, and checks it. If there is no such block, this
+    /// removes the batch from the cache and returns false.
     #[inline(never)]
     fn next_block(&mut self) -> Result<bool, ConsumeError> {
-        let (Some(current), Some(checked), Some(segment)) = (&mut self.batch, &self.checked, &self.segment)
+        let (Some(current), Some(cached), Some(segment)) = (&mut self.batch, &self.cached, &self.segment)
         else {
             return Ok(false);
         };
         let frame = BatchFrame::already_parsed(&self.bytes.as_ref()[current.bytes.clone()]);
         let offset = frame.base_offset();
-        let Some(block) = checked.block_from(self.next_offset.0 - offset.0) else {
+        let wanted_delta = self.next_offset.0 - offset.0;
+        let Some(block) = cached.block_from(wanted_delta) else {
             segment.large_batches.remove(&frame);
-            self.checked = None;
+            self.cached = None;
             return Ok(false);
         };
 
         // If the block has changed since it was cached, check the whole batch again, which reports the error.
-        if !block.is_intact(records_of(&frame, Some(checked), &self.decompressor)) {
+        if !block.is_intact(records_of(&frame, Some(cached), &self.decompressor)) {
             let position = current.bytes.start;
             frame.verify().map_err(|mismatch| ConsumeError { position, offset, what: mismatch.into() })?;
         }
@@ -434,7 +450,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
         Ok(true)
     }
 
-    /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the pause.
+    /// Checks the next batch, and either skips it or makes it the current one. Returns false at the end or at the
+    /// pause.
     #[inline(always)]
     fn next_batch(&mut self, has_valid_crc: impl Fn(&BatchFrame<'_>) -> bool) -> Result<bool, ConsumeError> {
         let position = self.at;
@@ -443,15 +460,19 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             return Ok(false);
         }
         prefetch_ahead(rest, BATCH_AHEAD);
-        let Ok(frame) = BatchFrame::new(rest) else { return self.unreadable().map(|()| false) };
+        let Ok(frame) = BatchFrame::new(rest) else {
+            self.check_unparsed_rest()?;
+            return Ok(false);
+        };
         let base_offset = frame.base_offset();
         let last_offset = frame.last_offset();
         let fault = |what| ConsumeError { position, offset: base_offset, what };
 
-        // Check the CRC, unless the reader starts inside a batch that an earlier reader has checked.
-        let is_resumed = base_offset < self.next_offset;
-        let checked = if is_resumed { self.checked_before(&frame) } else { None };
-        if checked.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
+        // Check the CRC, unless the reader starts inside a batch that an earlier reader has checked and cached.
+        let starts_inside = base_offset < self.next_offset;
+        let cached = if starts_inside { self.find_cached(&frame) } else { None };
+        if cached.is_none() && self.options.check_crcs && !has_valid_crc(&frame) {
+            // `has_valid_crc` gives no details, so check again to get the error.
             frame.verify().map_err(|mismatch| fault(mismatch.into()))?;
         }
 
@@ -461,15 +482,18 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 return Err(ConsumeError { position, offset: order.next, what: misplaced.into() });
             }
             if last_offset >= *visible_end {
+                // No later batch is visible either, so skip all remaining bytes.
                 self.at += rest.len();
                 return Ok(false);
             }
             if base_offset >= self.pause_offset {
+                // Tell `paused_at` where the reader will continue.
                 order.next = base_offset;
                 return Ok(false);
             }
         }
 
+        // An ABORT marker ends its producer's aborted transaction.
         let is_aborted = self.aborted.contains(&frame);
         if is_aborted
             && frame.is_control()
@@ -478,18 +502,20 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             self.aborted.end(frame.producer_id());
         }
 
+        // Make the batch the current one if its records are to be returned, and otherwise skip its offsets.
         let end = position + frame.size();
         let is_returned = if frame.is_control() { self.options.control_records } else { !is_aborted };
         if is_returned {
-            if checked.is_none() && frame.compression() != Ok(Compression::None) {
+            if cached.is_none() && frame.compression() != Ok(Compression::None) {
+                // The records stay in the decompressor, where `records_of` finds them.
                 let records = frame.without_crc_check().records(&mut self.decompressor, &self.options.limits);
                 records.map_err(|unread| fault(unread.into()))?;
             }
             let mut indexes = 0..frame.records_count();
-            if is_resumed && let Some(checked) = checked.or_else(|| self.share(&frame)) {
+            if starts_inside && let Some(cached) = cached.or_else(|| self.offer_to_cache(&frame)) {
                 // Start with no records, so that `next_block` checks the first block that is needed.
                 indexes = 0..0;
-                self.checked = Some(checked);
+                self.cached = Some(cached);
             }
             self.batch = Some(CurrentBatch { bytes: position..end, next_byte: 0, indexes });
         } else {
@@ -505,27 +531,32 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
 
     /// Looks up a large batch that the reader of an earlier page has cached.
     #[cold]
-    fn checked_before(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
+    fn find_cached(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
+        // A small uncompressed batch is never cached. A small compressed one may have large records.
         if !frame.is_packed() && frame.size() < LARGE_BATCH_BYTES.get() {
             return None;
         }
-        let checked = self.segment.as_ref()?.large_batches.get(frame)?;
-        (checked.decompressed.len() <= self.options.limits.decompressed_bytes_max).then_some(checked)
+        let cached = self.segment.as_ref()?.large_batches.get(frame)?;
+        // The earlier reader may have had a higher limit on decompression.
+        (cached.decompressed.len() <= self.options.limits.decompressed_bytes_max).then_some(cached)
     }
 
     /// Offers a large batch, which was just checked and decompressed, to the cache for the readers of later pages.
+    /// Returns the cached form if the cache has made one.
     #[cold]
-    fn share(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
-        let records = records_of(frame, None, &self.decompressor);
+    fn offer_to_cache(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
+        let not_cached = None;
+        let records = records_of(frame, not_cached, &self.decompressor);
         if !self.options.check_crcs || records.len() < LARGE_BATCH_BYTES.get() {
             return None;
         }
         self.segment.as_ref()?.large_batches.insert(frame, records)
     }
 
-    /// Returns the reason that the next bytes are not a batch of format 2. The incomplete last batch of a fetch is no error.
+    /// Examines the remaining bytes, which do not start with a whole batch of format 2. The response to a fetch may end
+    /// with an incomplete batch, which is no error. For anything else, the error says what is wrong.
     #[cold]
-    fn unreadable(&self) -> Result<(), ConsumeError> {
+    fn check_unparsed_rest(&self) -> Result<(), ConsumeError> {
         let mut cursor = BatchCursor::new(self.bytes.as_ref(), self.at as u64);
         let found = if self.segment.is_some() { cursor.next() } else { cursor.next_before_torn_tail() };
         let what = match found.map(|found| found.map(|found| found.frame)) {
@@ -563,6 +594,7 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
 
         let mut count = 0;
         loop {
+            // Finish the current batch, if there is one. Then take as many whole batches as the fastest loop accepts.
             count += reader.take_from_batch(count_max - count, sink)?;
             if reader.batch.is_none() {
                 count += cpu.call(
@@ -572,16 +604,22 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
                 );
             }
 
-            if count == count_max || count > 0 && reader.at > until {
+            let has_read_enough_bytes = count > 0 && reader.at > until;
+            if count == count_max || has_read_enough_bytes {
                 return Ok(count);
             }
+            // A cached batch has another block.
             if reader.batch.is_some() {
                 continue;
             }
-            if !reader.next_batch(
+
+            // `take_whole_batches` has stopped before the next batch, so open or skip that batch as the simple loop
+            // does.
+            let has_advanced = reader.next_batch(
                 #[inline(always)]
                 |frame| has_valid_crc(frame.bytes(), cpu),
-            )? {
+            )?;
+            if !has_advanced {
                 return Ok(count);
             }
         }
@@ -600,17 +638,18 @@ fn inlined<F: FnMut(RecordSpan) -> bool>(closure: F) -> F {
     closure
 }
 
-/// The bytes after the header of the current batch, decompressed.
+/// The bytes after the header of the current batch, decompressed. Those of a compressed (*packed*) batch are in its
+/// cached form if it has one, and otherwise in the decompressor.
 #[inline(always)]
 fn records_of<'r>(
     frame: &BatchFrame<'r>,
-    checked: Option<&'r CheckedBatch>,
+    cached: Option<&'r CheckedBatch>,
     decompressor: &'r Decompressor,
 ) -> &'r [u8] {
     if !frame.is_packed() {
         return &frame.bytes()[HEADER_LEN..];
     }
-    checked.map_or_else(|| decompressor.decompressed(), |checked| &checked.decompressed)
+    cached.map_or_else(|| decompressor.decompressed(), |cached| &cached.decompressed)
 }
 
 /// Whether a control batch aborts its transaction. One whose record was compacted away ends nothing.
@@ -620,6 +659,7 @@ fn is_abort_marker(
     options: &ConsumeOptions,
 ) -> Result<bool, ConsumeErrorKind> {
     let mut records = frame.without_crc_check().records(decompressor, &options.limits)?;
-    let Some(record) = records.next().transpose()? else { return Ok(false) };
+    let Some(record) = records.next() else { return Ok(false) };
+    let record = record?;
     Ok(ControlRecord::parse(&record)?.marker.is_some_and(|marker| !marker.committed))
 }
