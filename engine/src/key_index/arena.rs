@@ -1,10 +1,12 @@
-//! An arena with copies of ids, so that the index can compare ids without reading the log.
+//! An arena with copies of *ids*, the keys of the log's records, so that the index can compare them without reading the
+//! log.
 //!
 //! An entry is an id, padded to 8-byte words, and immutable once it is published. The index refers to it by a *note*:
 //! one word with the position of the entry's first word and the length of the id. Each thread reserves an *extent* of
 //! the arena and fills it alone.
 //!
-//! Ids are copied and compared in whole *blocks* of 64 bytes, so callers pass slices that are padded to that size.
+//! Ids are copied and compared in whole *blocks* of 64 bytes, or `WORDS` words. So callers pass slices that are padded
+//! to whole blocks, and each allocation has one spare block at its end.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -67,7 +69,9 @@ impl Arena {
 
     /// Doubles the address space. Entries and extents stay valid.
     pub(crate) fn grow(&mut self) -> io::Result<()> {
-        self.lines.grow(FIRST_LINES.max(2 * self.lines.len())).map(|()| *self.is_full.get_mut() = false)
+        self.lines.grow(FIRST_LINES.max(2 * self.lines.len()))?;
+        *self.is_full.get_mut() = false;
+        Ok(())
     }
 
     pub(crate) fn writer<'a>(&'a self, extent: &'a mut ArenaExtent) -> ArenaWriter<'a> {
@@ -87,10 +91,12 @@ impl Arena {
     /// Allocates `count` words, unless the arena must grow.
     #[cold]
     fn take(&self, count: usize) -> Option<ArenaExtent> {
-        let add = |used: usize| Some(used + count).filter(|end| *end <= self.lines.flat().len());
-        let next = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        let next = next.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed)).ok()?;
-        Some(ArenaExtent { next, end: next + count })
+        let add_if_fits = |used: usize| Some(used + count).filter(|end| *end <= self.lines.flat().len());
+        let Ok(start) = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_fits) else {
+            self.is_full.store(true, Ordering::Relaxed);
+            return None;
+        };
+        Some(ArenaExtent { next: start, end: start + count })
     }
 }
 
@@ -128,6 +134,7 @@ impl<'a> ArenaWriter<'a> {
 #[inline(always)]
 #[expect(clippy::host_endian_bytes, reason = "bytes that are stored as words")]
 pub(crate) fn copy_id(words: &[AtomicU64], at: usize, id: &[u8], len: usize) {
+    // The arena is filled in order, so prefetch the memory for later ids, 32 cache lines ahead.
     prefetch_at(words, at + 32 * WORDS);
     let mut done = 0;
     while done < len.div_ceil(8) {

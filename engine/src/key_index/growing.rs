@@ -50,7 +50,7 @@ impl<I: Growable> Growing<I> {
         grow: impl Fn(&mut I) -> Result<(), Error>,
     ) -> Result<(), Error> {
         while !candidates.is_empty() {
-            let (applied, size) = if is_alone {
+            let (applied, size_when_applied) = if is_alone {
                 let mut index = self.index.write();
                 (apply(InsertAccess::Exclusive(&mut index), candidates)?, index.size())
             } else {
@@ -60,8 +60,8 @@ impl<I: Growable> Growing<I> {
 
             candidates = &candidates[applied..];
             if !candidates.is_empty() {
-                // Another thread may have grown it already.
-                self.change(|index| if index.size() == size { grow(index) } else { Ok(()) })?;
+                // The index is full. Grow it, unless another thread has done so since the lock was released.
+                self.change(|index| if index.size() == size_when_applied { grow(index) } else { Ok(()) })?;
             }
         }
         Ok(())

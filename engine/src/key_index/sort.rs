@@ -9,7 +9,7 @@ use crate::threshold::Threshold;
 const TOP_BITS: u32 = 8;
 /// The most bits of the other digits.
 const DIGIT_BITS_MAX: u32 = 11;
-/// Fewer entries are faster to sort by comparisons.
+/// Fewer than 1,024 entries are faster to sort by comparisons. Tests may lower the threshold to 2.
 const RADIX_FROM: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// Sorts by `key`, which must agree with the order of the entries. It needs a temporary copy of the entries.
@@ -26,7 +26,8 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     let mut ends = [0; 1 << TOP_BITS];
     distribute(entries, &mut sorted, &mut ends, |entry| key(entry) >> low_bits);
 
-    // Sort each bucket in pairs of passes: one to the spare memory, and one back.
+    // Sort each bucket by its low bits, in pairs of passes: one to the spare memory, and one back. `sorted` now has all
+    // entries, so `entries` can serve as the spare memory.
     let pairs = low_bits.div_ceil(2 * DIGIT_BITS_MAX).max(1);
     let digit_bits = low_bits.div_ceil(2 * pairs);
     let mut counts = vec![0; 1 << digit_bits];
@@ -63,7 +64,8 @@ fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl
     // Turn the counts into the start of each bucket. Placing the entries then advances each start to its end.
     let mut total = 0;
     for end in ends.iter_mut() {
-        total += std::mem::replace(end, total);
+        let count = std::mem::replace(end, total);
+        total += count;
     }
 
     for entry in from {

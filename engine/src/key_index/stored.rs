@@ -16,8 +16,8 @@ type StoredLine = [[u8; 8]; WORDS];
 const LINE_LEN: usize = size_of::<StoredLine>();
 const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
 
-/// A read-only table at the start of a checkpoint's contents. Even if its bytes are corrupt, a search ends and never
-/// reads outside them.
+/// A read-only table at the start of a checkpoint's contents, which are divided into *blocks* with a checksum each.
+/// Even if the table's bytes are corrupt, a search ends and never reads outside them.
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     contents: Arc<CheckedBlocks>,
@@ -59,6 +59,7 @@ impl StoredTable {
         let lines = LineReader { contents: &self.contents, current: &EMPTY_LINE, mismatch: &mut mismatch };
         match cpu.run(FindStored { shape: self.shape, lines, hash, is_key }) {
             ProbeResult::Found(found) => Ok(Some(found)),
+            // The key is absent, unless the search ended at a damaged block.
             ProbeResult::Vacant(_) | ProbeResult::Full => mismatch.map_or(Ok(None), Err),
         }
     }
@@ -90,6 +91,7 @@ impl StoredTable {
 struct LineReader<'a> {
     contents: &'a CheckedBlocks,
     current: &'a StoredLine,
+    /// Receives the error if a block is damaged.
     mismatch: &'a mut Option<Mismatch>,
 }
 
@@ -99,6 +101,7 @@ impl ReadWords for LineReader<'_> {
     #[inline(always)]
     fn line(&mut self, line: usize) -> [u64; WORDS] {
         self.current = match self.contents.get(line * LINE_LEN..(line + 1) * LINE_LEN) {
+            // Divide the bytes into words, and the words into the one line that they form.
             Ok(bytes) => &bytes.as_chunks().0.as_chunks().0[0],
             Err(mismatch) => {
                 *self.mismatch = Some(mismatch);

@@ -1,21 +1,26 @@
-//! The hash table of the index: cache-line buckets, no removal, and growth without rehashing keys.
+//! The hash table from each key of a log to its newest record. Its buckets are cache lines, it never removes an entry,
+//! and it grows without rehashing keys.
 //!
 //! ```text
 //! line: │ slot 0 │ slot 1 │ … │ slot 7 │                8 × 8 bytes
 //! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
 //! ```
 //!
-//! A *line* is one cache line of eight slots. A slot's *content* is the caller's value, such as a record's address. Its
-//! *tag* is 15 bits of the key's hash. The table stores no keys, so the caller compares the key whenever a tag matches.
+//! A *line* is one cache line of eight slots, and each slot is one 64-bit *word*. A slot's *content* is the caller's
+//! value, such as a record's address. Its *tag* is 15 bits of the key's hash. The table stores no keys, so the caller
+//! compares the key whenever a tag matches.
 //!
 //! An entry is in its *home* line, which the hash selects, or is *displaced* to one of the next 31. Lines fill from
-//! slot 0 and nothing is removed, so a probe ends at the first empty slot. Two threads that insert the same key race
-//! for that slot, and the loser finds the winner's entry. A probe tests only the low 32 bits for emptiness, so the low
-//! 12 bits of a content must not all be 0.
+//! slot 0 and nothing is removed, so a search, or *probe*, ends at the first empty slot. Two threads that insert the
+//! same key race for that slot, and the loser finds the winner's entry.
 //!
-//! A table of 2^b lines takes the home from the low b bits of the hash. Growing needs more bits of the hash, but can
-//! recover them without the key. An entry's position and displacement give its home, and so the bits that the initial
-//! table used. Its tag has the next 15 bits. So growth is one sequential scan of the table.
+//! To test whether a slot is empty, a probe reads only its low 32 bits: the tag, the displacement and 12 bits of the
+//! content. The tag and the displacement can both be 0, so the low 12 bits of a content must not all be 0.
+//!
+//! A table of 2^b lines takes the home from the low b bits of the hash. So a larger table needs more bits of the hash.
+//! They can be recovered without the key. For example, if the initial table had 2^10 lines, an entry's line minus its
+//! displacement gives its home, and with that bits 0 to 9. Its tag is bits 10 to 24. So the table can double 15 times,
+//! and each growth is one sequential scan.
 //!
 //! The same probe runs on plain words for a single thread ([`ExclusiveLines`]) and on atomics for several
 //! ([`SharedLines`]).
@@ -29,7 +34,7 @@ use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_for_write};
 use crate::pieces::Threads;
 
-/// Payload bits of a slot.
+/// The bits of a slot's content.
 pub(crate) const CONTENT_BITS: u32 = 44;
 
 const TAG_BITS: u32 = 15;
@@ -75,6 +80,7 @@ pub(crate) struct TableShape {
 pub(crate) struct ProbedSlot {
     /// Index of the slot among all words.
     pub(crate) at: usize,
+    /// The slot's value. For an empty slot, this is the displacement and tag that the key would have there.
     word: u64,
 }
 
@@ -89,7 +95,7 @@ impl ProbedSlot {
     #[inline(always)]
     pub(crate) fn raise(self, words: &mut impl Words, content: u64) -> u64 {
         // The displacement and tag of a slot never change.
-        let word = content << CONTENT_SHIFT | self.word & PROBE_MASK;
+        let word = (content << CONTENT_SHIFT) | (self.word & PROBE_MASK);
         words.raise(self.at / WORDS, self.at % WORDS, word) >> CONTENT_SHIFT
     }
 
@@ -101,7 +107,7 @@ impl ProbedSlot {
         content: u64,
         is_older: impl Fn(u64) -> bool,
     ) -> Option<u64> {
-        let new = content << CONTENT_SHIFT | self.word & PROBE_MASK;
+        let new = (content << CONTENT_SHIFT) | (self.word & PROBE_MASK);
         loop {
             let old = words.word(self.at / WORDS, self.at % WORDS);
             if !is_older(old >> CONTENT_SHIFT) {
@@ -306,7 +312,7 @@ impl TableShape {
     /// one of these bits to the home.
     #[inline(always)]
     fn tag(self, hash: u64) -> u64 {
-        hash >> self.first_bits & TAG_MASK
+        (hash >> self.first_bits) & TAG_MASK
     }
 
     /// Searches from the key's home to the first empty slot. `is_key` decides on each slot whose tag matches.
@@ -320,12 +326,14 @@ impl TableShape {
     ) -> ProbeResult {
         let mut line = self.home(hash);
         // The displacement and tag that the key's slot would have in this line.
-        let mut probe = self.tag(hash);
+        let mut wanted = self.tag(hash);
         loop {
-            let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, probe as u32);
+            // Each result has one bit for each slot of the line.
+            let (equal, empty) = cpu.probe(&words.line(line), PROBE_MASK as u32, wanted as u32);
             // Exclude the empty slots, which look like tag 0 with no displacement.
             let mut matches = equal & !empty;
             while matches != 0 {
+                // Take the lowest bit out of `matches`.
                 let slot = matches.trailing_zeros() as usize % WORDS;
                 matches &= matches - 1;
                 let mut word = words.word(line, slot);
@@ -334,25 +342,30 @@ impl TableShape {
                     if is_key(found) {
                         return ProbeResult::Found(found);
                     }
-                    // Another thread may have replaced the content and freed the old key during the comparison. So read
-                    // the slot again, and repeat the comparison if it has changed.
-                    if !W::IS_SHARED || std::mem::replace(&mut word, words.word(line, slot)) == word {
+                    if !W::IS_SHARED {
                         break;
                     }
+                    // Another thread may have replaced the content and freed the old key during the comparison. So read
+                    // the slot again, and repeat the comparison if it has changed.
+                    let current = words.word(line, slot);
+                    if current == word {
+                        break;
+                    }
+                    word = current;
                 }
             }
 
             if empty != 0 {
                 return ProbeResult::Vacant(ProbedSlot {
                     at: line * WORDS + empty.trailing_zeros() as usize % WORDS,
-                    word: probe,
+                    word: wanted,
                 });
             }
 
             line = (line + 1) & mask(self.bits) as usize;
             // Add one to the displacement. It overflows the mask after the last line in reach.
-            probe += 1 << TAG_BITS;
-            if probe > PROBE_MASK {
+            wanted += 1 << TAG_BITS;
+            if wanted > PROBE_MASK {
                 return ProbeResult::Full;
             }
         }
@@ -366,7 +379,11 @@ impl TableShape {
 }
 
 /// A search for a hash with a key comparison, in the form that [`CpuKind::run`] compiles for each CPU path.
-struct FindSlot<'t, F>(&'t SlotTable, u64, F);
+struct FindSlot<'t, F> {
+    table: &'t SlotTable,
+    hash: u64,
+    is_key: F,
+}
 
 impl<F: FnMut(ProbedSlot) -> bool> Work for FindSlot<'_, F> {
     type Output = ProbeResult;
@@ -374,8 +391,9 @@ impl<F: FnMut(ProbedSlot) -> bool> Work for FindSlot<'_, F> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> ProbeResult {
-        let Self(table, hash, is_key) = self;
-        table.shape.probe(cpu, &mut table.shared().0, hash, is_key)
+        let Self { table, hash, is_key } = self;
+        let (mut words, _notes) = table.shared();
+        table.shape.probe(cpu, &mut words, hash, is_key)
     }
 }
 
@@ -386,7 +404,8 @@ impl SlotTable {
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
         let bits = bits_for(entries);
-        Self::with_shape(TableShape { bits, first_bits: bits }, 0, allocate)
+        let initial_entries = 0;
+        Self::with_shape(TableShape { bits, first_bits: bits }, initial_entries, allocate)
     }
 
     /// A table with empty lines. The caller copies into them the lines of another table, which has this shape and
@@ -397,7 +416,7 @@ impl SlotTable {
         allocate: impl FnOnce(usize) -> io::Result<Lines>,
     ) -> Result<Self, GrowError> {
         Ok(Self {
-            lines: lines(shape.bits, allocate)?,
+            lines: allocate_lines(shape.bits, allocate)?,
             notes: Lines::default(),
             shape,
             entries: entries.into(),
@@ -446,7 +465,7 @@ impl SlotTable {
         hash: u64,
         is_key: impl FnMut(ProbedSlot) -> bool,
     ) -> Option<ProbedSlot> {
-        match cpu.run(FindSlot(self, hash, is_key)) {
+        match cpu.run(FindSlot { table: self, hash, is_key }) {
             ProbeResult::Found(found) => Some(found),
             ProbeResult::Vacant(_) | ProbeResult::Full => None,
         }
@@ -465,15 +484,20 @@ impl SlotTable {
         }
     }
 
-    /// Moves the entries to the smallest table that holds them, and returns the old lines. This can drop hash bits, so
-    /// the table must not grow afterwards.
+    /// Moves the entries to the smallest table that holds them, and returns the old lines. Returns `None` and changes
+    /// nothing if there is no smaller table, it cannot be allocated, or an entry does not fit into it.
+    ///
+    /// Shrinking can lose hash bits that growth needs, so the table must not grow afterwards.
     pub(crate) fn shrink(
         &mut self,
         threads: Threads,
         mut allocate: impl FnMut(usize) -> io::Result<Lines>,
     ) -> Option<Lines> {
-        let bits = Some(bits_for(self.len())).filter(|bits| *bits < self.shape.bits)?;
-        let resized = self.resized(bits, threads, &mut allocate).ok()??;
+        let bits = bits_for(self.len());
+        if bits >= self.shape.bits {
+            return None;
+        }
+        let Ok(Some(resized)) = self.resized(bits, threads, &mut allocate) else { return None };
         Some(std::mem::replace(self, resized).lines)
     }
 
@@ -496,9 +520,13 @@ impl SlotTable {
         threads: Threads,
         mut allocate: impl FnMut(usize) -> io::Result<Lines>,
     ) -> Result<[Lines; 2], GrowError> {
+        // Each doubling uses one bit of the tag, which limits the size. If the table is already at that limit,
+        // `bits_min` exceeds `bits_max`, and the loop does not run.
         let bits_max = BITS_MAX.min(self.shape.first_bits + TAG_BITS);
+        let bits_min = self.bits_to_grow(entries).min(bits_max).max(self.shape.bits + 1);
+
         // Very rarely an entry exceeds the maximum displacement, and the table must double again.
-        for bits in self.bits_to_grow(entries).min(bits_max).max(self.shape.bits + 1)..=bits_max {
+        for bits in bits_min..=bits_max {
             if let Some(resized) = self.resized(bits, threads, &mut allocate)? {
                 let Self { lines, notes, .. } = std::mem::replace(self, resized);
                 return Ok([lines, notes]);
@@ -515,9 +543,12 @@ impl SlotTable {
         allocate: &mut impl FnMut(usize) -> io::Result<Lines>,
     ) -> Result<Option<Self>, GrowError> {
         let shape = TableShape { bits, ..self.shape };
-        let notes = if self.notes.is_empty() { Lines::default() } else { lines(bits, &mut *allocate)? };
-        let mut resized = Self { lines: lines(bits, allocate)?, notes, shape, entries: self.len().into() };
+        let notes =
+            if self.notes.is_empty() { Lines::default() } else { allocate_lines(bits, &mut *allocate)? };
+        let mut resized =
+            Self { lines: allocate_lines(bits, allocate)?, notes, shape, entries: self.len().into() };
 
+        // The threads of a pool divide a large table among them, in pieces of `PIECE_LINES` lines.
         let count = self.lines.len();
         let fits = match threads {
             Threads::Pool if count > 4 * PIECE_LINES => {
@@ -528,7 +559,8 @@ impl SlotTable {
         Ok(fits.then_some(resized))
     }
 
-    /// Copies the entries of some lines to a table of another shape. Returns `false` if one does not fit.
+    /// Copies the entries of some lines, with their notes, to a table of the shape `to`. The last argument is the
+    /// access to that table. Returns `false` if an entry does not fit.
     fn move_lines(
         &self,
         numbers: Range<usize>,
@@ -540,8 +572,9 @@ impl SlotTable {
         for number in numbers {
             for (slot, word) in words.line(number).into_iter().take_while(|word| *word != 0).enumerate() {
                 // Recover the hash bits: the low ones from the entry's home line, and the others from its tag.
-                let old_home = (number as u64).wrapping_sub(word >> TAG_BITS & DISPLACEMENT_MAX) & mask(bits);
-                let hash = old_home & mask(first_bits) | (word & TAG_MASK) << first_bits;
+                let displacement = (word >> TAG_BITS) & DISPLACEMENT_MAX;
+                let old_home = (number as u64).wrapping_sub(displacement) & mask(bits);
+                let hash = (old_home & mask(first_bits)) | ((word & TAG_MASK) << first_bits);
                 let Some(at) = reinsert(&mut into, to, hash, word) else { return false };
                 if let Some(note) = old_notes.get(number * WORDS + slot) {
                     notes[at].store(note.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -552,18 +585,27 @@ impl SlotTable {
     }
 }
 
-/// Puts a word into the first empty slot from its home on, and returns that slot.
+/// Puts a word into the first empty slot from its home on, with its new displacement, and returns that slot. Returns
+/// `None` if all lines in reach are full.
 #[inline(always)]
 fn reinsert(into: &mut impl Words, shape: TableShape, hash: u64, word: u64) -> Option<usize> {
     let mut displacement = 0;
     while displacement <= DISPLACEMENT_MAX {
         let line = shape.home(hash + displacement);
-        // Lines fill from slot 0, so the first empty slot is found without a branch.
-        let used = (0..WORDS).fold(0_u32, |used, slot| used | u32::from(into.word(line, slot) != 0) << slot);
+        // `used` has a bit for each used slot. Lines fill from slot 0, so this finds the first empty slot without a
+        // branch.
+        let used =
+            (0..WORDS).fold(0_u32, |used, slot| used | (u32::from(into.word(line, slot) != 0) << slot));
         let slot = used.trailing_ones() as usize;
         if slot == WORDS {
             displacement += 1;
-        } else if into.claim(line, slot, word & !(DISPLACEMENT_MAX << TAG_BITS) | displacement << TAG_BITS) {
+            continue;
+        }
+
+        let displaced_word = (word & !(DISPLACEMENT_MAX << TAG_BITS)) | (displacement << TAG_BITS);
+        // If another thread has taken the slot first, the loop tries the same line again.
+        let is_claimed = into.claim(line, slot, displaced_word);
+        if is_claimed {
             return Some(line * WORDS + slot);
         }
     }
@@ -580,7 +622,7 @@ fn bits_for(entries: usize) -> u32 {
     lines.trailing_zeros().clamp(BITS_MIN, BITS_MAX)
 }
 
-fn lines(bits: u32, allocate: impl FnOnce(usize) -> io::Result<Lines>) -> Result<Lines, GrowError> {
+fn allocate_lines(bits: u32, allocate: impl FnOnce(usize) -> io::Result<Lines>) -> Result<Lines, GrowError> {
     let count = 1usize << bits;
     let memory = |source| GrowError::Memory { bytes: count.saturating_mul(size_of::<Line>()), source };
     allocate(count).map_err(memory)

@@ -8,7 +8,7 @@
 //!
 //! 1. `probe_all` searches each candidate's line. It inserts the new keys, and lists the slots whose tag matches.
 //! 2. `update_all` compares the keys of those slots, and updates them.
-//! 3. `upsert_all` handles the few candidates that are left, with plain upserts.
+//! 3. `upsert_all` handles the few *leftovers* of the first two loops, with plain upserts.
 //!
 //! A slot never changes its key, so the comparison in step 2 is valid even if the slot was updated after step 1. Each
 //! of the first two loops is compiled as a function of its own, so that it has all registers to itself.
@@ -79,17 +79,20 @@ pub(crate) trait UpsertRules {
     fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: ProbedSlot)
     -> Option<()>;
 
-    /// Whether the index must change before the next run, although it has capacity.
+    /// Whether the loop must return before its next run, so that the caller can change an index that is not yet full.
     #[inline(always)]
     fn must_stop(&self) -> bool {
         false
     }
 }
 
-/// The work of applying candidates. Running it returns how many were applied before the index had to change. Some later
-/// ones may have been applied too, but applying a candidate twice changes nothing.
+/// The work of applying candidates. Running it stops early if the table or the arena must grow, or if the rules ask for
+/// that. It returns the number of candidates in the completed runs, and the caller continues from there. Some later
+/// candidates may have been applied too, but applying a candidate twice changes nothing.
 pub(crate) struct Upsert<'a, W, E: UpsertRules> {
+    /// The table's mapping from hashes to lines.
     pub(crate) shape: TableShape,
+    /// Access to the table's slots.
     pub(crate) words: W,
     pub(crate) candidates: &'a [E::Candidate],
     pub(crate) rules: E,
@@ -109,8 +112,9 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
     fn run<C: Cpu>(mut self, cpu: C) -> usize {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return 0 };
+        // `first` only fills the unused items.
         let mut matches = Probed { items: [(first, ProbedSlot::default()); RUN], len: 0 };
-        let mut left = Vec::new();
+        let mut leftovers = Vec::new();
         let mut done = 0;
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
 
@@ -127,16 +131,17 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
             self = cpu.call(
                 loops::ProbeIndex,
                 #[inline(always)]
-                || self.probe_all(cpu, rest, len, &mut matches, &mut left),
+                || self.probe_all(cpu, rest, len, &mut matches, &mut leftovers),
             );
-            // The candidates that neither matched nor are left have been inserted.
-            self.words.count(len - matches.len - left.len());
+            // The candidates that are in neither list have been inserted.
+            self.words.count(len - matches.len - leftovers.len());
             self = cpu.call(
                 loops::UpdateIndex,
                 #[inline(always)]
-                || self.update_all(cpu, &matches.items[..matches.len], &mut left),
+                || self.update_all(cpu, &matches.items[..matches.len], &mut leftovers),
             );
-            if self.upsert_all(cpu, &mut left).is_none() {
+            let must_grow = self.upsert_all(cpu, &mut leftovers).is_none();
+            if must_grow {
                 break;
             }
             done += len;
@@ -147,7 +152,7 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
 
 impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
     /// Probes for the first `len` candidates, and inserts the new keys. A candidate whose tag matches goes to
-    /// `matches`, and one that could not be inserted goes to `left`.
+    /// `matches`, and one that could not be inserted goes to `leftovers`.
     #[inline(always)]
     fn probe_all(
         mut self,
@@ -155,7 +160,7 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
         candidates: &'a [E::Candidate],
         len: usize,
         matches: &mut Probed<'a, E::Candidate>,
-        left: &mut Vec<&'a E::Candidate>,
+        leftovers: &mut Vec<&'a E::Candidate>,
     ) -> Self {
         let mut matched = 0;
         let mut later = candidates.get(AHEAD..).unwrap_or_default().iter();
@@ -166,13 +171,16 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
             // Accept the first slot whose tag matches. `update_all` compares its key.
             match self.shape.probe(cpu, &mut self.words, E::hash(candidate), |_| true) {
                 ProbeResult::Found(slot) => {
+                    // `matched` is always below `RUN`. The modulo only saves the bounds check.
                     matches.items[matched % RUN] = (candidate, slot);
                     matched += 1;
                 }
+                // The guard makes the insertion. If that fails, the candidate is a leftover, like one whose lines are
+                // full.
                 ProbeResult::Vacant(slot) if self.insert(cpu, slot, candidate) == Insertion::Inserted => {}
-                _ => {
+                ProbeResult::Vacant(_) | ProbeResult::Full => {
                     cold_path();
-                    left.push(candidate);
+                    leftovers.push(candidate);
                 }
             }
         }
@@ -180,13 +188,13 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
         self
     }
 
-    /// Updates the slots whose key is the candidate's. Any other candidate goes to `left`.
+    /// Updates the slots whose key is the candidate's. Any other candidate goes to `leftovers`.
     #[inline(always)]
     fn update_all(
         mut self,
         cpu: impl Cpu,
         matches: &[(&'a E::Candidate, ProbedSlot)],
-        left: &mut Vec<&'a E::Candidate>,
+        leftovers: &mut Vec<&'a E::Candidate>,
     ) -> Self {
         // A ring of the key locations of the next `AHEAD` matches. Locating a key also prefetches it.
         let mut locations = [E::Located::default(); AHEAD];
@@ -196,13 +204,14 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
 
         for (number, &(candidate, slot)) in matches.iter().enumerate() {
             let location = locations[number % AHEAD];
-            if let Some((candidate, slot)) = matches.get(number + AHEAD) {
-                locations[number % AHEAD] = self.rules.locate(*slot, candidate);
+            if let Some((later_candidate, later_slot)) = matches.get(number + AHEAD) {
+                locations[number % AHEAD] = self.rules.locate(*later_slot, later_candidate);
             }
             let is_key = self.rules.is_common_key(cpu, candidate, slot, location);
-            if !is_key || self.rules.update(&mut self.words, candidate, slot).is_none() {
+            let is_updated = is_key && self.rules.update(&mut self.words, candidate, slot).is_some();
+            if !is_updated {
                 cold_path();
-                left.push(candidate);
+                leftovers.push(candidate);
             }
         }
         self
