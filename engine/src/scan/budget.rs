@@ -1,8 +1,8 @@
-//! The memory budget for the maps of a load.
+//! Limits the memory of the maps that a load builds. Each partition has one map, a hash table of its keys.
 //!
 //! All partitions share one [`MapBudget`]. Each has a [`Charge`], which records how many of the bytes are its own. A
-//! partition that would exceed the budget is refused. The budget also allocates the hash tables, in *lines* of 64
-//! bytes, so that it can reuse outgrown ones.
+//! partition that would exceed the budget is refused. The budget also allocates the hash tables, in cache *lines* of 64
+//! bytes. When a map outgrows its table, the budget keeps that table as a *spare* for another map.
 
 use std::fmt::Display;
 use std::io;
@@ -36,11 +36,18 @@ pub(crate) struct MapBudget {
     peak: AtomicU64,
     /// Outgrown tables that are kept for reuse.
     spare: Mutex<Vec<Lines>>,
-    /// Buffers for copies of keys, kept for the next partitions. There is at most one per thread, of up to 1/64 of the
-    /// limit. They do not count toward `used`.
+    /// Buffers for copies of keys, kept for the next partitions. There is at most one per thread, and each uses at most
+    /// 1/64 of the limit. They do not count toward `used`.
     key_buffers: Mutex<Vec<Lines>>,
-    /// The keys and log bytes of the partition that finished last.
-    last_loaded: Mutex<(usize, u64)>,
+    /// The size of the partition that finished last.
+    last_loaded: Mutex<LoadedSize>,
+}
+
+/// The size of a partition that has been loaded.
+#[derive(Clone, Copy, Debug, Default)]
+struct LoadedSize {
+    keys: usize,
+    log_bytes: u64,
 }
 
 impl MapBudget {
@@ -77,7 +84,7 @@ impl MapBudget {
 
     /// Records a finished partition for [`likely_keys`](Self::likely_keys).
     pub(crate) fn loaded(&self, keys: usize, log_bytes: u64) {
-        *self.last_loaded.lock() = (keys, log_bytes);
+        *self.last_loaded.lock() = LoadedSize { keys, log_bytes };
     }
 
     /// Estimates a partition's keys from the previous partition, so that its table need not grow. A shorter log is
@@ -85,9 +92,11 @@ impl MapBudget {
     /// compacted, because ids are spread evenly over the partitions. Returns 0 if a wrong estimate could use up much of
     /// the budget.
     pub(crate) fn likely_keys(&self, log_bytes: u64) -> usize {
-        let (keys, bytes) = *self.last_loaded.lock();
-        let keys = (keys as f64 * (log_bytes as f64 / bytes.max(1) as f64).min(1.0)) as usize;
-        if keys as u64 <= self.free() / FREE_BYTES_PER_GUESSED_KEY { keys } else { 0 }
+        let previous = *self.last_loaded.lock();
+        let size_ratio = (log_bytes as f64 / previous.log_bytes.max(1) as f64).min(1.0);
+        let keys = (previous.keys as f64 * size_ratio) as usize;
+        let affordable_keys = self.free() / FREE_BYTES_PER_GUESSED_KEY;
+        if keys as u64 <= affordable_keys { keys } else { 0 }
     }
 
     /// Zeroed lines, from `spare` if possible. The caller must already have added their size to its `Charge`.
@@ -106,7 +115,7 @@ impl MapBudget {
             }
             None if count <= HEAP_LINES_MAX => Ok(Lines::on_heap(count)),
             None => Lines::zeroed(count).inspect(|lines| {
-                // Fault the pages in now, on all threads that are available.
+                // Fault the pages in now, on all threads that are available. No piece can fail, so each returns true.
                 threads.all(count, HUGE_PAGE_LINES, &|piece| {
                     lines.populate(piece);
                     true
@@ -115,13 +124,15 @@ impl MapBudget {
         }
     }
 
-    /// Keeps lines for reuse.
+    /// Keeps an outgrown table as a spare, if the budget allows it. Otherwise frees it.
     pub(crate) fn keep(&self, lines: Lines) {
         let bytes = lines.bytes() as u64;
-        // Reserve before locking `spare`, because `take` may lock it too.
-        if bytes == 0 || self.take(bytes).is_err() {
+        if bytes == 0 {
             return;
         }
+        // Reserve before locking `spare`, because `reserve` may lock it too.
+        let Ok(()) = self.reserve(bytes) else { return };
+
         let mut spare = self.spare.lock();
         if spare.len() < SPARE_MAX {
             spare.push(lines);
@@ -143,29 +154,34 @@ impl MapBudget {
         self.key_buffers.lock().pop().unwrap_or_default()
     }
 
-    /// Reserves bytes. The error is the total that would exceed the limit.
-    fn take(&self, bytes: u64) -> Result<(), u64> {
-        let add = || {
-            let mut used = self.used.load(Ordering::Relaxed);
-            loop {
-                let sum = used.checked_add(bytes).filter(|sum| *sum <= self.limit).ok_or(used)?;
-                match self.used.compare_exchange_weak(used, sum, Ordering::Relaxed, Ordering::Relaxed) {
-                    Ok(_) => return Ok(sum),
-                    Err(now) => used = now,
-                }
-            }
-        };
+    /// Adds bytes to `used`, and frees the spare tables first if that is necessary. The error is the total that would
+    /// exceed the limit.
+    fn reserve(&self, bytes: u64) -> Result<(), u64> {
+        let mut added = self.add_within_limit(bytes);
+        if added.is_err() {
+            let spare_bytes: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
+            self.release(spare_bytes);
+            added = self.add_within_limit(bytes);
+        }
 
-        let taken = add().or_else(|_| {
-            // Free the spare tables and retry.
-            let spare: u64 = self.spare.lock().drain(..).map(|lines| lines.bytes() as u64).sum();
-            self.release(spare);
-            add()
-        });
-
-        let used = taken.map_err(|used: u64| used.saturating_add(bytes))?;
+        let used = added?;
         self.peak.fetch_max(used, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Atomically adds bytes to `used`, and returns the new total. If that total would exceed the limit, nothing
+    /// changes and the total is the error.
+    fn add_within_limit(&self, bytes: u64) -> Result<u64, u64> {
+        let mut used = self.used.load(Ordering::Relaxed);
+        loop {
+            let Some(total) = used.checked_add(bytes).filter(|total| *total <= self.limit) else {
+                return Err(used.saturating_add(bytes));
+            };
+            match self.used.compare_exchange_weak(used, total, Ordering::Relaxed, Ordering::Relaxed) {
+                Ok(_) => return Ok(total),
+                Err(current) => used = current,
+            }
+        }
     }
 
     fn release(&self, bytes: u64) {
@@ -179,6 +195,7 @@ pub(crate) struct Charge<'a> {
     pub(crate) budget: &'a MapBudget,
     partition: &'a TopicPartition,
     threads: Threads,
+    /// The size of the share in bytes.
     charged: Mutex<u64>,
 }
 
@@ -193,8 +210,8 @@ impl<'a> Charge<'a> {
         Self { budget, partition, threads, charged: Mutex::new(0) }
     }
 
-    /// Leaves the share's bytes in use until the load ends, even after this is dropped. A published map needs that,
-    /// because it can outlive its `Charge`.
+    /// Makes the share's bytes count as used until the load ends, even after this `Charge` is dropped. A finished map
+    /// that is handed to the caller needs that, because it can outlive its `Charge`.
     pub(crate) fn detach(&self) {
         *self.charged.lock() = 0;
     }
@@ -209,7 +226,7 @@ impl<'a> Charge<'a> {
     /// # Errors
     /// [`Error::Memory`].
     pub(crate) fn add(&self, bytes: u64, keys: usize) -> Result<(), Error> {
-        self.budget.take(bytes).map_err(|needed| self.refused(needed, keys))?;
+        self.budget.reserve(bytes).map_err(|needed| self.refused(needed, keys))?;
         *self.charged.lock() += bytes;
         Ok(())
     }
@@ -228,7 +245,7 @@ impl<'a> Charge<'a> {
     pub(crate) fn set_bytes(&self, bytes: u64, keys: usize) -> Result<(), Error> {
         let mut charged = self.charged.lock();
         match bytes.checked_sub(*charged) {
-            Some(more) => self.budget.take(more).map_err(|needed| self.refused(needed, keys))?,
+            Some(more) => self.budget.reserve(more).map_err(|needed| self.refused(needed, keys))?,
             None => self.budget.release(*charged - bytes),
         }
         *charged = bytes;
@@ -288,7 +305,7 @@ mod tests {
             [0, 50_000, 100_000, u64::MAX].map(|bytes| budget.likely_keys(bytes)),
             [0, 500, 1000, 1000]
         );
-        budget.take(1).unwrap();
+        budget.reserve(1).unwrap();
         assert_eq!([50_000, 100_000].map(|bytes| budget.likely_keys(bytes)), [500, 0]);
     }
 
@@ -299,11 +316,11 @@ mod tests {
     #[test]
     fn spare_tables_are_freed_before_a_refusal() {
         let budget = MapBudget::new(Some(1000));
-        budget.take(640).unwrap();
+        budget.reserve(640).unwrap();
         budget.release(640);
         budget.keep(lines(10));
-        assert_eq!(budget.take(361).map(|()| budget.spare.lock().len()), Ok(0), "the kept ones went");
-        assert_eq!(budget.take(640), Err(1001));
+        assert_eq!(budget.reserve(361).map(|()| budget.spare.lock().len()), Ok(0), "the kept ones went");
+        assert_eq!(budget.reserve(640), Err(1001));
         budget.release(361);
         assert_eq!((budget.used.load(Ordering::Relaxed), budget.peak()), (0, 640));
         budget.keep(lines(10));
@@ -320,7 +337,7 @@ mod tests {
     fn lines_that_do_not_fit_are_freed() {
         let budget = MapBudget::new(Some(1000));
         budget.keep(lines(5));
-        budget.take(600).unwrap();
+        budget.reserve(600).unwrap();
         budget.keep(lines(10));
         assert_eq!((budget.spare.lock().len(), budget.used.load(Ordering::Relaxed)), (0, 600));
     }

@@ -11,19 +11,21 @@ pub(crate) struct ReadBuffer {
     /// The position in the file of the first buffered byte.
     pub(crate) start: u64,
     bytes: Vec<u8>,
-    /// Where the data starts in `bytes`. It starts at a cache line boundary, where the kernel copies fastest.
-    skip: usize,
+    /// The unused bytes at the front of `bytes`. They make the data start at a cache line boundary, where the kernel
+    /// copies fastest.
+    padding: usize,
+    /// The number of buffered bytes.
     filled: usize,
 }
 
 impl ReadBuffer {
     /// The buffered bytes.
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.bytes[self.skip..][..self.filled]
+        &self.bytes[self.padding..][..self.filled]
     }
 
-    /// Like [`fill`](Self::fill), and returns the bytes as a window. Spare bytes follow them, so that the fast path can
-    /// load past the last batch without making a copy.
+    /// Like [`fill`](Self::fill), and returns the bytes as a window to scan. `WINDOW_SLACK` spare bytes follow them, so
+    /// that the scan's fast path can load past the last batch without making a copy.
     pub(crate) fn fill_window(
         &mut self,
         file: &dyn StorageFile,
@@ -31,18 +33,19 @@ impl ReadBuffer {
     ) -> std::io::Result<ScanWindow<'_>> {
         self.reserve(count + WINDOW_SLACK);
         self.fill(file, count)?;
-        Ok(ScanWindow { bytes: &self.bytes[self.skip..], len: self.filled, at: self.start })
+        Ok(ScanWindow { bytes: &self.bytes[self.padding..], len: self.filled, at: self.start })
     }
 
+    /// Makes space for `count` bytes, and keeps those that are buffered.
     fn reserve(&mut self, count: usize) {
-        if self.bytes.len() < self.skip + count {
+        if self.bytes.len() < self.padding + count {
             // Add a margin, because successive requests differ by a few bytes and would each allocate again.
             let mut bytes = vec![0; BLOCK + count + count / 32];
-            // The distance to the next cache line boundary.
-            let skip = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
-            bytes[skip..][..self.filled].copy_from_slice(self.bytes());
+            // The distance to the next cache line boundary. A cache line has `BLOCK` bytes.
+            let padding = bytes.as_ptr().addr().wrapping_neg() % BLOCK;
+            bytes[padding..][..self.filled].copy_from_slice(self.bytes());
             self.bytes = bytes;
-            self.skip = skip;
+            self.padding = padding;
         }
     }
 
@@ -58,9 +61,10 @@ impl ReadBuffer {
     /// Any read error. An early end of file is not an error.
     pub(crate) fn fill(&mut self, file: &dyn StorageFile, count: usize) -> std::io::Result<()> {
         self.reserve(count);
-        let from = self.filled.min(count);
-        self.filled =
-            from + read_full_at(file, self.start + from as u64, &mut self.bytes[self.skip..][from..count])?;
+        let kept = self.filled.min(count);
+        let unfilled = &mut self.bytes[self.padding..][kept..count];
+        let read = read_full_at(file, self.start + kept as u64, unfilled)?;
+        self.filled = kept + read;
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use tracing::trace_span;
 
 use super::context::LoadContext;
 use super::io_mode::IoUsed;
-use super::partition_context::{LogRange, is_below};
+use super::partition_context::{LogRange, is_below_log_start};
 use super::scan::OffsetTracker;
 use super::stats::PartitionStats;
 use crate::batch::HEADER_LEN;
@@ -38,28 +38,28 @@ const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
 /// then cost a wake-up.
 const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
 
-/// The work of one partition.
+/// The chunks of one partition, and whose turn it is in each segment.
 #[derive(Debug)]
 pub(super) struct Chunks {
     queue: Mutex<ChunkQueue>,
     /// For each segment, the number of the chunk whose turn it is. It changes only while `queue` is locked, and is
     /// polled without that lock.
     turns: Vec<AtomicUsize>,
-    /// Notified when a segment advances.
-    turn: Condvar,
+    /// Notified when a turn is passed on, or a worker panics.
+    turn_passed: Condvar,
 }
 
 /// The chunks in log order, and the progress of each segment.
 #[derive(Debug, Default)]
 pub(super) struct ChunkQueue {
     chunks: Vec<SegmentChunk>,
-    /// The number of chunks that were claimed.
-    next: usize,
-    /// The number of chunks that were completed.
-    done: usize,
+    /// The number of chunks that were claimed, which is also the index of the next one.
+    claimed: usize,
+    /// The number of chunks that were completed. If there are no chunks, `claim_if_empty` sets it to 1.
+    completed: usize,
     pub(super) segments: Vec<SegmentProgress>,
-    /// The first segment with a problem. Later ones need not be read.
-    last_needed: usize,
+    /// The first segment that was closed, or the number of segments if none was. Later segments need not be read.
+    first_closed: usize,
 }
 
 /// A part of a segment that one worker takes.
@@ -73,43 +73,48 @@ pub(super) struct SegmentChunk {
     pub(super) until: u64,
 }
 
-/// How far a segment has been applied.
+/// How far the chunks of a segment have been confirmed.
 #[derive(Debug)]
 pub(super) struct SegmentProgress {
-    /// The position after the last applied batch, which is therefore known to be a batch boundary.
-    pub(super) proven: u64,
+    /// The position after the last confirmed batch. It is known to be a batch boundary.
+    pub(super) confirmed_end: u64,
+    /// The offsets of the confirmed batches.
     pub(super) tracker: OffsetTracker,
     pub(super) stats: PartitionStats,
-    pub(super) end: SegmentOutcome,
+    pub(super) state: SegmentScanState,
 }
 
 /// Whether, and why, the parallel scan of a segment has stopped early.
 #[derive(Debug)]
-pub(super) enum SegmentOutcome {
+pub(super) enum SegmentScanState {
     /// In progress, or completed without a problem.
     Open,
-    /// A batch cannot be used. The slow path will read it again and find out why.
+    /// A batch cannot be used. The sequential slow path will read it again and find out why.
     Problem,
+    /// Reading or applying a chunk has failed, or the load was cancelled.
     Failed(Error),
 }
 
 impl ChunkQueue {
-    /// Whether nothing more is to be applied to a segment.
-    pub(super) fn is_over(&self, segment: usize) -> bool {
-        segment > self.last_needed || !matches!(self.segments[segment].end, SegmentOutcome::Open)
+    /// Whether this segment or an earlier one was closed, so that nothing more of it is to be applied.
+    pub(super) fn is_closed(&self, segment: usize) -> bool {
+        segment > self.first_closed || !matches!(self.segments[segment].state, SegmentScanState::Open)
     }
 
     /// Stops the scan of a segment, and of all later ones.
-    pub(super) fn close(&mut self, segment: usize, end: SegmentOutcome) {
-        let before = &mut self.segments[segment].end;
-        // Keep the first outcome, except that a failure replaces a problem. A failure to apply batches concerns earlier
-        // bytes than the bad batch that follows them.
-        if matches!(before, SegmentOutcome::Open)
-            || matches!((&*before, &end), (SegmentOutcome::Problem, SegmentOutcome::Failed(_)))
-        {
-            *before = end;
+    pub(super) fn close(&mut self, segment: usize, reason: SegmentScanState) {
+        let state = &mut self.segments[segment].state;
+        let replaces_state = match state {
+            SegmentScanState::Open => true,
+            // A worker that finds a bad batch still applies the batches before it. If that fails, the failure is
+            // earlier in the log than the bad batch, so it takes priority.
+            SegmentScanState::Problem => matches!(reason, SegmentScanState::Failed(_)),
+            SegmentScanState::Failed(_) => false,
+        };
+        if replaces_state {
+            *state = reason;
         }
-        self.last_needed = self.last_needed.min(segment);
+        self.first_closed = self.first_closed.min(segment);
     }
 }
 
@@ -117,20 +122,24 @@ impl Chunks {
     pub(super) fn new(range: LogRange<'_>, context: &LoadContext<'_>) -> Self {
         let LogRange { listing, start, .. } = range;
         let log_start = listing.log_start_offset();
-        let mut queue = ChunkQueue { last_needed: listing.segments.len(), ..ChunkQueue::default() };
+        let mut queue = ChunkQueue { first_closed: listing.segments.len(), ..ChunkQueue::default() };
 
         for (segment, info) in listing.segments.iter().enumerate() {
-            let (proven, offset) = start.entry(listing, segment);
-            let stats = PartitionStats::default();
-            let tracker = OffsetTracker::from(offset);
-            queue.segments.push(SegmentProgress { proven, tracker, stats, end: SegmentOutcome::Open });
+            let entry = start.entry(listing, segment);
+            queue.segments.push(SegmentProgress {
+                confirmed_end: entry.position,
+                tracker: OffsetTracker::from(entry.offset),
+                stats: PartitionStats::default(),
+                state: SegmentScanState::Open,
+            });
 
             // Skip a segment that a checkpoint or an earlier load covers to its end, or that is below the log start.
-            let is_covered = segment < start.segment || proven > 0 && proven == info.len;
-            if is_covered || is_below(listing, segment, log_start) {
+            let is_entered_at_end = entry.position > 0 && entry.position == info.len;
+            let is_covered = segment < start.segment || is_entered_at_end;
+            if is_covered || is_below_log_start(listing, segment, log_start) {
                 continue;
             }
-            let boundaries = boundaries(info, proven, context);
+            let boundaries = boundaries(info, entry.position, context);
             for (number, &from) in boundaries.iter().enumerate() {
                 let until = boundaries.get(number + 1).copied().unwrap_or(info.len);
                 queue.chunks.push(SegmentChunk { segment, number, from, until });
@@ -138,7 +147,7 @@ impl Chunks {
         }
 
         let turns = listing.segments.iter().map(|_| AtomicUsize::new(0)).collect();
-        Self { queue: Mutex::new(queue), turns, turn: Condvar::new() }
+        Self { queue: Mutex::new(queue), turns, turn_passed: Condvar::new() }
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, ChunkQueue> {
@@ -147,8 +156,8 @@ impl Chunks {
 
     /// For each segment, the offset after its last batch, or `None` unless the scan reached the end of its file.
     pub(super) fn segment_ends(&self, log: &LogListing) -> Vec<Option<Offset>> {
-        let end = |(applied, segment): (&SegmentProgress, &SegmentInfo)| match applied.end {
-            SegmentOutcome::Open if applied.proven == segment.len => applied.tracker.end,
+        let end = |(progress, segment): (&SegmentProgress, &SegmentInfo)| match progress.state {
+            SegmentScanState::Open if progress.confirmed_end == segment.len => progress.tracker.end,
             _ => None,
         };
         self.queue.lock().segments.iter().zip(&log.segments).map(end).collect()
@@ -157,15 +166,18 @@ impl Chunks {
     /// Whether any chunk is unclaimed.
     pub(super) fn has_unclaimed(&self) -> bool {
         let queue = self.queue.lock();
-        queue.next < queue.chunks.len()
+        queue.claimed < queue.chunks.len()
     }
 
-    /// Claims the task of finishing a partition that has no chunks. True for its first caller only.
+    /// The worker that completes the last chunk finishes the partition. If there are no chunks, this chooses that
+    /// worker instead: it returns true to its first caller only.
     pub(super) fn claim_if_empty(&self) -> bool {
         let mut queue = self.queue.lock();
-        let is_claimed = queue.chunks.is_empty() && queue.done == 0;
-        queue.done += usize::from(is_claimed);
-        is_claimed
+        if !queue.chunks.is_empty() || queue.completed > 0 {
+            return false;
+        }
+        queue.completed = 1;
+        true
     }
 
     /// Records the result of a claimed chunk. True if it was the last of the partition.
@@ -173,19 +185,19 @@ impl Chunks {
         // Wait for the turn before recording an error, because an error in an earlier chunk takes priority.
         let mut queue = if result.is_err() { self.await_turn(chunk) } else { self.queue.lock() };
         if let Err(error) = result {
-            queue.close(chunk.segment, SegmentOutcome::Failed(error));
+            queue.close(chunk.segment, SegmentScanState::Failed(error));
         }
         self.pass_turn(&queue, chunk);
-        queue.done += 1;
-        queue.done == queue.chunks.len()
+        queue.completed += 1;
+        queue.completed == queue.chunks.len()
     }
 
     /// Claims the next chunk.
-    pub(super) fn take(&self) -> Option<SegmentChunk> {
+    pub(super) fn claim_next(&self) -> Option<SegmentChunk> {
         let mut queue = self.queue.lock();
-        let chunk = queue.chunks.get(queue.next).copied();
-        queue.next += usize::from(chunk.is_some());
-        chunk
+        let chunk = *queue.chunks.get(queue.claimed)?;
+        queue.claimed += 1;
+        Some(chunk)
     }
 
     /// Waits for the earlier chunks of the segment. They were claimed first and never wait for later ones, so this
@@ -204,14 +216,14 @@ impl Chunks {
         }
 
         let mut queue = self.queue.lock();
-        self.turn.wait_while(&mut queue, |queue| is_early() && !queue.is_over(chunk.segment));
+        self.turn_passed.wait_while(&mut queue, |queue| is_early() && !queue.is_closed(chunk.segment));
         queue
     }
 
-    /// Lets the next chunk of the segment proceed.
+    /// Lets the next chunk of the segment proceed. `_locked` shows that the caller holds the queue's lock.
     pub(super) fn pass_turn(&self, _locked: &MutexGuard<'_, ChunkQueue>, chunk: SegmentChunk) {
         self.turns[chunk.segment].fetch_max(chunk.number + 1, Ordering::Relaxed);
-        self.turn.notify_all();
+        self.turn_passed.notify_all();
     }
 }
 
@@ -226,8 +238,8 @@ pub(super) struct CloseOnPanic<'a> {
 
 impl Drop for CloseOnPanic<'_> {
     fn drop(&mut self) {
-        self.chunks.lock().close(self.segment, SegmentOutcome::Failed(Error::Cancelled));
-        self.chunks.turn.notify_all();
+        self.chunks.lock().close(self.segment, SegmentScanState::Failed(Error::Cancelled));
+        self.chunks.turn_passed.notify_all();
     }
 }
 
@@ -237,8 +249,8 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Ve
     let mut boundaries = vec![from];
     let chunk_bytes = context.chunk_bytes as u64;
     // Splitting only helps several threads, and direct I/O reads a segment sequentially.
-    let is_whole = context.io == IoUsed::Uring || context.threads == 1;
-    if is_whole || segment.len - from < 2 * chunk_bytes || !segment.has_index {
+    let is_read_sequentially = context.io == IoUsed::Uring || context.threads == 1;
+    if is_read_sequentially || segment.len - from < 2 * chunk_bytes || !segment.has_index {
         return boundaries;
     }
 
@@ -248,10 +260,11 @@ fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Ve
         StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
     let Ok(index) = index else { return boundaries };
 
-    // Looking at about 16 entries for each chunk is enough. An entry is a relative offset and a position, of four bytes
-    // each.
-    let entries = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>().0;
-    let step = entries.len() as u64 / (16 * (segment.len / chunk_bytes));
+    // Looking at about 16 entries for each chunk is enough.
+    let (entries, _) = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>();
+    let chunk_count = segment.len / chunk_bytes;
+    let step = entries.len() as u64 / (16 * chunk_count);
+    // An entry is a relative offset and a position, of four bytes each.
     for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
         let position = u64::from(u32::from_be_bytes(*position));
         let last = boundaries.last().copied().unwrap_or(0);

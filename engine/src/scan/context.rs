@@ -27,6 +27,7 @@ pub(crate) struct LoadContext<'a> {
     /// How segments are read.
     pub(crate) io: IoUsed,
     pub(crate) config: ScanConfig,
+    /// Hashes the keys for the partitions' maps.
     pub(crate) hasher: &'a Arc<IdHasher>,
     /// Threads that may work on one partition.
     pub(crate) threads: usize,
@@ -36,10 +37,12 @@ pub(crate) struct LoadContext<'a> {
     pub(crate) bytes: u64,
     /// The bytes that a thread scans before it applies their records to the map.
     pub(crate) chunk_bytes: usize,
+    /// The memory that all maps together may use.
     pub(crate) budget: &'a MapBudget,
     pub(crate) cancel: &'a Cancel,
     /// Set when the caller no longer waits for the result.
     pub(crate) is_abandoned: &'a AtomicBool,
+    /// The progress of the whole load.
     pub(crate) totals: &'a Totals,
 }
 
@@ -52,7 +55,7 @@ impl LoadContext<'_> {
     }
 
     /// Whether a partition is so large that several threads will work on it for much of the load. Other threads join a
-    /// partition only once all partitions have been started.
+    /// partition only once all partitions have been started, so a small partition is mostly loaded by one thread.
     pub(crate) fn is_shared(&self, log: &LogListing) -> bool {
         self.threads > 1 && log.bytes() > self.bytes / self.threads as u64 / PARTITIONS_PER_THREAD_MIN
     }
@@ -62,6 +65,7 @@ impl LoadContext<'_> {
         if self.threads > 1 { Threads::Pool } else { Threads::One }
     }
 
+    /// Whether the load was cancelled or abandoned.
     pub(crate) fn is_stopped(&self) -> bool {
         self.cancel.is_cancelled() || self.is_abandoned.load(Ordering::Relaxed)
     }

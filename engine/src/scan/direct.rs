@@ -2,6 +2,9 @@
 //!
 //! A segment is read in *blocks*, several of which are in flight while the current one is scanned. A block's bytes are
 //! valid only until the next block is taken.
+//!
+//! The scan collects *candidates*: records that the caller then applies to the partition's map. They may refer to the
+//! bytes of their block.
 
 use std::io;
 use std::path::PathBuf;
@@ -39,7 +42,8 @@ impl Direct {
 
     /// Whether the disk will go idle unless [`Self::queue`] adds a segment.
     pub(crate) fn needs_next_segment(&self) -> bool {
-        self.queued.is_none() && self.reader.as_ref().is_none_or(DirectReader::is_all_requested)
+        let has_nothing_to_request = || self.reader.as_ref().is_none_or(DirectReader::is_all_requested);
+        self.queued.is_none() && has_nothing_to_request()
     }
 
     /// Queues the segment that is likely to be next. An error is ignored here: it recurs when that segment begins.
@@ -55,7 +59,8 @@ impl Direct {
         let file = match self.queued.take() {
             Some((path, file)) if path == segment.path => file,
             Some(_) => {
-                // Another worker has taken the queued segment, or it is not needed.
+                // Another worker has taken the queued segment, or it is not needed. Drop the reader to cancel its
+                // reads.
                 self.reader = None;
                 self.push(storage, segment)?
             }
@@ -97,7 +102,7 @@ impl Direct {
     }
 
     /// Scans from byte `from`, where the last scan stopped, until a batch starts at or after `until` or the block ends.
-    /// Returns where it stopped, and why.
+    /// Returns where it stopped, and why. `Stop::Full` asks the caller to apply the candidates and then call again.
     pub(crate) fn scan(
         &mut self,
         scan: &mut BatchScanner<'_, impl Candidates>,
@@ -106,22 +111,27 @@ impl Direct {
         until: u64,
     ) -> Result<(u64, Stop), ReadError> {
         loop {
-            // The bytes at the end of this block that the next one must start with: the first part of a batch.
-            let mut keep = 0;
-            if let Some(Block { position, bytes, last, .. }) = self.block() {
-                let end = position + bytes.len() as u64;
-                keep = (end - from) as usize;
-                if keep > 0 {
-                    let at = bytes.len() - keep;
-                    let boundary = (until.min(end) - position) as usize;
-                    let (stopped, stop) = scan.run(segment, ScanWindow::exact(bytes, position), at, boundary);
+            // The next block must start with this many bytes from the end of the current one: the first part of a
+            // batch.
+            let mut carried_over = 0;
+            if let Some(Block { position, bytes, last: is_last_block, .. }) = self.block() {
+                let block_end = position + bytes.len() as u64;
+                let unscanned = (block_end - from) as usize;
+                if unscanned > 0 {
+                    // `start`, `boundary` and `stopped` are indexes into the block.
+                    let start = bytes.len() - unscanned;
+                    let boundary = (until.min(block_end) - position) as usize;
+                    let (stopped, stop) =
+                        scan.run(segment, ScanWindow::exact(bytes, position), start, boundary);
                     match stop {
-                        // The scan has found records in this block. They may refer to its bytes, so the caller must
-                        // apply them before the next block replaces it.
-                        Stop::NeedsBytes if stopped > at => {
+                        // The scan has found candidates in this block. The caller must apply them before the next block
+                        // replaces their bytes.
+                        Stop::NeedsBytes if stopped > start => {
                             return Ok((position + stopped as u64, Stop::Full));
                         }
-                        Stop::NeedsBytes if !last => {}
+                        // The batch at `from` continues in the next block.
+                        Stop::NeedsBytes if !is_last_block => carried_over = unscanned,
+                        // The segment ends in the middle of the batch at `from`.
                         Stop::NeedsBytes => return Ok((from, Stop::Problem)),
                         _ => return Ok((position + stopped as u64, stop)),
                     }
@@ -129,7 +139,8 @@ impl Direct {
             }
 
             let Some(reader) = &mut self.reader else { return Ok((from, Stop::Problem)) };
-            if reader.next(keep)?.is_none() {
+            let next_block = reader.next(carried_over)?;
+            if next_block.is_none() {
                 return Ok((from, Stop::Problem));
             }
         }
@@ -137,8 +148,9 @@ impl Direct {
 
     /// Ends the current segment. If it was not read to its end, drops the reader to cancel the reads in flight.
     pub(crate) fn end(&mut self) {
-        let is_whole = self.block().is_some_and(|block| block.last);
-        if self.file.take().is_some() && !is_whole {
+        let is_read_to_end = self.block().is_some_and(|block| block.last);
+        let ended_file = self.file.take();
+        if ended_file.is_some() && !is_read_to_end {
             self.reader = None;
             self.queued = None;
         }

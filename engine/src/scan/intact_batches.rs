@@ -1,6 +1,7 @@
 //! Searches a damaged segment for intact batches, called *survivors*.
 //!
-//! A survivor after the damage proves that it is not a torn tail, and it is where a lenient load continues.
+//! A survivor after the damage proves that the damage is not a torn tail, the unfinished last append of a crash. A
+//! lenient load, which skips damage, continues at the survivor.
 
 use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
 use crate::error::Error;
@@ -16,13 +17,20 @@ const LAST_OFFSET_DELTA_AT: usize = 23;
 pub(crate) struct Inspection {
     /// The bytes that may still be checksummed.
     pub(crate) budget: u64,
-    /// The start and result of the last search.
-    found: Option<(u64, Survivor)>,
+    last_search: Option<LastSearch>,
+}
+
+/// The position at which the last search for a survivor started, and its result.
+#[derive(Clone, Copy)]
+struct LastSearch {
+    from: u64,
+    result: Survivor,
 }
 
 impl Inspection {
+    /// An inspection of a segment of `len` bytes.
     pub(crate) fn new(len: u64) -> Self {
-        Self { budget: search_budget(len), found: None }
+        Self { budget: search_budget(len), last_search: None }
     }
 
     /// Takes bytes off the budget. Returns `false` if there are not enough left.
@@ -32,22 +40,27 @@ impl Inspection {
         left.is_some()
     }
 
-    /// The first valid batch at or after a position. Reuses the last result if it applies.
+    /// The first valid batch at or after a position.
     pub(crate) fn survivor(
         &mut self,
         reader: &SegmentReader,
         from: u64,
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<Survivor, Error> {
-        match self.found {
-            Some((begun, Survivor::At(at))) if begun <= from && from <= at => return Ok(Survivor::At(at)),
-            Some((begun, Survivor::None)) if begun <= from => return Ok(Survivor::None),
-            _ => {}
+        // The last search has already answered this, if it went over `from` without finding a batch before it.
+        if let Some(last) = self.last_search
+            && last.from <= from
+        {
+            match last.result {
+                Survivor::At(position) if from <= position => return Ok(last.result),
+                Survivor::None => return Ok(last.result),
+                Survivor::At(_) | Survivor::Undecided => {}
+            }
         }
 
         let survivor = find_survivor(reader.file(), from, reader.len(), &mut self.budget, is_stopped)
             .map_err(Error::io("read", reader.path()))?;
-        self.found = Some((from, survivor));
+        self.last_search = Some(LastSearch { from, result: survivor });
         Ok(survivor)
     }
 
@@ -60,30 +73,34 @@ impl Inspection {
         &mut self,
         reader: &SegmentReader,
         position: u64,
-    ) -> Result<Option<Whole>, Error> {
-        let io = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
+    ) -> Result<Option<CompleteBatch>, Error> {
+        let read_error = |source| Error::Io { operation: "read", path: reader.path().to_path_buf(), source };
         let mut prefix = [0; LAST_OFFSET_DELTA_AT + 4];
-        let read = read_full_at(reader.file(), position, &mut prefix).map_err(io)?;
-        let Some(left) = reader.len().checked_sub(position).filter(|_| read == prefix.len()) else {
+        let read = read_full_at(reader.file(), position, &mut prefix).map_err(read_error)?;
+        if read != prefix.len() || position > reader.len() {
             return Ok(None);
-        };
+        }
 
-        let int = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
-        let size = LOG_OVERHEAD as u64 + int(LENGTH_AT).max(0) as u64;
-        if size < HEADER_LEN as u64 || size > left || !self.spend(size) {
+        let i32_at = |at: usize| i32::from_be_bytes(std::array::from_fn(|i| prefix[at + i]));
+        let size = LOG_OVERHEAD as u64 + i32_at(LENGTH_AT).max(0) as u64;
+        if size < HEADER_LEN as u64 || size > reader.len() - position {
+            return Ok(None);
+        }
+        let has_budget = self.spend(size);
+        if !has_budget {
             return Ok(None);
         }
 
         let crc_start = position + crate::batch::CRC_START as u64;
-        let computed = crc_of_range(reader.file(), crc_start, position + size).map_err(io)?;
-        let base = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
-        let crc = int(CRC_AT).cast_unsigned();
-        let delta = int(LAST_OFFSET_DELTA_AT);
-        Ok((computed == crc).then_some(Whole { last_offset: base.wrapping_add(i64::from(delta)) }))
+        let computed_crc = crc_of_range(reader.file(), crc_start, position + size).map_err(read_error)?;
+        let stored_crc = i32_at(CRC_AT).cast_unsigned();
+        let base_offset = i64::from_be_bytes(std::array::from_fn(|i| prefix[i]));
+        let last_offset = base_offset.wrapping_add(i64::from(i32_at(LAST_OFFSET_DELTA_AT)));
+        Ok((computed_crc == stored_crc).then_some(CompleteBatch { last_offset }))
     }
 }
 
-/// A batch with a valid CRC.
-pub(crate) struct Whole {
+/// A batch with a valid CRC, which was therefore written completely.
+pub(crate) struct CompleteBatch {
     pub(crate) last_offset: i64,
 }

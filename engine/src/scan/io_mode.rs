@@ -73,9 +73,10 @@ const MANY_SEGMENTS: usize = 64;
 /// and include the first and the last. `bytes` is the total size of all files.
 pub(crate) fn samples(files: usize, bytes: u64) -> (impl Iterator<Item = usize>, usize) {
     let affordable = usize::try_from(bytes / BYTES_PER_SAMPLED_FILE).unwrap_or(usize::MAX);
-    let looked = files.min(affordable.clamp(FILES_MIN, FILES_MAX));
-    let number = move |nth: usize| nth * (files - 1) / (looked - 1).max(1);
-    ((0..looked).map(number), SAMPLES_MAX / looked.max(1))
+    let sampled_files = files.min(affordable.clamp(FILES_MIN, FILES_MAX));
+    let file_index = move |nth: usize| nth * (files - 1) / (sampled_files - 1).max(1);
+    let pages_per_file = SAMPLES_MAX / sampled_files.max(1);
+    ((0..sampled_files).map(file_index), pages_per_file)
 }
 
 /// The page cache residency of the first `len` bytes of a file. An open error is left for the scan to report.
@@ -90,6 +91,9 @@ pub(crate) fn are_small(segments: usize, bytes: u64) -> bool {
 }
 
 /// The I/O mode for reading the non-empty segments at `paths` on `threads` threads.
+///
+/// `cache` is the result of the samples. `is_locked` says that a broker has locked a directory, so its files may
+/// change.
 ///
 /// # Errors
 /// [`Error::IoUnavailable`] if the requested mode is unavailable.
@@ -116,14 +120,18 @@ pub(crate) fn choose<'a>(
 /// Checks that io_uring works and every segment supports direct I/O. Other open errors refuse their partition later.
 fn check_uring<'a>(
     storage: &dyn Storage,
-    mut paths: impl Iterator<Item = &'a Path>,
+    paths: impl Iterator<Item = &'a Path>,
     threads: usize,
 ) -> Result<(), Error> {
     uring::probe(threads).map_err(|source| unavailable(None, source))?;
-    paths.try_for_each(|path| match storage.open_direct(path) {
-        Err(source) if source.kind() == io::ErrorKind::Unsupported => Err(unavailable(Some(path), source)),
-        _ => Ok(()),
-    })
+    for path in paths {
+        if let Err(source) = storage.open_direct(path)
+            && source.kind() == io::ErrorKind::Unsupported
+        {
+            return Err(unavailable(Some(path), source));
+        }
+    }
+    Ok(())
 }
 
 /// The error for io_uring being unavailable, in general or for one file.

@@ -1,7 +1,8 @@
 //! The memory mappings of a partition's segments during its load.
 //!
-//! If the mappings are kept for the whole load, the index can compare a key with an older record in the log, and needs
-//! no copy of it. The index knows that record by its *address*: its byte position in the concatenated segments.
+//! If the mappings are kept for the whole load, the partition's hash index need not copy keys: it can read the key of
+//! an older record from the log. The index knows a record by its *address*: its byte position in the concatenated
+//! segments.
 
 use std::sync::OnceLock;
 
@@ -36,9 +37,10 @@ impl<'a> Mappings<'a> {
         addresses: &'a Addresses,
         are_kept: bool,
     ) -> Self {
-        let kept = listing.segments.iter().filter(|_| are_kept).map(|_| OnceLock::new()).collect();
-        let strides =
-            vec![OnceLock::new(); if are_kept { listing.bytes().div_ceil(STRIDE) as usize } else { 0 }];
+        let kept_count = if are_kept { listing.segments.len() } else { 0 };
+        let stride_count = if are_kept { listing.bytes().div_ceil(STRIDE) as usize } else { 0 };
+        let kept = vec![OnceLock::new(); kept_count];
+        let strides = vec![OnceLock::new(); stride_count];
         Self { storage, listing, addresses, kept, strides }
     }
 
@@ -62,10 +64,14 @@ impl<'a> Mappings<'a> {
         }
 
         let reader = open(Access::Mapped)?;
-        let region = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
-        // If the mappings are kept, store this one, or use the one that another thread has stored first.
-        let region = kept.map_or_else(|| region.clone(), |kept| kept.get_or_init(|| region.clone()).clone());
+        let mapped = reader.mapped().unwrap_or_else(|| Region::from(Vec::new()));
+        let region = match kept {
+            // Store this mapping, or use the one that another thread has stored first.
+            Some(slot) => slot.get_or_init(|| mapped.clone()).clone(),
+            None => mapped,
+        };
 
+        // Fill the slot of each multiple of `STRIDE` that is an address in this segment.
         let start = self.addresses.start(number);
         for stride in start.div_ceil(STRIDE)..(start + region.len() as u64).div_ceil(STRIDE) {
             let Some(slot) = self.strides.get(stride as usize) else { break };
@@ -89,6 +95,7 @@ impl<'a> Mappings<'a> {
         let at = (address % STRIDE) as usize;
         match stride.get().and_then(|bytes| bytes.get(at..at + N)) {
             Some(first) => first.first_chunk(),
+            // The stride's slot is empty, or the bytes are not all in the segment in which the stride starts.
             None => self.at(address).first_chunk(),
         }
     }

@@ -18,8 +18,10 @@ use crate::types::Offset;
 #[derive(Debug)]
 pub(crate) struct OpenLog {
     pub(crate) files: PinnedFiles,
+    /// The log's version at that moment, from which a caller can tell later how the log has changed.
     pub(crate) version: LogVersion,
     listing: LogListing,
+    /// The offset below which batches are to be loaded, or `None` for the whole log.
     until: Option<Offset>,
 }
 
@@ -27,10 +29,11 @@ impl OpenLog {
     pub(crate) fn new(log: &Log, until: Option<Offset>) -> Self {
         let view = log.view();
         let until = until.map(|until| until.max(log.log_start_offset()));
-        let count = view
-            .pinned_segments()
-            .partition_point(|segment| until.is_none_or(|end| segment.base_offset() <= end));
-        let segments = view.pinned_segments()[..count].to_vec();
+        let segment_count = match until {
+            Some(until) => view.pinned_segments().partition_point(|segment| segment.base_offset() <= until),
+            None => view.pinned_segments().len(),
+        };
+        let segments = view.pinned_segments()[..segment_count].to_vec();
 
         let infos = segments.iter().map(|segment| SegmentInfo {
             base_offset: segment.base_offset(),
@@ -63,11 +66,12 @@ impl OpenLog {
     /// The listing of the batches to load: the last segment is shortened to end below `until`.
     pub(crate) fn wanted(&self) -> Result<LogListing, Error> {
         let mut listing = self.listing.clone();
-        if let Some((info, segment)) = listing.segments.last_mut().zip(self.files.segments.last())
-            && let Some(until) = self.until
-            && let Some(batch) = segment.find(until)?
+        if let Some(until) = self.until
+            && let Some(last_info) = listing.segments.last_mut()
+            && let Some(last_segment) = self.files.segments.last()
+            && let Some(first_unwanted) = last_segment.find(until)?
         {
-            info.len = info.len.min(batch.position);
+            last_info.len = last_info.len.min(first_unwanted.position);
         }
         Ok(listing)
     }
@@ -95,7 +99,8 @@ impl Storage for PinnedFiles {
             return self.storage.open(path);
         };
         let number = self.segments.binary_search_by_key(&name.offset, |segment| segment.base_offset());
-        Ok(Box::new(SharedFile(self.segments[number.map_err(|_| io::ErrorKind::NotFound)?].file())))
+        let Ok(number) = number else { return Err(io::ErrorKind::NotFound.into()) };
+        Ok(Box::new(SharedFile(self.segments[number].file())))
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {

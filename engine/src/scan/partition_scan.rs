@@ -1,14 +1,17 @@
 //! Loading one partition on any number of threads.
 //!
 //! A segment is split into *chunks* at entries of its offset index, which are only hints. Each thread scans a chunk
-//! speculatively into a list of records, its *candidates*. It *applies* them to the partition's map only once the
-//! previous chunk is known to end exactly at this one's start. If that chunk ended elsewhere, the thread scans again
-//! from there.
+//! speculatively into a list of records, its *candidates*. It then *confirms* the scan: it waits for the previous
+//! chunk, and checks that it ended exactly at this one's start. Only then does the thread *apply* the candidates to the
+//! partition's map. If the previous chunk ended elsewhere, the thread scans again from there. A long chunk is scanned,
+//! confirmed and applied in several *steps*.
 //!
 //! Segments can be applied in any order, because the map keeps the record with the highest *address*: its byte position
 //! in the concatenated segments.
 //!
-//! The parallel scan stops at the first problem in log order. [`SlowPath`] continues from there and handles it.
+//! The parallel scan stops at the first *problem* in log order, a batch that cannot be used. [`SlowPath`], a sequential
+//! scan with full diagnostics, continues from there. It refuses the partition, unless the problem is a torn tail or the
+//! load is *lenient*, which means that it skips damage.
 
 use std::ops::Range;
 use std::sync::Barrier;
@@ -17,17 +20,17 @@ use std::time::{Duration, Instant};
 
 use tracing::trace_span;
 
-use super::chunks::{Chunks, CloseOnPanic, SegmentChunk, SegmentOutcome};
+use super::chunks::{Chunks, CloseOnPanic, SegmentChunk, SegmentScanState};
 use super::context::LoadContext;
 use super::direct::Direct;
 use super::io_mode::IoUsed;
 use super::map_builder::{MapBuilder, ScannedChunk};
 use super::mappings::Mappings;
-use super::partition_context::{LogRange, PartitionContext, is_below};
+use super::partition_context::{KeyCountSample, LogRange, PartitionContext, is_below_log_start};
 use super::progress::Meter;
 use super::scan::{BatchScanner, OffsetTracker, SegmentContext, Stop};
 use super::slow_path::SlowPath;
-use super::source::{ScannedBytes, SegmentSource, Worker};
+use super::source::{ScannedBytes, ScannedStep, SegmentSource, Worker};
 use super::stats::{PartitionStats, Phases, SkippedRange};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::machine::sync::RwLock;
@@ -79,7 +82,8 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
 
     let mut finished = None;
     let work = Box::new(|| finished = Some(scan_on_all_threads()));
-    if let Err(error) = run_on_pool(context.threads, work, &mut || {}) {
+    let on_calling_thread = &mut || {};
+    if let Err(error) = run_on_pool(context.threads, work, on_calling_thread) {
         tracing::debug!(target: "redrive::replay::scan", %error, "scanning on the calling thread");
         let alone = LoadContext { threads: 1, config: context.config.clone(), ..*context };
         return scan_partition::<B, _>(range, input, &alone, Ok);
@@ -98,19 +102,35 @@ pub(crate) struct PartitionScan<'a, B: MapBuilder> {
     /// The number of active workers. A worker that is alone updates the table without atomics.
     workers: AtomicUsize,
     chunks: Chunks,
-    open: Duration,
+    /// The time that `new` took.
+    open_time: Duration,
+    /// The time spent on scanning chunks, summed over the workers.
     scan_nanos: AtomicU64,
+    /// The time spent on applying candidates, summed over the workers.
     index_nanos: AtomicU64,
 }
 
 /// A loaded partition.
 #[derive(Debug)]
 pub(crate) struct Finished<T> {
+    /// The map.
     pub(crate) built: T,
     pub(crate) stats: PartitionStats,
+    /// The offset after the last batch of the log.
     pub(crate) last_batch_end: Option<Offset>,
     /// For each segment, the offset after its last batch, if the parallel scan reached its end.
     pub(crate) segment_ends: Vec<Option<Offset>>,
+}
+
+/// The result of checking a scanned step against the earlier batches of its segment.
+enum StepCheck {
+    /// The step continues those batches, so its candidates can be applied.
+    Confirmed,
+    /// The offset index gave a wrong start. The chunk must be scanned again from this position, where the previous
+    /// chunk ended.
+    RescanFrom(u64),
+    /// The parallel scan of the segment has stopped, so the step is discarded.
+    SegmentClosed,
 }
 
 impl<'a, B: MapBuilder> PartitionScan<'a, B> {
@@ -130,7 +150,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             log_start: range.listing.log_start_offset(),
             workers: AtomicUsize::new(0),
             chunks,
-            open: begun.elapsed(),
+            open_time: begun.elapsed(),
             scan_nanos: AtomicU64::new(0),
             index_nanos: AtomicU64::new(0),
         })
@@ -172,17 +192,18 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         self.workers.fetch_add(1, Ordering::AcqRel);
         let mut is_last = self.chunks.claim_if_empty();
 
-        let mut ahead = None;
-        let mut source = None;
-        while let Some(chunk) = ahead.take().or_else(|| self.chunks.take()) {
+        let mut claimed_ahead = None;
+        let mut open_source = None;
+        while let Some(chunk) = claimed_ahead.take().or_else(|| self.chunks.claim_next()) {
+            // The guard's destructor is only for a panic, in which it wakes the workers that wait for this chunk.
             let guard = CloseOnPanic { chunks: &self.chunks, segment: chunk.segment };
-            let result = self.chunk(chunk, worker, &mut source, &mut ahead, queue_next);
+            let result = self.process_chunk(chunk, worker, &mut open_source, &mut claimed_ahead, queue_next);
             std::mem::forget(guard);
             worker.direct.end();
             is_last |= self.chunks.complete(chunk, result);
         }
 
-        drop(source);
+        drop(open_source);
         worker.leave();
         self.workers.fetch_sub(1, Ordering::AcqRel);
         is_last
@@ -190,93 +211,115 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
     /// Scans and applies one chunk, in one or more steps.
     ///
-    /// `open` keeps the segment of the worker's last chunk open, with its number. With io_uring, the worker claims its
-    /// next chunk early to keep reads in flight, and stores it in `ahead`.
-    fn chunk(
+    /// `open_source` keeps the segment of the worker's last chunk open. With io_uring, the worker claims its next chunk
+    /// early to keep reads in flight, and stores it in `claimed_ahead`.
+    fn process_chunk(
         &self,
         chunk: SegmentChunk,
         worker: &mut Worker<'_, B::Candidates>,
-        open: &mut Option<(usize, SegmentSource<'a>)>,
-        ahead: &mut Option<SegmentChunk>,
+        open_source: &mut Option<SegmentSource<'a>>,
+        claimed_ahead: &mut Option<SegmentChunk>,
         queue_next: &mut dyn FnMut(&mut Direct),
     ) -> Result<(), Error> {
         let PartitionContext { listing, context, addresses, start, .. } = self.partition;
-        if self.chunks.lock().is_over(chunk.segment) {
+        if self.chunks.lock().is_closed(chunk.segment) {
             return Ok(());
         }
 
         let partition = listing.topic_partition.partition;
         let _span = trace_span!(target: "redrive::replay::scan", "chunk", partition, segment = chunk.segment, number = chunk.number).entered();
         let segment_context = SegmentContext::new(listing, addresses, chunk.segment, self.log_start);
-        let source = match open.take().filter(|(segment, _)| *segment == chunk.segment) {
-            Some((_, source)) => source,
+        // Reuse the open segment if the worker's last chunk was in it too. Otherwise `filter` closes it.
+        let reusable = open_source.take().filter(|source| source.number == chunk.segment);
+        let source = match reusable {
+            Some(source) => source,
             None => SegmentSource::open(context, &self.partition.mappings, listing, chunk.segment, worker)?,
         };
-        let source = &mut open.insert((chunk.segment, source)).1;
+        let source = open_source.insert(source);
 
         let mut from = chunk.from;
-        // A segment's first chunk starts with a batch. Any other start is only a hint until the previous chunk proves
-        // it.
-        let mut is_proven = chunk.number == 0;
-        worker.scan.tracker = OffsetTracker::from(start.entry(listing, chunk.segment).1);
-        while from < chunk.until || !is_proven {
+        // A segment's first chunk starts with a batch. The start of any other chunk is only a hint.
+        let mut is_start_hint = chunk.number > 0;
+        worker.scan.tracker = OffsetTracker::from(start.entry(listing, chunk.segment).offset);
+        while from < chunk.until || is_start_hint {
             if context.is_stopped() {
                 return Err(Error::Cancelled);
             }
-            if context.io == IoUsed::Uring && ahead.is_none() && worker.direct.needs_next_segment() {
-                *ahead = self.claim_ahead(&mut worker.direct, queue_next);
+            if context.io == IoUsed::Uring && claimed_ahead.is_none() && worker.direct.needs_next_segment() {
+                *claimed_ahead = self.claim_ahead(&mut worker.direct, queue_next);
             }
 
             let begun = Instant::now();
             let is_alone = self.workers.load(Ordering::Acquire) == 1;
-            let (window, end, stop) = trace_span!(target: "redrive::replay::scan", "scan")
+            let step = trace_span!(target: "redrive::replay::scan", "scan")
                 .in_scope(|| source.scan(&segment_context, worker, from, chunk.until, is_alone))?;
             add_nanos(&self.scan_nanos, begun);
 
-            // Wait for the segment's earlier chunks. Then check that this chunk continues the previous one, in bytes
-            // and in offsets.
-            let mut queue = self.chunks.await_turn(chunk);
-            if queue.is_over(chunk.segment) {
-                return Ok(());
+            match self.confirm_step(chunk, &mut worker.scan, &step, from, is_start_hint) {
+                StepCheck::SegmentClosed => return Ok(()),
+                StepCheck::RescanFrom(position) => from = position,
+                StepCheck::Confirmed => {
+                    // No lock on the chunks is held here, so other workers apply their candidates concurrently.
+                    let segment_address = segment_context.address;
+                    self.apply(worker, &step.bytes, segment_address + from..segment_address + step.end)?;
+                    if step.stop == Stop::Problem {
+                        return Ok(());
+                    }
+                    from = step.end;
+                }
             }
-
-            let segment = &mut queue.segments[chunk.segment];
-            if !is_proven && segment.proven != from {
-                // The index entry was wrong. Scan again from the end of the previous batch.
-                from = segment.proven;
-                worker.scan.tracker = segment.tracker;
-                is_proven = true;
-                continue;
-            }
-            if is_proven {
-                segment.tracker = worker.scan.tracker;
-            } else if !segment.tracker.join(&worker.scan.tracker, &mut segment.stats) {
-                queue.close(chunk.segment, SegmentOutcome::Problem);
-                return Ok(());
-            }
-
-            is_proven = true;
-            worker.scan.tracker = segment.tracker;
-            segment.stats.add(&worker.scan.stats);
-            segment.proven = end;
-            if end >= chunk.until {
-                // The next chunk need not wait until this one is applied.
-                self.chunks.pass_turn(&queue, chunk);
-            }
-            if stop == Stop::Problem {
-                queue.close(chunk.segment, SegmentOutcome::Problem);
-            }
-            drop(queue);
-
-            // Apply the records without the lock, concurrently with other chunks.
-            self.apply(worker, &window, segment_context.address + from..segment_context.address + end)?;
-            if stop == Stop::Problem {
-                return Ok(());
-            }
-            from = end;
+            is_start_hint = false;
         }
 
         if chunk.until == segment_context.len { source.check_not_shrunk() } else { Ok(()) }
+    }
+
+    /// Waits for the segment's earlier chunks. Then checks that a step, which `scan` has read from byte `from`,
+    /// continues them in bytes and in offsets. If it does, this adds the step to the segment's progress.
+    ///
+    /// `is_start_hint` says that `from` comes from the offset index, and is not yet known to be a batch boundary.
+    #[inline(always)]
+    fn confirm_step(
+        &self,
+        chunk: SegmentChunk,
+        scan: &mut BatchScanner<'_, B::Candidates>,
+        step: &ScannedStep,
+        from: u64,
+        is_start_hint: bool,
+    ) -> StepCheck {
+        let mut queue = self.chunks.await_turn(chunk);
+        if queue.is_closed(chunk.segment) {
+            return StepCheck::SegmentClosed;
+        }
+
+        let segment = &mut queue.segments[chunk.segment];
+        if is_start_hint {
+            if segment.confirmed_end != from {
+                scan.tracker = segment.tracker;
+                return StepCheck::RescanFrom(segment.confirmed_end);
+            }
+            // The step was scanned without knowing the earlier offsets, so it may overlap them.
+            let is_in_order = segment.tracker.join(&scan.tracker, &mut segment.stats);
+            if !is_in_order {
+                queue.close(chunk.segment, SegmentScanState::Problem);
+                return StepCheck::SegmentClosed;
+            }
+            scan.tracker = segment.tracker;
+        } else {
+            segment.tracker = scan.tracker;
+        }
+
+        segment.stats.add(&scan.stats);
+        segment.confirmed_end = step.end;
+        if step.end >= chunk.until {
+            // The next chunk need not wait until this one is applied.
+            self.chunks.pass_turn(&queue, chunk);
+        }
+        if step.stop == Stop::Problem {
+            // The batches before the bad one are still applied.
+            queue.close(chunk.segment, SegmentScanState::Problem);
+        }
+        StepCheck::Confirmed
     }
 
     /// Claims the worker's next chunk and queues its reads. If this partition has none left, `queue_next` queues the
@@ -287,13 +330,15 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         queue_next: &mut dyn FnMut(&mut Direct),
     ) -> Option<SegmentChunk> {
         let PartitionContext { listing, context, .. } = self.partition;
-        let ahead = self.chunks.take();
-        match ahead.map(|next| &listing.segments[next.segment]) {
-            Some(next) if next.len > 0 => direct.queue(context.storage, next),
-            _ if !self.chunks.has_unclaimed() => queue_next(direct),
-            _ => {}
+        let claimed = self.chunks.claim_next();
+        if let Some(segment) = claimed.map(|chunk| &listing.segments[chunk.segment])
+            && segment.len > 0
+        {
+            direct.queue(context.storage, segment);
+        } else if !self.chunks.has_unclaimed() {
+            queue_next(direct);
         }
-        ahead
+        claimed
     }
 
     /// Applies the candidates that a worker has found at some addresses, and counts those bytes as progress.
@@ -316,8 +361,8 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         }
         add_nanos(&self.index_nanos, begun);
 
-        let walked = self.partition.walked.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.partition.key_counts.lock().push((walked, self.keys()));
+        let scanned_bytes = self.partition.scanned_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.partition.key_counts.lock().push(KeyCountSample { scanned_bytes, keys: self.keys() });
         self.partition.context.totals.add(bytes, worker.scan.stats.records);
         Ok(())
     }
@@ -348,9 +393,11 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         let segment_ends = self.chunks.segment_ends(listing);
         let result = self.join_segments().and_then(|slow_path| self.check_log_start(slow_path));
 
+        // Take the slow path apart. That drops its meter, which adds its last bytes to `scanned_bytes`.
         let result = result.map(|SlowPath { builder, scan, log_start, .. }| (builder, scan, log_start));
-        // Skipped and unread bytes count as progress too.
-        context.totals.add(listing.bytes().saturating_sub(self.partition.walked.load(Ordering::Relaxed)), 0);
+        // Bytes that were skipped or never read count as progress too, even if the partition is refused.
+        let scanned_bytes = self.partition.scanned_bytes.load(Ordering::Relaxed);
+        context.totals.add(listing.bytes().saturating_sub(scanned_bytes), 0);
         let (builder, scan, log_start) = result?;
         let built = builder.finish(&self.partition)?;
 
@@ -359,7 +406,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         stats.log_end_offset = scan.tracker.expected;
         stats.segments = listing.segments.len();
         stats.phases = Phases {
-            open: self.open,
+            open: self.open_time,
             scan: Duration::from_nanos(self.scan_nanos.load(Ordering::Relaxed)),
             index: Duration::from_nanos(self.index_nanos.load(Ordering::Relaxed)),
             finish: begun.elapsed(),
@@ -399,7 +446,10 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         })))
     }
 
-    /// Joins the segments in order, and switches to the slow path at the first problem.
+    /// Joins the segments in order, and scans on the slow path from the first problem on.
+    ///
+    /// The result is a `SlowPath` even if there was no problem, because that type carries the map's builder and the
+    /// statistics and offsets of the whole log.
     fn join_segments(&self) -> Result<SlowPath<'_, B>, Error> {
         let PartitionContext { listing, context, start, .. } = self.partition;
         let segments = std::mem::take(&mut self.chunks.lock().segments);
@@ -408,21 +458,25 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
 
         for (number, segment) in segments.into_iter().enumerate() {
             let info = &listing.segments[number];
-            if is_below(listing, number, self.log_start) {
+            if is_below_log_start(listing, number, self.log_start) {
                 slow_path.scan.tracker.expected = listing.segments[number + 1].base_offset;
                 continue;
             }
+            // A checkpoint or an earlier load covers the segments before `start`.
             if number < start.segment {
                 slow_path.scan.stats.bytes += info.len;
                 continue;
             }
 
-            let (_, first_offset) = start.entry(listing, number);
+            let first_offset = start.entry(listing, number).offset;
             let is_in_order = info.base_offset >= slow_path.scan.tracker.expected;
-            // The first failure in log order is reported, including cancellation.
-            match segment.end {
-                SegmentOutcome::Failed(error) if is_in_order || context.config.lenient => return Err(error),
-                SegmentOutcome::Open if is_in_order => {
+            match segment.state {
+                // The first error in log order is reported. If the segment overlaps the previous one, that error comes
+                // first, and the code below reports it. A lenient load tolerates the overlap, so the failure is first.
+                SegmentScanState::Failed(error) if is_in_order || context.config.lenient => {
+                    return Err(error);
+                }
+                SegmentScanState::Open if is_in_order => {
                     slow_path.join(first_offset, &segment.tracker, &segment.stats);
                     slow_path.scan.stats.bytes += info.len;
                     continue;
@@ -438,9 +492,9 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
             }
             if is_in_order {
                 slow_path.join(first_offset, &segment.tracker, &segment.stats);
-                slow_path.segment(number, segment.proven)?;
+                slow_path.scan_segment(number, segment.confirmed_end)?;
             } else {
-                slow_path.segment(number, 0)?;
+                slow_path.scan_segment(number, 0)?;
             }
             if number + 1 < listing.segments.len() {
                 // The slow path found no problem on this second read. But the parallel scan has stopped here, so the
@@ -458,20 +512,20 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
     fn rescan(&self, log_start: Offset) -> Result<SlowPath<'_, B>, Error> {
         let PartitionContext { listing, context, start, .. } = self.partition;
         let builder = B::new(&self.partition, self.input)?;
-        context.totals.take_back(self.partition.walked.swap(0, Ordering::Relaxed));
+        context.totals.take_back(self.partition.scanned_bytes.swap(0, Ordering::Relaxed));
         let mut slow_path = self.slow_path(builder, log_start);
 
         for number in 0..listing.segments.len() {
-            if is_below(listing, number, log_start) {
+            if is_below_log_start(listing, number, log_start) {
                 slow_path.scan.tracker.expected = listing.segments[number + 1].base_offset;
             } else if number < start.segment {
                 slow_path.scan.stats.bytes += listing.segments[number].len;
             } else {
-                let (position, offset) = start.entry(listing, number);
-                if position > 0 {
-                    slow_path.scan.tracker.expected = offset;
+                let entry = start.entry(listing, number);
+                if entry.position > 0 {
+                    slow_path.scan.tracker.expected = entry.offset;
                 }
-                slow_path.segment(number, position)?;
+                slow_path.scan_segment(number, entry.position)?;
             }
         }
 
@@ -489,7 +543,7 @@ impl<'a, B: MapBuilder> PartitionScan<'a, B> {
         scan.tracker.end = start.last_batch_end;
         // The slow path takes no samples of the key count, and the earlier samples would mislead a second pass.
         partition.key_counts.lock().clear();
-        let meter = Meter::new(context.totals, &partition.walked);
+        let meter = Meter::new(context.totals, &partition.scanned_bytes);
         SlowPath { listing, context, partition, builder, scan, unapplied: None, log_start, meter }
     }
 }

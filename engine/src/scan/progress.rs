@@ -49,12 +49,14 @@ impl Totals {
     }
 }
 
-/// One thread's unreported progress, flushed in batches to avoid cache line contention.
+/// One thread's unreported progress. It is added to the shared counters only every `FLUSH_BYTES` and on drop, to avoid
+/// cache line contention.
 #[derive(Debug)]
 pub(crate) struct Meter<'a> {
+    /// The counters of the whole load.
     totals: &'a Totals,
-    /// The partition's own count of bytes.
-    walked: &'a AtomicU64,
+    /// The counter of the bytes that were scanned in the thread's current partition.
+    partition_bytes: &'a AtomicU64,
     bytes: u64,
     records: u64,
 }
@@ -62,8 +64,8 @@ pub(crate) struct Meter<'a> {
 const FLUSH_BYTES: u64 = 256 << 10;
 
 impl<'a> Meter<'a> {
-    pub(crate) fn new(totals: &'a Totals, walked: &'a AtomicU64) -> Self {
-        Self { totals, walked, bytes: 0, records: 0 }
+    pub(crate) fn new(totals: &'a Totals, partition_bytes: &'a AtomicU64) -> Self {
+        Self { totals, partition_bytes, bytes: 0, records: 0 }
     }
 
     pub(crate) fn add(&mut self, bytes: u64, records: u64) {
@@ -75,7 +77,7 @@ impl<'a> Meter<'a> {
     }
 
     fn flush(&mut self) {
-        self.walked.fetch_add(self.bytes, Ordering::Relaxed);
+        self.partition_bytes.fetch_add(self.bytes, Ordering::Relaxed);
         self.totals.add(self.bytes, self.records);
         self.bytes = 0;
         self.records = 0;

@@ -11,7 +11,9 @@ use std::path::Path;
 
 use super::error::ScanError;
 use super::stats::{PartitionStats, Skipped, SkippedRange, UnknownKind, UnknownRecord};
-use crate::batch::{Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, all_spans};
+use crate::batch::{
+    Batch, BatchFrame, Decompressor, FramePrefix, HEADER_LEN, Limits, Record, Records, all_spans,
+};
 use crate::error::Reason;
 use crate::hash::IdHasher;
 use crate::log::{Addresses, LogListing, SegmentInfo};
@@ -21,6 +23,7 @@ use crate::types::Offset;
 /// The settings that all scans of a load share.
 #[derive(Clone, Debug)]
 pub(crate) struct ScanConfig {
+    /// Whether to skip damage instead of refusing the partition.
     pub(crate) lenient: bool,
     pub(crate) limits: Limits,
     pub(crate) cpu: CpuKind,
@@ -65,10 +68,11 @@ impl<'a> SegmentContext<'a> {
     }
 }
 
-/// Bytes that a buffered [`ScanWindow`] has before the first batch to scan, unless the segment starts there.
+/// Bytes that a buffered [`ScanWindow`] has before the first batch to scan, unless the segment starts there. They let a
+/// fast path load from just before a batch without making a copy.
 pub(crate) const WINDOW_LEAD: usize = 16;
-/// Arbitrary bytes that a buffered [`ScanWindow`] has after the segment's bytes. Like [`WINDOW_LEAD`], they only save
-/// the fast path a copy. A window of a mapping or of direct I/O may have neither.
+/// Arbitrary bytes that a buffered [`ScanWindow`] has after the segment's bytes. They let a fast path load past the
+/// last batch without making a copy. A window of a mapping or of direct I/O may have neither these nor [`WINDOW_LEAD`].
 pub(crate) const WINDOW_SLACK: usize = 80 << 10;
 
 /// Bytes of a segment in memory.
@@ -83,6 +87,7 @@ pub(crate) struct ScanWindow<'a> {
 }
 
 impl<'a> ScanWindow<'a> {
+    /// A window without arbitrary bytes at its end.
     pub(crate) fn exact(bytes: &'a [u8], at: u64) -> Self {
         Self { bytes, len: bytes.len(), at }
     }
@@ -107,8 +112,16 @@ pub(crate) struct OffsetTracker {
 }
 
 impl OffsetTracker {
+    /// A tracker that has seen no batch yet.
     pub(crate) fn from(expected: Offset) -> Self {
         Self { first: None, expected, expected_before: Offset(0), end: None }
+    }
+
+    /// Whether a fast path may read the next batch. A fast path counts gaps from `expected`, so that must be the end of
+    /// a previous batch. A fast path also does not know the log start offset, so it must not get batches below it.
+    #[inline(always)]
+    fn allows_fast_path(&self, log_start: Offset) -> bool {
+        self.end == Some(self.expected) && self.expected >= log_start.max(Offset(0))
     }
 
     /// Advances past a batch that a fast path has accepted, and counts the batch and any gap before it.
@@ -133,8 +146,23 @@ impl OffsetTracker {
         *self = Self { first: self.first.or(next.first), ..*next };
         true
     }
+
+    /// Whether the previous batch may be to blame when offset `found` is lower than expected.
+    ///
+    /// The CRC does not cover a batch's base offset, so either of the two batches may have the corrupt one. For
+    /// example, with base offsets 10, 9000 and 12, the suspect is 9000, because 12 can follow the batch before it.
+    pub(crate) fn is_previous_batch_suspect(&self, found: Offset) -> bool {
+        found >= self.expected_before
+    }
+
+    /// Disregards the offsets of the previous batch, and continues at the lower offset `found`.
+    pub(crate) fn rewind_to(&mut self, found: Offset) {
+        self.expected = found;
+        self.end = Some(found);
+    }
 }
 
+/// Counts a gap if a batch starts at `next`, above the `end` of the previous batch.
 fn count_gap(end: Option<Offset>, next: Offset, stats: &mut PartitionStats) {
     if let Some(end) = end.filter(|end| next > *end) {
         stats.gaps += 1;
@@ -158,6 +186,12 @@ pub(crate) enum Stop {
 /// A batch that cannot be used, and the [name](Candidates::record_name) of the record in question.
 pub(crate) type BatchFailure = (ScanError, Option<Vec<u8>>);
 
+/// A failure that names no record.
+#[inline(always)]
+fn unnamed_failure(fault: impl Into<ScanError>) -> BatchFailure {
+    (fault.into(), None)
+}
+
 /// What the fast path did with the batches at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FastRead {
@@ -171,7 +205,7 @@ pub(crate) enum FastRead {
 pub(crate) trait Candidates: Debug + Default {
     /// Bytes of copied records after which the candidates must be applied.
     const COPIED_BYTES_MAX: usize = 4 << 20;
-    /// Whether the candidates refer to the scanned bytes. If not, a chunk can be read in pieces.
+    /// Whether the candidates refer to the scanned bytes. If not, the buffer can be reused before they are applied.
     const NEEDS_WINDOW: bool = true;
     /// Whether the log can be older than message format 2. The slow path converts such messages to batches.
     const ACCEPTS_LEGACY: bool = true;
@@ -203,9 +237,10 @@ pub(crate) trait Candidates: Debug + Default {
         None
     }
 
-    /// The most bytes that a thread scans before it applies the candidates, if that is less than a *chunk*, the range
-    /// that it has claimed. Threads that share a segment ignore this and scan whole chunks, because each must wait
-    /// until the previous chunk is scanned.
+    /// The most bytes that a thread should scan before it applies the candidates.
+    ///
+    /// A thread claims a range of a segment, called a *chunk*, and this can divide it into shorter steps. Threads that
+    /// share a segment ignore it and scan whole chunks, because each must wait until the previous chunk is scanned.
     fn step_bytes(&self) -> usize {
         usize::MAX
     }
@@ -269,19 +304,17 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         until: usize,
     ) -> (usize, Stop) {
         let mut at = from;
-        let mut slow_until = 0;
+        // The fast path has declined the batches that start before this index.
+        let mut declined_until = 0;
         while at < until {
-            // A fast path counts gaps from `expected`, so that must be the end of a previous batch. And it does not
-            // know the log start offset. So it cannot take the first batch, or batches below the log start offset.
-            let OffsetTracker { expected, end, .. } = self.tracker;
-            if at >= slow_until && end == Some(expected) && expected >= segment.log_start.max(Offset(0)) {
+            if at >= declined_until && self.tracker.allows_fast_path(segment.log_start) {
                 match C::read_fast(self, segment, window, at..until) {
                     FastRead::Accepted { end } => {
                         debug_assert!(at < end && end <= window.len, "the fast path left its window");
                         at = end;
                         continue;
                     }
-                    FastRead::Declined { until } => slow_until = until,
+                    FastRead::Declined { until: end } => declined_until = end,
                 }
             }
 
@@ -321,7 +354,8 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         Ok(size)
     }
 
-    /// Validates a batch with a well-formed header, and reads its records.
+    /// Validates a batch with a well-formed header, and reads its records. `position` is the batch's position in the
+    /// segment. `in_window` is the window and the batch's position in it, if the batch was read from a window.
     pub(crate) fn batch(
         &mut self,
         frame: &BatchFrame<'_>,
@@ -329,7 +363,6 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         position: u64,
         in_window: Option<(&[u8], usize)>,
     ) -> Result<(), BatchFailure> {
-        let plain = |reason: Reason| (ScanError::Corrupt(reason), None);
         // Check the CRC before the offsets. The CRC does not cover the base offset. But a wrong CRC may mean a torn
         // batch, and then no field can be trusted.
         let batch = match frame.verify() {
@@ -342,17 +375,22 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         if base < self.tracker.expected {
             let reason = Reason::OffsetGoesBack { expected: self.tracker.expected, found: base };
             // Only a lenient, sequential scan may continue, and only if the previous batch's offset can be at fault.
-            if !self.is_sequential || !self.config.lenient || !self.distrust_last_offset(base) {
-                return Err(plain(reason));
+            let is_tolerated =
+                self.is_sequential && self.config.lenient && self.tracker.is_previous_batch_suspect(base);
+            if !is_tolerated {
+                return Err(unnamed_failure(reason));
             }
+            self.tracker.rewind_to(base);
             self.record_skip(segment.path, base, position, reason.to_string());
         }
         let largest = segment.last_offset();
         if last > largest {
-            return Err(plain(Reason::OffsetTooLarge { found: last, last: largest }));
+            return Err(unnamed_failure(Reason::OffsetTooLarge { found: last, last: largest }));
         }
 
-        let before = (self.tracker, self.stats.gaps, self.stats.gap_offsets);
+        let tracker_before = self.tracker;
+        let gaps_before = self.stats.gaps;
+        let gap_offsets_before = self.stats.gap_offsets;
         self.stats.batches += 1;
         count_gap(self.tracker.end, base, &mut self.stats);
         self.tracker.first.get_or_insert(base);
@@ -368,13 +406,15 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
             return Ok(());
         }
 
-        let applied = C::read_batch(self, &batch, segment, position, in_window);
-        if applied.is_err() {
+        let result = C::read_batch(self, &batch, segment, position, in_window);
+        if result.is_err() {
             // The batch is refused or skipped whole, so a later batch may use its offsets.
-            (self.tracker, self.stats.gaps, self.stats.gap_offsets) = before;
+            self.tracker = tracker_before;
+            self.stats.gaps = gaps_before;
+            self.stats.gap_offsets = gap_offsets_before;
             self.stats.batches -= 1;
         }
-        applied
+        result
     }
 
     /// Checks the framing and offsets of a batch's records, and passes each to `read`. A lenient scan skips a record
@@ -384,45 +424,52 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
         batch: &Batch<'_>,
         segment: &SegmentContext<'_>,
         position: u64,
+        read: impl FnMut(&mut Self, &Record<'_>) -> Result<(), BatchFailure>,
+    ) -> Result<(), BatchFailure> {
+        // The records borrow from the decompressor while `read` borrows `self`, so take it out.
+        let mut decompressor = std::mem::take(&mut self.decompressor);
+        let result = self.each_record_with(&mut decompressor, batch, segment, position, read);
+        self.decompressor = decompressor;
+        result
+    }
+
+    /// The work of `each_record`, with a decompressor that is not borrowed from `self`.
+    #[inline(always)]
+    fn each_record_with(
+        &mut self,
+        decompressor: &mut Decompressor,
+        batch: &Batch<'_>,
+        segment: &SegmentContext<'_>,
+        position: u64,
         mut read: impl FnMut(&mut Self, &Record<'_>) -> Result<(), BatchFailure>,
     ) -> Result<(), BatchFailure> {
         let frame = *batch.frame();
-        // The records borrow from the decompressor while `read` borrows `self`, so take it out.
-        let mut decompressor = std::mem::take(&mut self.decompressor);
-        let result = (|| {
-            let records = batch.records(&mut decompressor, &self.config.limits).map_err(|fault| {
-                (Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt), None)
-            })?;
+        let records = batch.records(decompressor, &self.config.limits).map_err(|fault| {
+            unnamed_failure(
+                Reason::from_records(fault).map_or_else(ScanError::Unsupported, ScanError::Corrupt),
+            )
+        })?;
 
-            // As in Kafka, one malformed record invalidates its batch, so check the framing of all records first.
-            // If the fast check `all_spans` fails, the loop decides, and finds the exact error.
-            if frame.records_count() > 1 && !all_spans(&frame, records.rest(), |_| {}) {
-                let mut expected = frame.base_offset();
-                for record in records.clone() {
-                    let record = record.map_err(|fault| (fault.into(), None))?;
-                    check_offset(&record, expected, frame.last_offset())
-                        .map_err(|reason| (reason.into(), None))?;
-                    expected = record.offset.next();
-                }
-            }
+        // As in Kafka, one malformed record invalidates its batch, so check all records before reading the first.
+        // `all_spans` is a fast check without diagnostics. If it fails, `check_records` decides, and finds the error.
+        if frame.records_count() > 1 && !all_spans(&frame, records.rest(), |_| {}) {
+            check_records(&frame, records.clone())?;
+        }
 
-            for record in records {
-                let record = record.map_err(|fault| (fault.into(), None))?;
-                check_offset(&record, frame.base_offset(), frame.last_offset())
-                    .map_err(|reason| (reason.into(), None))?;
-                self.stats.records += u64::from(!frame.is_control());
-                match read(self, &record) {
-                    Err((fault, _)) if self.config.lenient => {
-                        self.stats.skipped.records += 1;
-                        self.record_skip(segment.path, record.offset, position, fault.to_string());
-                    }
-                    result => result?,
+        for record in records {
+            let record = record.map_err(unnamed_failure)?;
+            check_offset(&record, frame.base_offset(), frame.last_offset()).map_err(unnamed_failure)?;
+            // Only data records are counted.
+            self.stats.records += u64::from(!frame.is_control());
+            match read(self, &record) {
+                Err((fault, _)) if self.config.lenient => {
+                    self.stats.skipped.records += 1;
+                    self.record_skip(segment.path, record.offset, position, fault.to_string());
                 }
+                result => result?,
             }
-            Ok(())
-        })();
-        self.decompressor = decompressor;
-        result
+        }
+        Ok(())
     }
 
     /// Counts a record of an unknown version.
@@ -447,18 +494,18 @@ impl<'a, C: Candidates> BatchScanner<'a, C> {
             self.stats.skipped.places.push(SkippedRange { path, offset, position, reason });
         }
     }
+}
 
-    /// Handles a decreasing offset in a lenient load. The CRC does not cover a batch's base offset, so the corrupt
-    /// offset may be the previous batch's, and not `found`. That is plausible if `found` follows the batch before the
-    /// previous one. The scan then continues at `found`, and this returns `true`.
-    pub(crate) fn distrust_last_offset(&mut self, found: Offset) -> bool {
-        let is_plausible = found >= self.tracker.expected_before;
-        if is_plausible {
-            self.tracker.expected = found;
-            self.tracker.end = Some(found);
-        }
-        is_plausible
+/// Checks that all records of a batch are well-formed, and that their offsets increase within the batch's range.
+#[inline(always)]
+fn check_records(frame: &BatchFrame<'_>, records: Records<'_>) -> Result<(), BatchFailure> {
+    let mut expected = frame.base_offset();
+    for record in records {
+        let record = record.map_err(unnamed_failure)?;
+        check_offset(&record, expected, frame.last_offset()).map_err(unnamed_failure)?;
+        expected = record.offset.next();
     }
+    Ok(())
 }
 
 /// Checks that a record's offset is in `expected..=last`.

@@ -26,7 +26,7 @@ use crate::segment::{Access, Frame, FrameAt, Next, SegmentReader};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Candidates that are collected before they are applied.
+/// Candidates that are collected before they are applied. Tests may use 2 instead.
 const CANDIDATES_MAX: Threshold<usize> = Threshold::new(1024, &[2]);
 
 /// A sequential scan of one partition, with the map that it fills.
@@ -37,9 +37,11 @@ pub(crate) struct SlowPath<'a, B: MapBuilder> {
     pub(crate) builder: B,
     /// The scanner, with the candidates that are not applied yet and the partition's statistics so far.
     pub(crate) scan: BatchScanner<'a, B::Candidates>,
-    /// The byte range of the log that was read or skipped since the candidates were last applied.
+    /// The range of the log that was read or skipped since the candidates were last applied. It is given in
+    /// *addresses*: byte positions in the concatenated segments.
     pub(crate) unapplied: Option<Range<u64>>,
     pub(crate) log_start: Offset,
+    /// Reports the progress.
     pub(crate) meter: Meter<'a>,
 }
 
@@ -51,6 +53,7 @@ pub(crate) struct Problem {
     pub(crate) position: u64,
     /// Size of the batch in bytes, if its length field is plausible.
     pub(crate) size: Option<u64>,
+    /// The name that an error message gives to the record, such as its transactional id.
     pub(crate) record_name: Option<Vec<u8>>,
 }
 
@@ -65,7 +68,7 @@ impl<B: MapBuilder> SlowPath<'_, B> {
     }
 
     /// Scans segment number `index` from the batch at byte `from` to its end.
-    pub(crate) fn segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
+    pub(crate) fn scan_segment(&mut self, index: usize, from: u64) -> Result<(), Error> {
         let segment = &self.listing.segments[index];
         let segment_context =
             SegmentContext::new(self.listing, self.partition.addresses, index, self.log_start);
@@ -84,21 +87,16 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             }
 
             let position = reader.position();
-            let address = segment_context.address + position;
-            self.unapplied.get_or_insert(address..address).end = address;
-            if self.scan.found.len() >= CANDIDATES_MAX.get() || self.scan.found.is_full() {
-                self.apply()?;
-                self.unapplied = Some(address..address);
-            }
+            self.apply_if_full(segment_context.address + position)?;
 
             // A valid batch continues the loop. Anything else is a problem.
             let problem = match reader.next()? {
                 Next::End => break,
                 Next::Frame(FrameAt { frame: Frame::Batch(frame), position, size }) => {
-                    let records = self.scan.stats.records;
+                    let records_before = self.scan.stats.records;
                     match self.scan.batch(&frame, &segment_context, position, None) {
                         Ok(()) => {
-                            self.meter.add(size, self.scan.stats.records - records);
+                            self.meter.add(size, self.scan.stats.records - records_before);
                             continue;
                         }
                         Err((fault, record_name)) => Problem {
@@ -111,10 +109,10 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                     }
                 }
                 Next::Frame(FrameAt { frame: Frame::Legacy(message), position, size }) => {
-                    let records = self.scan.stats.records;
-                    match self.legacy(message, &segment_context, position) {
+                    let records_before = self.scan.stats.records;
+                    match self.scan_legacy(message, &segment_context, position) {
                         Ok(()) => {
-                            self.meter.add(size, self.scan.stats.records - records);
+                            self.meter.add(size, self.scan.stats.records - records_before);
                             continue;
                         }
                         Err(fault) => {
@@ -146,10 +144,23 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         reader.check_not_shrunk()
     }
 
+    /// Extends the unapplied range to `address`, where the next batch starts. Then applies the candidates, if enough of
+    /// them have been collected.
+    #[inline(always)]
+    fn apply_if_full(&mut self, address: u64) -> Result<(), Error> {
+        let unapplied = self.unapplied.get_or_insert(address..address);
+        unapplied.end = address;
+        if self.scan.found.len() >= CANDIDATES_MAX.get() || self.scan.found.is_full() {
+            self.apply()?;
+            self.unapplied = Some(address..address);
+        }
+        Ok(())
+    }
+
     fn open_segment(&self, index: usize) -> Result<SegmentReader, Error> {
         let segment = &self.listing.segments[index];
         let access = if self.context.io == IoUsed::Mmap {
-            // Keep the segment mapped, because the index may later compare keys with its records.
+            // Keep the segment mapped, because the map's builder may later read the keys of its records.
             self.partition.mappings.open(index)?;
             Access::Mapped
         } else {
@@ -177,12 +188,14 @@ impl<B: MapBuilder> SlowPath<'_, B> {
             return Err(self.refusal(reader, index, problem));
         }
         self.scan.record_skip(&segment.path, problem.offset, 0, problem.fault.to_string());
-        self.scan.distrust_last_offset(segment.base_offset);
+        if self.scan.tracker.is_previous_batch_suspect(segment.base_offset) {
+            self.scan.tracker.rewind_to(segment.base_offset);
+        }
         Ok(())
     }
 
     /// Scans a message of format 0 or 1.
-    fn legacy(
+    fn scan_legacy(
         &mut self,
         message: LegacyMessage<'_>,
         segment: &SegmentContext<'_>,
@@ -192,8 +205,8 @@ impl<B: MapBuilder> SlowPath<'_, B> {
         if !B::Candidates::ACCEPTS_LEGACY {
             return Err(Reason::LegacyFormat(message.magic()).into());
         }
-        // Only the first message of a log may begin below the base offset of its segment. Converting it leaves out the
-        // records below that offset.
+        // A follower's log can start inside a compressed message. So the first message of a log, and no other, may
+        // begin below the base offset of its segment. Converting it leaves out the records below that offset.
         let is_first = position == 0 && segment.base_offset == self.listing.segments[0].base_offset;
         let start = if is_first { segment.base_offset } else { Offset(0) };
         let batch = message.to_batch(start, &self.context.config.limits).map_err(|fault| {
@@ -203,12 +216,14 @@ impl<B: MapBuilder> SlowPath<'_, B> {
                 Reason::Records(fault.to_string()).into()
             }
         })?;
-        self.scan.batch(&BatchFrame::new(&batch)?, segment, position, None).map_err(|(fault, _)| fault)
+        let frame = BatchFrame::new(&batch)?;
+        self.scan.batch(&frame, segment, position, None).map_err(|(fault, _record_name)| fault)
     }
 
     /// Applies the candidates.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
         let addresses = self.unapplied.take().unwrap_or_default();
+        // The batches were not read from a window in memory, so no candidate refers to one.
         let scanned = ScannedChunk { window: &[], addresses, is_alone: true };
         self.builder.apply(self.partition, &mut self.scan.found, scanned)?;
         self.scan.found.clear();

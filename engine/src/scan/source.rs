@@ -1,7 +1,8 @@
 //! Supplies the bytes of a segment to a scan, in any of the three I/O modes: mapped, direct or positioned reads.
 //!
 //! A worker claims a *chunk* of a segment, and scans it in one or more *steps*. Each step yields *candidates*, the
-//! records that the worker then applies to the partition's map.
+//! records that the worker then applies to the partition's map. With positioned reads, a step may take several reads,
+//! called *pieces*.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -19,7 +20,7 @@ use crate::log::{LogListing, SegmentInfo};
 use crate::machine::cpu::BLOCK;
 use crate::segment::SegmentReader;
 
-/// The size of a positioned read, if a chunk can be read in pieces. The buffer then stays in the L2 cache.
+/// The size of a piece, if the candidates do not refer to the buffer. The buffer then stays in the L2 cache.
 const PIECE_BYTES: u64 = 226 << 10;
 /// Bytes read past the end of a chunk, for the batch that crosses it.
 const OVERLAP: u64 = 1 << 10;
@@ -66,11 +67,25 @@ impl ScannedBytes {
     }
 }
 
+/// The result of scanning one step.
+#[derive(Debug)]
+pub(crate) struct ScannedStep {
+    pub(crate) bytes: ScannedBytes,
+    /// The position in the segment at which the scan stopped.
+    pub(crate) end: u64,
+    /// Why it stopped.
+    pub(crate) stop: Stop,
+}
+
 /// One open segment, from which a worker scans its chunks.
 #[derive(Debug)]
 pub(crate) struct SegmentSource<'a> {
+    /// The index of the segment in the log's listing.
+    pub(crate) number: usize,
+    /// The nominal size of a chunk.
     chunk_bytes: usize,
     reader: SegmentReader,
+    /// The segment's bytes, if it is mapped.
     region: Option<Region>,
     /// Whether the worker reads by direct I/O.
     is_direct: bool,
@@ -98,12 +113,11 @@ impl<'a> SegmentSource<'a> {
         if is_direct {
             worker.direct.begin(context.storage, segment)?;
         }
-        Ok(Self { chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
+        Ok(Self { number, chunk_bytes: context.chunk_bytes, reader, region, is_direct, segment })
     }
 
     /// Scans one step, which starts at byte `from`. It ends at the first batch that starts at or after `until`, or
-    /// earlier if the range is longer than a step. Returns where the scanned bytes are, where the scan stopped, and
-    /// why. `is_alone` says that no other thread works on the partition.
+    /// earlier if the range is longer than a step. `is_alone` says that no other thread works on the partition.
     pub(crate) fn scan<C: Candidates>(
         &mut self,
         segment: &SegmentContext<'_>,
@@ -111,93 +125,100 @@ impl<'a> SegmentSource<'a> {
         from: u64,
         until: u64,
         is_alone: bool,
-    ) -> Result<(ScannedBytes, u64, Stop), Error> {
+    ) -> Result<ScannedStep, Error> {
         let Worker { scan, buffer, direct, .. } = worker;
         scan.clear();
 
-        // A chunk ends at an index entry, a little after its nominal size. A second step for that rest would make the
-        // next chunk wait until the first step is applied. So a step may be a quarter longer than its nominal size.
-        let step = if is_alone || self.is_direct {
+        // The candidates may prefer steps that are shorter than a chunk. That is allowed only if no other thread can be
+        // waiting for this chunk. With direct I/O, each segment is a single chunk.
+        let step_bytes = if is_alone || self.is_direct {
             self.chunk_bytes.min(scan.found.step_bytes())
         } else {
             self.chunk_bytes
         } as u64;
-        let until = if until.saturating_sub(from) <= step.saturating_add(step / 4) {
-            until.max(from)
-        } else {
-            from + step
-        };
+
+        // A chunk ends at an index entry, a little after its nominal size. A second step for that rest would make the
+        // next chunk wait until the first step is applied. So a step may be a quarter longer than its nominal size.
+        let is_last_step = until.saturating_sub(from) <= step_bytes.saturating_add(step_bytes / 4);
+        let step_end = if is_last_step { until.max(from) } else { from + step_bytes };
 
         if let Some(region) = &self.region {
-            let (end, stop) = scan.run(segment, ScanWindow::exact(region, 0), from as usize, until as usize);
-            return Ok((ScannedBytes::Mapped(region.clone()), end as u64, stop));
+            let (end, stop) =
+                scan.run(segment, ScanWindow::exact(region, 0), from as usize, step_end as usize);
+            return Ok(ScannedStep { bytes: ScannedBytes::Mapped(region.clone()), end: end as u64, stop });
         }
         if self.is_direct {
-            let scanned =
-                direct.scan(scan, segment, from, until).map_err(|fault| match fault.source.kind() {
+            let (end, stop) =
+                direct.scan(scan, segment, from, step_end).map_err(|fault| match fault.source.kind() {
                     ErrorKind::UnexpectedEof => self.reader.shrunk(fault.position),
                     _ => Error::io("read", &self.segment.path)(fault.source),
-                });
-            return scanned.map(|(end, stop)| (ScannedBytes::Direct, end, stop));
+                })?;
+            return Ok(ScannedStep { bytes: ScannedBytes::Direct, end, stop });
         }
-        self.scan_positioned(segment, scan, buffer, from..until, step)
+        let (end, stop) = self.scan_positioned(segment, scan, buffer, from..step_end, step_bytes)?;
+        Ok(ScannedStep { bytes: ScannedBytes::ReadBuffer, end, stop })
     }
 
-    /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step` is the nominal size
-    /// of that range.
+    /// Scans the batches that start within `positions`, with positioned reads into `buffer`. `step_bytes` is the
+    /// nominal size of that range. Returns where the scan stopped, and why.
     fn scan_positioned<C: Candidates>(
         &self,
         segment: &SegmentContext<'_>,
         scan: &mut BatchScanner<'_, C>,
         buffer: &mut ReadBuffer,
         positions: Range<u64>,
-        step: u64,
-    ) -> Result<(ScannedBytes, u64, Stop), Error> {
+        step_bytes: u64,
+    ) -> Result<(u64, Stop), Error> {
         let Range { start: from, end: until } = positions;
-        let mut end = from;
         let piece_bytes = if C::NEEDS_WINDOW { u64::MAX } else { PIECE_BYTES };
-        // Where the buffer must reach to hold the next batch, if that is known.
-        let mut needed = 0;
+        // The position of the next batch to scan.
+        let mut position = from;
+        // Where a read must end, at the least, to hold that batch. It is 0 until a batch has not fitted.
+        let mut read_end_min = 0;
         loop {
             // Read to the end of the step, within the segment and one piece, but always enough for the next batch.
-            let filled = (until + OVERLAP.min(step / 4))
+            let read_end = (until + OVERLAP.min(step_bytes / 4))
                 .min(segment.len)
-                .min(end.saturating_add(piece_bytes))
-                .max(needed)
-                .max(end);
+                .min(position.saturating_add(piece_bytes))
+                .max(read_end_min)
+                .max(position);
+            // The scan's fast path wants `WINDOW_LEAD` bytes before the batch. The kernel copies faster from the start
+            // of a cache line, so round down to a multiple of its size, `BLOCK`.
+            let read_start = position.saturating_sub(WINDOW_LEAD as u64) & !(BLOCK as u64 - 1);
 
-            // The kernel copies faster from the start of a cache line, so round down to one.
-            let start = end.saturating_sub(WINDOW_LEAD as u64) & !(BLOCK as u64 - 1);
-            buffer.begin(start);
-            let window = buffer.fill_window(self.reader.file(), (filled - start) as usize);
+            buffer.begin(read_start);
+            let window = buffer.fill_window(self.reader.file(), (read_end - read_start) as usize);
             let window = window.map_err(Error::io("read", &self.segment.path))?;
-            if start + (window.len as u64) < filled {
-                return Err(self.reader.shrunk(start + window.len as u64));
+            let window_end = read_start + window.len as u64;
+            if window_end < read_end {
+                return Err(self.reader.shrunk(window_end));
             }
 
-            let at = (end - start) as usize;
-            let boundary = (until.min(filled) - start) as usize;
-            let (stopped, stop) = scan.run(segment, window, at, boundary);
-            end = start + stopped as u64;
+            // `first`, `boundary` and `stopped` are indexes into the buffer.
+            let first = (position - read_start) as usize;
+            let boundary = (until.min(read_end) - read_start) as usize;
+            let (stopped, stop) = scan.run(segment, window, first, boundary);
+            position = read_start + stopped as u64;
             match stop {
-                // The next batch is larger than the buffer. Read again with space for it.
-                Stop::NeedsBytes if stopped == at => {
-                    let left = segment.len - end;
-                    let prefix = FramePrefix::parse(&buffer.bytes()[at..], left);
-                    needed = (end + prefix.map_or(left.min(HEADER_LEN as u64), |prefix| prefix.size))
-                        .max(filled + 1);
-                    if needed > segment.len {
-                        return Ok((ScannedBytes::ReadBuffer, end, Stop::Problem));
+                // Not even the first batch is completely in the buffer. Read again with space for it, or for its header
+                // if its size is not known yet.
+                Stop::NeedsBytes if stopped == first => {
+                    let left = segment.len - position;
+                    let prefix = FramePrefix::parse(&buffer.bytes()[first..], left);
+                    let needed_bytes = prefix.map_or(left.min(HEADER_LEN as u64), |prefix| prefix.size);
+                    // Each read must reach further than the last, so that this loop ends.
+                    read_end_min = (position + needed_bytes).max(read_end + 1);
+                    if read_end_min > segment.len {
+                        return Ok((position, Stop::Problem));
                     }
                 }
                 // The last batch is only partly in the buffer, and the next read starts with it. Candidates that refer
                 // to the buffer must be applied first.
-                Stop::NeedsBytes if C::NEEDS_WINDOW => {
-                    return Ok((ScannedBytes::ReadBuffer, end, Stop::Full));
-                }
+                Stop::NeedsBytes if C::NEEDS_WINDOW => return Ok((position, Stop::Full)),
+                // The piece has ended, in a batch or between two. Continue with the next piece.
                 Stop::NeedsBytes => {}
-                Stop::Boundary if end < until => {}
-                _ => return Ok((ScannedBytes::ReadBuffer, end, stop)),
+                Stop::Boundary if position < until => {}
+                _ => return Ok((position, stop)),
             }
         }
     }

@@ -9,6 +9,7 @@ use crate::types::Offset;
 pub(crate) struct ScanStart {
     /// The index of the segment in the log's listing.
     pub(crate) segment: usize,
+    /// The byte position in that segment.
     pub(crate) position: u64,
     /// The offset after the previous batch.
     pub(crate) last_batch_end: Option<Offset>,
@@ -16,13 +17,24 @@ pub(crate) struct ScanStart {
     pub(crate) stats: PartitionStats,
 }
 
+/// Where a scan enters a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SegmentEntry {
+    /// The byte position of the first batch to scan.
+    pub(super) position: u64,
+    /// The lowest offset that this batch may have.
+    pub(super) offset: Offset,
+}
+
 impl ScanStart {
-    /// The position and the lowest offset at which the scan enters a segment.
-    pub(crate) fn entry(&self, log: &LogListing, segment: usize) -> (u64, Offset) {
+    /// Where the scan enters a segment: at this point if it is in that segment, and otherwise at the segment's start.
+    pub(super) fn entry(&self, log: &LogListing, segment: usize) -> SegmentEntry {
         let base_offset = log.segments[segment].base_offset;
         match self.last_batch_end {
-            Some(end) if segment == self.segment => (self.position, end.max(base_offset)),
-            _ => (0, base_offset),
+            Some(end) if segment == self.segment => {
+                SegmentEntry { position: self.position, offset: end.max(base_offset) }
+            }
+            _ => SegmentEntry { position: 0, offset: base_offset },
         }
     }
 

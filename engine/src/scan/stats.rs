@@ -7,7 +7,7 @@ use crate::error::Reason;
 use crate::transaction_log::TransactionState;
 use crate::types::Offset;
 
-/// Ids by state.
+/// The number of transactional ids in each state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateCounts(pub(crate) [u64; TransactionState::ALL.len()]);
 
@@ -179,7 +179,7 @@ impl PartitionStats {
     /// Maximum number of unknown records that are listed with their offsets.
     pub const UNKNOWN_KEPT_MAX: usize = 100;
 
-    /// The counters that a checkpoint stores, in its order.
+    /// The counters that a checkpoint stores, in the order in which it stores them.
     pub(crate) fn counters(&mut self) -> [&mut u64; 8] {
         let Self { batches, records, tombstones, empty_batches, control_batches, odd_values, .. } = self;
         [
@@ -200,8 +200,8 @@ impl PartitionStats {
         self.records += part.records;
         self.tombstones += part.tombstones;
         self.unknown_records += part.unknown_records;
-        let capacity = Self::UNKNOWN_KEPT_MAX - self.unknown.len();
-        self.unknown.extend(part.unknown.iter().take(capacity));
+        let free_unknown = Self::UNKNOWN_KEPT_MAX - self.unknown.len();
+        self.unknown.extend(part.unknown.iter().take(free_unknown));
         self.empty_batches += part.empty_batches;
         self.control_batches += part.control_batches;
         self.odd_values += part.odd_values;
@@ -210,7 +210,7 @@ impl PartitionStats {
         self.skipped.batches += part.skipped.batches;
         self.skipped.records += part.skipped.records;
         self.skipped.bytes += part.skipped.bytes;
-        let capacity = Skipped::PLACES_MAX.saturating_sub(self.skipped.places.len());
-        self.skipped.places.extend(part.skipped.places.iter().take(capacity).cloned());
+        let free_places = Skipped::PLACES_MAX.saturating_sub(self.skipped.places.len());
+        self.skipped.places.extend(part.skipped.places.iter().take(free_places).cloned());
     }
 }

@@ -1,7 +1,8 @@
 //! Checks that a checkpoint which stores no byte positions still belongs to its log.
 //!
-//! Such a checkpoint stays valid when earlier segments are compacted. So it records the identity of only one segment:
-//! the one with the last batch that the checkpoint covers. That identity is its *anchor*.
+//! A checkpoint is saved state that was derived from the log up to some offset. If it stores no byte positions, it
+//! stays valid when earlier segments are compacted. So it records the identity of only one segment: the one with the
+//! last batch that the checkpoint covers. That identity is its *anchor*.
 
 use std::sync::Arc;
 
@@ -19,12 +20,13 @@ use crate::types::Offset;
 pub(crate) struct Anchor {
     /// The log's version when the segment was read.
     version: LogVersion,
+    /// The segment's base offset, length, file identity and checksums.
     pub(crate) covered: CoveredSegment,
 }
 
 impl Anchor {
-    /// Creates the anchor of a checkpoint that ends at offset `end`. It reads the segment, except for any part that
-    /// `earlier` already covers. Returns `None` if the log has lost the batch before `end`.
+    /// Creates the anchor of a checkpoint that ends at offset `end`. This reads the segment, except for any part that
+    /// the `earlier` anchor already covers. Returns `None` if the log no longer has the batch before `end`.
     pub(crate) fn new(
         log: &Log,
         end: Offset,
@@ -33,13 +35,15 @@ impl Anchor {
     ) -> Result<Option<Self>, Error> {
         let view = log.view();
         let Some((files, info)) = segment_up_to(log, &view, end)? else { return Ok(None) };
-        let earlier =
+        let reusable =
             earlier.filter(|earlier| earlier.covered.base_offset == info.base_offset && earlier.is_in(&view));
-        let covered = CoveredSegment::read_after(earlier.map(|it| &it.covered), &files, &info, pace)?;
+        let already_read = reusable.map(|earlier| &earlier.covered);
+        let covered = CoveredSegment::read_after(already_read, &files, &info, pace)?;
         Ok(Some(Self { version: view.version(), covered }))
     }
 
-    /// Compares the anchor of a stored checkpoint with the log.
+    /// Checks that the log still has the segment that a stored checkpoint, which ends at offset `end`, has recorded as
+    /// `covered`. Returns that checkpoint's anchor.
     pub(crate) fn check(log: &Log, end: Offset, covered: CoveredSegment) -> Result<Self, Mismatch> {
         let view = log.view();
         let (files, info) = segment_up_to(log, &view, end)?
@@ -63,8 +67,10 @@ impl Anchor {
     }
 }
 
-/// Finds the segment with a batch that ends just before `end`. Returns it with its length shortened to that batch's
-/// end, or `None` if the log has no such batch.
+/// Finds the segment with a batch whose last offset is `end - 1`, or returns `None` if the log has no such batch.
+///
+/// The `PinnedFiles` keep the segment's file readable even if compaction replaces it. The `SegmentInfo` has its length
+/// shortened to the end of that batch.
 fn segment_up_to(
     log: &Log,
     view: &LogView,

@@ -1,9 +1,14 @@
 //! Deciding whether a segment still holds the bytes that a checkpoint was built from.
 //!
-//! Kafka's cleaner keeps a segment's name and modification time, and may keep its size, but it always writes a new
-//! file. So the same inode and birth time rule out compaction. Truncation keeps the inode. It shows in the modification
-//! time of a sealed segment, and in the last covered batches of the active one. A segment whose inode, birth time or
-//! (if sealed) modification time differs is compared by content.
+//! A checkpoint *covers* the bytes of the log that it was built from. Comparing all of them would be slow, so the
+//! file's metadata is used where it is enough:
+//!
+//! - Kafka's cleaner keeps a segment's name and modification time, and may keep its size, but it always writes a new
+//!   file. So the same inode and birth time rule out compaction.
+//! - Truncation keeps the inode, but changes the modification time. Appends change that time too, so for the last
+//!   covered segment, its last batches are compared instead.
+//!
+//! If the metadata differs, the segment is compared by content.
 //!
 //! The checksums here are CRC-32 (IEEE), which is independent of the CRC-32C values inside the batches.
 
@@ -26,6 +31,8 @@ const READ_BYTES: u64 = 128 << 10;
 const END_BYTES: u64 = 4 << 10;
 /// Position of the leader epoch in a batch.
 const EPOCH_AT: u64 = 12;
+/// The inode number and birth time of a file whose storage reports none.
+const UNKNOWN_INODE: [u64; 2] = [0; 2];
 
 /// The identity of the first `len` bytes of a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +55,7 @@ pub(crate) struct CoveredSegment {
 
 impl CoveredSegment {
     /// Reads a segment that was just replayed, and returns its identity. Checks the batches' CRCs again, so that new
-    /// damage is not recorded as valid.
+    /// damage is not recorded as valid. `pace` is called with the bytes read, and may sleep or cancel the work.
     pub(crate) fn read(storage: &dyn Storage, info: &SegmentInfo, pace: Pacer<'_>) -> Result<Self, Error> {
         Self::read_after(None, storage, info, pace)
     }
@@ -71,7 +78,8 @@ impl CoveredSegment {
         pace: Pacer<'_>,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<Self, Error> {
-        let earlier = earlier.copied().unwrap_or(Self { leader_epoch: -1, ..Self::default() });
+        let nothing_read = Self { leader_epoch: -1, ..Self::default() };
+        let earlier = earlier.copied().unwrap_or(nothing_read);
         let SegmentInfo { base_offset, len, ref path, .. } = *info;
         let access = Access::Positioned { buffer_bytes: READ_BYTES as usize };
         let mut reader = SegmentReader::open(storage, path, base_offset, len, access)?;
@@ -80,7 +88,8 @@ impl CoveredSegment {
 
         let mut crc = crc32fast::Hasher::new_with_initial(earlier.crc);
         let mut end = earlier.len;
-        let mut paced = end;
+        // The position up to which the bytes were reported to `pace`.
+        let mut paced_until = end;
         reader.skip_to(end);
         while let Next::Frame(found) = reader.next()?
             && found.frame.verify().is_ok()
@@ -95,11 +104,17 @@ impl CoveredSegment {
             // A message of an old format has its CRC at this position, which identifies it just as well.
             covered.leader_epoch = (&bytes[EPOCH_AT as usize..]).get_i32();
             end = found.position + found.size;
-            if end - paced >= READ_BYTES && pace(end - std::mem::replace(&mut paced, end)).is_break() {
-                return Err(Error::Cancelled);
+
+            let unpaced_bytes = end - paced_until;
+            if unpaced_bytes >= READ_BYTES {
+                paced_until = end;
+                if pace(unpaced_bytes).is_break() {
+                    return Err(Error::Cancelled);
+                }
             }
         }
 
+        // The loop ends early at a batch that is malformed or has a wrong CRC.
         if end != len {
             let reason = "the batch is not valid".to_owned();
             return Err(Error::Changed { path: path.clone(), position: end, reason });
@@ -140,12 +155,14 @@ impl CoveredSegment {
         log: &[SegmentInfo],
         pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
-        let mut is_compared = true;
+        let mut are_all_compared = true;
         for (number, segment) in covered.iter().enumerate() {
             let info = log.get(number).ok_or(Mismatch::Segment(segment.base_offset, "is gone"))?;
-            is_compared &= segment.check(storage, info, number + 1 == covered.len(), pace)?;
+            let is_last = number + 1 == covered.len();
+            let is_compared = segment.check(storage, info, is_last, pace)?;
+            are_all_compared &= is_compared;
         }
-        Ok(is_compared)
+        Ok(are_all_compared)
     }
 
     /// Compares with the segment as it is now. Only the last covered segment may have grown. Returns whether the whole
@@ -158,7 +175,8 @@ impl CoveredSegment {
         pace: Pacer<'_>,
     ) -> Result<bool, Mismatch> {
         self.ensure(info.base_offset == self.base_offset, "was compacted or deleted")?;
-        self.ensure(info.len == self.len || is_last && info.len > self.len, "was compacted or truncated")?;
+        let is_len_valid = if is_last { info.len >= self.len } else { info.len == self.len };
+        self.ensure(is_len_valid, "was compacted or truncated")?;
         if self.len == 0 {
             return Ok(true);
         }
@@ -179,10 +197,12 @@ impl CoveredSegment {
         // The same file needs no comparison of its content. Appends change the modification time of the last segment,
         // so it counts only for the others.
         let (inode, modified_ms) = stamp(&*file);
-        if inode != [0; 2] && inode == self.inode && (is_last || modified_ms == self.modified_ms) {
+        let is_same_file = inode != UNKNOWN_INODE && inode == self.inode;
+        if is_same_file && (is_last || modified_ms == self.modified_ms) {
             return Ok(false);
         }
-        self.check_content(storage, info, pace).map(|()| true)
+        self.check_content(storage, info, pace)?;
+        Ok(true)
     }
 
     /// Compares every covered byte.
@@ -196,18 +216,23 @@ impl CoveredSegment {
         self.ensure(crc_of(&*file, info, 0..self.len, pace)? == self.crc, "has different content")
     }
 
+    /// The bytes that `end_crc` covers.
     fn end_range(&self) -> Range<u64> {
         self.len.saturating_sub(END_BYTES).min(self.last_batch)..self.len
     }
 
-    fn ensure(&self, holds: bool, otherwise: &'static str) -> Result<(), Mismatch> {
-        if holds { Ok(()) } else { Err(Mismatch::Segment(self.base_offset, otherwise)) }
+    fn ensure(&self, holds: bool, problem: &'static str) -> Result<(), Mismatch> {
+        if holds { Ok(()) } else { Err(Mismatch::Segment(self.base_offset, problem)) }
     }
 }
 
 /// A file's inode number and birth time, and its modification time. All are zero if the storage cannot report them.
 fn stamp(file: &dyn StorageFile) -> ([u64; 2], i64) {
-    file.id().and_then(|id| id.of_content()).zip(file.modified_ms().ok()).unwrap_or_default()
+    let inode = file.id().and_then(|id| id.of_content());
+    match (inode, file.modified_ms()) {
+        (Some(inode), Ok(modified_ms)) => (inode, modified_ms),
+        _ => (UNKNOWN_INODE, 0),
+    }
 }
 
 fn crc_of(
