@@ -10,8 +10,8 @@ use crate::types::{Offset, ProducerId};
 /// A record to be written. It borrows its key, value and headers.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
-    /// Unix time in ms, or −1 for none. A [`Store`](crate::Store) replaces the default, 0, with the current time. **In a
-    /// [`BatchBuilder`] it means 1970,** so retention by age deletes the record.
+    /// Unix time in ms, or −1 for none. A [`Store`](crate::Store) replaces the default, 0, with the current time. **In
+    /// a [`BatchBuilder`] it means 1970,** so retention by age deletes the record.
     pub timestamp: i64,
     /// `None` is a null key.
     pub key: Option<&'a [u8]>,
@@ -69,9 +69,10 @@ pub enum BuildError {
 pub struct BatchBuilder {
     base_offset: i64,
     leader_epoch: i32,
+    /// The transactional and control bits. `build` adds the other attributes.
     attributes: i16,
     compression: Compression,
-    level: Option<i32>,
+    compression_level: Option<i32>,
     producer_id: i64,
     producer_epoch: i16,
     base_sequence: i32,
@@ -79,10 +80,11 @@ pub struct BatchBuilder {
     append_time: Option<i64>,
     max_timestamp: Option<i64>,
     last_offset: Option<i64>,
-    base_timestamp: i64,
-    /// The timestamp that the records' timestamp deltas are relative to. The first record fixes it, and `build` fails
-    /// if the header would get a different one.
-    reference: Option<i64>,
+    /// The first record's timestamp, or −1 while there is no record.
+    first_timestamp: i64,
+    /// The timestamp that the records' timestamp deltas are relative to. The first record fixes it. If a delete horizon
+    /// is set later, the header would get a different base timestamp, so `build` fails.
+    delta_base: Option<i64>,
     records_count: i32,
     /// The next record's offset.
     next_offset: i64,
@@ -100,7 +102,7 @@ impl BatchBuilder {
             leader_epoch: -1,
             attributes: 0,
             compression: Compression::None,
-            level: None,
+            compression_level: None,
             producer_id: -1,
             producer_epoch: -1,
             base_sequence: -1,
@@ -108,8 +110,8 @@ impl BatchBuilder {
             append_time: None,
             max_timestamp: None,
             last_offset: None,
-            base_timestamp: -1,
-            reference: None,
+            first_timestamp: -1,
+            delta_base: None,
             records_count: 0,
             next_offset: base_offset.0,
             records: Vec::new(),
@@ -131,7 +133,7 @@ impl BatchBuilder {
 
     /// Sets the level at which the records are compressed, as in [`Compression::compress_at`].
     pub fn compression_level(&mut self, level: Option<i32>) -> &mut Self {
-        self.level = level;
+        self.compression_level = level;
         self
     }
 
@@ -194,33 +196,36 @@ impl BatchBuilder {
     /// [`BuildError`] if the offset is out of order or range, or the batch would be too large.
     pub fn push_at(&mut self, offset: Offset, record: &NewRecord<'_>) -> Result<&mut Self, BuildError> {
         let is_in_order = offset.0 >= self.next_offset && offset.0 < i64::MAX;
-        let delta = match offset.0.checked_sub(self.base_offset).map(i32::try_from) {
-            Some(Ok(delta)) if is_in_order => delta,
+        let delta = offset.0.checked_sub(self.base_offset).and_then(|delta| i32::try_from(delta).ok());
+        let offset_delta = match delta {
+            Some(delta) if is_in_order => delta,
             _ => return Err(self.offset_error(offset)),
         };
 
         if self.records_count == 0 {
-            self.base_timestamp = record.timestamp;
+            self.first_timestamp = record.timestamp;
         }
-        let reference = *self.reference.get_or_insert(self.delete_horizon.unwrap_or(self.base_timestamp));
+        let base_timestamp = self.base_timestamp();
+        let delta_base = *self.delta_base.get_or_insert(base_timestamp);
 
         let body = &mut self.body;
         body.clear();
         // The record's attributes are unused.
         body.push(0);
-        write_varlong(record.timestamp.wrapping_sub(reference), body);
-        write_varint(delta, body);
+        write_varlong(record.timestamp.wrapping_sub(delta_base), body);
+        write_varint(offset_delta, body);
         write_bytes(record.key, body)?;
         write_bytes(record.value, body)?;
-        write_varint(length(record.headers.len())?, body);
+        write_varint(length_field(record.headers.len())?, body);
         for &(name, value) in record.headers {
             write_bytes(Some(name), body)?;
             write_bytes(value, body)?;
         }
 
-        let body_len = length(body.len())?;
-        // Check before writing, so that a failure changes nothing. A length takes at most ten bytes.
-        length(HEADER_LEN + self.records.len() + 10 + body.len())?;
+        let body_len = length_field(body.len())?;
+        // Check that the batch can hold the record before appending it. Ten bytes are enough for any varint, such as
+        // the record's length.
+        length_field(HEADER_LEN + self.records.len() + 10 + body.len())?;
         write_varint(body_len, &mut self.records);
         self.records.extend_from_slice(body);
 
@@ -255,8 +260,8 @@ impl BatchBuilder {
     /// # Errors
     /// [`BuildError`]: compression failed, or the batch is too large.
     pub fn build(&self) -> Result<Vec<u8>, BuildError> {
-        let reference = self.delete_horizon.unwrap_or(self.base_timestamp);
-        if self.reference.is_some_and(|first| first != reference) {
+        let base_timestamp = self.base_timestamp();
+        if self.delta_base.is_some_and(|delta_base| delta_base != base_timestamp) {
             return Err(BuildError::LateDeleteHorizon);
         }
 
@@ -281,7 +286,7 @@ impl BatchBuilder {
         out.extend_from_slice(&0u32.to_be_bytes()); // CRC, below
         out.extend_from_slice(&attributes.to_be_bytes());
         out.extend_from_slice(&last_offset_delta.to_be_bytes());
-        out.extend_from_slice(&self.delete_horizon.unwrap_or(self.base_timestamp).to_be_bytes());
+        out.extend_from_slice(&base_timestamp.to_be_bytes());
         out.extend_from_slice(&self.append_time.or(self.max_timestamp).unwrap_or(-1).to_be_bytes());
         out.extend_from_slice(&self.producer_id.to_be_bytes());
         out.extend_from_slice(&self.producer_epoch.to_be_bytes());
@@ -290,14 +295,20 @@ impl BatchBuilder {
         debug_assert_eq!(out.len(), HEADER_LEN);
 
         if self.records_count > 0 {
-            self.compression.compress_at(self.level, &self.records, &mut out)?;
+            self.compression.compress_at(self.compression_level, &self.records, &mut out)?;
         }
 
-        let length = length(out.len() - LOG_OVERHEAD)?;
+        let length = length_field(out.len() - LOG_OVERHEAD)?;
         out[layout::LENGTH].copy_from_slice(&length.to_be_bytes());
         let crc = crc32c::crc32c(&out[CRC_START..]);
         out[layout::CRC].copy_from_slice(&crc.to_be_bytes());
         Ok(out)
+    }
+
+    /// The value of the header's base timestamp field.
+    #[inline]
+    fn base_timestamp(&self) -> i64 {
+        self.delete_horizon.unwrap_or(self.first_timestamp)
     }
 
     fn offset_error(&self, offset: Offset) -> BuildError {
@@ -307,15 +318,16 @@ impl BatchBuilder {
 }
 
 /// Converts a size to the signed 32 bits of a length field.
-fn length(bytes: usize) -> Result<i32, BuildError> {
+fn length_field(bytes: usize) -> Result<i32, BuildError> {
     i32::try_from(bytes).map_err(|_| BuildError::TooLarge(bytes))
 }
 
+/// Appends a field with its length, which is −1 for null.
 fn write_bytes(bytes: Option<&[u8]>, out: &mut Vec<u8>) -> Result<(), BuildError> {
     match bytes {
         None => write_varint(-1, out),
         Some(bytes) => {
-            write_varint(length(bytes.len())?, out);
+            write_varint(length_field(bytes.len())?, out);
             out.extend_from_slice(bytes);
         }
     }

@@ -1,4 +1,5 @@
-//! Encodes many single-record batches into one buffer. This is the fast path for the records that a coordinator appends.
+//! Encodes many single-record batches into one buffer. This is the fast path for the records that a coordinator
+//! appends.
 
 use std::ops::Range;
 
@@ -38,7 +39,7 @@ pub struct CoordinatorBatches {
     leader_epoch: i32,
 }
 
-/// The constant header fields.
+/// The constant header fields: magic 2, a producer id, epoch and sequence of −1, and a record count of 1.
 const TEMPLATE: [u8; HEADER_LEN] = {
     let mut header = [0; HEADER_LEN];
     header[layout::MAGIC_AT] = 2;
@@ -47,7 +48,8 @@ const TEMPLATE: [u8; HEADER_LEN] = {
     header
 };
 
-/// Size of a record's attributes, two deltas and header count.
+/// The size of a record's attributes, timestamp delta, offset delta and header count. Each is 0 here, and takes one
+/// byte.
 const FIXED_FIELDS_LEN: usize = 4;
 
 impl CoordinatorBatches {
@@ -81,13 +83,14 @@ impl CoordinatorBatches {
             return Err(BuildError::Offset { offset, previous, base: offset });
         }
 
-        let given = key.len().saturating_add(value.map_or(0, <[u8]>::len));
-        let too_large = |_| BuildError::TooLarge(given);
+        let key_value_bytes = key.len().saturating_add(value.map_or(0, <[u8]>::len));
+        let too_large = |_| BuildError::TooLarge(key_value_bytes);
         let key_len = i32::try_from(key.len()).map_err(too_large)?;
         let value_len = value.map_or(Ok(-1), |value| i32::try_from(value.len())).map_err(too_large)?;
-        let body = FIXED_FIELDS_LEN + varint_len(key_len) + varint_len(value_len) + given;
-        let body_len = i32::try_from(body).map_err(too_large)?;
-        let size = HEADER_LEN + varint_len(body_len) + body;
+        // The body is the record without its own length field.
+        let body_bytes = FIXED_FIELDS_LEN + varint_len(key_len) + varint_len(value_len) + key_value_bytes;
+        let body_len = i32::try_from(body_bytes).map_err(too_large)?;
+        let size = HEADER_LEN + varint_len(body_len) + body_bytes;
         let length = i32::try_from(size - LOG_OVERHEAD).map_err(too_large)?;
 
         let range = self.filled..self.filled + size;
@@ -96,7 +99,7 @@ impl CoordinatorBatches {
         }
         let out = &mut self.bytes[range.clone()];
         let Some((header, mut rest)) = out.split_first_chunk_mut() else {
-            return Err(BuildError::TooLarge(given));
+            return Err(BuildError::TooLarge(key_value_bytes));
         };
 
         *header = TEMPLATE;
@@ -106,14 +109,13 @@ impl CoordinatorBatches {
         set(header, layout::BASE_TIMESTAMP.start, timestamp_ms.to_be_bytes());
         set(header, layout::MAX_TIMESTAMP.start, timestamp_ms.to_be_bytes());
 
-        // The attributes, both deltas and the header count of the record are 0.
         put_varint(body_len, &mut rest);
-        put(&[0; FIXED_FIELDS_LEN - 1], &mut rest);
+        put(&[0; 3], &mut rest); // attributes, timestamp delta and offset delta
         put_varint(key_len, &mut rest);
         put(key, &mut rest);
         put_varint(value_len, &mut rest);
         put(value.unwrap_or_default(), &mut rest);
-        put(&[0], &mut rest);
+        put(&[0], &mut rest); // header count
         debug_assert!(rest.is_empty());
 
         let crc = self.crc.of(&out[CRC_START..]);

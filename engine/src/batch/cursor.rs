@@ -31,7 +31,10 @@ impl<'a> Frame<'a> {
         match FramePrefix::parse(bytes, bytes.len() as u64)?.magic {
             2 if checks_fields => BatchFrame::new(bytes).map(Self::Batch),
             2 => BatchFrame::unchecked_fields(bytes).map(Self::Batch),
-            _ => Ok(Self::Legacy(LegacyMessage::parse(bytes)?.0)),
+            _ => {
+                let (message, _rest) = LegacyMessage::parse(bytes)?;
+                Ok(Self::Legacy(message))
+            }
         }
     }
 
@@ -81,11 +84,13 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// A cursor over the batches in a byte slice. It checks neither CRCs nor offsets; readers of an open log use `Segment::walk_from`.
+/// A cursor over the batches in a byte slice. It checks neither CRCs nor offsets. Readers of an open log use
+/// `Segment::walk_from` instead.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchCursor<'a> {
     bytes: &'a [u8],
     position: u64,
+    /// Whether a header field that is out of range is an error.
     checks_fields: bool,
 }
 
@@ -134,8 +139,8 @@ impl<'a> BatchCursor<'a> {
         Ok(Some(FrameAt { position, size, frame }))
     }
 
-    /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators. Only for recovery, and for bytes
-    /// from another program.
+    /// Like [`next`](Self::next), but an incomplete last batch is the end, as in Kafka's iterators. Use it only for
+    /// recovery, and for bytes from another program.
     #[inline]
     pub(crate) fn next_before_torn_tail(&mut self) -> Result<Option<FrameAt<'a>>, FrameError> {
         match self.next() {

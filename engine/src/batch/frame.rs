@@ -26,7 +26,7 @@ const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     let mut expected = [0; BLOCK];
     let mut mask = [0; BLOCK];
 
-    // The base offset is below 2^62, so the last offset does not overflow.
+    // The top two bits are clear, so the base offset is in 0..2^62 and the last offset does not overflow.
     mask[layout::BASE_OFFSET.start] = 0xc0;
     mask[layout::LENGTH.start] = layout::SIGN_BIT;
     mask[layout::LEADER_EPOCH.start] = layout::SIGN_BIT;
@@ -37,6 +37,7 @@ const PLAIN_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
 
     mask[layout::MAGIC_AT] = 0xff;
     expected[layout::MAGIC_AT] = 2;
+    // The codec bits are 0: the batch is not compressed.
     mask[layout::FLAGS_AT] = layout::CODEC as u8;
     (expected, mask)
 };
@@ -123,7 +124,7 @@ impl FramePrefix {
         let length = i32::from_be_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
         let magic = prefix[layout::MAGIC_AT] as i8;
 
-        // Kafka looks at the length before the magic; a zero-filled tail must show as length 0.
+        // Kafka checks the length before the magic. Do the same, so that a zero-filled tail is reported as length 0.
         if length < LENGTH_MIN {
             return Err(FrameError::Length { length, magic, least: LENGTH_MIN });
         }
@@ -200,14 +201,16 @@ impl<'a> BatchFrame<'a> {
         Ok(Self { bytes: &bytes[..prefix.size as usize] })
     }
 
-    /// The fast path of [`new`](Self::new), for an uncompressed batch with a leader epoch and timestamps. After `None`, the
-    /// batch may still be valid, and `new` must decide.
+    /// The fast path of [`new`](Self::new), for a *plain* batch: one that is not compressed, and has a leader epoch and
+    /// timestamps. After `None`, the batch may still be valid, and `new` must decide.
     #[inline(always)]
     pub(crate) fn plain(bytes: &'a [u8], cpu: impl Cpu) -> Option<Self> {
+        // A block is 64 bytes, which `cpu` compares at once. It holds the header, so the header's getters work on it.
         let head: &[u8; BLOCK] = bytes.first_chunk()?;
         let header = BatchFrame { bytes: head };
         let size = LOG_OVERHEAD + u32::from_be_bytes(*head[layout::LENGTH.start..].first_chunk()?) as usize;
-        let is_plain = cpu.is_like(head, &PLAIN_HEADER.0, &PLAIN_HEADER.1)
+        let (expected, mask) = &PLAIN_HEADER;
+        let is_plain = cpu.is_like(head, expected, mask)
             && size >= HEADER_LEN
             && header.producer_id().0 >= -1
             && header.producer_epoch() >= -1
@@ -221,7 +224,7 @@ impl<'a> BatchFrame<'a> {
         Self { bytes }
     }
 
-    /// Checks all field ranges with one branch. The slow path identifies the bad field.
+    /// Checks all field ranges with one branch. Only if that fails does `name_bad_field` check them one by one.
     #[inline(always)]
     fn check_fields(&self) -> Result<(), FrameError> {
         // The OR of the fields is negative if any field is. Adding 1 makes −1 valid for the fields that allow it.

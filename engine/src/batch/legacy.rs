@@ -11,10 +11,10 @@
 //! | 18 / 26 | 4 + n | key: i32 length (−1 = null), bytes | same |
 //! | … | 4 + n | value: i32 length (−1 = null), bytes | same |
 //!
-//! A compressed message holds a stream of inner messages as its value. Inner offsets are absolute in magic 0 and
-//! relative to the last inner one in magic 1. These formats have no producers, so they cannot be part of a
-//! transaction. The transaction log refuses them, a load of `__consumer_offsets` converts them to batches, and other logs
-//! skip them by size and CRC.
+//! A compressed message is a *wrapper*: its value holds a stream of *inner* messages. Inner offsets are absolute in
+//! magic 0 and relative to the last inner one in magic 1. These formats have no producers, so they cannot be part of a
+//! transaction. The transaction log refuses them, a load of `__consumer_offsets` converts them to batches, and other
+//! logs skip them by size and CRC.
 
 mod compat;
 
@@ -180,6 +180,7 @@ impl<'a> LegacyMessage<'a> {
         if rest.is_empty() { Ok((key, value)) } else { Err(LegacyError::Field("end")) }
     }
 
+    /// The record of an uncompressed message. `append_time` is its wrapper's timestamp, if that replaces its own.
     fn record(&self, offset: Offset, append_time: Option<i64>) -> Result<LegacyRecord<'a>, LegacyError> {
         let (key, value) = self.key_and_value()?;
         Ok(LegacyRecord {
@@ -192,8 +193,8 @@ impl<'a> LegacyMessage<'a> {
         })
     }
 
-    /// Returns the message's own record, or a wrapper's inner records in log order. It allocates the decompressed bytes and
-    /// a view per record.
+    /// Returns the message's own record, or a wrapper's inner records in log order. It allocates the decompressed bytes
+    /// and a view per record.
     ///
     /// # Errors
     /// [`LegacyError`].
@@ -214,7 +215,8 @@ impl<'a> LegacyMessage<'a> {
             _ => {}
         }
 
-        let wrapped = self.key_and_value()?.1.unwrap_or_default();
+        let (_key, value) = self.key_and_value()?;
+        let wrapped = value.unwrap_or_default();
         // Writers of magic 0 computed the header checksum of LZ4 frames over the wrong bytes.
         let mut rest = if magic == 0 && compression == Compression::Lz4 {
             decompressor.decompress_lz4_of_magic_0(wrapped, limits)?
@@ -232,11 +234,16 @@ impl<'a> LegacyMessage<'a> {
             rest = after;
         }
 
-        // In magic 1, the inner offsets are relative, and the wrapper has the absolute offset of the last inner message.
-        let last = inner.last().ok_or(LegacyError::Nesting(magic))?.offset().0;
-        let outer = self.offset().0;
+        // In magic 1, the inner offsets are relative, and the wrapper has the absolute offset of the last inner
+        // message. For example, inner offsets 0, 1 and 2 in a wrapper at offset 102 stand for 100, 101 and 102.
+        let last_inner_offset = inner.last().ok_or(LegacyError::Nesting(magic))?.offset().0;
+        let wrapper_offset = self.offset().0;
         // A wrapper whose offset is 0 has not been given an absolute offset, so its inner offsets stay as they are.
-        let shift = if magic == 0 || outer == 0 { 0 } else { outer.wrapping_sub(last) };
+        let shift = if magic == 0 || wrapper_offset == 0 {
+            0
+        } else {
+            wrapper_offset.wrapping_sub(last_inner_offset)
+        };
         let append_time = self.is_log_append_time().then(|| self.timestamp());
         inner
             .iter()
@@ -246,12 +253,14 @@ impl<'a> LegacyMessage<'a> {
 
     /// Encodes the records as an uncompressed magic 2 batch without a producer. The caller checks the outer CRC.
     ///
-    /// A follower's log can start inside a compressed message. If `start` is inside this one, the records below it are left out.
+    /// A follower's log can start inside a compressed message. If the offset `start` is inside this message, the
+    /// records below it are left out.
     pub(crate) fn to_batch(self, start: Offset, limits: &Limits) -> Result<Vec<u8>, LegacyError> {
         let mut decompressor = Decompressor::new();
         let mut records = self.records(&mut decompressor, limits)?;
         if start <= self.offset() {
-            records.drain(..records.iter().take_while(|record| record.offset < start).count());
+            let below_start = records.iter().take_while(|record| record.offset < start).count();
+            records.drain(..below_start);
         }
         let mut builder = BatchBuilder::new(records.first().map_or(self.offset(), |first| first.offset));
         for LegacyRecord { offset, timestamp, key, value, is_valid, .. } in records {
@@ -265,7 +274,8 @@ impl<'a> LegacyMessage<'a> {
     }
 }
 
-/// Takes a length-prefixed field off the front of `rest`. Returns `None` if it is malformed, and `Some(None)` if it is null.
+/// Takes a length-prefixed field off the front of `rest`. Returns `None` if it is malformed, and `Some(None)` if it is
+/// null.
 fn read_nullable<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     let (length, body) = rest.split_first_chunk()?;
     match i32::from_be_bytes(*length) {

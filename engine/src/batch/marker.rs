@@ -106,7 +106,8 @@ impl MarkerBatches {
         }
         self.next_offset = offset;
 
-        // The CRCs get a loop of their own: reading a marker right after storing its fields would stall store forwarding.
+        // The CRCs get a loop of their own. A CRC reads words that span several of the fields above, and the CPU stalls
+        // if it must assemble a word from stores that it has only just made.
         self.cpu.run(SetCrcs(&mut self.markers[first..]));
     }
 
@@ -131,7 +132,8 @@ impl MarkerBatches {
     }
 }
 
-/// Computes and stores the CRC of each marker. The length is a constant, so one CRC needs no loop.
+/// Computes and stores the CRC of each marker. As a `Work`, it is compiled once for each kind of CPU. A marker's length
+/// is a constant, so the compiler can unroll its CRC.
 struct SetCrcs<'a>(&'a mut [[u8; MARKER_LEN]]);
 
 impl Work for SetCrcs<'_> {

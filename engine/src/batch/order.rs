@@ -2,8 +2,10 @@
 //!
 //! No CRC covers a base offset, so only the neighbouring batches can confirm it. A batch that starts exactly where the
 //! previous batch ended is accepted. A batch that starts after a gap must also end before the next batch starts. Every
-//! batch must end within the segment's range. So in a log without gaps, a corrupt base offset is detected at the batch
-//! that has it.
+//! batch must end within the segment's range.
+//!
+//! So in a log without gaps, a corrupt base offset is detected at the batch that has it. If it is too low, it overlaps
+//! the previous batch. If it is too high, it leaves a gap and reaches into the next batch.
 
 use crate::types::Offset;
 
@@ -52,7 +54,8 @@ impl OffsetOrder {
     }
 }
 
-/// Checks that the last offset of a batch is below the base offset of the batch at the start of `after`, if there is one.
+/// Checks that the last offset of a batch is below the base offset of the batch at the start of `after`, if there is
+/// one.
 #[inline(always)]
 pub(crate) fn check_before_next_batch(last: Offset, after: &[u8]) -> Result<(), OffsetError> {
     match after.first_chunk().map(|field| i64::from_be_bytes(*field)) {

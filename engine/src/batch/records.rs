@@ -130,12 +130,13 @@ impl<'a> Iterator for Headers<'a> {
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     bytes: &'a [u8],
-    at: RecordsPosition,
+    state: RecordsState,
 }
 
 /// Iterator state without the borrowed bytes.
 #[derive(Clone, Copy, Debug)]
-struct RecordsPosition {
+struct RecordsState {
+    /// The index of the next record.
     index: i32,
     count: i32,
     base_offset: i64,
@@ -162,6 +163,7 @@ impl<'a> Batch<'a> {
     {
         let stored = &self.frame().bytes()[HEADER_LEN..];
         let compression = self.frame().compression().map_err(RecordsError::UnknownCodec)?;
+        // A batch is packed if it is compressed and has records.
         let bytes: &'b [u8] = if self.frame().is_packed() {
             decompressor.decompress(compression, stored, limits)?
         } else {
@@ -174,7 +176,7 @@ impl<'a> Batch<'a> {
 impl<'a> Records<'a> {
     #[inline]
     fn new(frame: &BatchFrame<'_>, bytes: &'a [u8]) -> Self {
-        let at = RecordsPosition {
+        let state = RecordsState {
             index: 0,
             count: frame.records_count(),
             base_offset: frame.base_offset().0,
@@ -182,7 +184,7 @@ impl<'a> Records<'a> {
             base_timestamp: frame.base_timestamp(),
             append_time: frame.is_log_append_time().then(|| frame.max_timestamp()),
         };
-        Self { bytes, at }
+        Self { bytes, state }
     }
 
     /// The records of a batch that is not compressed.
@@ -191,14 +193,14 @@ impl<'a> Records<'a> {
         Self::new(frame, &frame.bytes()[HEADER_LEN..])
     }
 
-    /// Parses the record at the start of `bytes`, and ignores what follows it. If `frame` is `None`, the record's offset and
-    /// timestamp are the stored deltas.
+    /// Parses the record at the start of `bytes`, and ignores what follows it. If `frame` is `None`, the record's
+    /// offset and timestamp are the stored deltas.
     #[inline]
     pub(crate) fn first_of(
         frame: Option<&BatchFrame<'_>>,
         bytes: &'a [u8],
     ) -> Result<Record<'a>, RecordErrorKind> {
-        let deltas = RecordsPosition {
+        let without_frame = RecordsState {
             index: 0,
             count: 0,
             base_offset: 0,
@@ -206,9 +208,9 @@ impl<'a> Records<'a> {
             base_timestamp: 0,
             append_time: None,
         };
-        let at = frame.map_or(deltas, |frame| Self::new(frame, bytes).at);
+        let state = frame.map_or(without_frame, |frame| Self::new(frame, bytes).state);
         // With this count the record is never the batch's last, so `read` accepts bytes after it.
-        Self { bytes, at: RecordsPosition { count: i32::MAX, ..at } }.read()
+        Self { bytes, state: RecordsState { count: i32::MAX, ..state } }.read()
     }
 
     /// The bytes of the records that were not read yet.
@@ -220,14 +222,14 @@ impl<'a> Records<'a> {
     #[inline]
     pub(crate) fn resume(frame: &BatchFrame<'_>, bytes: &'a [u8], index: i32) -> Self {
         let mut records = Self::new(frame, bytes);
-        records.at.index = index;
+        records.state.index = index;
         records
     }
 
     /// The offset of the next record, or `None` if there is no next record or its start is malformed.
     #[inline(always)]
     pub(crate) fn peek_offset(&self) -> Option<Offset> {
-        if self.at.index >= self.at.count {
+        if self.state.index >= self.state.count {
             return None;
         }
         // Skip the record's length, attributes and timestamp delta. The offset delta follows.
@@ -235,7 +237,7 @@ impl<'a> Records<'a> {
         read_varint(&mut bytes)?;
         bytes = bytes.get(1..)?;
         read_varlong(&mut bytes)?;
-        Some(self.at.offset(read_varint(&mut bytes)?))
+        Some(self.state.offset(read_varint(&mut bytes)?))
     }
 
     /// The key of the next record, without checking what follows it.
@@ -272,7 +274,7 @@ impl<'a> Records<'a> {
 
         let headers = Headers { bytes: body, left: header_count };
         if header_count != 0 {
-            // A header takes at least two bytes, so a count beyond the bytes left is refused unread.
+            // Each header takes some bytes, so a count above the bytes left can be refused without reading any.
             if header_count < 0 || header_count as usize > body.len() {
                 return Err(RecordErrorKind::HeaderCount(header_count));
             }
@@ -285,19 +287,19 @@ impl<'a> Records<'a> {
             return Err(RecordErrorKind::LeftOver(body.len()));
         }
         self.bytes = rest;
-        self.at.index += 1;
-        if self.at.index == self.at.count && !rest.is_empty() {
+        self.state.index += 1;
+        if self.state.index == self.state.count && !rest.is_empty() {
             return Err(RecordErrorKind::Trailing(rest.len()));
         }
 
         Ok(Record {
-            offset: self.at.offset(offset_delta),
+            offset: self.state.offset(offset_delta),
             timestamp: self
-                .at
+                .state
                 .append_time
-                .unwrap_or_else(|| self.at.base_timestamp.wrapping_add(timestamp_delta)),
-            sequence: if self.at.base_sequence >= 0 {
-                increment_sequence(self.at.base_sequence, offset_delta)
+                .unwrap_or_else(|| self.state.base_timestamp.wrapping_add(timestamp_delta)),
+            sequence: if self.state.base_sequence >= 0 {
+                increment_sequence(self.state.base_sequence, offset_delta)
             } else {
                 -1
             },
@@ -314,30 +316,30 @@ impl<'a> Iterator for Records<'a> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
-        if self.at.count < 0 {
+        if self.state.count < 0 {
             // `BatchFrame::new` rejects a negative count. This branch is for tools that skip that check.
             let fault = RecordError {
                 index: 0,
-                count: self.at.count,
+                count: self.state.count,
                 what: RecordErrorKind::Trailing(self.bytes.len()),
             };
-            self.at.count = 0;
+            self.state.count = 0;
             return Some(Err(fault));
         }
-        if self.at.index >= self.at.count {
+        if self.state.index >= self.state.count {
             return None;
         }
-        let index = self.at.index;
+        let index = self.state.index;
         Some(self.read().map_err(|what| {
-            let count = self.at.count;
+            let count = self.state.count;
             // A count of 0 ends the iteration after this error.
-            self.at.count = 0;
+            self.state.count = 0;
             RecordError { index, count, what }
         }))
     }
 }
 
-impl RecordsPosition {
+impl RecordsState {
     fn offset(&self, delta: i32) -> Offset {
         Offset(self.base_offset.wrapping_add(i64::from(delta)))
     }

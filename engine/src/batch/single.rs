@@ -49,14 +49,12 @@ pub(crate) const SINGLE_HEADER: ([u8; BLOCK], [u8; BLOCK]) = {
     (expected, mask)
 };
 
-/// Size and offset of the batch at the front of `bytes`, if it matches [`SINGLE_HEADER`]. Does not check the CRC.
+/// The size in bytes and the base offset of the batch at the front of `bytes`, if it is complete and matches
+/// [`SINGLE_HEADER`]. Does not check the CRC.
 #[inline]
 pub(crate) fn single_header(bytes: &[u8]) -> Option<(usize, i64)> {
-    if is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
-        size_and_offset(bytes)
-    } else {
-        None
-    }
+    let (expected, mask) = &SINGLE_HEADER;
+    if is_like(bytes.first_chunk()?, expected, mask) { size_and_offset(bytes) } else { None }
 }
 
 #[inline(always)]
@@ -80,11 +78,8 @@ pub(crate) fn single_record(bytes: &[u8], cpu: impl Cpu) -> Option<SingleRecord>
 /// Like [`single_header`], but compares the header with the vector instructions of `cpu`.
 #[inline(always)]
 pub(crate) fn single_header_on(bytes: &[u8], cpu: impl Cpu) -> Option<(usize, i64)> {
-    if cpu.is_like(bytes.first_chunk()?, &SINGLE_HEADER.0, &SINGLE_HEADER.1) {
-        size_and_offset(bytes)
-    } else {
-        None
-    }
+    let (expected, mask) = &SINGLE_HEADER;
+    if cpu.is_like(bytes.first_chunk()?, expected, mask) { size_and_offset(bytes) } else { None }
 }
 
 /// The timestamp of the record in a batch that [`only_record`] accepted.
@@ -105,47 +100,74 @@ pub(crate) fn has_valid_crc(batch: &[u8], cpu: impl Cpu) -> bool {
     cpu.crc32c(covered) == be_u32(head, layout::CRC.start)
 }
 
+/// The largest batch with a *short* record, whose length takes one byte.
+const SHORT_BYTES_MAX: usize = HEADER_LEN + 1 + 63;
+/// The smallest and the largest batch with a *long* record, whose length takes two bytes.
+const LONG_BYTES_MIN: usize = HEADER_LEN + 2 + 64;
+const LONG_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
+/// The bytes of a short and of a long record before the key length.
+const SHORT_PREFIX_LEN: usize = 4;
+const LONG_PREFIX_LEN: usize = 5;
+/// The length −1 of a null field, zigzag-encoded.
+const NULL_ZIGZAG: usize = 1;
+
 /// A position in a batch, and a length.
 type FieldSpan = (usize, usize);
 
 /// Locates the key and value of a whole batch whose header [`single_header`] accepted. After `None`, the slow path must
 /// decide.
+///
+/// An accepted record has these fields:
+///
+/// ```text
+/// length        attributes  timestamp delta  offset delta  key length    key  value length  value  header count
+/// 1 or 2 bytes  0           0                0             1 or 2 bytes       1 or 2 bytes         0
+/// ```
+///
+/// The lengths are not decoded from their zigzag form, which is 2n for n bytes, and odd for a negative number.
 #[inline(always)]
 pub(crate) fn only_record(batch: &[u8]) -> Option<(FieldSpan, Option<FieldSpan>)> {
-    // Lengths stay zigzag-encoded: 2n for n bytes, and 1 for null. The record fills the batch, so the expected bytes of its
-    // length follow from the batch's size. One comparison checks them, together with the attributes and both deltas.
+    // The fields before the key take at most seven bytes.
     let head = batch.first_chunk::<{ HEADER_LEN + 7 }>()?;
     let size = batch.len();
     // `lead` is eight bytes: the header's last byte, and the record's first seven.
     let lead = u64::from_be_bytes(*head.last_chunk()?) as usize;
-    // The record's length takes two bytes if it is 64 or more (the first branch), and one byte if it is less.
-    let (key_len, key_at) = if (HEADER_LEN + 66..=SINGLE_BYTES_MAX).contains(&size) {
-        let length = 2 * (size - HEADER_LEN - 2);
-        if record_prefix(lead, 5) != expected_long_prefix(length) {
+
+    // The record fills the batch, so its length follows from the batch's size. The record's prefix, which is its fields
+    // before the key length, is therefore known in advance, and one comparison checks it.
+    let (key_zigzag, key_at) = if (LONG_BYTES_MIN..=LONG_BYTES_MAX).contains(&size) {
+        let length_zigzag = 2 * (size - HEADER_LEN - 2);
+        if record_prefix(lead, LONG_PREFIX_LEN) != expected_long_prefix(length_zigzag) {
             return None;
         }
-        short_varint(head, HEADER_LEN + 5)?
+        short_varint(head, HEADER_LEN + LONG_PREFIX_LEN)?
     } else {
-        if size > HEADER_LEN + 64
-            || record_prefix(lead, 4) != expected_short_prefix(2 * (size - HEADER_LEN - 1))
+        if size > SHORT_BYTES_MAX
+            || record_prefix(lead, SHORT_PREFIX_LEN) != expected_short_prefix(2 * (size - HEADER_LEN - 1))
         {
             return None;
         }
-        short_varint(head, HEADER_LEN + 4)?
+        short_varint(head, HEADER_LEN + SHORT_PREFIX_LEN)?
     };
 
     // The key and value are shorter than the record, so their lengths have at most two bytes too.
-    let (value_len, value_at) = short_varint(batch, key_at + key_len / 2)?;
-    // The key must not be null (an odd length). After the value, only a header count of 0 may remain.
-    if key_len & 1 != 0 || value_at + value_len / 2 + 1 != size || batch[size - 1] != 0 {
+    let key_len = key_zigzag / 2;
+    let (value_zigzag, value_at) = short_varint(batch, key_at + key_len)?;
+    let value_len = value_zigzag / 2;
+    // The key must not be null. After the value, exactly one byte must remain: a header count of 0.
+    let is_key_null = key_zigzag & 1 != 0;
+    if is_key_null || value_at + value_len + 1 != size || batch[size - 1] != 0 {
         return None;
     }
 
-    // An even length is a value, 1 is a tombstone, and any other negative length is left to the slow path.
-    match value_len {
-        _ if value_len & 1 == 0 => Some(((key_at, key_len / 2), Some((value_at, value_len / 2)))),
-        1 => Some(((key_at, key_len / 2), None)),
-        _ => None,
+    let key = (key_at, key_len);
+    if value_zigzag & 1 == 0 {
+        Some((key, Some((value_at, value_len))))
+    } else if value_zigzag == NULL_ZIGZAG {
+        Some((key, None))
+    } else {
+        // Any other negative length is left to the slow path.
+        None
     }
 }
 
@@ -179,24 +201,23 @@ fn expected_long_prefix(length: usize) -> usize {
     low << 32 | high << 24
 }
 
-/// The largest batch whose record length fits in two bytes.
-const SINGLE_BYTES_MAX: usize = HEADER_LEN + 2 + 8191;
-
 /// The position of the first record's key in an uncompressed batch that was validated earlier. `None` if a varint
 /// before the key is unusually wide.
 #[inline(always)]
 pub(crate) fn first_key_position(batch: &[u8]) -> Option<usize> {
     let lead = u64::from_be_bytes(*batch.get(HEADER_LEN..)?.first_chunk()?);
-    // The top bit of a varint's byte says that another byte follows. If the record length has two bytes, drop the first.
-    // `lead` then starts with one byte each of: record length, attributes, timestamp delta, offset delta, key length.
-    let long_record = lead >> 63;
-    let lead = lead << (8 * long_record);
-    let long_key = lead >> 31 & 1;
+    // The top bit of a varint's byte says that another byte follows. So each of the two `extra` values is 0 or 1.
+    let extra_length_bytes = lead >> 63;
+    // If the record length has two bytes, drop the first. `lead` then starts with one byte each of: record length,
+    // attributes, timestamp delta, offset delta and key length.
+    let lead = lead << (8 * extra_length_bytes);
+    let extra_key_length_bytes = lead >> 31 & 1;
 
     // Check that the top bit is clear in the bytes of the record length and both deltas. If the key length has a second
     // byte, check that byte too. Any set bit means that a varint is wider than this function assumes.
-    let continued = lead & (0x8000_8080 << 32 | long_key << 23);
-    (continued == 0).then_some(HEADER_LEN + 5 + (long_record + long_key) as usize)
+    let must_be_clear: u64 = 0x8000_8080 << 32 | extra_key_length_bytes << 23;
+    let continued = lead & must_be_clear;
+    (continued == 0).then_some(HEADER_LEN + 5 + (extra_length_bytes + extra_key_length_bytes) as usize)
 }
 
 /// Reads an unsigned varint of one or two bytes, and returns it with the position after it. For a wider varint, the
@@ -207,6 +228,7 @@ pub(crate) fn short_varint(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let first = usize::from(first);
     let second = usize::from(second);
     let value = select_unpredictable(first < 0x80, first, (first & 0x7f) | second << 7);
+    // `first >> 7` is 1 if there is a second byte, and otherwise 0.
     Some((value, at + 1 + (first >> 7)))
 }
 

@@ -1,5 +1,5 @@
-//! The fast path for a batch with many records. It checks the framing of each record, and finds its *span*: the positions of
-//! the record, its key and its value.
+//! The fast path for a batch with many records. It checks the framing of each record, and finds its *span*: the
+//! positions of the record, its key and its value.
 //!
 //! # The simple loop
 //!
@@ -12,9 +12,10 @@
 //!
 //! # Why the code differs
 //!
-//! A scan needs no timestamps, sequence numbers or error messages. So a record without headers is read through two arrays of
-//! fixed size, one at its start and one after its key. Two bounds checks then replace a check for each field. Lengths stay
-//! zigzag-encoded (2n for n bytes, and 1 for null), and one comparison shows that the fields fill the record.
+//! A scan needs no timestamps, sequence numbers or error messages. So a record without headers is read through two
+//! arrays of fixed size, one at its start and one after its key. Two bounds checks then replace a check for each field.
+//! Lengths stay zigzag-encoded (2n for n bytes, and 1 for null), and one comparison shows that the fields fill the
+//! record.
 //!
 //! The widths of the varints rarely change within a batch. The CPU therefore predicts their branches, and can start on
 //! the next record early. A record of any other form is parsed by [`Records`], and the loop then continues.
@@ -104,30 +105,37 @@ pub(crate) fn record_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
 /// The span of a record that has a key, no headers and short varints. After `None`, the record may still be valid.
 #[inline(always)]
 pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
+    // The positions that `varint` returns count from the start of the array that it reads: `head` or `value_head`.
     let head: &[u8; HEAD_LEN] = bytes.get(start..)?.first_chunk()?;
-    let (length, attributes_at) = varint(head, 0)?;
-    let delta_at = skip_timestamp(head, attributes_at + 1)?;
-    let (delta, key_length_at) = varint(head, delta_at)?;
-    let (key_length, key_at) = varint(head, key_length_at)?;
-    let key_end = start + key_at + key_length / 2;
-    let value_head: &[u8; VALUE_HEAD_LEN] = bytes.get(key_end..)?.first_chunk()?;
-    let (value_length, value_at) = varint(value_head, 0)?;
-    let value_end = key_end + value_at + value_length / 2;
-    let end = start + attributes_at + length / 2;
+    let (length_zigzag, attributes_at) = varint(head, 0)?;
+    let offset_delta_at = skip_timestamp(head, attributes_at + 1)?;
+    let (offset_delta_zigzag, key_length_at) = varint(head, offset_delta_at)?;
+    let (key_zigzag, key_at) = varint(head, key_length_at)?;
+    let key_end = start + key_at + key_zigzag / 2;
 
-    // In zigzag encoding, an odd number is negative. The only negative length accepted here is that of a null value.
-    let negative = length | delta | key_length | if value_length == NULL { 0 } else { value_length };
+    let value_head: &[u8; VALUE_HEAD_LEN] = bytes.get(key_end..)?.first_chunk()?;
+    let (value_zigzag, value_at) = varint(value_head, 0)?;
+    let value_end = key_end + value_at + value_zigzag / 2;
+    let end = start + attributes_at + length_zigzag / 2;
+
+    // In zigzag encoding, the lowest bit is the sign. The only negative number accepted here is the length of a null
+    // value, so that one is left out of the combined signs.
+    let signs = length_zigzag
+        | offset_delta_zigzag
+        | key_zigzag
+        | if value_zigzag == NULL { 0 } else { value_zigzag };
+    // After the value, exactly one byte must remain: a header count of 0.
     let has_no_headers = value_end + 1 == end && bytes.get(value_end) == Some(&0);
-    (negative & 1 == 0 && has_no_headers).then_some(RecordSpan {
+    (signs & 1 == 0 && has_no_headers).then_some(RecordSpan {
         start,
         end,
-        offset_delta: (delta / 2) as i32,
+        offset_delta: (offset_delta_zigzag / 2) as i32,
         has_key: true,
         key_at: start + key_at,
-        key_len: key_length / 2,
-        has_value: value_length != NULL,
+        key_len: key_zigzag / 2,
+        has_value: value_zigzag != NULL,
         value_at: key_end + value_at,
-        value_len: value_length / 2,
+        value_len: value_zigzag / 2,
     })
 }
 
@@ -137,10 +145,11 @@ pub(crate) fn common_span(bytes: &[u8], start: usize) -> Option<RecordSpan> {
 pub(crate) fn known_key(record: &[u8]) -> Option<(usize, usize)> {
     let head: &[u8; HEAD_LEN] = record.first_chunk()?;
     let (_, attributes_at) = varint(head, 0)?;
-    let delta_at = skip_timestamp(head, attributes_at + 1)?;
-    let (_, key_length_at) = varint(head, delta_at)?;
-    let (key_length, key_at) = varint(head, key_length_at)?;
-    (key_length & 1 == 0).then_some((key_at, key_length / 2))
+    let offset_delta_at = skip_timestamp(head, attributes_at + 1)?;
+    let (_, key_length_at) = varint(head, offset_delta_at)?;
+    let (key_zigzag, key_at) = varint(head, key_length_at)?;
+    let has_key = key_zigzag & 1 == 0;
+    has_key.then_some((key_at, key_zigzag / 2))
 }
 
 /// Reads an unsigned varint of at most three bytes, and returns it with the position after it.

@@ -1,17 +1,22 @@
-//! Zigzag variable-length integers of records (Kafka's ByteUtils): base 128, least significant group first,
-//! top bit = "more follows", at most 5 bytes for 32 bits and 10 for 64.
+//! The variable-length integers of records (Kafka's ByteUtils).
 //!
-//! Longer encodings than needed are accepted and surplus bits of the last byte are dropped, as Kafka does;
+//! *Zigzag* encoding first maps 0, −1, 1, −2, … to 0, 1, 2, 3, …, so that small negative numbers stay short. The result
+//! is stored seven bits per byte, least significant group first. The top bit of a byte says that another follows. A
+//! 32-bit integer takes at most 5 bytes, and a 64-bit integer at most 10.
+//!
+//! Like Kafka, the readers accept encodings that are longer than needed, and drop surplus bits of the last byte. The
 //! writers emit the shortest form.
 
-/// Takes a zigzag 32-bit integer off the front of `bytes`; `None` if the bytes end or a fifth byte has the continuation bit.
+/// Takes a zigzag 32-bit integer off the front of `bytes`. Returns `None` if the bytes end, or if a fifth byte has the
+/// continuation bit.
 #[inline(always)]
 pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<i32> {
     let raw = read_unsigned::<5>(bytes)? as u32;
     Some((raw >> 1) as i32 ^ -((raw & 1) as i32))
 }
 
-/// Takes a zigzag 64-bit integer off the front of `bytes`; `None` if the bytes end or a tenth byte has the continuation bit.
+/// Takes a zigzag 64-bit integer off the front of `bytes`. Returns `None` if the bytes end, or if a tenth byte has the
+/// continuation bit.
 #[inline(always)]
 pub(crate) fn read_varlong(bytes: &mut &[u8]) -> Option<i64> {
     let raw = read_unsigned::<10>(bytes)?;
@@ -36,6 +41,7 @@ fn read_unsigned<const BYTES_MAX: usize>(bytes: &mut &[u8]) -> Option<u64> {
     Some(value)
 }
 
+/// Reads an unsigned varint of any width, and returns it with its length in bytes.
 #[inline]
 fn read_long<const BYTES_MAX: usize>(bytes: &[u8]) -> Option<(u64, usize)> {
     let mut value = 0u64;
@@ -53,8 +59,8 @@ pub(crate) fn write_varint(value: i32, out: &mut Vec<u8>) {
     write_unsigned(u64::from(((value << 1) ^ (value >> 31)) as u32), out);
 }
 
-/// Writes the shortest zigzag encoding of a 32-bit integer to the front of `rest`, and advances `rest` past it. `rest` must
-/// have at least [`varint_len`] bytes.
+/// Writes the shortest zigzag encoding of a 32-bit integer to the front of `rest`, and advances `rest` past it. `rest`
+/// must have at least [`varint_len`] bytes.
 #[inline]
 pub(crate) fn put_varint(value: i32, rest: &mut &mut [u8]) {
     let mut zigzag = ((value << 1) ^ (value >> 31)) as u32;
@@ -73,7 +79,7 @@ pub(crate) fn put_varint(value: i32, rest: &mut &mut [u8]) {
 #[inline]
 pub(crate) fn varint_len(value: i32) -> usize {
     let zigzag = ((value << 1) ^ (value >> 31)) as u32;
-    // Seven bits a byte, and at least one byte.
+    // Divide the significant bits by 7 and round up: 38 is 32 bits plus 6 for the rounding. Zero takes one byte too.
     ((38 - zigzag.leading_zeros()) / 7).max(1) as usize
 }
 

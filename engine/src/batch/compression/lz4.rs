@@ -30,6 +30,16 @@ const FLG_RESERVED: u8 = 0x03;
 const BD_RESERVED: u8 = 0x8f;
 /// Set in a block's length if the block is stored without compression.
 const PLAIN_BLOCK: u32 = 1 << 31;
+/// The block length that ends a frame.
+const END_MARK: u32 = 0;
+
+/// Whether a wrong checksum of the frame header is an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HeaderChecksum {
+    Verify,
+    /// For message format 0, whose writers computed that checksum over the wrong bytes.
+    Ignore,
+}
 
 fn damaged(reason: impl ToString) -> CompressionError {
     CompressionError::Damaged { codec: Compression::Lz4, reason: reason.to_string() }
@@ -55,20 +65,20 @@ fn header_checksum(descriptor: &[u8]) -> u8 {
     (twox_hash::XxHash32::oneshot(0, descriptor) >> 8) as u8
 }
 
-/// Decompresses a frame into the start of `out`, and returns the decompressed length. `out` never shrinks, so stale bytes
-/// may follow the result.
+/// Decompresses a frame into the start of `out`, and returns the decompressed length. `out` never shrinks, so stale
+/// bytes may follow the result.
 pub(super) fn decompress(
     stored: &[u8],
     out: &mut Vec<u8>,
     limits: &Limits,
-    check_header: bool,
+    checksum_mode: HeaderChecksum,
 ) -> Result<usize, CompressionError> {
     let mut rest = stored;
     if take(&mut rest, 4, "the magic number")? != MAGIC {
         return Err(damaged("no frame magic number"));
     }
 
-    let descriptor = rest;
+    let from_descriptor = rest;
     let &[flg, bd] = take(&mut rest, 2, "the frame descriptor")? else {
         return Err(damaged("the frame descriptor is truncated"));
     };
@@ -80,48 +90,50 @@ pub(super) fn decompress(
     if flg & FLG_INDEPENDENT_BLOCKS == 0 {
         return Err(damaged("linked blocks"));
     }
-    let block_checksums = flg & FLG_BLOCK_CHECKSUMS != 0;
+    let has_block_checksums = flg & FLG_BLOCK_CHECKSUMS != 0;
     let has_content_size = flg & FLG_CONTENT_SIZE != 0;
     let block_bytes_max = 1usize << (8 + 2 * size_class);
     if has_content_size {
         take(&mut rest, 8, "the content size")?;
     }
 
-    let descriptor = &descriptor[..descriptor.len() - rest.len()];
-    if take(&mut rest, 1, "the header checksum")?[0] != header_checksum(descriptor) && check_header {
+    let descriptor = &from_descriptor[..from_descriptor.len() - rest.len()];
+    let stored_checksum = take(&mut rest, 1, "the header checksum")?[0];
+    if checksum_mode == HeaderChecksum::Verify && stored_checksum != header_checksum(descriptor) {
         return Err(damaged("header checksum does not match"));
     }
 
     let mut len = 0;
     loop {
-        let word = take_u32(&mut rest, "a block length")?;
-        if word == 0 {
+        let length_field = take_u32(&mut rest, "a block length")?;
+        if length_field == END_MARK {
             return Ok(len);
         }
 
-        let length = (word & !PLAIN_BLOCK) as usize;
-        let plain = word & PLAIN_BLOCK != 0;
+        let length = (length_field & !PLAIN_BLOCK) as usize;
+        let is_plain = length_field & PLAIN_BLOCK != 0;
         if length > block_bytes_max {
             return Err(damaged(format!("block of {length} bytes in a frame of {block_bytes_max}")));
         }
         let block = take(&mut rest, length, "a block")?;
-        if block_checksums
-            && take_u32(&mut rest, "a block checksum")? != twox_hash::XxHash32::oneshot(0, block)
-        {
-            return Err(damaged("block checksum does not match"));
+        if has_block_checksums {
+            let block_checksum = take_u32(&mut rest, "a block checksum")?;
+            if block_checksum != twox_hash::XxHash32::oneshot(0, block) {
+                return Err(damaged("block checksum does not match"));
+            }
         }
 
-        // `most` bounds the block's decompressed size. One input byte yields at most 255 bytes of output, so a small
-        // block does not need space for the frame's whole block size.
-        let most =
-            if plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
-        if out.len() < len + most {
-            out.resize(len + most, 0);
+        // One input byte yields at most 255 bytes of output, so a small block does not need space for the frame's whole
+        // block size.
+        let output_max =
+            if is_plain { block.len() } else { block_bytes_max.min(block.len().saturating_mul(255) + 64) };
+        if out.len() < len + output_max {
+            out.resize(len + output_max, 0);
         }
-        let space = &mut out[len..len + most];
-        if plain {
+        let space = &mut out[len..len + output_max];
+        if is_plain {
             space.copy_from_slice(block);
-            len += most;
+            len += output_max;
         } else {
             len += lz4_flex::block::decompress_into(block, space).map_err(damaged)?;
         }
@@ -144,6 +156,6 @@ pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), Compress
             out.extend_from_slice(block);
         }
     }
-    put_u32(0, out);
+    put_u32(END_MARK, out);
     Ok(())
 }

@@ -213,6 +213,7 @@ impl Decompressor {
         limits: &Limits,
     ) -> Result<&[u8], CompressionError> {
         self.len = 0;
+        // The LZ4 decoder overwrites the buffer and returns the length. The other decoders append to an empty buffer.
         if compression != Compression::Lz4 {
             self.buffer.clear();
         }
@@ -223,7 +224,9 @@ impl Decompressor {
             #[cfg(feature = "snappy")]
             Compression::Snappy => snappy::decompress(stored, &mut self.buffer, limits)?,
             #[cfg(feature = "lz4")]
-            Compression::Lz4 => self.len = lz4::decompress(stored, &mut self.buffer, limits, true)?,
+            Compression::Lz4 => {
+                self.len = lz4::decompress(stored, &mut self.buffer, limits, lz4::HeaderChecksum::Verify)?;
+            }
             #[cfg(feature = "zstd")]
             Compression::Zstd => self.zstd.decompress(stored, &mut self.buffer, limits)?,
             #[cfg(not(all(feature = "gzip", feature = "snappy", feature = "lz4", feature = "zstd")))]
@@ -252,7 +255,7 @@ impl Decompressor {
         return Err(CompressionError::Unsupported(Compression::Lz4));
         #[cfg(feature = "lz4")]
         {
-            self.len = lz4::decompress(stored, &mut self.buffer, limits, false)?;
+            self.len = lz4::decompress(stored, &mut self.buffer, limits, lz4::HeaderChecksum::Ignore)?;
             Ok(self.decompressed())
         }
     }

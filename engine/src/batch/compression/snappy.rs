@@ -62,8 +62,8 @@ fn raw_block(block: &[u8], out: &mut Vec<u8>, limits: &Limits) -> Result<(), Com
 
 pub(super) fn compress(records: &[u8], out: &mut Vec<u8>) -> Result<(), CompressionError> {
     out.extend_from_slice(&MAGIC);
-    out.extend_from_slice(&VERSION.to_be_bytes());
-    out.extend_from_slice(&VERSION.to_be_bytes());
+    out.extend_from_slice(&VERSION.to_be_bytes()); // version
+    out.extend_from_slice(&VERSION.to_be_bytes()); // lowest compatible version
     let mut encoder = snap::raw::Encoder::new();
     for block in records.chunks(BLOCK_BYTES) {
         let compressed = encoder.compress_vec(block).map_err(damaged)?;

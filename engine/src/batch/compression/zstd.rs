@@ -12,8 +12,8 @@ const LEVEL: i32 = 3;
 /// The range of `compression.zstd.level`.
 const LEVEL_MIN: i32 = -131_072;
 const LEVEL_MAX: i32 = 22;
-/// The base-2 logarithm of the largest accepted window: 128 MiB, as in the reference decoder. Every level below 20 needs
-/// at most 8 MiB.
+/// The base-2 logarithm of the largest accepted window: 128 MiB, as in the reference decoder. Every level below 20
+/// needs at most 8 MiB.
 const WINDOW_LOG_MAX: u32 = 27;
 /// The largest context that is kept for the next batch. It has space for the 2 MiB window of the default level.
 const KEPT_BYTES_MAX: usize = 3 << 20;
@@ -43,8 +43,8 @@ impl ZstdContext {
         limits: &Limits,
     ) -> Result<(), CompressionError> {
         let decoded = self.decode(stored, out, limits);
-        // The library allocates its window with `malloc`, which fails when the process reaches its memory bound.
-        // Report that as a lack of memory, so that a valid batch is not called corrupt.
+        // The library allocates its window with `malloc`, which fails when the process reaches its memory bound. If the
+        // process has such a bound, report a lack of memory, so that a valid batch is not called corrupt.
         if decoded.as_ref().is_err_and(|error| error.to_string().contains(ALLOCATION_ERROR)) {
             refuse_if_bounded();
         }
