@@ -1,4 +1,9 @@
-//! `redrive probe` on the command line.
+//! `redrive probe` on the command line: its options, and the main thread, which prints what the polling threads find.
+//!
+//! - A *window* is a period in which a partition's coordinator was unavailable.
+//! - With `--wait-for`, the probe is a *gate*. The gate is closed until the cluster is in the wanted state, and its
+//!   *obstacle* is the reason why it is closed.
+//! - Without `--wait-for`, a probe that serves metrics or writes files is an *exporter*.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -34,11 +39,12 @@ use crate::output::text::{counted, duration};
 use crate::output::wrap::Wrap;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// How often the main thread looks at the poller's state.
 const TICK: Duration = Duration::from_millis(20);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a closed gate may say why.
 const GATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often it repeats the same reason with a new estimate of a load's time left.
+/// How often a closed gate repeats an unchanged reason, with a new estimate of a load's time left.
 const TIME_LEFT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -126,6 +132,7 @@ struct Probe<'a> {
     client: &'a Client,
     started: Instant,
     gate: Option<Gate>,
+    /// The number of windows that have been printed.
     printed: usize,
     /// Whether every partition has been probed, apart from those of a coordinator that appeared later.
     has_covered: bool,
@@ -136,8 +143,9 @@ struct Update {
     warnings: Vec<String>,
     /// The windows that have ended since the last pass.
     windows: Vec<Window>,
-    /// The number of partitions or ids, once each has been probed.
+    /// The number of partitions or ids as text, such as "50 partitions". It is `None` until each has been probed.
     coverage: Option<String>,
+    /// Whether any coordinator was found serving, loading or unable to write.
     has_answers: bool,
     /// Whether some partition has never been probed for want of a login. It is then neither available nor in a window.
     is_locked_out: bool,
@@ -183,7 +191,9 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let client = &client;
     let started = Instant::now();
     let endpoint = args.metrics_listen.map(http::bind).transpose()?;
-    args.out.as_deref().map(create_empty_directory).transpose()?;
+    if let Some(dir) = args.out.as_deref() {
+        create_empty_directory(dir)?;
+    }
 
     let settings = PollSettings {
         names: names.as_ref(),
@@ -195,6 +205,7 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     let gate = args.wait_for.map(|goal| Gate::new(goal, args.stable_for));
     let mut probe = Probe { args, client, started, gate, printed: 0, has_covered: false };
 
+    // The metrics endpoint starts first. The poller is set here once a coordinator has been found.
     let connected = OnceLock::<Poller<'_>>::new();
     let render = |out: &mut dyn Write| match connected.get().map(|poller| poller.state.lock().snapshot()) {
         Some(report) => formats::prometheus(out, &report),
@@ -219,7 +230,8 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
         observed
     })?;
 
-    // A gate that has run out of time reports its obstacle instead.
+    // A probe that stopped before it had probed every partition has nothing to report. This does not apply to a gate,
+    // which reports its obstacle if it runs out of time. Here and below, an error in `result` takes precedence.
     if args.wait_for.is_none() && !probe.has_covered {
         return result.and(Err(Failure::Interrupted));
     }
@@ -234,27 +246,31 @@ pub(crate) fn run(args: &ProbeArgs, console: &mut Console) -> Result<Status, Fai
     }
 
     // Observations made before a failure are still reported.
-    let saved = args.out.as_deref().map_or(Ok(()), |dir| save(dir, &report));
+    let saved = match args.out.as_deref() {
+        Some(dir) => save(dir, &report),
+        None => Ok(()),
+    };
     let wrap = console.wrap();
-    let out = &mut *console.out;
-    let windows = report.unseen(&mut probe.printed);
-    let written =
-        print(out, args.format, wrap, &report.cluster_id, &windows).and_then(|()| match args.format {
-            Format::Text => wrap.write(out, "", 2, &formats::summary(&report)),
-            Format::Json => write_line(out, &report),
-            Format::Ndjson => Ok(()),
-            Format::Openmetrics => formats::open_metrics(out, &report),
-        });
+    let last_windows = report.unseen(&mut probe.printed);
+    let written = print_at_end(&mut *console.out, args.format, wrap, &report, &last_windows);
     result.and(saved)?;
 
-    let exceeds = |ms: u64| args.max_window.is_some_and(|max| Duration::from_millis(ms) > max);
-    let mut is_too_long = exceeds(report.longest_ms());
-    if !is_too_long && report.longest_uncertain_ms().is_some_and(exceeds) {
-        console.say(Style::Bad, format!("--max-window cannot be confirmed: {REPEATED_ELECTION}"));
-        is_too_long = true;
-    }
+    let is_too_long = violates_max_window(args.max_window, &report, console);
     let is_closed = probe.gate.is_some_and(|gate| gate.obstacle.is_some());
     console.finish(written, if is_too_long || is_closed { Status::FoundWrong } else { Status::Fine })
+}
+
+/// Whether a window was longer than `--max-window`, or may have been. In the second case it also prints why.
+fn violates_max_window(max_window: Option<Duration>, report: &ProbeReport, console: &mut Console) -> bool {
+    let exceeds = |ms: u64| max_window.is_some_and(|max| Duration::from_millis(ms) > max);
+    if exceeds(report.longest_ms()) {
+        return true;
+    }
+    let may_exceed = report.longest_uncertain_ms().is_some_and(exceeds);
+    if may_exceed {
+        console.say(Style::Bad, format!("--max-window cannot be confirmed: {REPEATED_ELECTION}"));
+    }
+    may_exceed
 }
 
 impl Probe<'_> {
@@ -267,24 +283,38 @@ impl Probe<'_> {
     ) -> Result<(), Failure> {
         let Self { args, client, .. } = *self;
         let cluster_id = poller.state.lock().report.cluster_id.clone();
-        let started = Instant::now();
-        let mut saved_at = started;
-        let mut running = BTreeSet::new();
+        // `self.started` is earlier, because it includes the wait for the first coordinator.
+        let polling_since = Instant::now();
+        let mut saved_at = polling_since;
+        let mut polled_links = BTreeSet::new();
         let mut was_covered = false;
-        let mut messages =
-            WaitingMessages { said_at: started, obstacle: String::new(), has_warned_about_restart: false };
+        let mut messages = WaitingMessages {
+            said_at: polling_since,
+            obstacle: String::new(),
+            has_warned_about_restart: false,
+        };
 
         while !client.cancel.is_cancelled() {
             let mut state = poller.state.lock();
-            state.fatal.take().map_or(Ok(()), Err)?;
-            let links = |&id: &i32| state.topology.topics.iter().map(move |topic| (id, topic.coordinator));
-            let mut new = state.topology.brokers.keys().flat_map(links).filter(|&link| running.insert(link));
-            new.try_for_each(&spawn)?;
-            let update = self.update(&mut state, args.out.is_some() && saved_at.elapsed() >= SAVE_INTERVAL);
+            if let Some(error) = state.fatal.take() {
+                return Err(error.into());
+            }
+            // Each coordinator of each broker gets its own thread.
+            for &broker in state.topology.brokers.keys() {
+                for topic in &state.topology.topics {
+                    let link = (broker, topic.coordinator);
+                    let is_new = polled_links.insert(link);
+                    if is_new {
+                        spawn(link)?;
+                    }
+                }
+            }
+            let is_save_due = args.out.is_some() && saved_at.elapsed() >= SAVE_INTERVAL;
+            let update = self.update(&mut state, is_save_due);
             drop(state);
 
             update.warnings.iter().for_each(|warning| console.say(Style::Warning, warning));
-            if let Some(all) = update.coverage.as_ref().filter(|_| !was_covered) {
+            if !was_covered && let Some(all) = &update.coverage {
                 let interval = duration(args.interval);
                 console.say(Style::Dim, format!("probing {all} every {interval}; Ctrl-C stops"));
             }
@@ -292,7 +322,7 @@ impl Probe<'_> {
             let wrap = console.wrap();
             if let Err(error) = print(&mut *console.out, args.format, wrap, &cluster_id, &update.windows) {
                 console.finish(Err(error), Status::Fine)?;
-                // The reader has left. A gate's result is its exit status, so it continues.
+                // The program that read the output has exited. A gate continues, because its result is its exit status.
                 if self.gate.is_none() {
                     return Ok(());
                 }
@@ -302,12 +332,15 @@ impl Probe<'_> {
                 saved_at = Instant::now();
             }
 
-            if let Some(outcome) = &update.outcome
-                && self.decide_gate(poller, outcome, console)?
-            {
-                return Ok(());
+            if let Some(outcome) = &update.outcome {
+                let has_verdict = self.decide_gate(poller, outcome, console)?;
+                if has_verdict {
+                    return Ok(());
+                }
             }
+
             let load = update.slowest_load.as_ref();
+            // Until a coordinator has answered, `--timeout` applies instead of `--duration`.
             let limit = if update.has_answers { args.duration } else { Some(client.timeout()) };
             match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
                 Some(obstacle) if self.started.elapsed() >= client.timeout() => {
@@ -317,10 +350,10 @@ impl Probe<'_> {
                     return Ok(());
                 }
                 Some(obstacle) => messages.say(obstacle, load, console),
-                None if update.is_locked_out && started.elapsed() >= client.timeout() => {
+                None if update.is_locked_out && polling_since.elapsed() >= client.timeout() => {
                     return Err(Failure::Input(client.timed_out("cannot log in to every coordinator")));
                 }
-                None if self.has_covered && limit.is_some_and(|limit| started.elapsed() >= limit) => {
+                None if self.has_covered && limit.is_some_and(|limit| polling_since.elapsed() >= limit) => {
                     return Ok(());
                 }
                 None => {}
@@ -329,7 +362,7 @@ impl Probe<'_> {
         }
 
         // An interrupted gate must not look open.
-        self.gate.as_ref().map_or(Ok(()), |_| Err(Failure::Interrupted))
+        if self.gate.is_some() { Err(Failure::Interrupted) } else { Ok(()) }
     }
 
     /// Updates the gate, and takes what is new from the state.
@@ -352,15 +385,18 @@ impl Probe<'_> {
         }
     }
 
-    /// Prints the verdict of a gate whose state is reached, and returns whether there is one. Waiting longer would not make
-    /// an unsafe restart safe.
+    /// Checks whether a restart is safe, once the cluster is in the gate's state, and prints the verdict.
+    ///
+    /// Returns false if there is no verdict yet, so that the check must be repeated. "Unsafe" is a final verdict,
+    /// because waiting longer would not make the restart safe.
     fn decide_gate(
         &mut self,
         poller: &Poller<'_>,
         outcome: &str,
         console: &mut Console,
     ) -> Result<bool, Failure> {
-        // A broker is stopped or takes over after the other gates, but only started after this one.
+        // The step after `--wait-for serving` only starts a broker, so it needs no check. The step after any other goal
+        // stops a broker or moves a leader, which makes a coordinator load its log.
         if self.args.wait_for == Some(Goal::Serving) {
             console.say(Style::Good, outcome);
             return Ok(true);
@@ -371,15 +407,21 @@ impl Probe<'_> {
             Restart::Safe(caveat) => console.say(Style::Good, format!("{outcome}{caveat}")),
             Restart::Unsafe(obstacle) => {
                 console.say(Style::Bad, format!("not ready: {obstacle}"));
-                self.gate.iter_mut().for_each(|gate| gate.obstacle = Some(obstacle.clone()));
+                self.close_gate(obstacle);
             }
             Restart::Undecided(obstacle) => {
-                self.gate.iter_mut().for_each(|gate| gate.obstacle = Some(obstacle.clone()));
+                self.close_gate(obstacle);
                 self.client.sleep(GATE_INTERVAL);
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    fn close_gate(&mut self, obstacle: String) {
+        if let Some(gate) = &mut self.gate {
+            gate.obstacle = Some(obstacle);
+        }
     }
 }
 
@@ -392,7 +434,9 @@ impl WaitingMessages {
             return;
         }
 
-        if let Some(load) = load.filter(|_| !self.has_warned_about_restart) {
+        if !self.has_warned_about_restart
+            && let Some(load) = load
+        {
             console.say(Style::Warning, format!("{}. {RESTART_WARNING}", load.headline()));
             self.has_warned_about_restart = true;
         }
@@ -414,6 +458,7 @@ fn spawn<'scope>(
     spawned.map(drop).map_err(|error| Failure::Input(format!("cannot start a thread: {error}")))
 }
 
+/// Prints windows that have ended, in the formats that have a line for each.
 fn print(
     out: &mut dyn Write,
     format: Format,
@@ -429,6 +474,24 @@ fn print(
     out.flush()
 }
 
+/// Prints the windows that have not been printed yet, and then the output that the format has at the end.
+fn print_at_end(
+    out: &mut dyn Write,
+    format: Format,
+    wrap: Wrap,
+    report: &ProbeReport,
+    last_windows: &[Window],
+) -> io::Result<()> {
+    print(out, format, wrap, &report.cluster_id, last_windows)?;
+    match format {
+        Format::Text => wrap.write(out, "", 2, &formats::summary(report)),
+        Format::Json => write_line(out, report),
+        Format::Ndjson => Ok(()),
+        Format::Openmetrics => formats::open_metrics(out, report),
+    }
+}
+
+/// Replaces the files of `--out`.
 fn save(dir: &Path, report: &ProbeReport) -> Result<(), Failure> {
     let file = |name: &str, write: fn(&mut dyn Write, &ProbeReport) -> io::Result<()>| {
         let path = dir.join(name);
@@ -444,7 +507,9 @@ fn save(dir: &Path, report: &ProbeReport) -> Result<(), Failure> {
 }
 
 fn parse_interval(text: &str) -> Result<Duration, String> {
-    Some(parse_duration(text)?)
-        .filter(|interval| *interval >= INTERVAL_MIN)
-        .ok_or_else(|| "must be at least 10ms".to_owned())
+    let interval = parse_duration(text)?;
+    if interval < INTERVAL_MIN {
+        return Err("must be at least 10ms".to_owned());
+    }
+    Ok(interval)
 }

@@ -1,4 +1,6 @@
 //! Finds the coordinators to probe, at the start and when they appear later.
+//!
+//! A coordinator is left out if the ACLs deny access to it, or if it is *absent*: its topic does not exist yet.
 
 use std::time::Duration;
 
@@ -50,15 +52,15 @@ impl<'a> Discovery<'a> {
             };
             drop(state);
             self.client.sleep(interval);
-            let is_lost = poller.state.lock().links.values().all(|link| link.answered_ms.is_none());
-            if !is_incomplete && !is_lost {
+            let no_broker_answers = poller.state.lock().links.values().all(|link| link.answered_ms.is_none());
+            if !is_incomplete && !no_broker_answers {
                 continue;
             }
             match self.find() {
                 Ok((topology, _)) => {
                     poller.watch(&topology);
-                    // Repeat the check only if it has found an obstacle to creating the absent topic. More brokers or
-                    // another setting can remove an obstacle, but a running cluster gains no new one.
+                    // `check_absent` is repeated only if it found an obstacle last time. More brokers or another
+                    // setting can remove an obstacle, but a running cluster gains no new one.
                     if poller.state.lock().creation_obstacle.is_some() {
                         self.check_absent(&topology, poller);
                     }
@@ -88,7 +90,7 @@ impl<'a> Discovery<'a> {
         if let Ok(Some(obstacle)) = &found {
             state.warn_once(obstacle.clone());
         }
-        // A check that has failed is an obstacle too, and so is repeated.
+        // A check that has failed counts as an obstacle too, so that `run` repeats it.
         let obstacle = found.unwrap_or_else(|error| {
             Some(format!("cannot check that the absent topic can be created: {error}"))
         });

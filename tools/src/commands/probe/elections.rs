@@ -8,19 +8,21 @@ use std::collections::BTreeMap;
 
 use crate::cluster::Leader;
 
-/// How many times as long as the first load the second may take. It reads the same log, but the broker now also serves.
+/// The second load may take this many times as long as the first. It reads the same log, but the broker is now also
+/// serving requests.
 const SECOND_LOAD_FACTOR: u64 = 2;
 /// The rate of a load on an overloaded broker, assumed for a load whose start the probe has missed.
 const SLOW_BYTES_PER_MS: u64 = 5000;
 /// The upper limit for a load time that is computed from that rate. Most brokers are far faster than the rate.
 const ASSUMED_LOAD_MS_MAX: u64 = 120_000;
-/// The time for such a load if its size is unknown.
+/// The time assumed for a load whose start the probe has missed, if its size is unknown.
 const UNKNOWN_LOAD_MS: u64 = 30_000;
 
 /// The elections of one partition of `__consumer_offsets`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Elections {
-    /// The leader epoch of the last answer, or else the earliest that is known.
+    /// The epoch from which elections are counted. It is the leader epoch of the last answer, or else the earliest that
+    /// is known.
     settled_epoch: Option<i32>,
     /// The time since which a load may have been running, in Unix ms.
     loading_since_ms: Option<u64>,
@@ -46,7 +48,8 @@ impl Elections {
         }
     }
 
-    /// Records that the current load began before the probe. `bytes` is the size of all that its broker leads.
+    /// Records that the current load began before the probe. `bytes` is the total size of the partitions of this topic
+    /// that its broker leads.
     pub(super) fn missed_start(&mut self, bytes: Option<u64>) {
         self.assumed_load_ms =
             bytes.map_or(UNKNOWN_LOAD_MS, |bytes| (bytes / SLOW_BYTES_PER_MS).min(ASSUMED_LOAD_MS_MAX));
@@ -67,15 +70,17 @@ impl Elections {
     /// Records an answer. If it may be premature, returns how many ms the real load may still take.
     pub(super) fn answered(&mut self, leader: Leader, now_ms: u64) -> Option<u64> {
         self.has_response = true;
-        let settled = self.settled_epoch.replace(leader.epoch);
-        let unfinished = self.unfinished.remove(&leader.id);
+        let settled_epoch = self.settled_epoch.replace(leader.epoch);
+        let unfinished_epoch = self.unfinished.remove(&leader.id);
         let assumed_ms = std::mem::take(&mut self.assumed_load_ms);
         let since_ms = self.loading_since_ms.take()?;
+
         // An answer is suspect if the epoch has risen more than once since the last answer, or since this broker's
         // unfinished load began.
-        let earliest = settled.into_iter().chain(unfinished).min()?;
-        (leader.epoch.saturating_sub(earliest) > 1)
-            .then(|| assumed_ms.max(SECOND_LOAD_FACTOR * now_ms.saturating_sub(since_ms)))
+        let earliest_epoch = settled_epoch.into_iter().chain(unfinished_epoch).min()?;
+        let may_be_premature = leader.epoch.saturating_sub(earliest_epoch) > 1;
+        let first_load_ms = now_ms.saturating_sub(since_ms);
+        may_be_premature.then(|| assumed_ms.max(SECOND_LOAD_FACTOR * first_load_ms))
     }
 }
 

@@ -1,4 +1,7 @@
 //! A probe's results as text, metrics, an HdrHistogram log and HTML.
+//!
+//! A *window* is a period in which a partition's coordinator was unavailable. Time is *unobserved* if the probe could
+//! not ask. A window is *uncertain* if the answer that ended it may have come before the coordinator had loaded.
 
 use std::cmp::Reverse;
 use std::io::{self, Write};
@@ -33,6 +36,7 @@ fn cluster(report: &ProbeReport) -> String {
     sanitize(&format!("{} at {}", report.cluster_id, report.bootstrap_server))
 }
 
+/// A clause about the unobserved time, if there was any.
 fn unobserved(report: &ProbeReport) -> Option<String> {
     let ms = report.partitions.iter().map(|partition| partition.unobserved_ms).max().filter(|ms| *ms > 0)?;
     Some(format!(
@@ -41,6 +45,7 @@ fn unobserved(report: &ProbeReport) -> Option<String> {
     ))
 }
 
+/// A clause about the uncertain windows, if there are any.
 fn uncertain(report: &ProbeReport) -> Option<String> {
     let windows = report.windows.iter().filter(|window| window.uncertain).count() as u64;
     (windows > 0).then(|| format!(
@@ -49,6 +54,7 @@ fn uncertain(report: &ProbeReport) -> Option<String> {
     ))
 }
 
+/// The result in one clause, such as "3 windows on 2 of 50 partitions in 5 min; the longest lasted 4 s".
 fn headline(report: &ProbeReport) -> String {
     let all = counted(report.partitions.len() as u64, report.noun());
     let period = time(report.end_ms - report.start_ms);
@@ -60,6 +66,7 @@ fn headline(report: &ProbeReport) -> String {
     let totals = format!("{} on {affected} of {all} in {period}", counted(windows, "window"));
     let longest = time(report.longest_ms());
     match report.partitions.iter().filter(|partition| partition.open.is_some()).count() {
+        // `doubt_ms` is set if any window is uncertain.
         0 if report.doubt_ms.is_some() => format!("{totals}; the longest lasted at least {longest}"),
         0 => format!("{totals}; the longest lasted {longest}"),
         open => format!("{totals}, {open} still open; the longest lasted at least {longest}"),
@@ -95,6 +102,7 @@ fn metrics(out: &mut dyn Write, report: &ProbeReport, dialect: Dialect) -> io::R
     let help = "The Unix time of these values.";
     metrics.family("timestamp_seconds", Kind::Gauge, help, [(vec![cluster], seconds(report.end_ms))])?;
 
+    // The samples of one metric: one for each partition for which `value` returns a number.
     let each = |value: fn(&Partition) -> Option<f64>| {
         report.partitions.iter().filter_map(move |one| Some((labels(report, one), value(one)?)))
     };
@@ -133,7 +141,8 @@ fn metrics(out: &mut dyn Write, report: &ProbeReport, dialect: Dialect) -> io::R
     metrics.finish()
 }
 
-/// Every series has the cluster id, because node_exporter drops one that another cluster's file also has.
+/// The labels of a partition's series. They include the cluster id, because node_exporter drops a series if the file of
+/// another cluster has one with the same labels.
 fn labels(report: &ProbeReport, partition: &Partition) -> Labels {
     let cluster = ("cluster_id", report.cluster_id.clone());
     let topic = partition.topic;
@@ -167,16 +176,18 @@ pub(super) fn html(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> 
         clock(report.start_ms),
         clock(report.end_ms)
     );
-    let title = match Coordinator::ALL.map(|topic| report.has(topic)) {
-        [true, false] => "Transaction coordinator availability",
-        [false, true] => "Group coordinator availability",
+    let title = match (report.has(Coordinator::Transaction), report.has(Coordinator::Group)) {
+        (true, false) => "Transaction coordinator availability",
+        (false, true) => "Group coordinator availability",
         _ => "Coordinator availability",
     };
     let mut page = Page::new(title, &subtitle);
 
+    // Windows that are still open come last, and have no `to_broker`.
     let tone = match report.windows.back() {
         None => Tone::Good,
-        Some(last) => last.to_broker.map_or(Tone::Bad, |_| Tone::Warning),
+        Some(last) if last.to_broker.is_some() => Tone::Warning,
+        Some(_) => Tone::Bad,
     };
     let detail = format!(
         "Each partition was probed every {}. A window runs from the first failed probe to the next successful one.",
@@ -194,9 +205,8 @@ pub(super) fn html(out: &mut dyn Write, report: &ProbeReport) -> io::Result<()> 
         let mut longest: Vec<_> = report.windows.iter().collect();
         longest.cold_sort_by_key(|window| Reverse(window.duration_ms));
         page.heading("Timeline");
-        for topic in
-            Coordinator::ALL.into_iter().filter(|of| report.windows.iter().any(|window| window.topic == *of))
-        {
+        let has_windows = |topic: &Coordinator| report.windows.iter().any(|window| window.topic == *topic);
+        for topic in Coordinator::ALL.into_iter().filter(has_windows) {
             page.text(topic.topic())
                 .chart("Windows by partition and cause", &timeline(report, topic, first_ms));
         }
@@ -233,25 +243,27 @@ fn timeline(report: &ProbeReport, topic: Coordinator, origin_ms: u64) -> Bars {
             .filter(|window| window.topic == topic && window.subject == partition.subject);
         let spans = windows.flat_map(|window| &window.phases).map(|phase| {
             let start_ms = phase.start_ms - origin_ms;
-            (SERIES[phase.cause as usize].0, seconds(start_ms), seconds(start_ms + phase.duration_ms))
+            let (series, _) = SERIES[phase.cause as usize];
+            (series, seconds(start_ms), seconds(start_ms + phase.duration_ms))
         });
-        // The chart is about one topic, so the label needs none.
+        // The chart is about one topic, so the label needs no topic. Labels of the transaction log have none.
         let label = partition.subject.label(Coordinator::Transaction);
         bars.spans(&label, spans, &time(partition.unavailable_ms.iter().sum()));
     }
     bars
 }
 
+/// A window as a table row: its start, partition, length, old and new broker, and causes.
 fn cells(window: &Window) -> [String; 5] {
     let brokers = [window.from_broker, window.to_broker];
-    let is_partial = brokers.contains(&None) || window.unobserved_ms > 0 || window.uncertain;
+    let is_lower_bound = brokers.contains(&None) || window.unobserved_ms > 0 || window.uncertain;
     let causes = Cause::ALL
         .iter()
         .filter_map(|&cause| Some(format!("{} {}", cause.name(), time(window.time_ms(cause)?))));
     [
         utc(window.start_ms.cast_signed()),
         window.subject.label(window.topic),
-        format!("{}{}", if is_partial { "at least " } else { "" }, time(window.duration_ms)),
+        format!("{}{}", if is_lower_bound { "at least " } else { "" }, time(window.duration_ms)),
         brokers.map(|broker| broker.map_or("?".to_owned(), |id| id.to_string())).join(" → "),
         causes.collect::<Vec<_>>().join(", "),
     ]

@@ -27,41 +27,45 @@ pub(super) enum Goal {
 pub(super) struct Gate {
     goal: Goal,
     stable_for: Duration,
-    /// The time in ms since which the goal has held, and the count of windows and elections at that time. If the count
-    /// changes, the period starts again.
-    held: Option<(u64, u64)>,
+    /// `None` while the goal does not hold.
+    stable_period: Option<StablePeriod>,
     /// Why the gate is closed, or `None` once it is open.
     pub(super) obstacle: Option<String>,
 }
 
+/// A period in which the goal has held, without a window or an election.
+#[derive(Clone, Copy)]
+struct StablePeriod {
+    since_ms: u64,
+    /// The count of windows and elections at the start. If the count changes, a new period starts.
+    changes: u64,
+}
+
 impl Gate {
     pub(super) fn new(goal: Goal, stable_for: Duration) -> Self {
-        Self { goal, stable_for, held: None, obstacle: Some("no coordinator has been probed".to_owned()) }
+        Self {
+            goal,
+            stable_for,
+            stable_period: None,
+            obstacle: Some("no coordinator has been probed".to_owned()),
+        }
     }
 
     /// Returns a description of the cluster if the gate opens.
     pub(super) fn update(&mut self, state: &PollerState) -> Option<String> {
         self.obstacle = self.find_obstacle(state);
         if self.obstacle.is_some() {
-            self.held = None;
+            self.stable_period = None;
             return None;
         }
 
-        // An election restarts the period even if its window fell between two probes.
-        let epochs = state.topology.leaders.iter().map(|leader| u64::from(leader.epoch.unsigned_abs()));
-        let changes = state.report.partitions.iter().map(|partition| partition.windows).chain(epochs).sum();
-        self.held = self.held.filter(|(_, before)| *before == changes);
-        let (since_ms, _) = *self.held.get_or_insert((state.now_ms(), changes));
-
-        // Time alone proves nothing: every partition and broker must answer again after the period.
-        let partitions = state.report.partitions.iter().map(|partition| partition.observed_ms);
-        let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
-        let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
-        let held_for = Duration::from_millis(confirmed_ms.saturating_sub(since_ms));
+        let held_for = self.update_stable_period(state);
         // After repeated elections, a group coordinator may answer before it has really loaded. `doubt` is the extra
         // time that is allowed for that load.
         let doubt = state.report.doubt_ms.map(Duration::from_millis);
-        if let Some(doubt) = doubt.filter(|doubt| held_for <= self.stable_for.saturating_add(*doubt)) {
+        if let Some(doubt) = doubt
+            && held_for <= self.stable_for.saturating_add(doubt)
+        {
             self.obstacle =
                 Some(format!("{REPEATED_ELECTION}, so the state must last {} longer", duration(doubt)));
             return None;
@@ -73,7 +77,33 @@ impl Gate {
             ));
             return None;
         }
+        Some(self.ready_message(state, doubt))
+    }
 
+    /// Continues or restarts the stable period, and returns for how long the goal is confirmed to have held.
+    fn update_stable_period(&mut self, state: &PollerState) -> Duration {
+        // The leader epochs count too, so that an election restarts the period even if its window fell between two
+        // probes.
+        let epochs = state.topology.leaders.iter().map(|leader| u64::from(leader.epoch.unsigned_abs()));
+        let changes: u64 =
+            state.report.partitions.iter().map(|partition| partition.windows).chain(epochs).sum();
+        let period = match self.stable_period {
+            Some(period) if period.changes == changes => period,
+            _ => StablePeriod { since_ms: state.now_ms(), changes },
+        };
+        self.stable_period = Some(period);
+
+        // Time alone proves nothing. The period is confirmed only up to the time by which every partition and broker
+        // has answered.
+        let partitions = state.report.partitions.iter().map(|partition| partition.observed_ms);
+        let brokers = self.required_brokers(state).into_iter().map(|id| answered_ms(state, id).unwrap_or(0));
+        let confirmed_ms = partitions.chain(brokers).min().unwrap_or(0);
+        Duration::from_millis(confirmed_ms.saturating_sub(period.since_ms))
+    }
+
+    /// The message of an open gate, such as "ready: every coordinator answers, and every replica is in sync; no
+    /// failback is pending". Anything that could not be checked is added at the end.
+    fn ready_message(&self, state: &PollerState, doubt: Option<Duration>) -> String {
         let mut caveat = unchecked_writes(state).to_owned();
         if let Some(doubt) = doubt {
             caveat += &format!(
@@ -82,9 +112,9 @@ impl Gate {
             );
         }
         if state.is_named {
-            return Some(format!(
+            return format!(
                 "ready: the coordinator of each named id answers; other ids were not checked{caveat}"
-            ));
+            );
         }
         let others = match state.topology.topics.len() {
             1 => " (the other coordinator was not checked)",
@@ -96,20 +126,24 @@ impl Gate {
             [only] => format!("{} coordinator", only.coordinator.name()),
             _ => "coordinator".to_owned(),
         };
-        Some(format!("ready: every {covered} answers{in_sync}; {failback}{caveat}{others}"))
+        format!("ready: every {covered} answers{in_sync}; {failback}{caveat}{others}")
     }
 
     /// Returns the first reason why the goal does not hold now, if there is one.
     fn find_obstacle(&self, state: &PollerState) -> Option<String> {
-        // A coordinator that only lacks replicas still answers. `failing_writes` reports that case below.
-        let unavailable =
-            state.report.partitions.iter().zip(&state.topology.leaders).filter(|(partition, leader)| {
-                match partition.open.as_ref().and_then(|window| window.phases.last()) {
-                    Some(phase) => phase.cause != Cause::NotEnoughReplicas,
-                    None => partition.coordinator != Some(leader.id),
-                }
-            });
-        let unavailable: Vec<_> = unavailable.map(|(partition, _)| partition).collect();
+        let mut unavailable = Vec::new();
+        for (partition, leader) in state.report.partitions.iter().zip(&state.topology.leaders) {
+            // The last phase of an open window has the current cause.
+            let is_unavailable = match partition.open.as_ref().and_then(|window| window.phases.last()) {
+                // A coordinator that only lacks replicas still answers. `failing_writes` reports that case below.
+                Some(phase) => phase.cause != Cause::NotEnoughReplicas,
+                // Without a window, the last answer must have come from the current leader.
+                None => partition.coordinator != Some(leader.id),
+            };
+            if is_unavailable {
+                unavailable.push(partition);
+            }
+        }
         if let Some(first) = unavailable.first() {
             let phase = first.open.as_ref().and_then(|window| window.phases.last());
             return Some(format!(
@@ -123,10 +157,11 @@ impl Gate {
         if let Some(obstacle) = failing_writes(state) {
             return Some(obstacle);
         }
-        if let (Some(obstacle), [other]) = (&state.creation_obstacle, &state.topology.topics[..]) {
+        // Only one coordinator is watched, because Kafka cannot create the topic of the other.
+        if let (Some(obstacle), [watched]) = (&state.creation_obstacle, &state.topology.topics[..]) {
             return Some(format!(
                 "{obstacle}; if no client needs it, pass --coordinator {}",
-                other.coordinator.name()
+                watched.coordinator.name()
             ));
         }
 
@@ -145,14 +180,19 @@ impl Gate {
             }
         }
 
-        let failback = pending_failback(state).filter(|_| self.goal == Goal::Balanced)?;
+        if self.goal != Goal::Balanced {
+            return None;
+        }
+        let failback = pending_failback(state)?;
         Some(format!("{failback}; run kafka-leader-election.sh --election-type preferred"))
     }
 
     /// The brokers that must answer and be in sync: none for `Goal::Serving`, and else every broker with a replica.
     fn required_brokers(&self, state: &PollerState) -> BTreeSet<i32> {
-        let replicas = state.topology.replicas.iter().filter(|_| self.goal >= Goal::InSync);
-        replicas.flat_map(|replicas| &replicas.assigned).copied().cold_collect()
+        if self.goal == Goal::Serving {
+            return BTreeSet::new();
+        }
+        state.topology.replicas.iter().flat_map(|replicas| &replicas.assigned).copied().cold_collect()
     }
 }
 
@@ -204,6 +244,7 @@ fn answered_ms(state: &PollerState, broker: i32) -> Option<u64> {
         .topics
         .iter()
         .map(|topic| state.links.get(&(broker, topic.coordinator))?.answered_ms)
+        // `None` sorts before any time, so a single one makes the minimum `None`.
         .min()?
 }
 

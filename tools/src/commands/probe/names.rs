@@ -20,6 +20,8 @@ use crate::input::coordinator::Coordinator;
 /// The key types of FindCoordinator.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
+/// The result for an id whose coordinator is not available now.
+const NO_LEADER: Leader = Leader { id: -1, epoch: 0 };
 
 /// The ids that the user has named, sorted by coordinator. The rest of the probe treats each id as one partition.
 pub(super) struct Names {
@@ -87,13 +89,16 @@ impl Names {
         })
     }
 
-    /// The replicas of an id's partition, if the metadata shows them.
+    /// The replicas of an id's partition, if the metadata shows them. It also records a denial in `is_denied`.
     fn replicas(&self, metadata: &MetadataResponse, of: Coordinator, id: &StrBytes) -> Option<Replicas> {
         let topic = metadata.topics.iter().find(|topic| topic.name == Some(topic_name(of.topic())))?;
         if topic.error_code == ResponseError::TopicAuthorizationFailed.code() {
             self.is_denied[of as usize].store(true, Relaxed);
         }
-        let count = NonZero::new(topic.partitions.len() as u32).filter(|_| topic.error_code == 0)?;
+        if topic.error_code != 0 {
+            return None;
+        }
+        let count = NonZero::new(topic.partitions.len() as u32)?;
         let index = partition_for(id.as_bytes(), count);
         topic.partitions.iter().find(|partition| partition.partition_index == index).map(Replicas::from)
     }
@@ -120,11 +125,10 @@ fn find_coordinators(
         };
         let found = response.coordinators.iter().find(|found| found.key == *id);
         let found = found.ok_or_else(|| fatal("the response omits it"))?;
+        let is_retriable = matches!(ClusterError::check(found.error_code), Err(ClusterError::Retriable(_)));
         match ResponseError::try_from_code(found.error_code) {
             None => Ok(Leader { id: found.node_id.0, epoch: 0 }),
-            _ if matches!(ClusterError::check(found.error_code), Err(ClusterError::Retriable(_))) => {
-                Ok(Leader { id: -1, epoch: 0 })
-            }
+            Some(_) if is_retriable => Ok(NO_LEADER),
             Some(
                 ResponseError::GroupAuthorizationFailed | ResponseError::TransactionalIdAuthorizationFailed,
             ) => Err(fatal("add a DESCRIBE ACL on it")),

@@ -1,13 +1,14 @@
 //! Polls the coordinators.
 //!
-//! A *link* is one coordinator of one broker. Each link has a thread and a connection, so that a link that hangs delays no
-//! other. The thread asks about each partition that the broker leads.
+//! A *link* is one coordinator of one broker. Each link has a thread and a connection, so that a link that hangs delays
+//! no other. The thread asks about each partition that the broker leads.
 //!
-//! Here a partition is an index into the topology, which can have both topics. With [`Names`], each named id takes the
-//! place of a partition.
+//! Here a `partition` is an index into the topology, which can have both topics. Its `number` is the one that Kafka
+//! gives it within its topic. With [`Names`], each named id takes the place of a partition.
 //!
-//! Only a broker's own errors and silence open a window. Throttling, a handshake that succeeds and a pause of this
-//! process leave its partitions unobserved instead.
+//! A *window* is a period in which a partition's coordinator is unavailable. Only a broker's own errors and silence
+//! open one. Throttling, a handshake that succeeds and a pause of this process leave its partitions *unobserved*
+//! instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,9 +44,11 @@ pub(super) struct PollSettings<'a> {
     pub(super) names: Option<&'a Names>,
     pub(super) id_prefix: &'a str,
     pub(super) interval: Duration,
-    /// Whether the probe is a gate. Every poll then also fetches the metadata, and loads are timed.
+    /// Whether the probe is a gate, which waits for the state in `--wait-for`. Every poll then also fetches the
+    /// metadata, and loads are timed.
     pub(super) is_gate: bool,
-    /// Whether a broker that refuses the connection from the start is an outage, and not the end of the probe.
+    /// Whether the probe exports metrics. If so, a broker that rejects the probe from the start counts as an outage,
+    /// and does not end the probe.
     pub(super) is_exporter: bool,
 }
 
@@ -60,13 +63,14 @@ pub(super) struct PollerState {
     pub(super) fatal: Option<ClusterError>,
     /// Messages for the main thread to print.
     pub(super) warnings: Vec<String>,
-    /// Why the clients of the coordinator that is not watched cannot work.
+    /// Why Kafka cannot create the topic of a coordinator that does not exist yet.
     pub(super) creation_obstacle: Option<String>,
     /// The warnings that are given only once.
     warned: BTreeSet<String>,
     /// The id to ask about, by partition.
     ids: Vec<StrBytes>,
-    /// The history of each partition of the group coordinator. The transaction coordinator checks the epoch of a load.
+    /// The election history of each partition of the group coordinator, which can answer before it has loaded. The
+    /// transaction coordinator needs none, because it checks the epoch of a load.
     elections: BTreeMap<usize, Elections>,
     started: Instant,
 }
@@ -81,10 +85,11 @@ pub(super) struct Link {
     pub(super) answered_ms: Option<u64>,
     /// Whether the last request failed for want of a login.
     pub(super) lacks_credentials: bool,
-    /// The wait of the request in flight.
+    /// How long the request in flight has waited. The link's thread updates it, and the other threads read it.
     wait: Arc<Mutex<Wait>>,
     /// The broker's `min.insync.replicas` for the coordinator's topic, if it could be read.
     min_isr: Option<usize>,
+    /// When the probe last tried to read `min_isr`.
     min_isr_read: Option<Instant>,
     /// Whether the broker applies `min_isr` even to a partition with fewer replicas, as Kafka did before 3.7.
     is_min_isr_strict: bool,
@@ -129,6 +134,7 @@ impl<'a> Poller<'a> {
     pub(super) fn watch(&self, found: &Topology) {
         let mut state = self.state.lock();
         state.topology.brokers.extend(found.brokers.clone());
+        // `found` lists the partitions of its topics one after the other. `range` has the indexes of one topic.
         let mut end = 0;
         for topic in &found.topics {
             let range = end..end + topic.partitions;
@@ -146,11 +152,8 @@ impl<'a> Poller<'a> {
                     if state.is_named { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
                 if topic.coordinator == Coordinator::Group {
                     let index = state.report.partitions.len();
-                    state
-                        .elections
-                        .entry(index)
-                        .or_default()
-                        .count_from(found.leaders[range.start + number].epoch);
+                    let epoch = found.leaders[range.start + number].epoch;
+                    state.elections.entry(index).or_default().count_from(epoch);
                 }
                 state.report.partitions.push(Partition {
                     topic: topic.coordinator,
@@ -170,31 +173,35 @@ impl<'a> Poller<'a> {
     /// Polls one coordinator until the client is cancelled.
     pub(super) fn run(&self, link @ (id, _): LinkId) {
         let mut broker = self.client.broker("");
-        let mut refreshed: Option<Instant> = None;
+        let mut refreshed_at: Option<Instant> = None;
         let mut has_answered = false;
         let mut has_warned = false;
 
         while !self.client.cancel.is_cancelled() {
             let started = Instant::now();
             let mut state = self.state.lock();
+            // The address differs in the first round, and after the broker has moved.
             if broker.address() != state.topology.brokers[&id] {
                 broker = self.client.broker(&state.topology.brokers[&id]);
                 state.links.entry(link).or_default().wait = broker.wait();
             }
-            let refreshes = self.settings.is_gate
-                || refreshed.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
+            let is_refresh_due = self.settings.is_gate
+                || refreshed_at.is_none_or(|at| at.elapsed() >= METADATA_INTERVAL)
                 || state.suspects_an_election();
             drop(state);
-            refreshed = if refreshes { Some(started) } else { refreshed };
+            if is_refresh_due {
+                refreshed_at = Some(started);
+            }
 
             let was_logged_out = broker.lacks_credentials();
-            let result = self.poll(link, &mut broker, refreshes);
+            let result = self.poll(link, &mut broker, is_refresh_due);
             let mut state = self.state.lock();
             state.links.entry(link).or_default().lacks_credentials = broker.lacks_credentials();
             match result {
                 Ok(has_sent) => has_answered |= has_sent,
                 Err(_) if self.client.cancel.is_cancelled() => return,
-                // A fatal error after the first answer counts as an outage: a restarting broker may reject credentials that it has not loaded yet.
+                // A fatal error ends the probe only before the first answer. Later it counts as an outage, because a
+                // restarting broker may reject credentials that it has not loaded yet.
                 Err(error @ ClusterError::Fatal(_)) if !has_answered && !self.settings.is_exporter => {
                     state.fatal = Some(error)
                 }
@@ -209,11 +216,13 @@ impl<'a> Poller<'a> {
                 }
                 Err(error) => {
                     tracing::debug!(id, ?error, "poll failed");
-                    if !has_warned && (!has_answered || matches!(error, ClusterError::Fatal(_))) {
+                    // An outage of a broker that has answered before needs no warning, because it shows as a window.
+                    let may_be_misconfigured = !has_answered || matches!(error, ClusterError::Fatal(_));
+                    if may_be_misconfigured && !has_warned {
                         has_warned = true;
                         state.warnings.push(error.advertised_by(id).to_string());
                     }
-                    state.fail(link);
+                    state.record_failure(link);
                 }
             }
             state.observe_offline();
@@ -222,30 +231,18 @@ impl<'a> Poller<'a> {
         }
     }
 
-    /// Asks about each partition of a link once, after fetching the metadata if it `refreshes`. Returns whether a request
+    /// Asks about each partition of a link once, after fetching the metadata if that is due. Returns whether a request
     /// was sent.
     fn poll(
         &self,
         link @ (id, coordinator): LinkId,
         broker: &mut Broker<'_>,
-        refreshes: bool,
+        is_refresh_due: bool,
     ) -> Result<bool, ClusterError> {
-        if refreshes {
-            let topology = match self.settings.names {
-                Some(names) => names.locate(broker, &[coordinator]),
-                None => Topology::fetch(broker, &[coordinator]),
-            };
-            let topology = match topology {
-                // This broker has not learnt of a new topic yet.
-                Err(ClusterError::Absent(_)) => None,
-                topology => Some(topology?),
-            };
-            let mut state = self.state.lock();
-            state.answer(link);
-            if let Some(topology) = topology {
-                state.merge(link, topology);
-            }
+        if is_refresh_due {
+            self.refresh_metadata(link, broker)?;
         }
+
         let state = self.state.lock();
         let asked = state.led_by(link);
         let ids: Vec<_> = asked.iter().map(|&partition| state.ids[partition].clone()).collect();
@@ -254,7 +251,7 @@ impl<'a> Poller<'a> {
 
         if asked.is_empty() {
             self.follow_load(link, broker, &[]);
-            return Ok(refreshes);
+            return Ok(is_refresh_due);
         }
         if reads_min_isr {
             self.read_min_isr(link, broker)?;
@@ -262,39 +259,65 @@ impl<'a> Poller<'a> {
 
         let response = ask(broker, coordinator, ids.iter().cloned())?;
         let mut state = self.state.lock();
-        let now_ms = state.answer(link);
+        let now_ms = state.record_answer(link);
         if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.settings.interval.as_millis()) {
             state.warn_once(format!(
                 "broker {id} throttles the probe, which may miss short windows; raise the client's request_percentage quota"
             ));
         }
 
-        let unexplained = state.loads_without_history(&asked, &response);
+        let loads_without_history = state.loads_without_history(&asked, &response);
         let mut answers = Vec::new();
-        for (partition, asked) in asked.into_iter().zip(&ids) {
-            match response.cause(asked) {
-                _ if state.topology.leaders[partition].id != id => {}
+        for (partition, asked_id) in asked.into_iter().zip(&ids) {
+            // Another thread may have learnt of a new leader while the request was in flight.
+            if state.topology.leaders[partition].id != id {
+                continue;
+            }
+            match response.cause(asked_id) {
                 Ok(cause) => {
                     if let Subject::Partition(number) = state.report.partitions[partition].subject {
                         answers.push((number as i32, cause));
                     }
-                    state.follow_elections(partition, cause, now_ms);
-                    let cause = cause.or(state.check_isr(partition));
-                    state.report.observe(partition, now_ms, cause.map_or(Ok(id), Err));
+                    state.record_result(partition, cause, now_ms);
                 }
                 Err(error) => {
                     let address = broker.address();
-                    let asked = asked.as_str();
+                    let asked_id = asked_id.as_str();
                     state.fatal =
-                        Some(error.map(|text| format!("{address}: cannot describe {asked}: {text}")));
+                        Some(error.map(|text| format!("{address}: cannot describe {asked_id}: {text}")));
                 }
             }
         }
         drop(state);
 
         self.follow_load(link, broker, &answers);
-        self.read_missed_elections(link, broker, &unexplained);
+        self.read_missed_elections(link, broker, &loads_without_history);
         Ok(true)
+    }
+
+    /// Fetches a broker's view of the leaders, and merges it into the topology.
+    fn refresh_metadata(
+        &self,
+        link @ (_, coordinator): LinkId,
+        broker: &mut Broker<'_>,
+    ) -> Result<(), ClusterError> {
+        let fetched = match self.settings.names {
+            Some(names) => names.locate(broker, &[coordinator]),
+            None => Topology::fetch(broker, &[coordinator]),
+        };
+        let topology = match fetched {
+            Ok(topology) => Some(topology),
+            // This broker has not learnt of a new topic yet.
+            Err(ClusterError::Absent(_)) => None,
+            Err(error) => return Err(error),
+        };
+
+        let mut state = self.state.lock();
+        state.record_answer(link);
+        if let Some(topology) = topology {
+            state.merge(link, topology);
+        }
+        Ok(())
     }
 
     /// Times a coordinator's load for a gate. `answers` has the number of each partition, and why it is not served.
@@ -320,13 +343,15 @@ impl<'a> Poller<'a> {
         let bytes = broker.partition_sizes(coordinator.topic(), &numbers).unwrap_or_default();
         if broker.is_connected() {
             let mut state = self.state.lock();
-            state.answer(link);
+            state.record_answer(link);
             state.links.entry(link).or_default().load.bytes = bytes;
         }
     }
 
-    /// Counts the elections since each partition's last write, for loads that the probe found running. `loads` has the numbers
-    /// of the partitions, with their leader epochs.
+    /// Finds the elections that preceded the probe, for group partitions that were already loading at their first
+    /// response. `loads` has the numbers of those partitions, with their leader epochs.
+    ///
+    /// A partition was served in the last epoch that has a record, so its elections are counted from that epoch.
     fn read_missed_elections(&self, link: LinkId, broker: &mut Broker<'_>, loads: &[(i32, i32)]) {
         if loads.is_empty() {
             return;
@@ -335,16 +360,18 @@ impl<'a> Poller<'a> {
             Ok(epochs) => epochs,
             Err(error) => return tracing::debug!(%error, "cannot read the previous leader epochs"),
         };
+
+        // `elections` has the group partitions in order, so a position in it is a partition's number.
         let state = self.state.lock();
         let numbered = state.elections.keys().zip(0..);
         let led: Vec<i32> =
-            numbered.filter(|(index, _)| state.link(**index) == link).map(|(_, number)| number).collect();
+            numbered.filter(|(index, _)| state.link_of(**index) == link).map(|(_, number)| number).collect();
         drop(state);
 
         let sizes = broker.partition_sizes(Coordinator::Group.topic(), &led).ok();
         let bytes = sizes.map(|sizes| sizes.into_values().fold(0, u64::saturating_add));
         let mut state = self.state.lock();
-        state.answer(link);
+        state.record_answer(link);
         for (elections, number) in state.elections.values_mut().zip(0..) {
             if let Some(epoch) = epochs.get(&number) {
                 elections.count_from(*epoch);
@@ -375,7 +402,7 @@ impl<'a> Poller<'a> {
             Err(error) if !broker.is_connected() => return Err(error),
             Err(error) => tracing::debug!(%error, "cannot read min.insync.replicas"),
         }
-        state.answer(id);
+        state.record_answer(id);
         Ok(())
     }
 }
@@ -407,32 +434,34 @@ impl PollerState {
         self.report.start_ms + at.duration_since(self.started).as_millis() as u64
     }
 
-    fn link(&self, partition: usize) -> LinkId {
+    /// The link to a partition's current leader.
+    fn link_of(&self, partition: usize) -> LinkId {
         (self.topology.leaders[partition].id, self.report.partitions[partition].topic)
     }
 
-    /// The wait for a partition's coordinator.
+    /// How long the request in flight to a partition's coordinator has waited.
     fn wait(&self, partition: usize) -> Wait {
-        self.links.get(&self.link(partition)).map(|link| *link.wait.lock()).unwrap_or_default()
+        self.links.get(&self.link_of(partition)).map(|link| *link.wait.lock()).unwrap_or_default()
     }
 
-    /// The period in which a broker has been silent, if that is too long.
-    fn silence(&self, wait: Wait) -> Option<(u64, u64)> {
+    /// The start and end of a broker's silence in Unix ms, if it is long enough to count as unavailability.
+    fn long_silence(&self, wait: Wait) -> Option<(u64, u64)> {
         let to_ms = self.time_ms(wait.silent_at?);
         let length_ms = wait.silence.as_millis() as u64;
         (length_ms >= DELAY_MS_MAX)
             .then(|| (to_ms.saturating_sub(length_ms).max(self.report.start_ms), to_ms))
     }
 
+    /// Records a long silence of a partition's coordinator. A handshake is allowed more time than a request.
     fn observe_silence(&mut self, partition: usize) {
         let wait = self.wait(partition);
-        if let Some(period) =
-            self.silence(wait).filter(|_| !wait.is_connecting || wait.silence >= HANDSHAKE_MAX)
-        {
+        let is_in_normal_handshake = wait.is_connecting && wait.silence < HANDSHAKE_MAX;
+        if !is_in_normal_handshake && let Some(period) = self.long_silence(wait) {
             self.report.observe_period(partition, period, Cause::NoResponse);
         }
     }
 
+    /// Records the partitions that have no leader, or whose leader is not a known broker.
     fn observe_offline(&mut self) {
         let now_ms = self.now_ms();
         for (partition, leader) in self.topology.leaders.iter().enumerate() {
@@ -442,7 +471,8 @@ impl PollerState {
         }
     }
 
-    /// The number and leader epoch of each group partition that is loading at its first response, after more than one election.
+    /// Finds the group partitions that are loading at their first response, and whose epoch shows more than one
+    /// election. Returns the number and the leader epoch of each.
     fn loads_without_history(&self, asked: &[usize], response: &Answer) -> Vec<(i32, i32)> {
         let mut loads = Vec::new();
         for &partition in asked {
@@ -458,6 +488,17 @@ impl PollerState {
         loads
     }
 
+    /// Records a leader's response about one partition. `cause` is `None` if the coordinator serves it.
+    fn record_result(&mut self, partition: usize, cause: Option<Cause>, now_ms: u64) {
+        self.follow_elections(partition, cause, now_ms);
+        let isr_cause = self.check_isr(partition);
+        let result = match cause.or(isr_cause) {
+            Some(cause) => Err(cause),
+            None => Ok(self.topology.leaders[partition].id),
+        };
+        self.report.observe(partition, now_ms, result);
+    }
+
     /// Marks a group partition's window as uncertain if the response that ends it may be premature.
     fn follow_elections(&mut self, partition: usize, cause: Option<Cause>, now_ms: u64) {
         let Some(elections) = self.elections.get_mut(&partition) else { return };
@@ -467,7 +508,7 @@ impl PollerState {
             Some(_) => {}
             None => {
                 if let Some(doubt_ms) = elections.answered(leader, now_ms) {
-                    self.report.distrust(partition, doubt_ms);
+                    self.report.mark_uncertain(partition, doubt_ms);
                 }
             }
         }
@@ -475,11 +516,11 @@ impl PollerState {
 
     fn suspects_an_election(&self) -> bool {
         self.report.partitions.iter().any(|partition| partition.open.is_some())
-            || self.links.values().any(|link| self.silence(*link.wait.lock()).is_some())
+            || self.links.values().any(|link| self.long_silence(*link.wait.lock()).is_some())
     }
 
     /// Ends a request that a broker has answered, and returns the time.
-    fn answer(&mut self, id: LinkId) -> u64 {
+    fn record_answer(&mut self, id: LinkId) -> u64 {
         self.led_by(id).into_iter().for_each(|partition| self.observe_silence(partition));
         let now_ms = self.now_ms();
         self.end_request(id, Some(now_ms));
@@ -487,11 +528,11 @@ impl PollerState {
     }
 
     /// Ends a request that has failed. The broker was unavailable while it was silent, even during a handshake.
-    fn fail(&mut self, id: LinkId) {
+    fn record_failure(&mut self, id: LinkId) {
         let now_ms = self.now_ms();
         for partition in self.led_by(id) {
             self.observe_silence(partition);
-            if let Some(period) = self.silence(self.wait(partition)) {
+            if let Some(period) = self.long_silence(self.wait(partition)) {
                 self.report.observe_period(partition, period, Cause::Disconnected);
             }
             self.report.observe(partition, now_ms, Err(Cause::Disconnected));
@@ -511,7 +552,8 @@ impl PollerState {
         }
     }
 
-    /// `min.insync.replicas` is read once, and again only while it matters, because brokers log each denied request.
+    /// Whether to read `min.insync.replicas` now. Brokers log each denied request, so it is read once, and then again
+    /// only while a replica is out of sync or a window is open. It is not read while the metadata hides the replicas.
     fn needs_min_isr(&self, id: LinkId, partitions: &[usize]) -> bool {
         let mut replicas = partitions.iter().map(|&partition| &self.topology.replicas[partition]);
         match self.links.get(&id).and_then(|link| link.min_isr_read) {
@@ -526,30 +568,33 @@ impl PollerState {
 
     /// Returns a cause if a partition's ISR is known to be too small for writes, and warns if it may be.
     fn check_isr(&mut self, partition: usize) -> Option<Cause> {
-        let link = self.links.get(&self.link(partition))?;
+        let link = self.links.get(&self.link_of(partition))?;
         let min_isr = link.min_isr;
         let replicas = &self.topology.replicas[partition];
         let required = min_isr.unwrap_or(USUAL_MIN_ISR);
-        let is_below = replicas.is_below(required)
-            || link.is_min_isr_strict && (1..required).contains(&replicas.assigned.len());
-        let state = &mut self.report.partitions[partition];
-        state.min_isr = min_isr;
-        state.writes_in_doubt = is_below && min_isr.is_none();
+        let has_too_few_replicas = (1..required).contains(&replicas.assigned.len());
+        let is_below = replicas.is_below(required) || (link.is_min_isr_strict && has_too_few_replicas);
 
-        let topic = state.topic.topic();
-        match min_isr {
-            Some(_) if is_below => return Some(Cause::NotEnoughReplicas),
-            None if is_below => self.warn_once(format!(
-                "only the leader of a partition of {topic} is in sync, so writes may fail unnoticed; grant \
-                 DESCRIBE_CONFIGS on the topic, to check min.insync.replicas"
-            )),
-            _ => {}
+        let reported = &mut self.report.partitions[partition];
+        reported.min_isr = min_isr;
+        reported.writes_in_doubt = is_below && min_isr.is_none();
+        if !is_below {
+            return None;
         }
+        if min_isr.is_some() {
+            return Some(Cause::NotEnoughReplicas);
+        }
+
+        let topic = reported.topic.topic();
+        self.warn_once(format!(
+            "only the leader of a partition of {topic} is in sync, so writes may fail unnoticed; grant \
+             DESCRIBE_CONFIGS on the topic, to check min.insync.replicas"
+        ));
         None
     }
 
     fn led_by(&self, id: LinkId) -> Vec<usize> {
-        (0..self.topology.leaders.len()).filter(|&partition| self.link(partition) == id).collect()
+        (0..self.topology.leaders.len()).filter(|&partition| self.link_of(partition) == id).collect()
     }
 
     /// Adds one broker's metadata to the topology.
@@ -567,6 +612,7 @@ impl PollerState {
         }
 
         self.topology.brokers.extend(found.brokers);
+        // `found` has only this coordinator's partitions. `first` is the index at which they start in the topology.
         let first = self.topology.partitions().take_while(|(of, _)| *of != coordinator).count();
         for (partition, (leader, replicas)) in (first..).zip(found.leaders.into_iter().zip(found.replicas)) {
             let known = self.topology.leaders[partition];
@@ -589,8 +635,11 @@ impl PollerState {
         }
     }
 
+    /// Returns the coordinator to assume for a named id, after the broker `from` has said that it is `found`.
+    ///
     /// FindCoordinator gives no epoch that would reveal a stale answer. So, like a client, the probe stays with a
-    /// coordinator until that fails or names another, and counts the changes itself.
+    /// coordinator until that coordinator fails or names another. The probe counts these changes, and uses the count as
+    /// the epoch.
     fn with_epoch(&self, partition: usize, found: Leader, from: i32) -> Leader {
         let known = self.topology.leaders[partition];
         let is_failing = self.report.partitions[partition].open.is_some();
@@ -601,13 +650,22 @@ impl PollerState {
         }
     }
 
-    /// A leader that is replaced while the probe is still trying to connect to it was down, not slow.
+    /// Records the last period of a leader that is being replaced. If the probe is still trying to connect to that
+    /// leader, the leader was down and not merely slow, so the period counts as disconnected.
     fn observe_deposed(&mut self, partition: usize) {
         self.observe_silence(partition);
         let wait = self.wait(partition);
-        let state = &self.report.partitions[partition];
-        let open = state.open.as_ref().map(|_| (state.observed_ms, self.now_ms()));
-        if let Some(period) = open.or_else(|| self.silence(wait)).filter(|_| wait.is_connecting) {
+        if !wait.is_connecting {
+            return;
+        }
+
+        let reported = &self.report.partitions[partition];
+        let period = if reported.open.is_some() {
+            Some((reported.observed_ms, self.now_ms()))
+        } else {
+            self.long_silence(wait)
+        };
+        if let Some(period) = period {
             self.report.observe_period(partition, period, Cause::Disconnected);
         }
     }

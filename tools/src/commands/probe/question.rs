@@ -1,4 +1,5 @@
-//! The read-only requests that show whether a coordinator is serving. Each names one unused id per partition.
+//! The read-only requests that show whether a coordinator is serving. Each names one unused id per partition. Kafka
+//! hashes the id to its partition, and the error code for the id shows whether that partition is loaded.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -147,6 +148,7 @@ pub(super) fn probe_ids(prefix: &str, partitions: usize) -> Vec<StrBytes> {
     let mut number = 0u64;
     while ids.len() < partitions {
         // Short suffixes would miss partitions if their count is a multiple of 31, the base of Java's hash.
+        // Adding a large odd constant gives suffixes that differ in all their digits.
         number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let id = format!("{prefix}{number:016x}");
         ids.entry(partition_for(id.as_bytes(), count)).or_insert(id);

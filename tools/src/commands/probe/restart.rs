@@ -59,6 +59,7 @@ pub(super) fn check(
             }
         }
 
+        // If a log's first records were deleted, compare a temporary copy of the log with the coordinator's state.
         let Some(mut lost) = LostStart::find(of, &facts) else { continue };
         let place = MirrorPlace::create()?;
         lost.compare(client, &place.path(), &[], console)?;
@@ -82,7 +83,7 @@ pub(super) fn check(
     Ok(Restart::Unsafe(format!("a restart or leader change can lose {}", endangered.join(" and "))))
 }
 
-/// Names the faults that do not close a gate, because they lose nothing yet.
+/// Warns about faults that lose nothing yet, and so do not close a gate.
 fn warn(of: Coordinator, facts: &Facts, console: &mut Console) {
     let topic = of.topic();
     if let Some(policy) = facts.settings.policy_with_retention() {
@@ -94,6 +95,7 @@ fn warn(of: Coordinator, facts: &Facts, console: &mut Console) {
     }
     facts.settings.differences(of).iter().for_each(|text| console.say(Style::Warning, text));
 
+    // Of the replicas that are far larger than their leader, only the largest is named.
     let oversized = facts.partitions.iter().flat_map(|(number, partition)| {
         partition.replica_bytes.iter().filter_map(move |(broker, bytes)| {
             let leader_bytes = partition.leader_bytes()?;

@@ -1,4 +1,7 @@
 //! Turns probe results into windows of unavailability.
+//!
+//! A *window* runs from a partition's first failed probe to its next successful one, and is *open* until then. It has
+//! one *phase* for each change of cause. Time is *unobserved* if the probe was too late to know the partition's state.
 
 use std::collections::VecDeque;
 
@@ -7,12 +10,12 @@ use serde::{Serialize, Serializer};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::sanitize;
 
-/// Older windows remain only in the totals.
+/// The number of windows that are kept. Older windows remain only in the totals.
 const WINDOWS_MAX: usize = 10_000;
 /// After this many changes of cause, the last phase of a window absorbs the rest.
 const PHASES_MAX: usize = 64;
-/// A broker that is silent for this long counts as unavailable since the request was sent. A probe that is late by more,
-/// for any other reason, leaves the partition unobserved.
+/// The longest delay that is ignored. A broker that is silent for this long counts as unavailable since the request was
+/// sent. If a probe is later than this for any other reason, the delay counts as unobserved time.
 pub(super) const DELAY_MS_MAX: u64 = 1000;
 /// The default of `transaction.state.log.min.isr`, and the usual `min.insync.replicas` of a replicated cluster.
 pub(super) const USUAL_MIN_ISR: usize = 2;
@@ -45,9 +48,10 @@ pub(super) struct ProbeReport {
     pub(super) partitions: Vec<Partition>,
     /// In the order in which they ended.
     pub(super) windows: VecDeque<Window>,
+    /// The number of old windows that were removed from `windows`.
     pub(super) dropped_windows: usize,
-    /// The time for which wrong answers may have followed an uncertain window, if there was one. It is the longest of all
-    /// partitions, because a broker loads them in turn.
+    /// For how long a coordinator may have given wrong answers after an uncertain window, or `None` if no window is
+    /// uncertain. It is the maximum over all partitions, because a broker loads them in turn.
     #[serde(skip)]
     pub(super) doubt_ms: Option<u64>,
 }
@@ -69,6 +73,7 @@ pub(super) struct Partition {
     pub(super) subject: Subject,
     /// The broker that last answered without an error.
     pub(super) coordinator: Option<i32>,
+    /// The number of windows so far, including an open one.
     pub(super) windows: u64,
     pub(super) longest_ms: u64,
     /// Indexed by [`Cause`].
@@ -83,6 +88,7 @@ pub(super) struct Partition {
     /// The time of the last result, or 0 before the first.
     #[serde(skip)]
     pub(super) observed_ms: u64,
+    /// The window that has not ended yet.
     #[serde(skip)]
     pub(super) open: Option<Window>,
 }
@@ -174,23 +180,25 @@ impl ProbeReport {
         state.unobserved_ms += unobserved_ms;
         state.observed_ms = state.observed_ms.max(at_ms);
         // Unobserved time belongs to a window only if the probes on both sides of it failed.
-        state.extend_to(if result.is_ok() { at_ms - unobserved_ms } else { at_ms });
+        let window_end_ms = if result.is_ok() { at_ms - unobserved_ms } else { at_ms };
+        state.extend_to(window_end_ms);
 
         match result {
             Ok(broker) => {
                 state.coordinator = Some(broker);
-                self.windows.extend(state.open.take().map(|open| Window {
-                    to_broker: Some(broker),
-                    unobserved_ms: open.unobserved_ms + unobserved_ms,
-                    ..open
-                }));
+                if let Some(open) = state.open.take() {
+                    let unobserved_ms = open.unobserved_ms + unobserved_ms;
+                    self.windows.push_back(Window { to_broker: Some(broker), unobserved_ms, ..open });
+                }
                 if self.windows.len() > WINDOWS_MAX {
                     self.windows.pop_front();
                     self.dropped_windows += 1;
                 }
             }
             Err(cause) => {
-                state.windows += u64::from(state.open.is_none());
+                if state.open.is_none() {
+                    state.windows += 1;
+                }
                 let new = Window {
                     topic: state.topic,
                     subject: state.subject.clone(),
@@ -200,21 +208,23 @@ impl ProbeReport {
                     ..Window::default()
                 };
                 let Window { phases, start_ms, duration_ms, .. } = state.open.get_or_insert(new);
-                if phases.len() < PHASES_MAX && phases.last().is_none_or(|last| last.cause != cause) {
+                let is_new_cause = phases.last().is_none_or(|last| last.cause != cause);
+                if is_new_cause && phases.len() < PHASES_MAX {
                     phases.push(Phase { cause, start_ms: *start_ms + *duration_ms, duration_ms: 0 });
                 }
             }
         }
     }
 
-    /// Records that a partition's open window may really last `doubt_ms` longer than until the next answer.
-    pub(super) fn distrust(&mut self, partition: usize, doubt_ms: u64) {
+    /// Marks a partition's open window as uncertain. It may really end up to `doubt_ms` after the answer that closes
+    /// it.
+    pub(super) fn mark_uncertain(&mut self, partition: usize, doubt_ms: u64) {
         let Some(window) = &mut self.partitions[partition].open else { return };
         window.uncertain = true;
         self.doubt_ms = self.doubt_ms.max(Some(doubt_ms));
     }
 
-    /// The length that the uncertain windows may have had, if there are any.
+    /// The greatest length that an uncertain window may have had, if there is such a window.
     pub(super) fn longest_uncertain_ms(&self) -> Option<u64> {
         let uncertain = self.windows.iter().filter(|window| window.uncertain);
         Some(uncertain.map(|window| window.duration_ms).max()? + self.doubt_ms?)
@@ -230,6 +240,7 @@ impl ProbeReport {
 
     /// Returns the report up to `end_ms`, with the open windows last.
     pub(super) fn snapshot(&mut self, end_ms: u64) -> Self {
+        // An open window is assumed to last until the next probe is due, but no longer.
         for partition in &mut self.partitions {
             partition.extend_to(end_ms.min(partition.observed_ms.saturating_add(self.interval_ms)));
         }
@@ -264,8 +275,9 @@ impl ProbeReport {
 
     /// Whether any coordinator was found serving, loading or unable to write.
     pub(super) fn has_answers(&self) -> bool {
-        let is_answer =
-            |open: &Window| open.time_ms(Cause::Loading).or(open.time_ms(Cause::NotEnoughReplicas)).is_some();
+        let is_answer = |open: &Window| {
+            open.time_ms(Cause::Loading).is_some() || open.time_ms(Cause::NotEnoughReplicas).is_some()
+        };
         self.partitions
             .iter()
             .any(|partition| partition.coordinator.is_some() || partition.open.iter().any(is_answer))
@@ -281,11 +293,13 @@ impl Partition {
         self.coordinator.is_some() || self.windows > 0
     }
 
+    /// The time by which a result at `at_ms` is late. It is 0 for the first result, and for a short delay.
     fn unobserved_until(&self, at_ms: u64, interval_ms: u64) -> u64 {
         let late_ms = at_ms.saturating_sub(self.observed_ms.saturating_add(interval_ms));
         if self.observed_ms > 0 && late_ms > DELAY_MS_MAX { late_ms } else { 0 }
     }
 
+    /// Extends the open window, if there is one, and its last phase up to `at_ms`.
     fn extend_to(&mut self, at_ms: u64) {
         let Some(Window { phases, start_ms, duration_ms, .. }) = &mut self.open else { return };
         let Some(phase) = phases.last_mut() else { return };

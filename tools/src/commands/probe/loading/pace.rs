@@ -1,7 +1,7 @@
 //! Predicts how fast a coordinator will load its remaining partitions from those that it has finished.
 //!
-//! The first loads of a JVM are several times slower than the later ones, because its code is not compiled yet and the rest
-//! of the broker is starting too. So the newest loads count most, and the range narrows only as loads finish.
+//! The first loads of a JVM are several times slower than the later ones, because its code is not compiled yet and the
+//! rest of the broker is starting too. So the newest loads count most, and the range narrows only as loads finish.
 //!
 //! A *pace* is the time per unit of size. The constants are fitted to restarts of Kafka 4.4 on two busy cores, with 50
 //! partitions of either coordinator.
@@ -12,7 +12,8 @@ use serde::Serialize;
 const WIDEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 4.0, high_seconds: 4.0 };
 /// The range with full evidence. What remains is mostly the change in the machine's other work.
 const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.85, high_seconds: 1.5 };
-/// Full evidence is this many finished loads of similar size, which are at least this share of the work.
+/// The evidence is full once `ENOUGH_LOADS` loads of similar size have finished, and they are at least `ENOUGH_SHARE`
+/// of the work.
 const ENOUGH_LOADS: f64 = 4.0;
 const ENOUGH_SHARE: f64 = 0.07;
 /// The measured pace is that of the newest loads that make up this share of the finished work.
@@ -66,8 +67,8 @@ pub(crate) struct Sample {
 
 /// The time per unit of size for the loads that are left, whose total size is `size_left`.
 ///
-/// `samples` are the last of the `loads` that have finished, oldest first. `assumed` is the pace before any has finished;
-/// without it and without a sample, the result is `None`.
+/// `loads` is the number of loads that have finished. `samples` has the most recent of them, oldest first. `assumed` is
+/// the pace before any load has finished. The result is `None` if there is neither a sample nor an assumed pace.
 pub(crate) fn pace(
     samples: &[Sample],
     loads: usize,
@@ -83,6 +84,7 @@ pub(crate) fn pace(
     let mut widest = WIDEST.map(|factor| factor * expected);
     if let Some(assumed) = assumed {
         widest = widest.including(assumed);
+        // With little evidence, the estimate is the geometric mean of the expected and the assumed pace.
         widest.seconds = (expected * assumed.seconds).sqrt();
     }
 

@@ -19,14 +19,15 @@ pub(crate) const RESTART_WARNING: &str = "A restart or a leader election begins 
 const BYTES_PER_SECOND: f64 = 50e6;
 /// The time for an empty partition.
 const PARTITION_SECONDS: f64 = 0.001;
-/// The real time for each modelled second, before any load has finished. A load often follows a restart, and then shares
-/// the cores with the rest of the startup.
+/// The real time for each modelled second, before any load has finished. A load often follows a restart, and then
+/// shares the cores with the rest of the startup.
 const PACE_OF_MODEL: TimeRange = TimeRange { seconds: 1.5, low_seconds: 0.5, high_seconds: 8.0 };
-/// The same for a time that is modelled from bytes alone.
+/// Replaces `PACE_OF_MODEL` if the time is modelled from bytes alone.
 const PACE_OF_BYTES: TimeRange = TimeRange { seconds: 1.5, low_seconds: 0.3, high_seconds: 10.0 };
 /// However long the current partition has taken, this share of its expected time counts as left.
 const SHARE_LEFT_MIN: f64 = 0.1;
-/// A load is stalled if its current partition has taken this long, and this many times its longest expected time.
+/// A load is stalled if its current partition has taken over `STALLED_SECONDS`, and also over `STALLED_FACTOR` times
+/// its longest expected time.
 const STALLED_SECONDS: f64 = 60.0;
 const STALLED_FACTOR: f64 = 3.0;
 
@@ -99,7 +100,7 @@ impl OpenLoad {
         let bytes_ready = self.total_bytes(&self.ready);
         let bytes_pending = self.total_bytes(&self.pending);
         let bytes = bytes_ready.zip(bytes_pending).map(|(ready, pending)| ready.saturating_add(pending));
-        let forecast = self.forecast().filter(|_| !self.has_unknown_queue);
+        let forecast = if self.has_unknown_queue { None } else { self.forecast() };
         let is_stalled = forecast.as_ref().is_some_and(|forecast| forecast.is_stalled);
         LoadProgress {
             coordinator: self.coordinator,
@@ -155,7 +156,8 @@ impl OpenLoad {
             let spent = self.current_seconds.min((1.0 - SHARE_LEFT_MIN) * pace * largest);
             pace * size_left - spent
         };
-        // The number of loads that have warmed the JVM up. It includes a timed partition that is pending again.
+        // `loads` is the number of loads that have warmed the JVM up. There can be more samples than ready partitions,
+        // because a partition that was timed can be pending again.
         let loads = self.ready.len().max(samples.len());
         let expected = pace(&samples, loads, size_left, assumed)?;
         let mut left = expected.map(time_left);

@@ -1,7 +1,7 @@
 //! Asks every coordinator whether it is loading, for a command that has other work to do with the same client.
 //!
-//! The probe's poller keeps a connection for each coordinator, and runs until the client is cancelled. A survey sends the
-//! same requests over the client's shared connections, and sends them only once unless it finds a load.
+//! The probe's poller keeps a connection for each coordinator, and runs until the client is cancelled. A survey sends
+//! the same requests over the client's shared connections, and sends them only once unless it finds a load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -61,7 +61,8 @@ pub(crate) struct SurveyResult {
 }
 
 impl<'a> Survey<'a> {
-    /// Finds the leaders of the `chosen` coordinators, or else of each that the cluster has. It retries like any live command.
+    /// Finds the leaders of the `chosen` coordinators, or else of each that the cluster has. It retries like any live
+    /// command.
     pub(crate) fn connect(
         client: &'a Client,
         chosen: Option<&[Coordinator]>,
@@ -106,6 +107,7 @@ impl<'a> Survey<'a> {
         })
     }
 
+    /// Whether the wait before `work` is over.
     fn has_first_result(&self) -> bool {
         let answers = self.answers.lock();
         let elapsed = self.started.elapsed();
@@ -140,7 +142,8 @@ impl<'a> Survey<'a> {
 
     /// Asks one broker once, and then repeatedly if any broker has been loading.
     fn follow(&self, id: i32, address: &str) {
-        self.ask_broker(id, &mut self.client.broker(address), Some(&self.topology));
+        let known_topology = Some(&self.topology);
+        self.ask_broker(id, &mut self.client.broker(address), known_topology);
         self.answers.lock().awaited.remove(&id);
 
         let mut broker = None;
@@ -151,7 +154,9 @@ impl<'a> Survey<'a> {
             }
             let has_seen_load = self.answers.lock().has_seen_load;
             if has_seen_load {
-                self.ask_broker(id, broker.get_or_insert_with(|| self.client.broker(address)), None);
+                let broker = broker.get_or_insert_with(|| self.client.broker(address));
+                let known_topology = None;
+                self.ask_broker(id, broker, known_topology);
             }
         }
     }
@@ -178,6 +183,7 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// Asks one coordinator of the broker `id` about the partitions that it leads, and records the answers.
     fn ask_coordinator(
         &self,
         id: i32,
@@ -187,6 +193,7 @@ impl<'a> Survey<'a> {
     ) -> Result<(), ClusterError> {
         let of = topic.coordinator;
         let ids = probe_ids(DEFAULT_ID_PREFIX, topic.partitions);
+        // The number of each partition that the broker leads, with an unused id that hashes to that partition.
         let mut led = Vec::new();
         for ((coordinator, number), leader) in topology.partitions().zip(&topology.leaders) {
             if coordinator == of && leader.id == id {
@@ -211,14 +218,15 @@ impl<'a> Survey<'a> {
 
         let mut answers = self.answers.lock();
         let watch = answers.watches.entry((id, of)).or_default();
-        if !watch.observe(self.now_ms(), &causes) {
+        let has_new_partitions = watch.observe(self.now_ms(), &causes);
+        if !has_new_partitions {
             return Ok(());
         }
         let pending = watch.pending();
         answers.has_seen_load = true;
         drop(answers);
 
-        // A load is reported without these facts if the user may not read them.
+        // The sizes and the last write are optional. If the user may not read them, the load is reported without them.
         let numbers: Vec<_> = led.iter().map(|(number, _)| *number).collect();
         let bytes = broker.partition_sizes(of.topic(), &numbers).unwrap_or_default();
         let last_write_ms = last_write_ms(broker, of, &pending).ok().flatten();

@@ -29,7 +29,8 @@ pub(crate) struct LoadWatch {
 }
 
 impl LoadWatch {
-    /// Takes the answer for each partition that the broker leads, which is `None` if the coordinator serves it.
+    /// Takes the number of each partition that the broker leads, with the cause of its unavailability. The cause is
+    /// `None` if the coordinator serves the partition.
     ///
     /// Returns whether the load is new or has new partitions, so that the caller should read their sizes.
     pub(in crate::commands::probe) fn observe(
@@ -59,12 +60,14 @@ impl LoadWatch {
         }
         self.first_seen_ms.get_or_insert(now_ms);
 
-        let partitions: Vec<_> = self.pending.intersection(&ready).copied().collect();
-        if !partitions.is_empty() {
+        let newly_ready: Vec<_> = self.pending.intersection(&ready).copied().collect();
+        if !newly_ready.is_empty() {
             // The first partition's load may have begun long before the first answer, so it has no time.
-            if let Some(previous_ms) = self.last_ready_ms.replace(now_ms) {
-                self.finished.push(FinishedLoad { partitions, seconds: seconds(previous_ms, now_ms) });
+            if let Some(previous_ms) = self.last_ready_ms {
+                self.finished
+                    .push(FinishedLoad { partitions: newly_ready, seconds: seconds(previous_ms, now_ms) });
             }
+            self.last_ready_ms = Some(now_ms);
         }
         let has_new_partitions = !pending.is_subset(&self.pending);
         self.ready = ready;
@@ -79,7 +82,10 @@ impl LoadWatch {
 
     /// The load, if the last answers reported one.
     pub(crate) fn open_load(&self, broker: i32, coordinator: Coordinator, now_ms: u64) -> Option<OpenLoad> {
-        let first_seen_ms = self.first_seen_ms.filter(|_| self.is_loading)?;
+        if !self.is_loading {
+            return None;
+        }
+        let first_seen_ms = self.first_seen_ms?;
         let min_seconds = seconds(first_seen_ms, now_ms);
         // A write that seems to be later than the first answer comes from a clock that is ahead.
         let idle_seconds = self.last_write_ms.filter(|ms| *ms < first_seen_ms).map(|ms| seconds(ms, now_ms));
