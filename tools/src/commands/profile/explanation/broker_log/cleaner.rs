@@ -39,8 +39,11 @@ type Position = (Option<i64>, u64);
 /// The last occurrence of each event.
 #[derive(Default)]
 pub(super) struct CleanerLog {
+    /// The events of the files that have been read, by their broker.
     by_broker: BTreeMap<(Option<i32>, CleanerEvent), Position>,
+    /// The events of the current file, whose broker is not known until its end.
     in_file: BTreeMap<CleanerEvent, Position>,
+    /// The number of events so far.
     count: u64,
 }
 
@@ -65,8 +68,10 @@ impl CleanerLog {
         let mut faults = CleanerFaults::default();
         for (&(broker, event), position) in &self.by_broker {
             // A later start on the same broker ends a fault. An unknown broker may be any broker.
-            let may_be_same = |other: Option<i32>| broker.zip(other).is_none_or(|(a, b)| a == b);
-            if starts.iter().any(|((other, _), start)| may_be_same(*other) && *start > position) {
+            let may_be_same = |other: Option<i32>| broker.is_none() || other.is_none() || broker == other;
+            let has_restarted =
+                starts.iter().any(|((other, _), start)| may_be_same(*other) && *start > position);
+            if has_restarted {
                 continue;
             }
             match event {
@@ -93,7 +98,8 @@ impl CleanerEvent {
             return Some(Self::Died);
         }
         let (_, rest) = text.split_once("Marking its partition (")?;
-        let (topic, partition) = rest.split_once(") as uncleanable")?.0.rsplit_once('-')?;
+        let (name, _) = rest.split_once(") as uncleanable")?;
+        let (topic, partition) = name.rsplit_once('-')?;
         let coordinator = Coordinator::ALL.into_iter().find(|of| of.topic() == topic)?;
         Some(Self::Uncleanable(coordinator, partition.parse().ok()?))
     }

@@ -1,4 +1,5 @@
-//! Reads a CSV file whose first line names the columns, and passes each row to [`Records`].
+//! Reads a CSV export of a broker log, whose first line names the columns. It passes each row to [`Records`], which
+//! finds the broker's lines and their times in the fields.
 
 use std::{io, mem};
 
@@ -26,12 +27,15 @@ impl CsvReader {
             let mut reader = Self { separator, names: Vec::new(), column: 0, is_quoted: false };
             reader.names = reader.split(header).iter().map(|name| name.trim().to_owned()).collect();
             let has_time = reader.names.iter().any(|name| time_rank(name).is_some());
-            let has_name = |name: &String| name.len() <= FIELD_BYTES_MAX && time_rank(name).is_none();
-            (has_time && reader.names.iter().any(has_name) && !reader.is_quoted).then_some(reader)
+            let is_other_name = |name: &String| name.len() <= FIELD_BYTES_MAX && time_rank(name).is_none();
+            let has_other_column = reader.names.iter().any(is_other_name);
+            (has_time && has_other_column && !reader.is_quoted).then_some(reader)
         })
     }
 
+    /// Reads one line. A row continues in the next line if a quoted field has a line break.
     pub(super) fn read(&mut self, line: Line<'_>, records: &mut Records<'_>) -> io::Result<()> {
+        // A CSV file is the result of a search, so the order of its rows means nothing.
         records.entries.is_search_result = true;
         if records.depth() == 0 {
             records.begin(Container::Object)?;
@@ -39,15 +43,16 @@ impl CsvReader {
 
         let fields = self.split(line.text);
         let names = self.names.get(self.column..).unwrap_or_default();
-        // A message without quotes has been split at its own commas: in its time, or in "…, of which …".
-        let is_piece = |field: &String| {
-            field.starts_with('[') && !field.contains(']') || field.starts_with(" of which ")
-        };
+
+        // If the export does not quote a message, the message is split at its own commas. Its pieces are then of no
+        // use, so only the time is taken from the fields, and the whole line is read as text.
+        let is_unquoted_row = !line.text.contains('"') && fields.len() > 1;
         let is_split = fields.len() > names.len()
-            || !line.text.contains('"') && fields.len() > 1 && fields.iter().any(is_piece);
+            || (is_unquoted_row && fields.iter().any(|field| is_message_piece(field)));
         for (name, field) in names.iter().zip(&fields) {
             records.key(name)?;
-            if !is_split || time_rank(name).is_some() && Time::of_field(field).is_some() {
+            let is_time = || time_rank(name).is_some() && Time::of_field(field).is_some();
+            if !is_split || is_time() {
                 add_value(field, records)?;
             }
         }
@@ -70,6 +75,7 @@ impl CsvReader {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
             match c {
+                // Inside quotes, two quotes stand for one. The guard consumes the second.
                 '"' if self.is_quoted && chars.next_if_eq(&'"').is_some() => field.push('"'),
                 '"' if self.is_quoted || field.is_empty() => self.is_quoted = !self.is_quoted,
                 _ if c == self.separator && !self.is_quoted => fields.push(mem::take(&mut field)),
@@ -79,4 +85,11 @@ impl CsvReader {
         fields.push(field);
         fields
     }
+}
+
+/// Whether a field is a piece of a message that was split at a comma: in its time, as in `[2026-11-30 19:32:13,653]`,
+/// or in "…, of which …".
+fn is_message_piece(field: &str) -> bool {
+    let is_start_of_time = field.starts_with('[') && !field.contains(']');
+    is_start_of_time || field.starts_with(" of which ")
 }

@@ -23,7 +23,8 @@ use super::time::Time;
 use crate::load_model::Loader;
 use crate::output::text::utc;
 
-/// A period of wrong answers about one partition. Its times are in the log's own zone, and `None` if the log lacks them.
+/// A period of wrong answers about one partition. Its times are in the log's own zone, and `None` if the log lacks
+/// them.
 #[derive(Debug, Serialize)]
 pub(crate) struct EarlyAnswers {
     pub(crate) broker: Option<i32>,
@@ -52,6 +53,7 @@ struct Leadership {
 pub(super) fn find(broker: Option<i32>, events: &[Timed]) -> Vec<EarlyAnswers> {
     let mut current = BTreeMap::<i32, Leadership>::new();
     let mut periods = Vec::new();
+    // The restart that is added at the end closes all leaderships that are still open.
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
         match event {
             Event::Group(event) => current.entry(event.partition).or_default().apply(event, time),
@@ -75,13 +77,14 @@ impl Leadership {
     fn apply(&mut self, GroupEvent { epoch, step, .. }: GroupEvent, time: Option<Time>) {
         match step {
             Step::Scheduled(_) => self.epoch = self.epoch.or(epoch),
-            // If a load of an earlier epoch finishes here, it may have activated this coordinator. That is only a
-            // suspicion: Kafka logs a resignation before it applies it, so the old load can still end in the old
-            // coordinator. The new load then finishes as usual, and this arm clears `is_early` again. An ignored load
-            // is proof, so nothing is cleared once `loaded` is set.
+            // A finished load activates the coordinator. If that load is of an earlier epoch, the coordinator may be
+            // answering early. This is only a suspicion: Kafka logs a resignation before it applies it, so the old load
+            // can still have ended in the old coordinator. The new load then finishes as usual, and this arm clears
+            // `is_early` again. An ignored load is proof of early answers, so this arm is skipped once there was one.
             Step::Finished { loader: Loader::Group4, .. } if self.loaded.is_none() => {
                 self.activated = time;
-                self.is_early = self.follows_resignation && epoch.is_some() && epoch < self.epoch;
+                let is_of_earlier_epoch = epoch.is_some() && epoch < self.epoch;
+                self.is_early = self.follows_resignation && is_of_earlier_epoch;
             }
             Step::Ignored => {
                 self.is_early = true;
@@ -94,12 +97,13 @@ impl Leadership {
     /// The period of early answers, if this leadership had one. It ends with the ignored load, or else at `resigned`.
     fn period(self, broker: Option<i32>, partition: i32, resigned: Option<Time>) -> Option<EarlyAnswers> {
         let end = self.loaded.or(resigned);
+        let has_both_times = self.activated.is_some() && end.is_some();
         self.is_early.then(|| EarlyAnswers {
             broker,
             partition,
             start: self.activated.map(|time| utc(time.ms)),
             end: end.map(|time| utc(time.ms)),
-            seconds: self.activated.and(end).map(|_| elapsed_ms(self.activated, end) as f64 / 1e3),
+            seconds: has_both_times.then(|| elapsed_ms(self.activated, end) as f64 / 1e3),
         })
     }
 }

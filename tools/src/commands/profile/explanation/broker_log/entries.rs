@@ -1,8 +1,8 @@
 //! Keeps the lines of one broker log that are about loads, the cleaner or a restart. Each becomes an entry with a time,
 //! and the entries are put in the order in which the broker wrote them.
 //!
-//! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's, and is
-//! preferred. The second may be in another time zone, or be the time at which a log service received the line.
+//! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's,
+//! and is preferred. The second may be in another time zone, or be the time at which a log service received the line.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use crate::input::coordinator::Coordinator;
 
 /// The maximum number of events for each coordinator.
 pub(super) const EVENTS_MAX: usize = 5_000_000;
-/// Each message about a load has at most one of these.
+/// Phrases that begin a message about a load. One message has at most one of them.
 const MESSAGE_STARTS: [&str; 6] = [
     "Finished loading ",
     "Completed loading transaction ",
@@ -59,6 +59,7 @@ enum TimeSource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogEntry {
     pub(super) message: Message,
+    /// The line's time, with that of the line before it and its sort key.
     pub(super) stamp: Stamp,
     source: TimeSource,
 }
@@ -67,7 +68,9 @@ pub(super) struct LogEntry {
 #[derive(Default)]
 pub(super) struct Entries {
     kept: Vec<LogEntry>,
+    /// The times in the text of all lines, including those that are not kept.
     text_times: Timeline,
+    /// The times of the JSON or CSV records.
     record_times: Timeline,
     /// Whether the entries are the result of a search, whose order means nothing.
     pub(super) is_search_result: bool,
@@ -95,7 +98,11 @@ impl Entries {
             keep(Message::Cleaner(event));
         }
         for of in Coordinator::ALL {
-            match of.choose::<fn(&str) -> _>(events::parse, group_events::parse)(text) {
+            let parsed = match of {
+                Coordinator::Transaction => events::parse(text),
+                Coordinator::Group => group_events::parse(text),
+            };
+            match parsed {
                 Ok(None) => {}
                 Ok(Some(event)) if !has_several_messages(text) => {
                     let broker = of.choose(events::broker(text), group_events::broker(text));
@@ -137,9 +144,9 @@ impl Entries {
         // The entries must be sorted, so each needs a time. A time taken from the preceding line is valid only if the
         // file is in the order in which the broker wrote it.
         let is_undated = |entry: &LogEntry| {
-            matches!(entry.message, Message::Coordinator { .. })
-                && entry.source == TimeSource::EarlierLine
-                && (entry.stamp.time.is_none() || !timeline.is_oldest_first())
+            let has_own_time = entry.source != TimeSource::EarlierLine;
+            let has_valid_earlier_time = entry.stamp.time.is_some() && timeline.is_oldest_first();
+            matches!(entry.message, Message::Coordinator { .. }) && !has_own_time && !has_valid_earlier_time
         };
         if self.kept.iter().any(is_undated) {
             return Err(io::Error::other(
@@ -158,14 +165,15 @@ impl Entries {
         Ok((self.kept, timeline.sorted_stamp(timeline.last.order)))
     }
 
-    /// Drops the second copy of a line that a record holds twice: whole, and as a bare message that took the record's
-    /// time. The two times may be in different zones, and the copy with the time in its text is kept.
+    /// Drops one copy of a line that a record holds twice: whole, and as a bare message that took the record's time.
+    /// The two times may be in different zones, so the copy with the time in its text is the one that is kept.
     fn drop_copies_without_text_time(&mut self) {
         self.kept.dedup_by(|later, earlier| {
             let sources = [earlier.source, later.source];
             let is_copy = later.message == earlier.message
                 && sources.contains(&TimeSource::Text)
                 && sources.contains(&TimeSource::Record);
+            // `dedup_by` always removes `later`, so the copy to keep is moved into `earlier`.
             if is_copy && later.source == TimeSource::Text {
                 *earlier = *later;
             }

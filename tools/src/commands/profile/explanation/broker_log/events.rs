@@ -22,7 +22,7 @@ pub(crate) const FAILURE: &str = "Error loading transactions from transaction lo
 /// The logging prefixes of the two classes, up to the node id.
 const MANAGER: &str = "[Transaction State Manager ";
 const COORDINATOR: &str = "[TransactionCoordinator id=";
-/// Each message about a load contains one of these, and so does most of a message that was split or truncated.
+/// Each message about a load contains one of these. So do most pieces of a message that was split or truncated.
 const PHRASES: [&str; 3] =
     [" transaction metadata from", "as the txn coordinator", "milliseconds was spent in the sched"];
 
@@ -97,7 +97,11 @@ pub(super) fn broker(text: &str) -> Option<i32> {
 
 /// Returns the number between the first matching one of `prefixes` and the next `]`.
 pub(super) fn node_id(text: &str, prefixes: &[&str]) -> Option<i32> {
-    prefixes.iter().find_map(|prefix| text.split_once(prefix)?.1.split_once(']')?.0.parse().ok())
+    prefixes.iter().find_map(|prefix| {
+        let (_, rest) = text.split_once(prefix)?;
+        let (id, _) = rest.split_once(']')?;
+        id.parse().ok()
+    })
 }
 
 /// Whether the message after a logging prefix begins with `start`.
@@ -114,8 +118,9 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     }
 
     let says = |prefix, start| says(text, prefix, start);
-    let is_group_load = text.contains("__consumer_offsets") || text.contains("__share_group_state");
-    let is_about_load = PHRASES.iter().any(|phrase| text.contains(phrase)) && !is_group_load
+    let is_other_coordinator = text.contains("__consumer_offsets") || text.contains("__share_group_state");
+    let has_load_phrase = PHRASES.iter().any(|phrase| text.contains(phrase)) && !is_other_coordinator;
+    let is_about_load = has_load_phrase
         || ["Loading", "Finished", "Completed"].iter().any(|start| says(MANAGER, start))
         || says(COORDINATOR, "Elected");
 
@@ -126,6 +131,7 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
     } else if says(COORDINATOR, "Starting up.") {
         Some(Event::Restarted)
     } else if is_about_load && !text.contains(" with buffer larger (") {
+        // The excluded message is a warning about the size of the read buffer, and no step of a load.
         Some(load_event(text).ok_or(Unparsed)?)
     } else {
         None
@@ -133,32 +139,43 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
 }
 
 fn load_event(text: &str) -> Option<Event> {
-    let elected = numbers(text, ["Elected as the txn coordinator for partition ", " at epoch "]);
-    let loading = || numbers(text, ["Loading transaction metadata from __transaction_state-", " at epoch "]);
-    let completed = || {
-        numbers(
-            text,
-            ["Completed loading transaction metadata from __transaction_state-", " for coordinator epoch "],
-        )
-    };
-    let resigned = || numbers(text, ["Resigned as the txn coordinator for partition "]);
-    (elected.map(|[partition, epoch]| Event::Elected { partition, epoch }))
-        .or_else(|| loading().map(|[partition, epoch]| Event::Loading { partition, epoch }))
-        .or_else(|| completed().map(|[partition, epoch]| Event::Completed { partition, epoch }))
-        .or_else(|| resigned().map(|[partition]| Event::Resigned { partition }))
-        .or_else(|| finished(text))
+    if let Some([partition, epoch]) =
+        numbers(text, ["Elected as the txn coordinator for partition ", " at epoch "])
+    {
+        return Some(Event::Elected { partition, epoch });
+    }
+    let loading = ["Loading transaction metadata from __transaction_state-", " at epoch "];
+    if let Some([partition, epoch]) = numbers(text, loading) {
+        return Some(Event::Loading { partition, epoch });
+    }
+    let completed =
+        ["Completed loading transaction metadata from __transaction_state-", " for coordinator epoch "];
+    if let Some([partition, epoch]) = numbers(text, completed) {
+        return Some(Event::Completed { partition, epoch });
+    }
+    if let Some([partition]) = numbers(text, ["Resigned as the txn coordinator for partition "]) {
+        return Some(Event::Resigned { partition });
+    }
+    finished(text)
 }
 
 /// Parses a "Finished loading" message.
 fn finished(text: &str) -> Option<Event> {
-    // The unit after the total proves that the line was not truncated inside that number. Before Kafka 2.6 the message
-    // ends with that unit, and has no time in the queue.
     let (head, tail) = text.split_once(" milliseconds")?;
     let labels = ["Finished loading ", " transaction metadata from __transaction_state-", " in "];
-    let [ids, partition, total]: [i32; 3] =
-        numbers(head, labels).filter(|[.., total]| head.ends_with(&format!(" {total}")))?;
-    let [wait] =
-        if tail.starts_with(',') { numbers(tail.split_once(" milli")?.0, [", of which "])? } else { [0] };
+    let [ids, partition, total]: [i32; 3] = numbers(head, labels)?;
+    // The unit must directly follow the total. That proves that the line was not truncated inside the number.
+    if !head.ends_with(&format!(" {total}")) {
+        return None;
+    }
+
+    // Before Kafka 2.6 the message ends with that unit, and has no time in the queue.
+    let [wait] = if tail.starts_with(',') {
+        let (clause, _) = tail.split_once(" milli")?;
+        numbers(clause, [", of which "])?
+    } else {
+        [0]
+    };
     let [ids, total_ms, wait_ms] = [ids, total, wait.min(total)].map(i32::unsigned_abs);
     Some(Event::Finished { partition, ids, total_ms, wait_ms })
 }

@@ -46,43 +46,45 @@ pub(super) fn broker(text: &str) -> Option<i32> {
 
 /// Returns the event of a line, or `None` if the line is about something else.
 pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
-    // A line is skipped if it has none of the three phrases, or if it is about the share coordinator. "oading" matches
-    // both "Loading" and "loading".
-    if !text.contains("[Group") && !text.contains("oading") && !text.contains(TOPIC)
-        || text.contains("__share_group_state")
-    {
+    // Most lines are rejected by this quick test. "oading" matches both "Loading" and "loading".
+    let may_be_relevant = text.contains("[Group") || text.contains("oading") || text.contains(TOPIC);
+    if !may_be_relevant || text.contains("__share_group_state") {
         return Ok(None);
     }
 
     let has = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     // Whether the message after the logging prefix begins with `start`.
     let starts = |start| PREFIXES.iter().any(|prefix| says(text, prefix, start));
-    // The loader whose form of message continues after `verb`.
-    let loader = |verb: &str| {
+    // Recognizes Kafka's loader by the words that follow `verb`.
+    let loader_after = |verb: &str| {
         let (_, rest) = text.split_once(verb)?;
         SUBJECTS.iter().find(|(subject, _)| rest.starts_with(subject)).map(|(_, loader)| *loader)
     };
     let partition = numbers(text, [TOPIC]).map(|[partition]| partition);
 
-    let step =
-        if let Some(loader) = loader("Scheduling loading of ").or_else(|| loader("Scheduling loading ")) {
-            Step::Scheduled(loader)
-        } else if let Some(loader) = loader("Finished loading ") {
-            finished(text, loader).ok_or(Unparsed)?
-        } else if text.contains(IGNORED_LOAD) {
-            ignored(text).ok_or(Unparsed)?
-        } else if has(&GROUP_FAILURES) {
-            if has(&STOPS) { Step::Stopped } else { Step::Failed }
-        } else if starts("Scheduling load") || starts("Finished load") {
-            return Err(Unparsed);
-        } else if has(&SKIPS) && partition.is_some() {
-            Step::Skipped
-        } else if text.contains("Scheduling unloading of ") {
-            return Ok(partition.map(|partition| Event::Resigned { partition }));
-        } else {
-            let lifecycle = [("Shutting down.", Event::ShuttingDown), ("Starting up.", Event::Restarted)];
-            return Ok(lifecycle.into_iter().find(|(start, _)| starts(start)).map(|(_, event)| event));
-        };
+    let step = if let Some(loader) =
+        loader_after("Scheduling loading of ").or_else(|| loader_after("Scheduling loading "))
+    {
+        Step::Scheduled(loader)
+    } else if let Some(loader) = loader_after("Finished loading ") {
+        finished(text, loader).ok_or(Unparsed)?
+    } else if text.contains(IGNORED_LOAD) {
+        ignored(text).ok_or(Unparsed)?
+    } else if has(&GROUP_FAILURES) {
+        if has(&STOPS) { Step::Stopped } else { Step::Failed }
+    } else if starts("Scheduling load") || starts("Finished load") {
+        return Err(Unparsed);
+    } else if has(&SKIPS) && partition.is_some() {
+        Step::Skipped
+    } else if text.contains("Scheduling unloading of ") {
+        return Ok(partition.map(|partition| Event::Resigned { partition }));
+    } else if starts("Shutting down.") {
+        return Ok(Some(Event::ShuttingDown));
+    } else if starts("Starting up.") {
+        return Ok(Some(Event::Restarted));
+    } else {
+        return Ok(None);
+    };
 
     let epoch =
         [" with epoch ", " for epoch "].iter().find_map(|label| numbers(text, [label])).map(|[epoch]| epoch);
@@ -94,7 +96,8 @@ pub(super) fn parse(text: &str) -> Result<Option<Event>, Unparsed> {
 /// Kafka ignores a load if an earlier load has already ended the coordinator's loading state. The message names the
 /// state that the coordinator is in instead, which shows whether it is answering requests.
 fn ignored(text: &str) -> Option<Step> {
-    let (state, _) = text.split_once(" context is in ")?.1.split_once(" state")?;
+    let (_, rest) = text.split_once(" context is in ")?;
+    let (state, _) = rest.split_once(" state")?;
     Some(match state {
         "ACTIVE" => Step::Ignored,
         "FAILED" => Step::Failed,
@@ -105,11 +108,13 @@ fn ignored(text: &str) -> Option<Step> {
 /// Parses a "Finished loading" message. Returns `None` if a time is missing from it.
 fn finished(text: &str, loader: Loader) -> Option<Step> {
     // The number after `label` and before `unit`. The unit proves that the line was not truncated inside the number.
-    let before = |label: &str, unit: &str| -> Option<u64> {
+    let number_between = |label: &str, unit: &str| -> Option<u64> {
         let (_, message) = text.split_once("Finished loading ")?;
-        message.split_once(label)?.1.split_once(unit)?.0.parse().ok()
+        let (_, rest) = message.split_once(label)?;
+        let (number, _) = rest.split_once(unit)?;
+        number.parse().ok()
     };
-    let ms = |label, unit| u32::try_from(before(label, unit)?).ok();
+    let ms = |label, unit| u32::try_from(number_between(label, unit)?).ok();
 
     let (total, wait) = match loader {
         Loader::Group3 if text.contains(", of") => {
@@ -120,12 +125,15 @@ fn finished(text: &str, loader: Loader) -> Option<Step> {
         _ if text.contains(" and LoadSummary") => {
             return Some(Step::Finished { loader, times_ms: None, records: None });
         }
-        // Builds before 3.8 print the partition and the total in each other's place.
-        _ => (ms(" in ", "ms ").or_else(|| ms("metadata from ", " in "))?, ms(" where ", "ms ")?),
+        _ => {
+            // Builds before 3.8 print the partition and the total in each other's place.
+            let total = ms(" in ", "ms ").or_else(|| ms("metadata from ", " in "))?;
+            (total, ms(" where ", "ms ")?)
+        }
     };
     Some(Step::Finished {
         loader,
         times_ms: Some((total, wait.min(total))),
-        records: before(" Loaded ", " records"),
+        records: number_between(" Loaded ", " records"),
     })
 }

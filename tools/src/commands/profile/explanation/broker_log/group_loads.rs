@@ -3,23 +3,32 @@
 use std::collections::BTreeMap;
 
 use super::events::{Event, GroupEvent, Step};
-use super::loads::{Load, Outcome, Timed, elapsed_ms};
+use super::loads::{Load, LoggedLine, Outcome, Timed, elapsed_ms};
 use super::time::Time;
 
 /// An election whose load has not ended.
 #[derive(Clone, Copy)]
 struct Scheduled {
     epoch: Option<i32>,
+    /// The time of the line about the election, if that line has one.
     at: Option<Time>,
-    /// Set once the broker has resigned or shut down. The inner value is the time of that line, if it has one.
-    stopped: Option<Option<Time>>,
+    /// The first line that says that the broker has resigned or shut down.
+    stopped: Option<LoggedLine>,
 }
 
 impl Scheduled {
+    /// Records that the broker has resigned or shut down, unless an earlier line has said so.
+    fn stop(&mut self, time: Option<Time>) {
+        self.stopped.get_or_insert(LoggedLine { time });
+    }
+
     /// Ends a load that has no message about its end. If the broker had resigned or shut down, the load was interrupted
     /// then. If not, it ends at `now` with `outcome`.
     fn cut_short(self, partition: i32, now: Option<Time>, outcome: Outcome) -> Load {
-        let (end, outcome) = self.stopped.map_or((now, outcome), |stopped| (stopped, Outcome::Interrupted));
+        let (end, outcome) = match self.stopped {
+            Some(stopped) => (stopped.time, Outcome::Interrupted),
+            None => (now, outcome),
+        };
         let outcome = if self.at.is_some() { outcome } else { Outcome::Unfinished };
         Load { partition, start: self.at, total_ms: elapsed_ms(self.at, end), outcome, ..Load::default() }
     }
@@ -32,14 +41,16 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let mut now = None;
     // The restart that is added at the end closes all loads that are still open.
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
+        // A restart without a time takes that of the event before it.
         now = if event == Event::Restarted { time.or(now) } else { time };
-        let stop = |scheduled: &mut Scheduled| _ = scheduled.stopped.get_or_insert(now);
         match event {
             Event::Group(event) => apply(event, now, queues.entry(event.partition).or_default(), &mut loads),
             Event::Resigned { partition } => {
-                queues.entry(partition).or_default().last_mut().into_iter().for_each(stop)
+                if let Some(latest) = queues.entry(partition).or_default().last_mut() {
+                    latest.stop(now);
+                }
             }
-            Event::ShuttingDown => queues.values_mut().flatten().for_each(stop),
+            Event::ShuttingDown => queues.values_mut().flatten().for_each(|scheduled| scheduled.stop(now)),
             Event::Restarted => {
                 for (partition, queue) in std::mem::take(&mut queues) {
                     loads.extend(queue.iter().map(|it| it.cut_short(partition, now, Outcome::Unfinished)));
@@ -55,15 +66,25 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
 fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads: &mut Vec<Load>) {
     let GroupEvent { partition, epoch, step } = event;
     let (times_ms, records) = match step {
-        Step::Scheduled(_) => return queue.push(Scheduled { epoch, at: now, stopped: None }),
-        Step::Skipped => return queue.truncate(queue.len().saturating_sub(1)),
+        Step::Scheduled(_) => {
+            queue.push(Scheduled { epoch, at: now, stopped: None });
+            return;
+        }
+        // The latest election starts no load after all.
+        Step::Skipped => {
+            queue.pop();
+            return;
+        }
         Step::Finished { times_ms, records, .. } => (times_ms, records),
         Step::Failed | Step::Stopped | Step::Ignored => (None, None),
     };
 
     // Kafka's loader takes the elections in order, so the event ends every election up to its epoch. An event without
     // an epoch ends only the oldest election. The last one ended is the event's own, and the others were interrupted.
-    let count = epoch.map_or(queue.len().min(1), |_| queue.iter().take_while(|it| it.epoch <= epoch).count());
+    let count = match epoch {
+        Some(_) => queue.iter().take_while(|scheduled| scheduled.epoch <= epoch).count(),
+        None => queue.len().min(1),
+    };
     let mut ended: Vec<_> = queue.drain(..count).collect();
     let own = ended.pop();
     loads.extend(ended.iter().map(|it| it.cut_short(partition, now, Outcome::Interrupted)));
@@ -80,6 +101,7 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
             load.start = own.at;
             load.total_ms = elapsed_ms(own.at, now);
         }
+        // Neither gives a time. A failure is still a known end, but any other load counts as unfinished.
         (None, None) if load.failed => {}
         (None, None) => load.outcome = Outcome::Unfinished,
     }

@@ -1,7 +1,7 @@
 //! Reads JSON piece by piece, and passes its structure and values to [`Records`].
 //!
-//! A JSON library would not do. A container's log mixes JSON with lines of text, a line may be truncated, and one line or
-//! string can be larger than memory. So whatever is not JSON is read as text, and nothing is skipped.
+//! A JSON library would not do. A container's log mixes JSON with lines of text, a line may be truncated, and one line
+//! or string can be larger than memory. So whatever is not JSON is read as text, and nothing is skipped.
 
 use std::{io, mem};
 
@@ -21,12 +21,16 @@ enum InToken {
     String,
     /// After a backslash.
     Escape,
-    /// In a `\u` escape: the number of digits read so far, and their value.
-    Unicode(u32, u32),
+    /// In a `\u` escape, with the number of hex digits read so far and their value.
+    Unicode {
+        digits: u32,
+        value: u32,
+    },
 }
 
 pub(super) struct JsonReader {
-    /// The number of records that were open when this JSON began. It is above 0 for JSON inside a field's value.
+    /// The number of objects and arrays that were open when this JSON began. It is above 0 for JSON inside a field's
+    /// value.
     outer_depth: usize,
     place: InToken,
     /// The current token so far, without escapes.
@@ -41,6 +45,7 @@ fn starts_json(text: &str) -> bool {
     let is_in_array = text[..text.len() - rest.len()].contains('[');
     match rest.strip_prefix('{').map(str::trim_start) {
         Some(fields) => fields.is_empty() || fields.starts_with(['"', '}']),
+        // An array of strings, or of rows that start with a Unix time, whose first digit is 1.
         None => is_in_array && (rest.is_empty() || rest.starts_with('"') || text.starts_with("[[1")),
     }
 }
@@ -71,6 +76,7 @@ impl JsonReader {
 
         // The end of the last string. If the line turns out not to be JSON, the rest from here is passed on as text.
         let mut unread = 0;
+        // `line.text` has no line break, so one is added at the end of a complete line.
         let line_break = line.is_complete.then_some((line.text.len(), '\n'));
         for (at, c) in line.text.char_indices().chain(line_break) {
             let is_json = match self.place {
@@ -81,6 +87,7 @@ impl JsonReader {
                 }
             };
             if !is_json {
+                // It is an error if the file's own JSON breaks off inside a list of results.
                 if self.outer_depth == 0 {
                     records.check_break()?;
                 }
@@ -95,12 +102,14 @@ impl JsonReader {
 
     /// Reads a character outside the strings. Returns false if this is not JSON.
     fn read_bare(&mut self, c: char, records: &mut Records<'_>) -> io::Result<bool> {
-        if !matches!(c, '{' | '}' | '[' | ']' | ',' | ':' | '"') && !c.is_whitespace() {
+        let ends_token = matches!(c, '{' | '}' | '[' | ']' | ',' | ':' | '"') || c.is_whitespace();
+        if !ends_token {
             self.token.push(c);
             return Ok(self.token.len() <= FIELD_BYTES_MAX);
         }
         if !self.token.is_empty() {
-            if !["true", "false", "null"].contains(&&*self.token) && self.token.parse::<f64>().is_err() {
+            let is_literal = matches!(self.token.as_str(), "true" | "false" | "null");
+            if !is_literal && self.token.parse::<f64>().is_err() {
                 return Ok(false);
             }
             records.value(&self.token)?;
@@ -111,6 +120,7 @@ impl JsonReader {
             '{' => records.begin(Container::Object)?,
             '[' => records.begin(Container::Array)?,
             '}' | ']' => records.end_to(records.depth().saturating_sub(1).max(self.outer_depth)),
+            // A string outside any object or array is ordinary text in quotes.
             '"' if records.depth() == self.outer_depth => return Ok(false),
             '"' => self.place = InToken::String,
             _ => {}
@@ -123,19 +133,21 @@ impl JsonReader {
 
     /// Reads a character of a string. Returns false if the line ends inside the string.
     fn read_in_string(&mut self, c: char, records: &mut Records<'_>) -> io::Result<bool> {
-        match (mem::replace(&mut self.place, InToken::String), c) {
+        // The next character is an ordinary one of the string, unless an arm below sets another place.
+        let place = mem::replace(&mut self.place, InToken::String);
+        match (place, c) {
             (_, '\n') => {
                 records.text(&self.token)?;
                 return Ok(false);
             }
-            (InToken::Escape, 'u') => self.place = InToken::Unicode(0, 0),
+            (InToken::Escape, 'u') => self.place = InToken::Unicode { digits: 0, value: 0 },
             (InToken::Escape, 'n' | 'r') => self.token.push('\n'),
             (InToken::Escape, 't' | 'b' | 'f') => self.token.push(' '),
             (InToken::Escape, _) => self.token.push(c),
-            (InToken::Unicode(digits, value), _) => {
+            (InToken::Unicode { digits, value }, _) => {
                 let value = value * 16 + c.to_digit(16).unwrap_or(0);
                 match digits {
-                    ..3 => self.place = InToken::Unicode(digits + 1, value),
+                    ..3 => self.place = InToken::Unicode { digits: digits + 1, value },
                     // A surrogate is dropped. No message of Kafka has a character that needs a pair of them.
                     _ => self.token.extend(char::from_u32(value).and_then(plain_char)),
                 }
@@ -154,7 +166,8 @@ impl JsonReader {
         }
 
         let length = self.token.len();
-        if length > PIECE_BYTES_MAX || length > STRING_BYTES_USUAL && self.token.ends_with('\n') {
+        let is_long_and_at_line_end = length > STRING_BYTES_USUAL && self.token.ends_with('\n');
+        if length > PIECE_BYTES_MAX || is_long_and_at_line_end {
             records.text(&self.token)?;
             self.token.clear();
         }

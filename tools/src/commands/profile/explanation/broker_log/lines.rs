@@ -20,6 +20,7 @@ const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x04\x22\x4d\x18", "lz4cat"),
     (b"PK\x03\x04", "unzip -p"),
 ];
+const GZIP_SIGNATURE: &[u8] = &[0x1f, 0x8b];
 
 /// A line without its line break, or a piece of a long line.
 #[derive(Clone, Copy)]
@@ -33,13 +34,16 @@ pub(super) struct Line<'a> {
 
 /// Opens a plain or gzip file, or standard input for `-`.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
-    let mut input: Box<dyn BufRead> = match path == Path::new("-") {
-        true if io::stdin().is_terminal() => return Err(io::Error::other("standard input is a terminal")),
-        true => Box::new(BufReader::new(io::stdin())),
-        false if path.metadata()?.file_type().is_char_device() => {
+    let mut input: Box<dyn BufRead> = if path == Path::new("-") {
+        if io::stdin().is_terminal() {
+            return Err(io::Error::other("standard input is a terminal"));
+        }
+        Box::new(BufReader::new(io::stdin()))
+    } else {
+        if path.metadata()?.file_type().is_char_device() {
             return Err(io::Error::other("it is a device"));
         }
-        false => Box::new(BufReader::new(File::open(path)?)),
+        Box::new(BufReader::new(File::open(path)?))
     };
 
     let start = input.fill_buf()?;
@@ -48,7 +52,7 @@ pub(super) fn open(path: &Path) -> io::Result<Box<dyn BufRead>> {
             "it is compressed, so pipe it: {tool} FILE | redrive profile --broker-log -"
         )));
     }
-    Ok(if start.starts_with(&[0x1f, 0x8b]) {
+    Ok(if start.starts_with(GZIP_SIGNATURE) {
         Box::new(BufReader::new(MultiGzDecoder::new(input)))
     } else {
         input
@@ -62,6 +66,7 @@ pub(super) fn each_line(
     input: &mut dyn BufRead,
     mut visit: impl FnMut(Line<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
+    // Visits and empties `piece`. `is_complete` is false only if the line is too long, and continues in another piece.
     let mut flush = |piece: &mut Vec<u8>, number, is_complete| {
         if !piece.is_empty() {
             visit(Line { text: &plain_text(piece), number, is_complete })?;
@@ -81,8 +86,10 @@ pub(super) fn each_line(
         for &byte in chunk.iter().filter(|byte| **byte != 0) {
             if matches!(byte, b'\n' | b'\r') {
                 flush(&mut piece, number, true)?;
-                // The LF of a CRLF is not counted as another line.
-                number += u64::from((previous, byte) != (b'\r', b'\n'));
+                let is_end_of_crlf = previous == b'\r' && byte == b'\n';
+                if !is_end_of_crlf {
+                    number += 1;
+                }
             } else {
                 if piece.len() == PIECE_BYTES_MAX {
                     flush(&mut piece, number, false)?;

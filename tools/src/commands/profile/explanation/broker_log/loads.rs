@@ -11,14 +11,21 @@ use serde::Serialize;
 use super::events::Event;
 use super::time::Time;
 
-/// The longest time from "Finished" to "Completed" that is believed when no epoch pairs the two. A longer gap means
+/// The longest plausible time from "Finished" to "Completed", for two lines that no epoch pairs. A longer gap means
 /// that lines are missing.
 const INSTALL_MS_MAX: i64 = 600_000;
 const HOUR_MS: i64 = 3_600_000;
 /// The epoch of a load whose first message is "Finished".
 const UNKNOWN_EPOCH: i32 = -1;
 
+/// An event, with the time of its line if that is known.
 pub(super) type Timed = (Option<Time>, Event);
+
+/// A line that the log is known to have, although its time may be unknown.
+#[derive(Clone, Copy)]
+pub(super) struct LoggedLine {
+    pub(super) time: Option<Time>,
+}
 
 /// How a load ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -43,6 +50,7 @@ pub(super) struct Load {
     /// Only the group coordinator of Kafka 4.x logs this.
     pub(super) records: Option<u64>,
     pub(super) total_ms: i64,
+    /// The part of `total_ms` that the load spent in the queue.
     pub(super) wait_ms: i64,
     pub(super) failed: bool,
     pub(super) outcome: Outcome,
@@ -53,14 +61,28 @@ pub(super) struct Load {
 struct Pending {
     epoch: i32,
     elected: Option<Time>,
-    /// Set once the load has left the queue. The inner value is the time of that line, if it has one.
-    loading: Option<Option<Time>>,
-    /// Set once the broker has resigned or shut down, with the time of that line in the same way.
-    stopped: Option<Option<Time>>,
-    /// The load's index in [`Tracker::loads`] once it has a "Finished" message, and the time of that message.
-    finished: Option<(usize, Option<Time>)>,
-    /// The index of an interrupted load of the partition, whose "Finished" message can still come.
+    /// The line that says that the load has left the queue.
+    loading: Option<LoggedLine>,
+    /// The first line that says that the broker has resigned or shut down.
+    stopped: Option<LoggedLine>,
+    finished: Option<FinishedMessage>,
+    /// The index in `Tracker::loads` of an interrupted load of the partition, whose "Finished" message can still come.
     previous: Option<usize>,
+}
+
+/// The "Finished" message of a pending load.
+#[derive(Clone, Copy)]
+struct FinishedMessage {
+    /// The index in `Tracker::loads` of the load that the message describes.
+    index: usize,
+    time: Option<Time>,
+}
+
+impl Pending {
+    /// Records that the broker has resigned or shut down, unless an earlier line has said so.
+    fn stop(&mut self, time: Option<Time>) {
+        self.stopped.get_or_insert(LoggedLine { time });
+    }
 }
 
 /// The loads of one broker so far.
@@ -80,11 +102,12 @@ struct Tracker {
 pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let has_completions = events.iter().any(|(_, event)| matches!(event, Event::Completed { .. }));
     let mut tracker = Tracker { has_completions, ..Tracker::default() };
-    let mut last = None;
+    let mut now = None;
     // The restart that is added at the end closes all loads that are still open.
     for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
-        last = if event == Event::Restarted { time.or(last) } else { time };
-        tracker.apply(last, event);
+        // A restart without a time takes that of the event before it.
+        now = if event == Event::Restarted { time.or(now) } else { time };
+        tracker.apply(now, event);
     }
     tracker.loads
 }
@@ -94,7 +117,8 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
 pub(super) fn elapsed_ms(from: Option<Time>, to: Option<Time>) -> i64 {
     let Some((from, to)) = from.zip(to) else { return 0 };
     let noise_ms = if from.is_coarse || to.is_coarse { 1000 } else { 0 };
-    Some(to.ms - from.ms).filter(|ms| *ms > noise_ms).unwrap_or(0)
+    let ms = to.ms - from.ms;
+    if ms > noise_ms { ms } else { 0 }
 }
 
 impl Tracker {
@@ -104,7 +128,7 @@ impl Tracker {
             Event::Loading { partition, epoch } => {
                 self.begin(partition, epoch, time);
                 if let Some(pending) = self.pending.get_mut(&partition).filter(|it| it.epoch == epoch) {
-                    pending.loading = Some(time);
+                    pending.loading = Some(LoggedLine { time });
                     pending.previous = None;
                 }
             }
@@ -119,28 +143,13 @@ impl Tracker {
                     time,
                 );
             }
-            Event::Completed { partition, epoch } => {
-                let is_own = |it: &Pending| it.epoch == epoch || it.epoch == UNKNOWN_EPOCH;
-                let is_repeated = self.completed.insert(partition, epoch) == Some(epoch);
-                match self.pending.get(&partition).map(is_own) {
-                    Some(true) => _ = self.end(partition, time, Outcome::Finished),
-                    None if !is_repeated => {
-                        self.loads.push(Load {
-                            partition,
-                            start: time,
-                            outcome: Outcome::Unfinished,
-                            ..Load::default()
-                        });
-                    }
-                    _ => {}
+            Event::Completed { partition, epoch } => self.complete(partition, epoch, time),
+            Event::Resigned { partition } => {
+                if let Some(pending) = self.pending.get_mut(&partition) {
+                    pending.stop(time);
                 }
             }
-            Event::Resigned { partition } => {
-                self.pending.entry(partition).and_modify(|pending| _ = pending.stopped.get_or_insert(time));
-            }
-            Event::ShuttingDown => {
-                self.pending.values_mut().for_each(|it| _ = it.stopped.get_or_insert(time))
-            }
+            Event::ShuttingDown => self.pending.values_mut().for_each(|pending| pending.stop(time)),
             Event::Restarted => {
                 while let Some((&partition, _)) = self.pending.first_key_value() {
                     self.end(partition, time, Outcome::Unfinished);
@@ -153,7 +162,7 @@ impl Tracker {
 
     /// Starts a load at `epoch`, unless a load at that epoch is still running or one at a later epoch is pending.
     fn begin(&mut self, partition: i32, epoch: i32, elected: Option<Time>) {
-        let is_over = |it: &Pending| it.epoch < epoch || it.epoch == epoch && it.finished.is_some();
+        let is_over = |it: &Pending| it.epoch < epoch || (it.epoch == epoch && it.finished.is_some());
         if self.pending.get(&partition).is_none_or(is_over) {
             let previous = self.end(partition, elected, Outcome::Interrupted);
             self.pending.insert(partition, Pending { epoch, elected, previous, ..Pending::default() });
@@ -164,11 +173,13 @@ impl Tracker {
     fn finish(&mut self, mut load: Load, time: Option<Time>) {
         let pending = self.pending.get_mut(&load.partition).filter(|pending| pending.finished.is_none());
         let Some(pending) = pending else {
+            // No load is waiting for this message, so the log lacks the start of a new one.
             self.end(load.partition, time, Outcome::Interrupted);
-            let finished = Some((self.loads.len(), time));
+            let finished = Some(FinishedMessage { index: self.loads.len(), time });
             self.pending
                 .insert(load.partition, Pending { epoch: UNKNOWN_EPOCH, finished, ..Pending::default() });
-            return self.loads.push(load);
+            self.loads.push(load);
+            return;
         };
 
         if pending.stopped.is_some() || pending.previous.is_some() {
@@ -177,31 +188,54 @@ impl Tracker {
         // Kafka's loader takes the elections in order. If an interrupted load still lacks its "Finished" message, the
         // message therefore belongs to that load, and the pending load goes on.
         if let Some(index) = pending.previous.take() {
-            return self.loads[index] = load;
+            self.loads[index] = load;
+            return;
         }
-        pending.finished = Some((self.loads.len(), time));
+        pending.finished = Some(FinishedMessage { index: self.loads.len(), time });
         self.loads.push(load);
+    }
+
+    /// Records a "Completed" message.
+    fn complete(&mut self, partition: i32, epoch: i32, time: Option<Time>) {
+        let last_completed_epoch = self.completed.insert(partition, epoch);
+        let is_repeated = last_completed_epoch == Some(epoch);
+        if let Some(pending) = self.pending.get(&partition) {
+            if pending.epoch == epoch || pending.epoch == UNKNOWN_EPOCH {
+                self.end(partition, time, Outcome::Finished);
+            }
+        } else if !is_repeated {
+            // The log has only the last line of this load.
+            self.loads.push(Load { partition, start: time, outcome: Outcome::Unfinished, ..Load::default() });
+        }
     }
 
     /// Ends the partition's pending load. Returns its index in `loads` if it had no "Finished" message.
     fn end(&mut self, partition: i32, time: Option<Time>, outcome: Outcome) -> Option<usize> {
         let pending = self.pending.remove(&partition)?;
+        // A load that never completed was interrupted when the broker resigned or shut down, if it did.
         let (time, outcome) = match pending.stopped {
-            Some(stopped) if outcome != Outcome::Finished => (stopped, Outcome::Interrupted),
+            Some(stopped) if outcome != Outcome::Finished => (stopped.time, Outcome::Interrupted),
             _ => (time, outcome),
         };
 
         // The "Finished" message gave the time of reading. The time to install the ids is added here.
-        if let Some((index, finished)) = pending.finished {
-            let load = &mut self.loads[index];
-            let install_ms = elapsed_ms(finished, time);
+        if let Some(finished) = pending.finished {
+            let load = &mut self.loads[finished.index];
+            let install_ms = elapsed_ms(finished.time, time);
+            let has_completed = outcome == Outcome::Finished;
+            // With a known epoch, in a log that has "Completed" messages, the whole gap belongs to this load. In any
+            // other case the gap counts only if it is short and ends with "Completed".
             let is_paired = self.has_completions && pending.epoch != UNKNOWN_EPOCH;
-            if outcome == Outcome::Finished && (HOUR_MS..HOUR_MS + 60_000).contains(&install_ms) {
+            let is_plausible = has_completed && install_ms < INSTALL_MS_MAX;
+
+            if has_completed && (HOUR_MS..HOUR_MS + 60_000).contains(&install_ms) {
                 // A gap of just over an hour is taken to be the clock's jump at the start of daylight saving time.
                 load.total_ms += install_ms - HOUR_MS;
-            } else if is_paired || outcome == Outcome::Finished && install_ms < INSTALL_MS_MAX {
+            } else if is_paired || is_plausible {
                 load.total_ms += install_ms;
-                load.outcome = if outcome == Outcome::Finished { load.outcome } else { outcome };
+                if !has_completed {
+                    load.outcome = outcome;
+                }
             }
             return None;
         }
@@ -209,7 +243,8 @@ impl Tracker {
         // Without a "Finished" message, only the times of the lines show how long the load ran.
         let start = pending.elected;
         let total_ms = elapsed_ms(pending.elected, time);
-        let wait_ms = pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading).min(total_ms));
+        let wait_ms =
+            pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading.time).min(total_ms));
         let outcome = if start.is_some() { outcome } else { Outcome::Unfinished };
         self.loads.push(Load { partition, start, total_ms, wait_ms, outcome, ..Load::default() });
         Some(self.loads.len() - 1)

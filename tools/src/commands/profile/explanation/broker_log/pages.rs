@@ -14,8 +14,9 @@ pub(super) struct Pages {
     next_tokens: u64,
     /// Whether Elasticsearch says that its search has timed out, or failed on a shard.
     has_failed_search: bool,
-    /// Whether there is a `status` other than that of a complete query, and a list of `results` as in Logs Insights.
+    /// Whether a field `status` has a value that Logs Insights gives a query that is not complete.
     has_unfinished_status: bool,
+    /// Whether there is a list of `results`, as in Logs Insights. Without one, `status` may mean something else.
     has_query_results: bool,
 }
 

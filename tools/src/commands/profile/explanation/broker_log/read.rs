@@ -14,7 +14,7 @@ use super::early_answers::{self, EarlyAnswers};
 use super::entries::{EVENTS_MAX, LogEntry, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
 use super::json::JsonReader;
-use super::loads::{Timed, loads};
+use super::loads::{LoggedLine, Timed, loads};
 use super::pages::Pages;
 use super::records::Records;
 use super::time::Time;
@@ -61,20 +61,22 @@ type Order = Option<Time>;
 struct Reader {
     coordinator: Coordinator,
     log: BrokerLog,
+    /// The events of each broker. The key is `None` for lines that name no broker.
     events: BTreeMap<Option<i32>, Vec<(Order, Timed)>>,
     /// The events so far, to drop duplicates. Kafka writes the same lines to `server.log` and to standard output.
     seen: HashSet<(Option<i32>, Time, Event)>,
+    /// The number of events of all brokers.
     count: usize,
     /// The last time in the files that have no event, and so name no broker.
     quiet_end: Option<Time>,
     /// The brokers that the current file names.
     brokers: BTreeSet<Option<i32>>,
-    /// Set between the first line of a process and its coordinator's start. The inner value is the time of the line
-    /// before, which is the last sign of the previous process.
-    before_start: Option<Option<Time>>,
+    /// The last line of the previous process. It is set from the first line of a new process until that process starts
+    /// its coordinator.
+    before_start: Option<LoggedLine>,
     /// Whether the current file has had the end of a shutdown since its last event.
     has_exited: bool,
-    /// The brokers and last times of the files that end in that way.
+    /// For each file that ends with a completed shutdown, its brokers and the time of its last line in ms.
     exits: BTreeSet<(Option<i32>, i64)>,
 }
 
@@ -107,10 +109,12 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
 /// Returns the entries of a file of text, JSON or CSV, oldest first, and the stamp of its end.
 fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<(Vec<LogEntry>, Stamp)> {
     let mut records = Records::new(pages);
-    let mut json = JsonReader::new(0);
+    let outer_depth = 0;
+    let mut json = JsonReader::new(outer_depth);
     let mut csv: Option<CsvReader> = None;
     lines::each_line(&mut lines::open(path)?, |line| {
-        let is_first = mem::replace(&mut records.line, line.number) == 0;
+        let is_first = records.line == 0;
+        records.line = line.number;
         if is_first && let Some(reader) = CsvReader::of_header(line.text) {
             csv = Some(reader);
             return Ok(());
@@ -144,7 +148,8 @@ fn read_file(
 
     // The cleaner's messages name no broker. They are attributed to one only if the file names no other.
     let brokers: BTreeSet<_> = readers.iter().flat_map(|reader| &reader.brokers).flatten().collect();
-    cleaner.end_file(brokers.first().filter(|_| brokers.len() == 1).map(|broker| **broker));
+    let only_broker = if brokers.len() == 1 { brokers.first().map(|broker| **broker) } else { None };
+    cleaner.end_file(only_broker);
     readers.iter_mut().try_for_each(|reader| reader.end_file(end.order, end.time))
 }
 
@@ -152,14 +157,14 @@ impl Reader {
     /// Takes in a message of the file `path`, if it concerns this coordinator.
     fn add_message(&mut self, message: Message, stamp: Stamp, path: &Path) -> io::Result<()> {
         match message {
-            Message::ProcessStart => self.before_start = Some(stamp.previous),
+            Message::ProcessStart => self.before_start = Some(LoggedLine { time: stamp.previous }),
             Message::ProcessEnd => self.has_exited = true,
             Message::Coordinator { of, broker, event } if of == self.coordinator => {
                 self.has_exited = false;
 
-                // The previous process ended with its last line.
+                // A restart gets the time of the previous process's last line, because that process's loads ended then.
                 let time = match event {
-                    Event::Restarted => self.before_start.take().unwrap_or(stamp.previous),
+                    Event::Restarted => self.before_start.take().map_or(stamp.previous, |line| line.time),
                     _ => stamp.time,
                 };
                 self.brokers.insert(broker);
@@ -174,25 +179,26 @@ impl Reader {
         Ok(())
     }
 
+    /// Records the end of a file. `order` and `time` are those of its last line.
     fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
         // If the file ends during the startup of a new process, the old process is no longer loading.
-        if let Some(at) = self.before_start.take() {
-            self.brokers
-                .clone()
-                .into_iter()
-                .try_for_each(|broker| self.add(broker, order, (at, Event::Restarted)))?;
+        if let Some(last_line) = self.before_start.take() {
+            for broker in self.brokers.clone() {
+                self.add(broker, order, (last_line.time, Event::Restarted))?;
+            }
         }
-        if mem::take(&mut self.has_exited)
-            && let Some(time) = time
-        {
+
+        let has_exited = mem::take(&mut self.has_exited);
+        if has_exited && let Some(time) = time {
             self.exits.extend(self.brokers.iter().map(|broker| (*broker, time.ms)));
         }
         if self.brokers.is_empty() {
             self.quiet_end = self.quiet_end.max(time);
         }
-        mem::take(&mut self.brokers)
-            .into_iter()
-            .try_for_each(|broker| self.add(broker, order, (time, Event::End)))
+        for broker in mem::take(&mut self.brokers) {
+            self.add(broker, order, (time, Event::End))?;
+        }
+        Ok(())
     }
 
     fn finish(self) -> BrokerLog {
@@ -201,25 +207,26 @@ impl Reader {
         for (broker, mut events) in self.events {
             // A file without events can be attributed only if there is a single broker. It then extends that broker's
             // log.
-            events.extend(
-                self.quiet_end.filter(|_| is_one_broker).map(|end| (Some(end), (Some(end), Event::End))),
-            );
+            if is_one_broker && let Some(end) = self.quiet_end {
+                let timed = (Some(end), Event::End);
+                events.push((Some(end), timed));
+            }
             events.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
             let mut events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
             ties::restore_order(&mut events);
 
-            let loader = events.iter().rev().find_map(|(_, event)| match event {
-                Event::Group(GroupEvent {
-                    step: Step::Scheduled(loader) | Step::Finished { loader, .. },
-                    ..
-                }) => Some(*loader),
-                _ => None,
-            });
-            log.loader = loader.or(log.loader);
-            let last_line = events.iter().rev().find_map(|(time, _)| Some((broker, (*time)?.ms)));
-            log.last_line_ms.extend(last_line.filter(|line| !self.exits.contains(line)));
+            log.loader = last_group_loader(&events).or(log.loader);
+            if let Some(last_line) = events.iter().rev().find_map(|(time, _)| *time)
+                && !self.exits.contains(&(broker, last_line.ms))
+            {
+                log.last_line_ms.insert(broker, last_line.ms);
+            }
             log.early_answers.extend(early_answers::find(broker, &events));
-            let loads = self.coordinator.choose::<fn(&[Timed]) -> _>(loads, group_loads::loads)(&events);
+
+            let loads = match self.coordinator {
+                Coordinator::Transaction => loads(&events),
+                Coordinator::Group => group_loads::loads(&events),
+            };
             log.windows.extend(windows(self.coordinator, broker, loads));
         }
         log.windows.cold_sort_by_key(|window| window.start_ms);
@@ -228,10 +235,24 @@ impl Reader {
 
     /// Adds an event, unless it is a duplicate. An event without a time is always added.
     fn add(&mut self, broker: Option<i32>, order: Order, (time, event): Timed) -> io::Result<()> {
-        if time.is_none_or(|time| self.seen.insert((broker, time, event))) {
+        let is_new = match time {
+            Some(time) => self.seen.insert((broker, time, event)),
+            None => true,
+        };
+        if is_new {
             self.events.entry(broker).or_default().push((order, (time, event)));
             self.count += 1;
         }
         if self.count > EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
     }
+}
+
+/// The version of Kafka's loader in the last event that shows one. Only the group coordinator's events do.
+fn last_group_loader(events: &[Timed]) -> Option<Loader> {
+    events.iter().rev().find_map(|(_, event)| match event {
+        Event::Group(GroupEvent {
+            step: Step::Scheduled(loader) | Step::Finished { loader, .. }, ..
+        }) => Some(*loader),
+        _ => None,
+    })
 }

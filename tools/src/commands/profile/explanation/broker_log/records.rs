@@ -1,6 +1,7 @@
 //! Finds the log lines and their times in the fields of JSON and CSV records, without knowing the schema.
 //!
-//! Any string may be a line. A line without a time in its text gets that of the innermost record around it that has one:
+//! Any string may be a line. A line without a time in its text gets that of the innermost record around it that has
+//! one:
 //!
 //! | record | written by |
 //! |---|---|
@@ -9,6 +10,9 @@
 //! | `{"instant": {"epochSecond": TIME}, "message": LINE}` | Log4j's JsonLayout |
 //! | `[TIME, LINE]` in an array | Loki, and the SQL of Elasticsearch |
 //! | `[{"field": "@timestamp", "value": TIME}, {"field": "@message", "value": LINE}]` | CloudWatch Logs Insights |
+//!
+//! Here a *record* is a JSON object, a JSON array or a CSV row. An *entry* is a line of the broker that `Entries` has
+//! kept, such as one about a load. A record can have several times, and the one with the lowest *rank* is used.
 //!
 //! Only the records that are still open are kept, so memory depends on the nesting and not on the size of a file.
 
@@ -35,8 +39,12 @@ const TIME_KEYS: [&str; 12] = [
     "date",
     "instant",
 ];
+/// The rank of a time that no other time replaces.
+const BEST_RANK: usize = 0;
 /// A date under any other name counts only if its record has none of the [`TIME_KEYS`].
 const OTHER_DATE_RANK: usize = TIME_KEYS.len();
+/// A record about one line has that line at most twice: whole, and as a bare message.
+const LINE_COPIES_MAX: usize = 2;
 /// Fields of Log4j's JsonLayout.
 const LOG4J_KEYS: [&str; 3] = ["loggerFqcn", "instant", "timeMillis"];
 
@@ -60,7 +68,9 @@ struct OpenRecord {
     named_rank: Option<usize>,
     /// The number of entries before the record.
     first_entry: usize,
+    /// The number of records directly inside this one that have ended.
     children: u64,
+    /// Whether a record inside this one, at any depth, has a time of its own.
     has_dated_child: bool,
 }
 
@@ -72,7 +82,8 @@ pub(super) struct Records<'a> {
     open: Vec<OpenRecord>,
     /// The number of the file's line that is being read.
     pub(super) line: u64,
-    /// Whether the outermost array has Log4j's records. With `complete="true"`, it stays open while the broker runs.
+    /// Whether the outermost array has Log4j's records. If Log4j's layout has `complete="true"`, that array stays open
+    /// while the broker runs.
     is_log4j_array: bool,
 }
 
@@ -94,9 +105,10 @@ impl<'a> Records<'a> {
         self.open.last().is_some_and(|record| record.container == Container::Object)
     }
 
-    /// The open lists of records, without one that a broker may still be writing.
+    /// The open arrays that contain records. Log4j's own array is left out, because a broker may still be writing it.
     fn open_lists(&self) -> impl Iterator<Item = &OpenRecord> {
-        let records = self.open.iter().skip(usize::from(self.is_log4j_array));
+        let skipped = if self.is_log4j_array { 1 } else { 0 };
+        let records = self.open.iter().skip(skipped);
         records.filter(|record| record.container == Container::Array && record.children > 0)
     }
 
@@ -137,6 +149,7 @@ impl<'a> Records<'a> {
 
     /// Starts a field of the innermost record.
     pub(super) fn key(&mut self, key: &str) -> io::Result<()> {
+        // At depth 2, the field belongs to a record directly inside the outermost one.
         self.is_log4j_array |= self.open.len() == 2 && LOG4J_KEYS.contains(&key);
 
         let is_name = key.len() <= FIELD_BYTES_MAX;
@@ -166,7 +179,8 @@ impl<'a> Records<'a> {
             Container::Object => {
                 time_rank(&record.key).or_else(|| Time::of_date(value).map(|_| OTHER_DATE_RANK))
             }
-            Container::Array if is_row => Some(0),
+            // A row like Loki's `[TIME, LINE]` has no names, so its first time is taken.
+            Container::Array if is_row => Some(BEST_RANK),
             Container::Array => time_rank(outer_key),
         };
         if let Some(rank) = rank {
@@ -185,6 +199,8 @@ impl<'a> Records<'a> {
         for line in text.split(['\n', '\r']).filter(|line| !line.is_empty()) {
             self.entries.add_text(line, self.line)?;
         }
+
+        // Lines inside an array are a list of search results, whose order means nothing.
         if self.entries.count() > before {
             self.entries.is_search_result |=
                 self.open.iter().any(|record| record.container == Container::Array);
@@ -217,15 +233,17 @@ impl<'a> Records<'a> {
             time = Time { ms: time.ms + i64::from(nanos) / 1_000_000, is_coarse: false };
         }
 
-        // A record has its line at most twice. Another date around more lines is that of the export.
+        // A date under an unknown name may be that of the whole export. It is ignored if the record has more entries
+        // than a single line would give.
         let is_other_date = rank >= OTHER_DATE_RANK;
         let entries = self.entries.count() - record.first_entry;
-        if is_other_date && entries > 2 {
+        if is_other_date && entries > LINE_COPIES_MAX {
             return;
         }
 
         if let Some(parent) = parent {
-            // Metadata can have dates too, so any date of the parent itself is better.
+            // A record with such a date and no entries is metadata of its parent. The parent gets the date with a worse
+            // rank, so that any date of its own wins.
             if is_other_date && entries == 0 && parent.container == Container::Object {
                 return parent.offer_time(rank + 1, time);
             }
@@ -235,7 +253,9 @@ impl<'a> Records<'a> {
             }
             parent.has_dated_child = true;
         }
-        self.entries.add_record_time(time, record.first_entry, !record.has_dated_child);
+        // A record that contains dated records wraps several lines, and is not a line itself.
+        let is_line = !record.has_dated_child;
+        self.entries.add_record_time(time, record.first_entry, is_line);
     }
 }
 

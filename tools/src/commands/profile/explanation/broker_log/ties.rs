@@ -23,7 +23,8 @@ pub(super) fn restore_order(events: &mut [Timed]) {
             tied.reverse();
             // Events without a time all compare as tied, so this run may span the whole log. Sorting it by stage would
             // mix different loads. Only a run that has a time is therefore sorted.
-            if tied[0].0.is_some() {
+            let (time, _) = tied[0];
+            if time.is_some() {
                 tied.cold_sort_by_key(|(_, event)| stage(*event));
             }
         }
@@ -33,17 +34,20 @@ pub(super) fn restore_order(events: &mut [Timed]) {
 /// Whether no broker can have written the events in this order, because the steps of some load are out of sequence.
 fn is_impossible(events: &[Timed]) -> bool {
     let mut last_of_partition = BTreeMap::new();
-    let has_swapped_steps = events.iter().any(|&(_, event)| {
-        let earlier = partition(event).and_then(|partition| last_of_partition.insert(partition, event));
-        earlier.is_some_and(|earlier| is_swapped(earlier, event))
-    });
+    for &(_, event) in events {
+        let Some(partition) = partition(event) else { continue };
+        let earlier = last_of_partition.insert(partition, event);
+        if earlier.is_some_and(|earlier| is_swapped(earlier, event)) {
+            return true;
+        }
+    }
 
     // A failure names no partition, so the test above misses it. Kafka logs a failure after a load's "Loading" and
     // before its "Finished". It therefore cannot directly follow a "Finished" or "Completed".
     let is_late_failure = |pair: &[Timed]| {
         matches!(pair, [(Some(_), Event::Finished { .. } | Event::Completed { .. }), (_, Event::Failed)])
     };
-    has_swapped_steps || events.windows(2).any(is_late_failure)
+    events.windows(2).any(is_late_failure)
 }
 
 /// Whether `second` cannot directly follow `first`, given that both are events of one partition at the same time.

@@ -52,7 +52,8 @@ fn fraction(text: &str) -> Option<i64> {
     Some(millis.parse::<i64>().ok()? * 10_i64.pow(3 - millis.len() as u32))
 }
 
-/// Reads a Unix time in seconds, ms, µs or ns.
+/// Reads a Unix time in seconds, ms, µs or ns. In each unit, the first ten digits are the seconds. The milliseconds are
+/// the next three digits, or else a fraction.
 fn unix(text: &str) -> Option<Time> {
     let (whole, rest) = digits(text);
     let seconds = whole.get(..10)?.parse::<i64>().ok()?;
@@ -73,16 +74,16 @@ fn civil(text: &str) -> Option<Time> {
     let mut rest = text;
     // Takes the next field, which is digits or a month's name, and the one of `separators` that must follow it.
     let mut next = |separators: &[char]| {
-        let is_month = |month: &&str| rest.starts_with(month);
-        let (field, tail) =
-            MONTHS.into_iter().find(is_month).map_or_else(|| digits(rest), |_| rest.split_at(3));
+        let starts_with_month = MONTHS.iter().any(|month| rest.starts_with(*month));
+        let (field, tail) = if starts_with_month { rest.split_at(3) } else { digits(rest) };
         rest = if separators.is_empty() { tail } else { tail.strip_prefix(separators)? };
         Some(field)
     };
     let first = next(&['-', '/', ' '])?;
     let month = next(&['-', '/', ' '])?;
     let third = next(&[' ', 'T', ':'])?;
-    let clock = [next(&[':'])?, next(&[':'])?, next(&[])?].map(|field| field.parse::<i8>().ok());
+    let [hour, minute, second] =
+        [next(&[':'])?, next(&[':'])?, next(&[])?].map(|field| field.parse::<i8>().ok());
 
     // A date with the name of its month starts with the day.
     let (year, month, day) = match MONTHS.iter().position(|name| *name == month) {
@@ -96,7 +97,7 @@ fn civil(text: &str) -> Option<Time> {
     };
     let year = century + year.parse::<i16>().ok()?;
 
-    let time = DateTime::new(year, month, day.parse().ok()?, clock[0]?, clock[1]?, clock[2]?, 0).ok()?;
+    let time = DateTime::new(year, month, day.parse().ok()?, hour?, minute?, second?, 0).ok()?;
     let seconds = time.duration_since(date(1970, 1, 1).into()).as_secs();
     let millis = fraction(rest);
     Some(Time { ms: seconds * 1000 + millis.unwrap_or(0), is_coarse: millis.is_none() })

@@ -1,7 +1,7 @@
 //! A summary of the times of all lines in a file, whose size does not grow with their number.
 //!
-//! Lines that are not about a load still matter in three ways: they show the file's order, its end, and the last sign of life
-//! of a process that crashed during a load.
+//! Lines that are not about a load still matter in three ways: they show the file's order, its end, and the last sign
+//! of life of a process that crashed during a load.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -29,9 +29,11 @@ pub(super) struct Stamp {
 pub(super) struct Timeline {
     /// The stamp of the last line.
     pub(super) last: Stamp,
+    /// The number of lines whose time is later than that of the line before, and the number whose time is earlier.
     steps_forward: u64,
     steps_back: u64,
-    /// The latest time in each interval that has a line. An interval's number is a time in ms, shifted by `interval_bits`.
+    /// The latest time in each interval that has a line. An interval's number is a time in ms, shifted by
+    /// `interval_bits`.
     intervals: BTreeMap<i64, Time>,
     interval_bits: u32,
 }
@@ -43,8 +45,11 @@ impl Timeline {
         self.last = Stamp { time: time.or(previous), previous, order: time.max(self.last.order) };
 
         if let Some(time) = time.filter(|time| Some(*time) != previous) {
-            self.steps_forward += u64::from(previous.is_some_and(|previous| previous.ms < time.ms));
-            self.steps_back += u64::from(previous.is_some_and(|previous| previous.ms > time.ms));
+            match previous {
+                Some(previous) if previous.ms < time.ms => self.steps_forward += 1,
+                Some(previous) if previous.ms > time.ms => self.steps_back += 1,
+                _ => {}
+            }
             self.remember(time);
             while self.intervals.len() > INTERVALS_MAX {
                 self.interval_bits += 1;

@@ -10,6 +10,11 @@ use super::loads::{Load, Outcome, elapsed_ms};
 use crate::input::coordinator::Coordinator;
 use crate::output::text::utc;
 
+/// Kafka can finish a load before the next election arrives. A gap of up to this length does not end a window.
+const GAP_MS_MAX: i64 = 100;
+/// Replaces `GAP_MS_MAX` if the log's times have only whole seconds.
+const COARSE_GAP_MS_MAX: i64 = 1100;
+
 /// A period in which a broker was loading at least one partition.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -82,11 +87,10 @@ impl Lockout {
         let mut open = BTreeMap::new();
         let mut ended = Vec::new();
         for window in windows {
-            for load in window
-                .partitions
-                .iter()
-                .filter(|load| matches!(load.outcome, Outcome::Finished | Outcome::Ignored))
-            {
+            for load in &window.partitions {
+                if !matches!(load.outcome, Outcome::Finished | Outcome::Ignored) {
+                    continue;
+                }
                 let partition = load.partition;
                 let start = window.start_ms.map(|ms| ms as f64 / 1e3 + load.start_seconds);
                 if load.failed {
@@ -101,6 +105,7 @@ impl Lockout {
             }
         }
 
+        // A lockout without an end counts as the longest.
         let length = |lockout: &Self| lockout.seconds.unwrap_or(f64::INFINITY);
         ended
             .into_iter()
@@ -112,23 +117,26 @@ impl Lockout {
 /// Returns the windows of one broker, by start time.
 pub(super) fn windows(topic: Coordinator, broker: Option<i32>, mut loads: Vec<Load>) -> Vec<Window> {
     loads.cold_sort_by_key(|load| load.start.map(|start| start.ms));
+    // The latest end of any load so far. `chunk_by_mut` visits the pairs of neighbours in order, and so keeps it
+    // current.
     let mut end_ms = i64::MIN;
-    let overlap = |a: &Load, b: &Load| match (a.start, b.start) {
+    let is_same_window = |a: &Load, b: &Load| match (a.start, b.start) {
         (Some(a_start), Some(b_start)) => {
             end_ms = end_ms.max(a_start.ms + a.total_ms);
-            // Kafka can finish a load before the next election arrives. Such a short gap does not end the window.
-            b_start.ms <= end_ms + if b_start.is_coarse { 1100 } else { 100 }
+            let gap_ms_max = if b_start.is_coarse { COARSE_GAP_MS_MAX } else { GAP_MS_MAX };
+            b_start.ms <= end_ms + gap_ms_max
         }
         // Without times, a long wait in the queue shows that a load followed the previous one.
         (None, None) => a.partition != b.partition && b.wait_ms >= a.total_ms / 2,
         _ => false,
     };
-    loads.chunk_by_mut(overlap).map(|loads| window(topic, broker, loads)).collect()
+    loads.chunk_by_mut(is_same_window).map(|loads| window(topic, broker, loads)).collect()
 }
 
 /// Builds one window from overlapping loads, which are sorted by start time.
 fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window {
     let start = loads[0].start;
+    // `delay` is the time from the window's start to a load's election. Loads are sorted by when they left the queue.
     let delay = |load: &Load| elapsed_ms(start, load.start);
     loads.cold_sort_by_key(|load| (delay(load) + load.wait_ms, delay(load) + load.total_ms));
 
