@@ -1,5 +1,11 @@
 //! The action for each cause of a long load: its steps and commands, its preconditions, and when it takes effect.
 //!
+//! A step's precondition is passed to `only_if` as a clause. It is printed as "First check that CLAUSE.", and any
+//! further one as "Also check that CLAUSE.". A clause can therefore continue with ", and that".
+//!
+//! A *mirror* is a copy of the log that was fetched from a live cluster. Unlike a broker's directories, it does not
+//! show the segment boundaries.
+//!
 //! The deep tests, which `.ci/deep` runs, apply every action to a real broker. No action lowers `segment.bytes`,
 //! because Kafka refuses a batch of tombstones or a follower's fetch that exceeds a segment; see
 //! [`Settings::oversized_append`].
@@ -21,13 +27,15 @@ pub(crate) const SEGMENT_MS: [u64; 2] = [600_000, 60_000];
 /// `max.compaction.lag.ms` as a multiple of `segment.ms`. It bounds the number of small segments, each of which has
 /// memory-mapped indexes.
 const SEGMENTS_UNCLEANED_MAX: u64 = 6;
+/// The advised `min.cleanable.dirty.ratio`.
 const DIRTY_RATIO: f64 = 0.1;
 /// The advised rate of a cleaner that is throttled too much.
 const CLEANER_BYTES_PER_SECOND: u64 = 50 << 20;
+/// The advised `delete.retention.ms`.
 const DELETE_RETENTION_MS: u64 = 3_600_000;
 
-/// The command that finds a cleaner's error. The release decides which of the two files has the message, and the cause
-/// is on the line after it.
+/// The command that finds a cleaner's error. Kafka's version decides which of the two files has the message. The cause
+/// is on the line after the message.
 const CLEANER_ERRORS: &str = "grep -E -A1 'log-cleaner-thread.*(Error|uncleanable)|cleaner.enable = false' server.log* log-cleaner.log*";
 
 // The conditions that several steps have.
@@ -35,6 +43,7 @@ const CLEANER_RUNS: &str = "the log cleaner is running on every broker";
 const REPLICAS_KEEP_UP: &str = "no replica or mirror is more than an hour behind, or it can miss tombstones and transaction markers, and keep a wrong state";
 const COMMITS_IN_TIME: &str = "the commit interval stays well below the producers' transaction.timeout.ms";
 
+/// The end of a sentence about when an action takes effect, as in "Without a restart, once each partition has had…".
 const AFTER_ROLL: &str =
     "once each partition has had a write, which rolls its segment, and a compaction pass";
 const TOMBSTONES_STAY: &str =
@@ -109,13 +118,17 @@ impl Advisor<'_> {
             ),
             (Reach::Tombstones, "delete.retention.ms", DELETE_RETENTION_MS as f64),
         ];
-        let limits = limits.into_iter().filter(|(needed, ..)| *needed <= reach);
-        // This is `None` if the current value is unknown, and the setting is then changed too.
-        let is_above = |name, limit| self.settings.topic_max(name).map(|value| value > limit);
-        let missing = limits.filter(|&(_, name, limit)| is_above(name, limit) != Some(false));
-        let mut changes: Vec<_> = missing.map(|(_, name, limit)| format!("{name}={limit}")).collect();
+        // A setting whose current value is unknown is changed too.
+        let may_exceed =
+            |name: &str, limit: f64| self.settings.topic_max(name).is_none_or(|value| value > limit);
+        let mut changes = Vec::new();
+        for (needed_from, name, limit) in limits {
+            if reach >= needed_from && may_exceed(name, limit) {
+                changes.push(format!("{name}={limit}"));
+            }
+        }
         // Kafka refuses a maximum lag below the minimum, which a broker-wide default may have raised.
-        if is_above("min.compaction.lag.ms", 0.0) != Some(false) {
+        if may_exceed("min.compaction.lag.ms", 0.0) {
             changes.push("min.compaction.lag.ms=0".to_owned());
         }
         if self.settings.policy_without_compaction().is_some()
@@ -137,8 +150,10 @@ impl Advisor<'_> {
         Step::run(text, self.alter_topic(&changes.join(",")))
     }
 
-    /// The step that has the closed segments compacted. A mirror does not show which records are in closed segments, so
-    /// for a mirror the step also rolls the active segment. Only then can its result be predicted.
+    /// The step that has the closed segments compacted.
+    ///
+    /// A mirror does not show which records are in closed segments, so the result of compacting only those cannot be
+    /// predicted. For a mirror, the step therefore also rolls the active segment.
     fn compact_closed(&self) -> Step {
         self.tighten_settings(if self.has_directories { Reach::ClosedSegments } else { Reach::ActiveSegment })
     }
@@ -151,6 +166,7 @@ impl Advisor<'_> {
         Step::run(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
     }
 
+    /// The action for state that a coordinator holds only in memory, because its log has lost the records.
     pub(crate) fn save_state(&self, lost: &LostStart) -> Action {
         Action::new(
             with_caution(lost.steps(self.tools).iter().map(sentence).collect(), lost.caution()),
@@ -159,6 +175,7 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for a `cleanup.policy` that includes `delete`.
     pub(crate) fn stop_retention(&self) -> Action {
         Action::new(
             [sentence(&self.tools.stop_retention(self.topic)).only_if(CLEANER_RUNS)],
@@ -171,8 +188,9 @@ impl Advisor<'_> {
     /// rolling restart would make the broker take over the partition and load the large replica.
     pub(crate) fn oversized_replica(&self, broker: &str, is_cleaner_off: bool) -> Action {
         let mut steps = Vec::new();
-        let mut restart = format!("Enable the cleaner of {broker}, and restart only that broker.");
-        if !is_cleaner_off {
+        let restart_text = if is_cleaner_off {
+            format!("Enable the cleaner of {broker}, and restart only that broker.")
+        } else {
             let wait = "Wait for a compaction pass, which takes minutes or, for hundreds of GB, hours. Then profile again, \
                         and go on only if the replica has not shrunk.";
             let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
@@ -182,11 +200,11 @@ impl Advisor<'_> {
                 CLEANER_ERRORS,
             ));
             steps.push(Step::run("Check its log directories for corruption, and apply the remedy.", verify));
-            restart = format!(
+            format!(
                 "If the cleaner of {broker} is off or has failed, enable it and restart only that broker."
-            );
-        }
-        let restart = Step { text: restart, ..self.enable_cleaner() }
+            )
+        };
+        let restart = Step { text: restart_text, ..self.enable_cleaner() }
             .only_if("no other broker has an oversized replica too, or the restart can make that one the leader")
             .only_if(
                 "auto.leader.rebalance.enable is off. Otherwise this broker takes back its preferred partitions within \
@@ -204,12 +222,15 @@ impl Advisor<'_> {
     }
 
     fn enable_cleaner(&self) -> Step {
-        match self.settings.brokers_with("log.cleaner.threads", "0").next() {
-            Some(_) => Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1"),
-            None => Self::configure_brokers("log.cleaner.enable=true"),
+        let lacks_threads = self.settings.brokers_with("log.cleaner.threads", "0").next().is_some();
+        if lacks_threads {
+            Self::configure_brokers("log.cleaner.enable=true log.cleaner.threads=1")
+        } else {
+            Self::configure_brokers("log.cleaner.enable=true")
         }
     }
 
+    /// The action for a cleaner that is off, dead or stuck.
     pub(crate) fn stalled_cleaner(&self) -> Action {
         if !self.settings.brokers_without_cleaner().is_empty() {
             let enable = self.enable_cleaner().only_if("every other compacted topic may be compacted too");
@@ -228,7 +249,7 @@ impl Advisor<'_> {
 
     /// The action for overdue compaction when the topic's settings are unknown. It overrides the settings first,
     /// because that needs no restart and does no harm if they were not the cause.
-    pub(crate) fn idle_cleaner(&self) -> Action {
+    pub(crate) fn unexplained_cleaner_delay(&self) -> Action {
         let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
                       cleaner's error, or for the setting that turns it off.";
         Self::revive_cleaner(
@@ -258,6 +279,7 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for a cleaner whose I/O limit is too low.
     pub(crate) fn throttled_cleaner(&self) -> Action {
         let raise = Step::run(
             "Raise the cleaner's limit on every broker.",
@@ -278,12 +300,14 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for a cleaner that works, but that the topic's settings let compact too late.
     pub(crate) fn lagging_cleaner(&self) -> Action {
         let effect = "With the cleaner's next pass, which starts within 15 s if it is idle. If it is always busy, raise \
                       log.cleaner.threads or log.cleaner.io.max.bytes.per.second.";
         Action::new([self.compact_closed().only_if(CLEANER_RUNS)], Delay::Minutes, effect)
     }
 
+    /// The action for superseded records in the active segments, which the cleaner never compacts.
     pub(crate) fn active_segment(&self) -> Action {
         Action::new(
             [self.compact(Reach::ActiveSegment)],
@@ -292,7 +316,10 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for tombstones and transaction markers that remain in the log.
     pub(crate) fn tombstones(&self) -> Action {
+        // Kafka fixes a tombstone's deletion time in the first compaction pass that sees it. A lower
+        // delete.retention.ms therefore applies only to tombstones that have not had that pass yet.
         let effect = format!(
             "Not at once. A tombstone's delete.retention.ms starts {AFTER_ROLL}; one that has had that pass keeps its \
              earlier deadline. {TOMBSTONES_STAY}"
@@ -300,6 +327,7 @@ impl Advisor<'_> {
         Action::new([self.compact(Reach::Tombstones)], Delay::Hours, effect)
     }
 
+    /// The action for transactional ids that have been unused for longer than `expiration`.
     pub(crate) fn expired_ids(&self, expiration: Duration) -> Action {
         // A broker does not start with a value outside this range.
         let ms = expiration.as_millis().clamp(1, i32::MAX as u128);
@@ -314,6 +342,8 @@ impl Advisor<'_> {
             "grep 'Failed to remove expired transactionalId' server.log",
         );
 
+        // `restart` is the first item, if any, of the list in `effect`: "It takes the rolling restart, then the hourly
+        // expiry check, a segment roll and a compaction pass."
         let (steps, delay, restart) = match self.settings.id_expiration() {
             Some(current) if current <= expiration => (vec![check], Delay::Hours, ""),
             Some(_) => (vec![configure], Delay::HoursAfterRestart, "the rolling restart, then "),
@@ -333,6 +363,7 @@ impl Advisor<'_> {
         Action::new(steps.into_iter().chain([self.compact(Reach::Tombstones)]), delay, effect)
     }
 
+    /// The action for an application that keeps creating transactional ids. `group` has the ids that share its pattern.
     pub(crate) fn id_explosion(&self, group: &Group, expiration: Duration) -> Action {
         let flink = "in Flink, the checkpoint interval plus the longest restart stays well below transaction.timeout.ms, \
                      which transaction.max.timeout.ms limits. Otherwise Kafka aborts the pending transactions, and their \
@@ -349,6 +380,8 @@ impl Advisor<'_> {
             ).only_if(flink),
             self.compact(Reach::Tombstones),
         ];
+        // The last clause is about this report. It counts an id as expired only once Kafka's hourly check should have
+        // removed it, so `--id-expiration` does not show the saving for younger ids.
         let effect = format!(
             "Not at once. The old ids expire {} after their last use, and then need a segment roll and a compaction \
              pass. {TOMBSTONES_STAY} A lower transactional.id.expiration.ms gives the same saving sooner; \
@@ -358,10 +391,12 @@ impl Advisor<'_> {
         Action::new(steps, Delay::After(expiration), effect)
     }
 
+    /// The command that prints all records of a transactional id.
     fn history(&self, id: &str) -> CommandLine {
         self.redrive("describe").option("--transactional-id", id).arg("--history")
     }
 
+    /// The action for a few partitions that take most of the load time. `busiest` is a transactional id.
     pub(crate) fn partition_skew(&self, busiest: &str) -> Action {
         let steps = [
             Step::run("Find the busiest producer from the topics that it writes.", self.history(busiest)),
@@ -376,6 +411,9 @@ impl Advisor<'_> {
         Action::new(steps, Delay::ApplicationChange, effect)
     }
 
+    /// The action for transactions that span very many partitions. Each record of a transaction lists all its
+    /// partitions so far. `widest` is a transactional id, and `narrow` is the number of partitions that the saving
+    /// assumes.
     pub(crate) fn wide_transactions(&self, widest: &str, narrow: u64) -> Action {
         let steps = [
             Step::run("Find the producer from the topics that it writes.", self.history(widest)),
@@ -392,6 +430,8 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for open transactions that stop the cleaner in `__consumer_offsets`. `owners` has the transactional
+    /// id of each producer for which it is known.
     pub(crate) fn blocked_cleaner(&self, blocking: &[OpenCommit], owners: &Owners) -> Action {
         let Self { connection, topic, .. } = *self;
         let check = Step::run(
@@ -400,25 +440,30 @@ impl Advisor<'_> {
         );
         let discards =
             "its group can process some records again, because an abort discards the transaction's offsets";
-        let aborts = blocking.iter().flat_map(|&OpenCommit { partition, producer_id, first_offset, overdue, .. }| {
+        let mut steps = vec![check];
+        for &OpenCommit { partition, producer_id, first_offset, overdue, .. } in blocking {
             // A transaction that is not overdue is ended through its coordinator, if its id is known. A marker that the
             // coordinator did not write would split a transaction that the coordinator goes on to commit.
-            if let Some(owner) = owners.get(&producer_id).filter(|_| !overdue) {
-                let mut steps: Vec<_> = self.tools.end_running(&owner.id).iter().map(sentence).collect();
-                let abort = steps.pop().map(|step| step.only_if(discards));
-                steps.extend(abort);
-                return steps;
+            if !overdue && let Some(owner) = owners.get(&producer_id) {
+                let mut choices: Vec<_> = self.tools.end_running(&owner.id).iter().map(sentence).collect();
+                // The last of these choices is the abort.
+                if let Some(abort) = choices.pop() {
+                    choices.push(abort.only_if(discards));
+                }
+                steps.extend(choices);
+            } else {
+                let text = format!(
+                    "If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."
+                );
+                let command = format!(
+                    "kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"
+                );
+                steps.push(Step::run(text, command).only_if(discards));
             }
-            vec![Step::run(
-                format!("If it reports producer {producer_id} as hanging in partition {partition}, abort its transaction."),
-                format!("kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"),
-            ).only_if(discards)]
-        });
-        Action::new(
-            [check].into_iter().chain(aborts).chain([self.compact(Reach::ActiveSegment)]),
-            Delay::Minutes,
-            format!("Without a restart, after the abort, and {AFTER_ROLL}."),
-        )
+        }
+        steps.push(self.compact(Reach::ActiveSegment));
+
+        Action::new(steps, Delay::Minutes, format!("Without a restart, after the abort, and {AFTER_ROLL}."))
     }
 
     pub(crate) fn frequent_commits(&self, busiest: &str) -> Action {
@@ -469,7 +514,8 @@ impl Advisor<'_> {
     /// The action that deletes abandoned groups. It starts with a fresh copy of the log, because a group may have
     /// returned since the profiled copy was made. `group_bytes` is the size of the largest group's tombstones.
     pub(crate) fn abandoned_groups(&self, group_bytes: usize) -> Action {
-        // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large.
+        // Kafka writes the tombstones of one request as one batch, and deletes nothing if that is too large. Each
+        // request therefore names only as many groups as fill half of the largest batch.
         let batch_bytes =
             self.settings.topic_min("max.message.bytes").map_or(1 << 20, |bytes| bytes as usize);
         let groups_max = (batch_bytes / 2 / group_bytes).clamp(1, 1000);
@@ -496,6 +542,8 @@ impl Advisor<'_> {
                 ),
             )
             .only_if(
+                // Two kinds of group only look abandoned: that of a job that runs rarely, and that of a consumer that
+                // calls assign(), because such a consumer never joins its group.
                 "the groups will not return, as a weekly job does, and that no consumer uses them with assign(), which \
                  makes it no member. A deleted group starts at auto.offset.reset, so it skips or repeats records",
             ),
@@ -534,6 +582,7 @@ impl Advisor<'_> {
         )
     }
 
+    /// The action for a `segment.bytes` below `append_bytes`, the size of the largest batch that Kafka may append.
     pub(crate) fn small_segments(&self, append_bytes: u64) -> Action {
         let bytes = SEGMENT_BYTES.max(append_bytes.saturating_mul(2)).min(i32::MAX as u64);
         Action::new(

@@ -24,8 +24,10 @@ pub(crate) struct Cluster<'a> {
     pub(crate) facts: &'a Facts,
     pub(crate) lost_start: Option<&'a LostStart>,
     pub(crate) owners: &'a Owners,
+    /// The loads that the broker logs show.
     pub(crate) observed: ObservedWindows<'a>,
     pub(crate) cleaner: &'a CleanerFaults,
+    /// The size of a broker's heap in bytes.
     pub(crate) heap: Option<u64>,
     pub(crate) id_expiration: Duration,
     pub(crate) max_window: Option<Duration>,
@@ -41,9 +43,10 @@ pub(crate) struct Analysis {
     now_ms: i64,
     #[serde(skip)]
     pub(crate) clock: Clock,
+    /// Whether the window is worth shortening.
     #[serde(skip)]
     pub(crate) is_long: bool,
-    /// A notice that the log's first records were deleted. It is set only if the next load loses no state by that.
+    /// A notice that the log's first records were deleted. It is set only if the next load would still lose no state.
     #[serde(skip)]
     pub(crate) harmless_loss: Option<String>,
     #[serde(skip)]
@@ -61,6 +64,8 @@ pub(crate) fn is_long(seconds: f64, max_window: Option<Duration>) -> bool {
 impl Analysis {
     pub(crate) fn new(scans: &[Scan], loader: Loader, cluster: &Cluster<'_>) -> Self {
         let &Cluster { observed, heap, id_expiration, clock, .. } = cluster;
+        // The model is first run with a factor of 1. The loads in a broker log, if there are any, then give the real
+        // one.
         let mut model = Model { loader, factor: 1.0, heap };
         let calibration = (!observed.all.is_empty()).then(|| {
             let window_seconds = Brokers::new(model, scans, cluster.facts).window(|scan| scan.work);
@@ -111,7 +116,10 @@ impl Analysis {
     /// sooner than the first finding's.
     pub(crate) fn quicker_fix(&self) -> Option<usize> {
         // If the load runs out of heap, it never finishes, so a fix that only shortens it is of no use.
-        let first = self.findings.first().filter(|_| !self.kafka.is_heap_exceeded())?;
+        if self.kafka.is_heap_exceeded() {
+            return None;
+        }
+        let first = self.findings.first()?;
         let helps = |finding: &Finding| finding.saving_seconds >= SAVING_MIN * self.kafka.window.seconds;
         let helpful = self.findings.iter().enumerate().filter(|(_, finding)| helps(finding));
         let (index, quickest) = helpful.min_by_key(|(_, finding)| finding.action.delay)?;

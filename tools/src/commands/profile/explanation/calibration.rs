@@ -1,9 +1,10 @@
 //! Calibrates the model of Kafka's load time, by comparing it with the loads in a broker log. The result is a factor on
 //! the modelled time, which accounts for that broker's hardware.
 //!
-//! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records. Loads are
-//! therefore used only where the partition appears to be much the same now. The same ids can have far more or far fewer
-//! records, so a load without a record count is also checked against the log's timestamps and signs of compaction.
+//! A load in the broker log read the partition as it was then, and Kafka logs at most its number of ids or records.
+//! Loads are therefore used only where the partition appears to be much the same now. The same ids can have far more or
+//! far fewer records, so a load without a record count is also checked against the log's timestamps and signs of
+//! compaction.
 //!
 //! A window is a broker's time to load all its partitions, and the logged loads may cover only a part of it. That part
 //! gets the measured factor. For the other partitions, the loads are only a sample, and early ones are from a JVM that
@@ -38,7 +39,7 @@ const RECENT_MS: u64 = 86_400_000;
 /// Shorter loads are mostly noise.
 const SECONDS_MIN: f64 = 0.5;
 
-/// A partition is similar if its size differs by at most this share.
+/// A partition is similar to the one that a load read if its size differs by at most this share.
 const CHANGE_MAX: f64 = 0.25;
 /// The largest factor for a log that may have been compacted since the load. The model's own error explains that much.
 const COMPACTED_FACTOR_MAX: f64 = 5.0;
@@ -46,6 +47,9 @@ const COMPACTED_FACTOR_MAX: f64 = 5.0;
 const FACTOR_MAX: f64 = 50.0;
 /// Replaces `FACTOR_MAX` for a load that is not recent.
 const OLD_FACTOR_MAX: f64 = 20.0;
+/// The smallest factor for a recent load, and for one that is not recent.
+const FACTOR_MIN: f64 = 0.2;
+const OLD_FACTOR_MIN: f64 = 0.4;
 
 /// The result of comparing the model with observed loads.
 #[derive(Clone, Debug, Serialize)]
@@ -64,7 +68,7 @@ pub(crate) struct Calibration {
 #[derive(Clone, Copy)]
 pub(crate) struct ObservedWindows<'a> {
     pub(crate) all: &'a [Window],
-    /// The indexes of the windows that are still open.
+    /// The indexes of the windows that are still open, which means that the broker is still loading.
     pub(crate) open: &'a [usize],
 }
 
@@ -76,7 +80,7 @@ struct Comparison {
     is_recent: bool,
     /// Whether the log may have been much smaller at the time.
     may_have_grown: bool,
-    /// Whether it may have been much larger.
+    /// Whether the log may have been much larger at the time.
     may_have_shrunk: bool,
 }
 
@@ -88,15 +92,22 @@ impl Comparison {
         scan: &Scan,
         modelled_seconds: f64,
     ) -> Self {
-        let has_size = matches!(load.size, Size::Records(Some(_)));
+        let has_record_count = matches!(load.size, Size::Records(Some(_)));
+        let has_unknown_size = matches!(load.size, Size::Records(None));
+
+        // The broker log's time zone is unknown, so the load may have started earlier than its time says. Without a
+        // time, any record may have been written after the load.
         let earliest_ms = start_ms.map(|ms| ms.saturating_sub(ZONE_MS_MAX));
+        let may_have_many_later_records =
+            earliest_ms.is_none_or(|ms| scan.history.share_after(ms) > CHANGE_MAX);
+        // Only compaction leaves gaps in the offsets.
+        let was_compacted = scan.history.last_gap > 0;
         Self {
             observed_seconds: load.seconds,
             modelled_seconds,
-            is_recent: is_recent && !matches!(load.size, Size::Records(None)),
-            may_have_grown: !has_size
-                && earliest_ms.is_none_or(|ms| scan.history.share_after(ms) > CHANGE_MAX),
-            may_have_shrunk: !has_size && scan.history.last_gap > 0,
+            is_recent: is_recent && !has_unknown_size,
+            may_have_grown: !has_record_count && may_have_many_later_records,
+            may_have_shrunk: !has_record_count && was_compacted,
         }
     }
 
@@ -129,14 +140,16 @@ impl Comparison {
 
     /// The factors that hardware can explain, as opposed to a change of the log.
     fn plausible_factors(&self) -> RangeInclusive<f64> {
-        let (min, max) = if self.is_recent { (0.2, FACTOR_MAX) } else { (0.4, OLD_FACTOR_MAX) };
+        let (min, max) =
+            if self.is_recent { (FACTOR_MIN, FACTOR_MAX) } else { (OLD_FACTOR_MIN, OLD_FACTOR_MAX) };
+        // If the log was smaller at the time, a fast load does not prove fast hardware.
         let min = if self.may_have_grown { 1.0 } else { min };
         let max = if self.may_have_shrunk { COMPACTED_FACTOR_MAX } else { max };
         min..=max
     }
 }
 
-/// Whether a load read a partition much like today's.
+/// Whether a load read a partition much like today's. Growth since the load is checked only if `start_ms` is given.
 fn is_similar(load: &ObservedLoad, start_ms: Option<i64>, is_recent: bool, scan: &Scan) -> bool {
     let is_near = |then: u64, now: u64| then.abs_diff(now) as f64 <= CHANGE_MAX * now as f64;
     let has_grown = || start_ms.is_some_and(|ms| scan.history.share_after(ms) > CHANGE_MAX);
@@ -145,6 +158,7 @@ fn is_similar(load: &ObservedLoad, start_ms: Option<i64>, is_recent: bool, scan:
         Size::Ids(ids) => is_near(ids, scan.work.ids) && !has_grown(),
         Size::Records(None) => is_recent && !has_grown(),
     };
+    // A partition whose cleaner is stalled keeps growing, so an old load says nothing about it.
     has_same_size && (is_recent || scan.stalled.is_none())
 }
 
@@ -162,11 +176,16 @@ fn comparable_loads(
     for (index, Window { broker, start_ms, partitions, .. }) in observed.all.iter().enumerate() {
         let is_open = observed.open.contains(&index);
         let is_recent = start_ms.is_some_and(|ms| ms.abs_diff(now_ms) <= RECENT_MS);
-        let finished = partitions.iter().filter(|load| !load.failed && load.outcome == Outcome::Finished);
-        let known = finished.filter_map(|load| Some((load, *scans.get(&load.partition)?)));
-        let similar: Vec<_> = known
-            .filter(|(load, scan)| is_similar(load, start_ms.filter(|_| !is_open), is_recent, scan))
-            .collect();
+        // A load of an open window has just read the log, so the log has not grown since.
+        let growth_since_ms = if is_open { None } else { *start_ms };
+        let mut similar = Vec::new();
+        for load in partitions.iter().filter(|load| !load.failed && load.outcome == Outcome::Finished) {
+            if let Some(&scan) = scans.get(&load.partition)
+                && is_similar(load, growth_since_ms, is_recent, scan)
+            {
+                similar.push((load, scan));
+            }
+        }
 
         let modelled = model.loads(similar.iter().map(|(_, scan)| scan.work));
         for (position, ((load, scan), seconds)) in similar.iter().zip(modelled).enumerate() {
@@ -200,7 +219,7 @@ impl Calibration {
         let totals =
             brokers.iter().filter_map(|loads| Some((loads.iter().copied().reduce(Comparison::add)?, loads)));
         let slowness = |total: &Comparison| total.factor().unwrap_or(0.0);
-        let Some((total, loads)) = totals.max_by(|a, b| slowness(&a.0).total_cmp(&slowness(&b.0))) else {
+        let Some((total, loads)) = totals.max_by(|(a, _), (b, _)| slowness(a).total_cmp(&slowness(b))) else {
             return Self::refused("no load in the broker log is of a partition similar to today's");
         };
         let Some(factor) = total.factor() else {
@@ -212,7 +231,8 @@ impl Calibration {
             return Self::refused(&format!("{comparison}, so the log may have had a different size then"));
         }
 
-        // The partitions that were not observed never get a narrower range than those that were.
+        // `rest` is the factor for the partitions that were not observed. Its range is never narrower than the range of
+        // the observed ones.
         let range = if total.is_recent { CALIBRATED_RANGE } else { RANGE };
         let sample =
             |load: &Comparison| Sample { size: load.modelled_seconds, seconds: load.observed_seconds };

@@ -7,10 +7,22 @@
 //!
 //! An action has no effect on a partition whose cleaner is blocked or down. A fault is a cause that needs repair even
 //! if the window is short, such as a dead cleaner.
+//!
+//! A `Scan` has the statistics of one partition, and a `Work` counts a set of its records. The sets used most are:
+//!
+//! - `scan.work`: all records.
+//! - `scan.latest.work`: the latest record of each key. The other records are *superseded*.
+//! - `scan.history.cleanable`: the superseded records that a compaction pass would remove.
+//! - `scan.history.active`: the superseded records that it could remove only after the active segment has rolled.
+//!
+//! A *mirror* is a copy of the log that was fetched from a live cluster, and does not show the segment boundaries.
+//!
+//! This file has the causes that both coordinators share. `transactions` and `groups` have those of one coordinator.
 
+mod groups;
 mod replicas;
+mod transactions;
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use redrive::internals::ColdSort;
@@ -21,29 +33,24 @@ use super::advice::{Advisor, SEGMENT_MS};
 use super::broker_log::CleanerFaults;
 use super::estimate::{Brokers, Estimate, Replica, broker_name};
 use crate::commands::facts::{CLEANER_RATE, DIRTY_RATIO, LostStart, broker_names};
-use crate::commands::profile::statistics::commits::{ABANDONED_AFTER, FREQUENT_MS, IDLE_AFTER};
-use crate::commands::profile::statistics::families::Families;
 use crate::commands::profile::statistics::groups::Group;
-use crate::commands::profile::statistics::ids::top;
-use crate::commands::profile::statistics::latest::{NARROW, WIDE};
 use crate::commands::profile::statistics::owners::Owners;
 use crate::commands::profile::statistics::scan::{STALLED_AFTER, Scan};
 use crate::input::coordinator::Coordinator;
 use crate::load_model::{EASY_OCCUPANCY, Model, Work};
 use crate::output::row::ranges;
-use crate::output::text::{count, counted, cut, duration, percent, size};
+use crate::output::text::{counted, cut, duration, percent, size};
 
 /// A cause is reported if it accounts for this share of the time that depends on the log's content.
 const SHARE_MIN: f64 = 0.1;
 /// Advice is left out if it saves less than this share of the window.
 pub(super) const SAVING_MIN: f64 = 0.01;
-/// The number of idle ids from which a group counts as an id explosion.
+/// This many idle ids with similar names count as an explosion: an application keeps creating new ones.
 const EXPLOSION_IDS: u64 = 1000;
-/// A partition is skewed if it takes this many times as long as the median.
-const SKEW: f64 = 3.0;
 /// The causes whose action keeps state from being lost, and does not shorten a load.
 const STATE_AT_RISK: &str = "stateOnlyInMemory";
 const RETENTION: &str = "retention";
+/// A longer id or other name is truncated in a finding's text.
 const ID_CHARS_MAX: usize = 80;
 
 /// One cause of the window.
@@ -99,12 +106,15 @@ pub(crate) struct Diagnosis<'a> {
     pub(crate) scans: &'a [Scan],
     pub(crate) brokers: &'a Brokers<'a>,
     pub(crate) estimate: &'a Estimate,
+    /// The live ids, grouped by the pattern of their names.
     pub(crate) groups: &'a [Group],
     pub(crate) id_expiration: Duration,
     pub(crate) now_ms: i64,
     pub(crate) advisor: Advisor<'a>,
     pub(crate) cleaner: &'a CleanerFaults,
+    /// Set if the log's first records were deleted.
     pub(crate) lost_start: Option<&'a LostStart>,
+    /// The transactional id of each producer for which it is known.
     pub(crate) owners: &'a Owners,
     /// Whether to assume that no transaction stops the cleaner.
     pub(crate) is_unblocked: bool,
@@ -115,52 +125,15 @@ pub(crate) struct Diagnosis<'a> {
 impl Diagnosis<'_> {
     /// Returns the causes by ascending predicted window. If the window is not long, only faults are reported.
     pub(crate) fn findings(mut self, is_long: bool) -> Vec<Finding> {
-        self.advisor.segment_ms = self.segment_ms();
+        self.advisor.segment_ms = self.choose_segment_ms();
         let window = self.estimate.window.seconds;
-        let when_empty = self.brokers.window_keeping(|replica| replica.is_oversized, |_| Work::default());
-        let own_min = SHARE_MIN * (window - when_empty);
 
-        type Cause<'a> = fn(&Diagnosis<'a>) -> Option<Candidate>;
-        let (own, fault): (&[Cause<'_>], Cause<'_>) = match self.advisor.coordinator {
-            Coordinator::Transaction => {
-                (&[Self::expired, Self::explosion, Self::skew, Self::wide], Self::small_segments)
-            }
-            Coordinator::Group => (
-                &[
-                    Self::frequent_commits,
-                    Self::frequent_rebalances,
-                    Self::abandoned_groups,
-                    Self::group_explosion,
-                ],
-                Self::blocked_cleaner,
-            ),
-        };
-        let shared: [Cause<'_>; 3] = [Self::lagging_cleaner, Self::active_segment, Self::tombstones];
-        let causes = shared.iter().chain(own).filter(|_| is_long).filter_map(|cause| cause(&self));
-        let is_worthwhile = |found: &Candidate| {
-            found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
-        };
-        let mut found: Vec<_> = causes.filter(is_worthwhile).collect();
-
-        // Faults are reported whatever their actions save.
-        let losses = [self.state_at_risk(), self.retention()];
-        let cleaners = [self.oversized_replica(), self.stalled_cleaner(), self.restricted_cleaner()];
-        found.extend(losses.into_iter().chain(cleaners).chain([fault(&self), self.heap()]).flatten());
-
-        // Data is saved first. A replica that must not be loaded precedes any advice that has a rolling restart. Then comes a
-        // load that cannot finish, and then a cleaner that is known to be down or held back: the log keeps growing.
-        let urgency = |found: &Candidate| match found.cause {
-            STATE_AT_RISK => 0,
-            RETENTION => 1,
-            "replicaNotCompacted" => 2,
-            "heap" if self.estimate.is_heap_exceeded() => 3,
-            "cleanerStalled" if self.cleaner_fault().is_some() => 4,
-            "cleanerRestricted" => 5,
-            _ => 6,
-        };
+        let mut found = if is_long { self.worthwhile_causes() } else { Vec::new() };
+        found.extend(self.faults());
         found.cold_sort_by(|a, b| {
             let by_prediction = a.predicted_seconds.total_cmp(&b.predicted_seconds);
-            urgency(a).cmp(&urgency(b)).then(by_prediction).then(b.own_seconds.total_cmp(&a.own_seconds))
+            let by_share = b.own_seconds.total_cmp(&a.own_seconds);
+            self.urgency(a).cmp(&self.urgency(b)).then(by_prediction).then(by_share)
         });
 
         let finding = |Candidate { cause, title, evidence, action, predicted_seconds, .. }| {
@@ -177,6 +150,58 @@ impl Diagnosis<'_> {
         found.into_iter().map(finding).collect()
     }
 
+    /// The causes that account for a notable share of the window, and whose actions shorten it.
+    fn worthwhile_causes(&self) -> Vec<Candidate> {
+        let window = self.estimate.window.seconds;
+        let when_empty = self.brokers.window_keeping(|replica| replica.is_oversized, |_| Work::default());
+        let own_min = SHARE_MIN * (window - when_empty);
+        let is_worthwhile = |found: &Candidate| {
+            found.own_seconds > own_min && window - found.predicted_seconds >= SAVING_MIN * window
+        };
+
+        let shared = [self.lagging_cleaner(), self.active_segment(), self.tombstones()];
+        let of_coordinator = match self.advisor.coordinator {
+            Coordinator::Transaction => {
+                [self.expired_ids(), self.id_explosion(), self.partition_skew(), self.wide_transactions()]
+            }
+            Coordinator::Group => [
+                self.frequent_commits(),
+                self.frequent_rebalances(),
+                self.abandoned_groups(),
+                self.group_explosion(),
+            ],
+        };
+        shared.into_iter().chain(of_coordinator).flatten().filter(is_worthwhile).collect()
+    }
+
+    /// The causes that are reported whatever their actions save.
+    fn faults(&self) -> Vec<Candidate> {
+        let losses = [self.state_at_risk(), self.retention()];
+        let cleaners = [self.oversized_replica(), self.stalled_cleaner(), self.restricted_cleaner()];
+        let of_coordinator = match self.advisor.coordinator {
+            Coordinator::Transaction => self.small_segments(),
+            Coordinator::Group => self.blocked_cleaner(),
+        };
+        losses.into_iter().chain(cleaners).chain([of_coordinator, self.heap()]).flatten().collect()
+    }
+
+    /// The first sort key of a cause. A lower number is more urgent.
+    fn urgency(&self, found: &Candidate) -> u8 {
+        match found.cause {
+            // Data is saved first.
+            STATE_AT_RISK => 0,
+            RETENTION => 1,
+            // A replica that must not be loaded precedes any advice that has a rolling restart.
+            "replicaNotCompacted" => 2,
+            // The load cannot finish.
+            "heap" if self.estimate.is_heap_exceeded() => 3,
+            // While a cleaner is known to be down or held back, the log keeps growing.
+            "cleanerStalled" if self.cleaner_fault().is_some() => 4,
+            "cleanerRestricted" => 5,
+            _ => 6,
+        }
+    }
+
     /// How much shorter the window would be without the `removed` records.
     fn saving(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
         self.estimate.window.seconds - self.brokers.window(|scan| scan.work - removed(scan))
@@ -184,9 +209,10 @@ impl Diagnosis<'_> {
 
     /// The window after compaction has reduced each partition to `remaining`. A partition whose cleaner is stalled does
     /// not shrink, and one that an open transaction blocks loses only its cleanable records.
-    fn after_compaction(&self, remaining: impl Fn(&Scan) -> Work) -> f64 {
+    fn window_after_compaction(&self, remaining: impl Fn(&Scan) -> Work) -> f64 {
+        // A replica's surplus is the bytes that it has beyond the scanned replica. Only a working cleaner removes them.
         let keeps_surplus = |replica: &Replica<'_>| {
-            self.is_stalled(replica.scan) || replica.is_oversized && !self.is_cleaner_repaired
+            self.is_stalled(replica.scan) || (replica.is_oversized && !self.is_cleaner_repaired)
         };
         self.brokers.window_keeping(keeps_surplus, |scan| {
             if self.is_stalled(scan) {
@@ -200,27 +226,29 @@ impl Diagnosis<'_> {
     }
 
     /// The window after a compaction pass. The advice for a mirror also rolls the segments.
-    fn cleaned(&self) -> f64 {
-        match self.advisor.has_directories {
-            true => self.after_compaction(|scan| scan.work - scan.history.cleanable),
-            false => self.compacted(|_| Work::default()),
+    fn window_after_pass(&self) -> f64 {
+        if self.advisor.has_directories {
+            self.window_after_compaction(|scan| scan.work - scan.history.cleanable)
+        } else {
+            self.window_after_roll(|_| Work::default())
         }
     }
 
     /// The window after a roll and a compaction pass, and without `removed`.
-    fn compacted(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
-        let rolled = |scan: &Scan| self.rolled(scan, self.advisor.segment_ms);
-        self.after_compaction(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
+    fn window_after_roll(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
+        let rolled = |scan: &Scan| self.removable_by_roll(scan, self.advisor.segment_ms);
+        self.window_after_compaction(|scan| scan.work - scan.history.cleanable - rolled(scan) - removed(scan))
     }
 
     /// The superseded records that would have left the active segment with this `segment.ms`, at its past write rate.
-    fn rolled(&self, scan: &Scan, segment_ms: u64) -> Work {
+    fn removable_by_roll(&self, scan: &Scan, segment_ms: u64) -> Work {
         if self.is_blocked(scan) {
             return Work::default();
         }
         let age_ms = scan.history.active_since_ms.map_or(0, |since| self.now_ms.saturating_sub(since).max(0));
-        // On average, an active segment is half as old as `segment.ms`. If the setting is already applied, the segment
-        // may be up to that old by design, so only the time beyond it counts.
+        // `kept_ms` is the period whose records stay in the active segment. On average, that segment is half as old as
+        // `segment.ms`. If the topic already has the setting, the segment may be up to `segment.ms` old by design, so
+        // only its older records count as removable.
         let kept_ms = if self.applied_segment_ms().is_some() { segment_ms } else { segment_ms / 2 };
         scan.history.active.scaled((1.0 - kept_ms as f64 / age_ms as f64).max(0.0))
     }
@@ -241,21 +269,30 @@ impl Diagnosis<'_> {
     /// How long compaction has been due, unless a setting explains the delay.
     fn overdue(&self, scan: &Scan) -> Option<Duration> {
         let ratio = self.advisor.settings.topic_max("min.cleanable.dirty.ratio");
-        scan.stalled
-            .filter(|_| ratio.is_none_or(|ratio| ratio <= DIRTY_RATIO) && self.restriction().is_none())
+        let has_usual_ratio = ratio.unwrap_or(DIRTY_RATIO) <= DIRTY_RATIO;
+        let overdue = scan.stalled?;
+        (has_usual_ratio && self.restriction().is_none()).then_some(overdue)
     }
 
+    /// The first setting that holds the cleaner back, if there is one.
     fn restriction(&self) -> Option<Restriction<'_>> {
         let settings = self.advisor.settings;
         if let Some(policy) = settings.policy_without_compaction() {
             return Some(Restriction::Policy(policy));
         }
+
         let cleanable = || self.total(|scan| scan.history.cleanable);
         let lag = settings.topic_max("min.compaction.lag.ms").map(|ms| Duration::from_millis(ms as u64));
-        let lag = lag.filter(|lag| *lag > STALLED_AFTER && cleanable().records > 0);
-        let is_too_low = |rate: &f64| cleanable().bytes as f64 > rate * STALLED_AFTER.as_secs_f64();
-        lag.map(Restriction::Lag)
-            .or_else(|| settings.cleaner_rate.filter(is_too_low).map(Restriction::Throttle))
+        if let Some(lag) = lag
+            && lag > STALLED_AFTER
+            && cleanable().records > 0
+        {
+            return Some(Restriction::Lag(lag));
+        }
+
+        let rate = settings.cleaner_rate?;
+        let is_too_low = cleanable().bytes as f64 > rate * STALLED_AFTER.as_secs_f64();
+        is_too_low.then_some(Restriction::Throttle(rate))
     }
 
     /// The title and evidence of a fault that the settings or the broker log prove.
@@ -273,7 +310,10 @@ impl Diagnosis<'_> {
                 "The broker log shows that a cleaner thread ended with an error, and no later start.";
             return Some(("The log cleaner has died", evidence.to_owned()));
         }
-        let partitions = Some(&self.cleaner.uncleanable).filter(|partitions| !partitions.is_empty())?;
+        let partitions = &self.cleaner.uncleanable;
+        if partitions.is_empty() {
+            return None;
+        }
         let evidence =
             format!("The broker log shows that it marked these as uncleanable: {}.", ranges(partitions));
         Some(("The log cleaner has given up on some partitions", evidence))
@@ -281,15 +321,21 @@ impl Diagnosis<'_> {
 
     /// The topic's `segment.ms`, if it is already as low as the advice would set it.
     fn applied_segment_ms(&self) -> Option<u64> {
-        self.advisor.settings.topic_max("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= SEGMENT_MS[0])
+        let [long_ms, _] = SEGMENT_MS;
+        self.advisor.settings.topic_max("segment.ms").map(|ms| ms as u64).filter(|ms| *ms <= long_ms)
     }
 
-    /// Chooses the longer `segment.ms` unless the shorter one saves clearly more.
-    fn segment_ms(&self) -> u64 {
-        let [long, short] = SEGMENT_MS.map(|ms| self.saving(|scan| self.rolled(scan, ms)));
-        let margin = SHARE_MIN * (self.estimate.window.seconds - short);
-        // Index 1 is the shorter `segment.ms`.
-        self.applied_segment_ms().unwrap_or(SEGMENT_MS[usize::from(short - long > margin)])
+    /// Chooses the `segment.ms` to advise. It is the topic's own if that is low enough. If not, it is the longer of the
+    /// two candidates, unless the shorter one saves clearly more.
+    fn choose_segment_ms(&self) -> u64 {
+        if let Some(applied_ms) = self.applied_segment_ms() {
+            return applied_ms;
+        }
+        let [long_ms, short_ms] = SEGMENT_MS;
+        let long_saving = self.saving(|scan| self.removable_by_roll(scan, long_ms));
+        let short_saving = self.saving(|scan| self.removable_by_roll(scan, short_ms));
+        let margin = SHARE_MIN * (self.estimate.window.seconds - short_saving);
+        if short_saving - long_saving > margin { short_ms } else { long_ms }
     }
 
     fn total(&self, part: impl Fn(&Scan) -> Work) -> Work {
@@ -297,7 +343,7 @@ impl Diagnosis<'_> {
     }
 
     /// Describes a set of superseded records, unless it is empty.
-    fn superseded(&self, part: impl Fn(&Scan) -> Work) -> Option<String> {
+    fn describe_superseded(&self, part: impl Fn(&Scan) -> Work) -> Option<String> {
         let Work { records, bytes, .. } = self.total(part);
         let share = percent(records, self.total(|scan| scan.work).records);
         (records > 0).then(|| {
@@ -306,11 +352,11 @@ impl Diagnosis<'_> {
     }
 
     fn mirror_caveat(&self) -> &'static str {
-        match self.scans.iter().all(|scan| scan.active_bytes.is_none()) {
-            true => {
-                " A mirror does not show segment boundaries, so the last segment.bytes of a partition count as active."
-            }
-            false => "",
+        let is_mirror = self.scans.iter().all(|scan| scan.active_bytes.is_none());
+        if is_mirror {
+            " A mirror does not show segment boundaries, so the last segment.bytes of a partition count as active."
+        } else {
+            ""
         }
     }
 
@@ -332,9 +378,12 @@ impl Diagnosis<'_> {
     /// reported here, because the steps that save the state also stop retention.
     fn retention(&self) -> Option<Candidate> {
         let settings = self.advisor.settings;
-        let is_covered = settings.policy_without_compaction().is_some()
+        let is_reported_elsewhere = settings.policy_without_compaction().is_some()
             || self.lost_start.is_some_and(LostStart::is_at_risk);
-        let policy = settings.policy_with_retention().filter(|_| !is_covered)?;
+        if is_reported_elsewhere {
+            return None;
+        }
+        let policy = settings.policy_with_retention()?;
         Some(Candidate {
             cause: RETENTION,
             title: "Retention deletes live records",
@@ -353,42 +402,36 @@ impl Diagnosis<'_> {
     fn stalled_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { scan.history.cleanable } else { Work::default() };
-        let overdue = || {
-            let stalled = self.scans.iter().filter_map(|scan| Some((self.overdue(scan)?, scan.partition)));
-            let (overdue, partition) = stalled.clone().max()?;
-            let evidence = format!(
-                "Compaction is overdue in {}, by {} in partition {partition}. Closed segments hold {}.",
-                counted(stalled.count() as u64, "partition"),
-                duration(overdue),
-                self.superseded(removed)?,
-            );
-            if self.advisor.settings.topic_max("min.compaction.lag.ms").is_some() {
-                return Some((
-                    "The log cleaner appears to be dead or stuck",
-                    evidence,
-                    self.advisor.stalled_cleaner(),
-                ));
-            }
-            let doubt =
-                " The files do not show whether a setting holds the cleaner back, or it is off or dead.";
-            Some((
-                "The log cleaner is not compacting this topic",
-                evidence + doubt,
-                self.advisor.idle_cleaner(),
-            ))
-        };
-
-        let fault =
-            self.cleaner_fault().map(|(title, evidence)| (title, evidence, self.advisor.stalled_cleaner()));
-        let (title, evidence, action) = fault.or_else(overdue)?;
-        Some(Candidate {
+        let candidate = |title: &'static str, evidence: String, action: Action| Candidate {
             cause: "cleanerStalled",
             title,
             evidence,
             action,
             own_seconds: self.saving(removed),
-            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
-        })
+            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.window_after_pass(),
+        };
+        if let Some((title, evidence)) = self.cleaner_fault() {
+            return Some(candidate(title, evidence, self.advisor.stalled_cleaner()));
+        }
+
+        // Nothing proves a fault, so the only evidence is that compaction is overdue.
+        let stalled = self.scans.iter().filter_map(|scan| Some((self.overdue(scan)?, scan.partition)));
+        let (overdue, partition) = stalled.clone().max()?;
+        let evidence = format!(
+            "Compaction is overdue in {}, by {} in partition {partition}. Closed segments hold {}.",
+            counted(stalled.count() as u64, "partition"),
+            duration(overdue),
+            self.describe_superseded(removed)?,
+        );
+        let are_settings_known = self.advisor.settings.topic_max("min.compaction.lag.ms").is_some();
+        if are_settings_known {
+            let title = "The log cleaner appears to be dead or stuck";
+            return Some(candidate(title, evidence, self.advisor.stalled_cleaner()));
+        }
+
+        let title = "The log cleaner is not compacting this topic";
+        let doubt = " The files do not show whether a setting holds the cleaner back, or it is off or dead.";
+        Some(candidate(title, evidence + doubt, self.advisor.unexplained_cleaner_delay()))
     }
 
     /// Finds a setting that holds the cleaner back. Its share of the window is what a compaction pass would remove.
@@ -420,7 +463,7 @@ impl Diagnosis<'_> {
             ),
         };
 
-        let held = self.superseded(|scan| scan.history.cleanable);
+        let held = self.describe_superseded(|scan| scan.history.cleanable);
         Some(Candidate {
             cause: "cleanerRestricted",
             title,
@@ -428,24 +471,7 @@ impl Diagnosis<'_> {
                 + &held.map(|records| format!(" Closed segments hold {records}.")).unwrap_or_default(),
             action,
             own_seconds: self.saving(|scan| scan.history.cleanable),
-            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.cleaned(),
-        })
-    }
-
-    /// Finds a `segment.bytes` that is too small for Kafka's own writes, so that ids stop expiring. Its share of the
-    /// window is that of the expired ids.
-    fn small_segments(&self) -> Option<Candidate> {
-        let (segment, append, setting) = self.advisor.settings.oversized_append()?;
-        Some(Candidate {
-            cause: "segmentTooSmall",
-            title: "Segments are too small for Kafka's own writes",
-            evidence: format!(
-                "segment.bytes={segment} is below {setting}={append}. Kafka refuses a larger append, so ids can stop expiring \
-                 and a follower can fail to rejoin the ISR."
-            ),
-            action: self.advisor.small_segments(append),
-            own_seconds: self.saving(|scan| scan.latest.expired),
-            predicted_seconds: self.without_ids(|scan| scan.latest.expired),
+            predicted_seconds: Self { is_cleaner_repaired: true, ..*self }.window_after_pass(),
         })
     }
 
@@ -472,16 +498,19 @@ impl Diagnosis<'_> {
             ),
             action: self.advisor.tombstones(),
             own_seconds: self.saving(removed),
-            predicted_seconds: self.without_ids(|_| Work::default()),
+            predicted_seconds: self.window_without_ids(|_| Work::default()),
         })
     }
 
     /// The window once the `removed` ids and all tombstones are gone. That takes long enough for every segment to roll.
-    fn without_ids(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
-        self.after_compaction(|scan| {
+    fn window_without_ids(&self, removed: impl Fn(&Scan) -> Work) -> f64 {
+        self.window_after_compaction(|scan| {
             let gone = removed(scan);
-            let share = if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
-            let active = (scan.history.active - self.rolled(scan, self.advisor.segment_ms)).scaled(share);
+            // The superseded records in the active segment shrink in proportion to the ids.
+            let share_left =
+                if scan.work.ids == 0 { 0.0 } else { 1.0 - gone.ids as f64 / scan.work.ids as f64 };
+            let active = (scan.history.active - self.removable_by_roll(scan, self.advisor.segment_ms))
+                .scaled(share_left);
             scan.latest.work - gone + active
         })
     }
@@ -489,7 +518,7 @@ impl Diagnosis<'_> {
     /// Finds superseded records in the active segments, which the cleaner never compacts. Their share of the window
     /// assumes a `segment.ms` of 10 minutes, or of 1 minute if that saves clearly more.
     fn active_segment(&self) -> Option<Candidate> {
-        let records = self.superseded(|scan| scan.history.active)?;
+        let records = self.describe_superseded(|scan| scan.history.active)?;
         let bytes = |scan: &Scan| scan.active_bytes.unwrap_or(scan.history.active.bytes);
         let largest = self.scans.iter().max_by_key(|scan| bytes(scan))?;
         Some(Candidate {
@@ -502,276 +531,9 @@ impl Diagnosis<'_> {
                 self.mirror_caveat(),
             ),
             action: self.advisor.active_segment(),
-            own_seconds: self.saving(|scan| self.rolled(scan, self.advisor.segment_ms)),
-            predicted_seconds: self.compacted(|_| Work::default()),
+            own_seconds: self.saving(|scan| self.removable_by_roll(scan, self.advisor.segment_ms)),
+            predicted_seconds: self.window_after_roll(|_| Work::default()),
         })
-    }
-
-    /// Finds large groups of idle ids. Their share of the window assumes that they are gone.
-    fn explosion(&self) -> Option<Candidate> {
-        let large: Vec<_> = self.groups.iter().filter(|group| group.idle.ids >= EXPLOSION_IDS).collect();
-        let patterns: HashSet<_> = large.iter().map(|group| &group.pattern).collect();
-        let removed = |scan: &Scan| {
-            scan.latest
-                .groups
-                .all
-                .iter()
-                .filter(|group| patterns.contains(&group.pattern))
-                .map(|group| group.idle)
-                .sum()
-        };
-        let describe =
-            |group: &&Group| format!("{} ({} ids)", cut(&group.pattern, ID_CHARS_MAX), count(group.ids));
-
-        let idle = self.total(removed).ids;
-        let ids = self.total(|scan| scan.work).ids;
-        (idle > 0).then(|| Candidate {
-            cause: "idExplosion",
-            title: "Applications create too many transactional ids",
-            evidence: format!(
-                "{} ids ({} of all) have no open transaction and belong to {}: {}{}.",
-                count(idle),
-                percent(idle, ids),
-                counted(large.len() as u64, "large group"),
-                large.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
-                if large.len() > 3 { " and others" } else { "" },
-            ),
-            action: self.advisor.id_explosion(large[0], self.id_expiration),
-            own_seconds: self.saving(removed),
-            predicted_seconds: self.without_ids(removed),
-        })
-    }
-
-    /// Finds ids that Kafka should have expired. Their share of the window assumes that they are gone.
-    fn expired(&self) -> Option<Candidate> {
-        let ids = self.total(|scan| scan.latest.expired).ids;
-        (ids > 0).then(|| Candidate {
-            cause: "expiredIds",
-            title: "Ids remain past their expiry",
-            evidence: format!(
-                "The log holds {} ({} of all) last used more than {} ago.",
-                counted(ids, "id"),
-                percent(ids, self.total(|scan| scan.work).ids),
-                duration(self.id_expiration),
-            ),
-            action: self.advisor.expired_ids(self.id_expiration),
-            own_seconds: self.saving(|scan| scan.latest.expired),
-            predicted_seconds: self.without_ids(|scan| scan.latest.expired),
-        })
-    }
-
-    /// Finds partitions that take far longer than the median. Their share assumes that each shrinks to the median.
-    fn skew(&self) -> Option<Candidate> {
-        let mut scans: Vec<_> = self.scans.iter().collect();
-        let seconds = |work| self.brokers.model.loader.seconds(work);
-        scans.cold_sort_by(|a, b| seconds(b.work).total_cmp(&seconds(a.work)));
-        let largest = scans.first()?;
-        let median = scans[scans.len() / 2].work;
-        let is_skewed = |scan: &Scan| seconds(scan.work) > SKEW * seconds(median);
-        let busiest = largest.history.busiest.first().filter(|_| is_skewed(largest))?;
-        Some(Candidate {
-            cause: "partitionSkew",
-            title: "The load is concentrated in a few partitions",
-            evidence: format!(
-                "Partition {} has {} and {}, against {} and {} in the median partition. Its busiest id is {}, with {}.",
-                largest.partition,
-                size(largest.work.bytes),
-                counted(largest.work.ids, "id"),
-                size(median.bytes),
-                counted(median.ids, "id"),
-                cut(&busiest.transactional_id, ID_CHARS_MAX),
-                counted(busiest.records, "record"),
-            ),
-            action: self.advisor.partition_skew(&busiest.transactional_id),
-            own_seconds: self
-                .saving(|scan| if is_skewed(scan) { scan.work - median } else { Work::default() }),
-            predicted_seconds: self.without_ids(|scan| {
-                if is_skewed(scan) { scan.latest.work - median } else { Work::default() }
-            }),
-        })
-    }
-
-    /// Finds records that list very many partitions. Their share assumes that each lists only [`NARROW`] partitions.
-    fn wide(&self) -> Option<Candidate> {
-        let all = self.scans.iter().flat_map(|scan| [&scan.latest.wide, &scan.history.wide]);
-        let (width, id) = all.clone().map(|wide| &wide.widest).max().filter(|(width, _)| *width > 0)?;
-        Some(Candidate {
-            cause: "wideTransactions",
-            title: "Transactions span very many partitions",
-            evidence: format!(
-                "The log has {} with {WIDE} partitions or more. The widest lists {} and belongs to {}.",
-                counted(all.map(|wide| wide.records).sum(), "record"),
-                count(*width),
-                cut(id, ID_CHARS_MAX),
-            ),
-            action: self.advisor.wide_transactions(id, NARROW),
-            own_seconds: self.saving(|scan| scan.latest.wide.excess + scan.history.wide.excess),
-            predicted_seconds: self.compacted(|scan| scan.latest.wide.excess),
-        })
-    }
-
-    /// Finds open transactions that stop the cleaner. Their share assumes an abort, a roll and a compaction pass.
-    fn blocked_cleaner(&self) -> Option<Candidate> {
-        let overdue =
-            self.scans.iter().flat_map(|scan| &scan.commits.open).filter(|open| open.blocks_cleaner);
-        let oldest = top(overdue, |open| open.age_ms);
-        let mut unblocked = Self { is_unblocked: true, ..*self };
-        unblocked.advisor.segment_ms = unblocked.segment_ms();
-        let removed = |scan: &Scan| match self.is_blocked(scan) {
-            true => scan.commits.blocked + unblocked.rolled(scan, unblocked.advisor.segment_ms),
-            false => Work::default(),
-        };
-        let first = oldest.first()?;
-
-        let timeout = match self.owners.get(&first.producer_id) {
-            Some(owner) => {
-                let id = cut(&owner.id, ID_CHARS_MAX);
-                format!(" Its transactional id is {id}, and {}.", owner.deadline.describe(self.now_ms))
-            }
-            None if self.advisor.settings.broker_max("transaction.max.timeout.ms").is_none() => {
-                " This assumes that transaction.max.timeout.ms is 15 min.".to_owned()
-            }
-            None => String::new(),
-        };
-        Some(Candidate {
-            cause: "cleanerBlocked",
-            title: "An open transaction blocks compaction",
-            evidence: format!(
-                "Producer {} has had a transaction open for {} in partition {}, from offset {}{}. The cleaner stops before it, \
-                 which keeps {}, and consumers that require stable offsets wait for it.{timeout}",
-                first.producer_id,
-                duration(Duration::from_millis(first.age_ms)),
-                first.partition,
-                first.first_offset,
-                if oldest.len() > 1 { ", and so have others" } else { "" },
-                self.superseded(removed).as_deref().unwrap_or("no superseded record yet"),
-            ),
-            action: unblocked.advisor.blocked_cleaner(&oldest, self.owners),
-            own_seconds: self.saving(removed),
-            predicted_seconds: unblocked.compacted(|scan| scan.commits.blocked),
-        })
-    }
-
-    /// Finds groups that commit very often. Their share of the window assumes that they commit every 5 s instead.
-    fn frequent_commits(&self) -> Option<Candidate> {
-        let busy = self.scans.iter().flat_map(|scan| &scan.commits.busiest);
-        let frequent =
-            top(busy.filter(|group| group.interval_ms.is_some_and(|ms| ms < FREQUENT_MS)), |group| {
-                group.commits
-            });
-        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
-        let share = |scan: &Scan| scan.commits.excess_records as f64 / superseded(scan).records.max(1) as f64;
-        let kept = |scan: &Scan| scan.history.active - self.rolled(scan, self.advisor.segment_ms);
-
-        let groups = frequent.iter().take(3).map(|group| {
-            let interval = duration(Duration::from_secs_f64(group.interval_ms.unwrap_or_default() / 1e3));
-            format!(
-                "{} ({}, every {interval})",
-                cut(&group.group, ID_CHARS_MAX),
-                counted(group.commits, "commit")
-            )
-        });
-        Some(Candidate {
-            cause: "frequentCommits",
-            title: "Groups commit very often",
-            evidence: format!(
-                "These groups commit a partition more than once a second: {}{}. Every 5 s, the log would have {} fewer records.",
-                groups.collect::<Vec<_>>().join(", "),
-                if frequent.len() > 3 { " and others" } else { "" },
-                percent(
-                    self.scans.iter().map(|scan| scan.commits.excess_records).sum(),
-                    self.total(|scan| scan.work).records
-                ),
-            ),
-            action: self.advisor.frequent_commits(&frequent.first()?.group),
-            own_seconds: self.saving(|scan| superseded(scan).scaled(share(scan))),
-            predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
-        })
-    }
-
-    /// Finds groups that rebalance very often. Their share assumes that the records of past rebalances are gone.
-    fn frequent_rebalances(&self) -> Option<Candidate> {
-        let largest = top(self.scans.iter().flat_map(|scan| &scan.commits.rebalancing), |group| group.bytes);
-        let groups = largest.iter().take(3).map(|group| {
-            format!(
-                "{} ({}, {})",
-                cut(&group.group, ID_CHARS_MAX),
-                counted(group.records, "record"),
-                size(group.bytes)
-            )
-        });
-        let superseded = |scan: &Scan| scan.history.cleanable + scan.history.active + scan.commits.blocked;
-        let share = |scan: &Scan| scan.commits.rebalances.bytes as f64 / superseded(scan).bytes.max(1) as f64;
-        let kept = |scan: &Scan| scan.history.active - self.rolled(scan, self.advisor.segment_ms);
-        Some(Candidate {
-            cause: "frequentRebalances",
-            title: "Groups rebalance very often",
-            evidence: format!(
-                "The records of past rebalances are {} of the log's bytes. These groups wrote them: {}{}.",
-                percent(self.total(|scan| scan.commits.rebalances).bytes, self.total(|scan| scan.work).bytes),
-                groups.collect::<Vec<_>>().join(", "),
-                if largest.len() > 3 { " and others" } else { "" },
-            ),
-            action: self.advisor.frequent_rebalances(&largest.first()?.group),
-            own_seconds: self.saving(|scan| scan.commits.rebalances),
-            predicted_seconds: self.compacted(|scan| kept(scan).scaled(share(scan))),
-        })
-    }
-
-    /// Finds groups without members or recent commits. Their share of the window assumes that they are deleted.
-    fn abandoned_groups(&self) -> Option<Candidate> {
-        let abandoned = self.total(|scan| scan.latest.expired);
-        let removed = |scan: &Scan| if self.is_blocked(scan) { Work::default() } else { scan.latest.expired };
-        let describe = |group: &Group| {
-            format!("{} ({})", cut(&group.pattern, ID_CHARS_MAX), counted(group.ids, "group"))
-        };
-        (abandoned.groups > 0).then(|| Candidate {
-            cause: "abandonedGroups",
-            title: "Abandoned groups keep their offsets",
-            evidence: format!(
-                "{} of all live keys belong to {} without members or a commit for {}: {}{}.",
-                percent(abandoned.ids, self.total(|scan| scan.work).ids),
-                counted(abandoned.groups, "group"),
-                duration(ABANDONED_AFTER),
-                self.groups.iter().take(3).map(describe).collect::<Vec<_>>().join(", "),
-                if self.groups.len() > 3 { " and others" } else { "" },
-            ),
-            action: self.advisor.abandoned_groups(self.deletion_bytes_max()),
-            own_seconds: self.saving(removed),
-            predicted_seconds: self.without_ids(removed),
-        })
-    }
-
-    /// Finds applications that keep creating groups. Their share of the window assumes that each application keeps one
-    /// `group.id`, and that its old groups are deleted a day later.
-    fn group_explosion(&self) -> Option<Candidate> {
-        let large = Families::large(self.scans.iter().map(|scan| &scan.commits.recently_idle), EXPLOSION_IDS);
-        let ranked = large.ranked();
-        let example = cut(&ranked.first()?.1.example, ID_CHARS_MAX);
-        let idle = |scan: &Scan| scan.commits.recently_idle.work_in(&large);
-        let families = ranked.iter().take(3).map(|(stem, family)| {
-            format!("{} ({})", cut(&format!("{stem}*"), ID_CHARS_MAX), counted(family.work.groups, "group"))
-        });
-        Some(Candidate {
-            cause: "groupExplosion",
-            title: "Applications create too many groups",
-            evidence: format!(
-                "{} of all live keys belong to groups without members that were last used {} to {} ago: {}{}.",
-                percent(self.total(idle).ids, self.total(|scan| scan.work).ids),
-                duration(IDLE_AFTER),
-                duration(ABANDONED_AFTER),
-                families.collect::<Vec<_>>().join(", "),
-                if ranked.len() > 3 { " and others" } else { "" },
-            ),
-            action: self.advisor.group_explosion(&example, self.deletion_bytes_max()),
-            own_seconds: self.saving(|scan| if self.is_blocked(scan) { Work::default() } else { idle(scan) }),
-            // The action also deletes the groups that are abandoned already.
-            predicted_seconds: self.without_ids(|scan| idle(scan) + scan.latest.expired),
-        })
-    }
-
-    fn deletion_bytes_max(&self) -> usize {
-        self.scans.iter().fold(1, |bytes, scan| scan.commits.deletion_bytes_max.max(bytes))
     }
 
     /// Finds a heap that is too small for the loaded state. Its share assumes a heap that is large enough.
@@ -791,6 +553,7 @@ impl Diagnosis<'_> {
                 broker_name(fullest.broker),
                 size(heap)
             ),
+            // The advice is twice the live data, in GiB.
             action: self.advisor.heap((2 * live).div_ceil(1 << 30)),
             own_seconds: self.estimate.window.seconds - predicted_seconds,
             predicted_seconds,

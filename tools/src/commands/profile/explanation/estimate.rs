@@ -20,6 +20,8 @@ use crate::output::text::size;
 
 /// The size of a record in a batch of its own, assumed where the scanned replica is empty.
 const USUAL_RECORD_BYTES: u64 = 130;
+/// The limit on a replica's surplus. It keeps later sums from overflowing if a broker reports an absurd size.
+const SURPLUS_BYTES_MAX: u64 = 1 << 48;
 
 /// One broker's copy of a partition.
 #[derive(Clone, Copy)]
@@ -48,7 +50,8 @@ impl<'a> Replica<'a> {
 
         let mut bytes =
             broker.and_then(|id| partition.replica_bytes.get(&id).copied()).unwrap_or(scanned_bytes);
-        // A follower outside the ISR may be small because it is still copying, and takes over only when it has caught up.
+        // A follower outside the ISR may be small because it is still copying, and takes over only when it has caught
+        // up.
         if partition.leader.is_some() && broker.is_some_and(|id| !partition.replicas.in_sync.contains(&id)) {
             bytes = bytes.max(scanned_bytes);
         }
@@ -68,18 +71,19 @@ impl<'a> Replica<'a> {
         if self.bytes >= self.scanned_bytes || superseded.bytes == 0 {
             return work;
         }
+        // `own_bytes` is this replica's size as a load counts it. Any bytes of `work` beyond it are superseded records
+        // that this replica's cleaner has already removed.
         let own_bytes = self.scan.work.bytes as f64 * self.bytes as f64 / self.scanned_bytes as f64;
         let removed_share = (work.bytes as f64 - own_bytes) / superseded.bytes as f64;
         work - superseded.scaled(removed_share.clamp(0.0, 1.0))
     }
 
-    /// The superseded records that only this replica has.
+    /// The superseded records that only this replica has. They are assumed to be like the scanned records.
     fn surplus(&self) -> Work {
         let usual = Work { records: 1, bytes: USUAL_RECORD_BYTES, batches: 1, ..Work::default() };
         let sample =
             if self.scan.work.records > 0 && self.scan.work.bytes > 0 { self.scan.work } else { usual };
-        // The limit of 2^48 keeps later sums from overflowing if a broker reports an absurd size.
-        let bytes = self.bytes.saturating_sub(self.scanned_bytes).min(1 << 48);
+        let bytes = self.bytes.saturating_sub(self.scanned_bytes).min(SURPLUS_BYTES_MAX);
         without_keys(sample.scaled(bytes as f64 / sample.bytes as f64))
     }
 
@@ -117,6 +121,7 @@ impl<'a> Brokers<'a> {
         for scan in scans {
             let partition = facts.partitions.get(&scan.partition).unwrap_or(&unknown);
             let replica = |broker| Replica::new(scan, broker, partition, facts);
+            // If neither the leader nor any replica is known, the partition is listed under the unknown broker, `None`.
             if partition.leader.is_some() || partition.replica_bytes.is_empty() {
                 brokers.led.entry(partition.leader).or_default().push(replica(partition.leader));
             }
@@ -157,33 +162,39 @@ impl<'a> Brokers<'a> {
         self.window_keeping(|_| true, work)
     }
 
-    /// Like [`Self::window`], once the cleaners have removed the surplus of each replica for which `keeps_surplus` is false.
+    /// Like [`Self::window`], but only the replicas for which `keeps_surplus` is true still have their surplus. The
+    /// cleaners are assumed to have removed that of the others.
     pub(crate) fn window_keeping(
         &self,
         keeps_surplus: impl Fn(&Replica<'_>) -> bool,
         work: impl Fn(&Scan) -> Work,
     ) -> f64 {
-        let work = |replica: &Replica<'_>| match keeps_surplus(replica) {
-            true => replica.share_of(work(replica.scan)) + replica.surplus(),
-            false => replica.share_of(work(replica.scan)),
+        let replica_work = |replica: &Replica<'_>| {
+            let shared = replica.share_of(work(replica.scan));
+            if keeps_surplus(replica) { shared + replica.surplus() } else { shared }
         };
-        self.sets().map(|replicas| self.model.loads(replicas.iter().map(work)).sum()).fold(0.0, f64::max)
+        self.sets()
+            .map(|replicas| self.model.loads(replicas.iter().map(replica_work)).sum())
+            .fold(0.0, f64::max)
     }
 
     pub(crate) fn estimate(&self, calibration: Option<Calibration>) -> Estimate {
         // The model has the calibration's factor already, so only the range is applied here.
         let scale = calibration.as_ref().map_or(UNCALIBRATED, |found| found.scale);
-        let time = |seconds: f64| scale.map(|factor| seconds * (factor / scale.seconds));
+        let with_range = |seconds: f64| scale.map(|factor| seconds * (factor / scale.seconds));
 
-        let mut brokers: Vec<_> =
-            self.led.iter().map(|(&broker, replicas)| self.broker_estimate(broker, replicas, time)).collect();
+        let mut brokers: Vec<_> = self
+            .led
+            .iter()
+            .map(|(&broker, replicas)| self.broker_estimate(broker, replicas, with_range))
+            .collect();
         brokers.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
-        let takeovers = self.longest_takeovers(time);
+        let takeovers = self.longest_takeovers(with_range);
 
         let led_seconds = brokers.first().map_or(0.0, |slowest| slowest.window.seconds);
         let takeover_seconds = takeovers.first().map_or(0.0, |slowest| slowest.window.seconds);
         Estimate {
-            window: time(led_seconds.max(takeover_seconds)),
+            window: with_range(led_seconds.max(takeover_seconds)),
             leaders_known: self.has_leaders,
             broker_heap_bytes: self.model.heap,
             calibration,
@@ -196,7 +207,7 @@ impl<'a> Brokers<'a> {
         &self,
         broker: Option<i32>,
         replicas: &[Replica<'_>],
-        time: impl Fn(f64) -> TimeRange,
+        with_range: impl Fn(f64) -> TimeRange,
     ) -> BrokerEstimate {
         let works = replicas.iter().map(Replica::work);
         let mut partitions = Vec::new();
@@ -205,7 +216,7 @@ impl<'a> Brokers<'a> {
             partitions.push(PartitionEstimate {
                 partition: replica.scan.partition,
                 wait_seconds: elapsed,
-                load: time(seconds),
+                load: with_range(seconds),
                 work: replica.work(),
             });
             elapsed += seconds;
@@ -214,7 +225,7 @@ impl<'a> Brokers<'a> {
         let total = works.sum::<Work>();
         BrokerEstimate {
             broker,
-            window: time(elapsed),
+            window: with_range(elapsed),
             ids: total.ids,
             heap_bytes: self.model.loader.heap_bytes(total),
             heap_exceeded: self.model.occupancy(total) >= FULL_OCCUPANCY,
@@ -223,16 +234,17 @@ impl<'a> Brokers<'a> {
     }
 
     /// The longest takeover of each broker, slowest first.
-    fn longest_takeovers(&self, time: impl Fn(f64) -> TimeRange) -> Vec<Takeover> {
+    fn longest_takeovers(&self, with_range: impl Fn(f64) -> TimeRange) -> Vec<Takeover> {
         let takeover = |(&(broker, leader), replicas): (&(i32, i32), &Vec<Replica<'_>>)| Takeover {
             broker,
             leader,
-            window: time(self.model.loads(replicas.iter().map(Replica::work)).sum()),
+            window: with_range(self.model.loads(replicas.iter().map(Replica::work)).sum()),
             partitions: replicas.iter().map(|replica| replica.scan.partition).collect(),
             bytes: replicas.iter().map(|replica| replica.work().bytes).sum(),
         };
         let mut all: Vec<_> = self.takeovers.iter().map(takeover).collect();
         all.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
+        // After the sort, the first takeover of each broker is its longest.
         let mut seen = BTreeSet::new();
         all.retain(|takeover| seen.insert(takeover.broker));
         all

@@ -2,6 +2,8 @@
 //!
 //! The load counts as running if the log's last line is recent. The log's times have no zone, so they are tried both as
 //! UTC and in this machine's zone. If the broker is known to be running, the line may be recent in any zone.
+//!
+//! A *window* is a period in which a broker was loading at least one partition.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,7 +21,7 @@ pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
 const RECENT_MS: i64 = 300_000;
 /// How far the broker's clock may be ahead of this machine's.
 const CLOCK_SKEW_MS: i64 = 60_000;
-/// Times that differ by less are the same, because a layout can have whole seconds.
+/// Two times that differ by less than this count as equal, because a log's layout may print only whole seconds.
 const RESOLUTION_SECONDS: f64 = 1.1;
 
 /// A load that a broker log ends in, and that is taken to be still running.
@@ -48,7 +50,7 @@ impl LoggedLoad {
             let recent_ms = recent_time(last_line_ms, now_ms);
             // No zone explains a larger difference, so such a log is an old file even if its broker runs.
             let may_be_recent = now_ms.abs_diff(last_line_ms) <= (ZONE_MS_MAX + RECENT_MS).unsigned_abs();
-            if recent_ms.is_some() || may_be_recent && is_running(broker) {
+            if recent_ms.is_some() || (may_be_recent && is_running(broker)) {
                 found.push(Self { window, load, last_line_ms, recent_ms });
             }
         }
@@ -72,7 +74,9 @@ impl LoggedLoad {
     pub(crate) fn complete(&self, live: &mut OpenLoad, now_ms: i64) {
         let logged = self.at(now_ms);
         let is_same_coordinator = (logged.coordinator, logged.broker) == (live.coordinator, live.broker);
-        if !is_same_coordinator || !logged.ready.is_disjoint(&live.pending) {
+        // If the log shows a partition as ready that is pending now, then a new load has begun since.
+        let has_begun_again = !logged.ready.is_disjoint(&live.pending);
+        if !is_same_coordinator || has_begun_again {
             return;
         }
 
@@ -84,6 +88,8 @@ impl LoggedLoad {
         }
         // After a failover, the broker also serves partitions that were never part of this load.
         live.ready.retain(|number| logged.ready.contains(number) || logged.pending.contains(number));
+        // Where both sources have timed a partition, the log's time is used. The log's loads are older, so they go
+        // first.
         live.finished.retain(|load| load.partitions.iter().all(|number| !logged.ready.contains(number)));
         live.finished.splice(..0, logged.finished);
     }
@@ -94,10 +100,13 @@ pub(crate) fn is_recent(log: &BrokerLog, now_ms: i64) -> bool {
     log.last_line_ms.values().any(|ms| recent_time(*ms, now_ms).is_some())
 }
 
-/// The state of a window at the log's last line, unless its loads had ended by then, or its process had.
+/// The state of a window at the log's last line. Returns `None` if its loads had ended by then, or if the broker's
+/// process had.
 fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
+    // All times below are seconds from the start of the window.
     let end = |load: &ObservedLoad| load.start_seconds + load.wait_seconds + load.seconds;
     let elapsed = last_line_ms.saturating_sub(window.start_ms?) as f64 / 1e3;
+    // An unfinished load lasts until the last line of its process. It is still pending if that is the log's last line.
     let queue: Vec<_> = window.unfinished().filter(|load| elapsed - end(load) < RESOLUTION_SECONDS).collect();
     let first_election = queue.iter().map(|load| load.start_seconds).reduce(f64::min)?;
     let pending: BTreeSet<_> = queue.iter().map(|load| load.partition).collect();
@@ -107,6 +116,11 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
     let last_end = finished.iter().map(|load| end(load)).fold(0.0, f64::max);
     let timed =
         |load: &&ObservedLoad| FinishedLoad { partitions: vec![load.partition], seconds: load.seconds };
+
+    // If the log lacks the lines about the elections, a partition first appears when the previous one has finished.
+    // More partitions may then be waiting than the log shows.
+    let appeared_after_last_load = !finished.is_empty() && first_election >= last_end - 0.001;
+    let has_unknown_queue = pending.len() == 1 && appeared_after_last_load;
     Some(OpenLoad {
         coordinator: window.topic,
         broker: window.broker,
@@ -115,9 +129,7 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
             .map(|load| load.partition)
             .filter(|number| !pending.contains(number))
             .collect(),
-        // If the log lacks the lines about the elections, a partition first appears when the previous one has finished.
-        // More partitions may then be waiting than the log shows.
-        has_unknown_queue: pending.len() == 1 && !finished.is_empty() && first_election >= last_end - 0.001,
+        has_unknown_queue,
         pending,
         finished: finished.iter().map(timed).collect(),
         current_seconds: (elapsed - last_end.max(first_election)).max(0.0),
@@ -136,7 +148,10 @@ fn recent_time(logged_ms: i64, now_ms: i64) -> Option<i64> {
 /// This machine's offset from UTC, by `TZ` or else by `/etc/localtime`.
 fn local_offset_ms(now_ms: i64) -> Option<i64> {
     let from_file = |path: &Path| {
-        let bytes = path.is_file().then(|| fs::read(path))?.ok()?;
+        if !path.is_file() {
+            return None;
+        }
+        let bytes = fs::read(path).ok()?;
         TimeZone::tzif("local", &bytes).ok()
     };
     let zone = match env::var("TZ") {

@@ -1,6 +1,7 @@
 //! The causes of a long load that depend on how far each broker's cleaner has compacted its own replica.
 //!
 //! Only one replica of each partition is scanned. The bytes that another replica has beyond that size are its surplus.
+//! A *window* is the time that a broker needs to load its partitions.
 
 use super::{Candidate, Diagnosis};
 use crate::commands::profile::explanation::estimate::{Replica, broker_name};
@@ -39,10 +40,12 @@ impl Diagnosis<'_> {
     pub(super) fn lagging_cleaner(&self) -> Option<Candidate> {
         let removed =
             |scan: &Scan| if self.is_stalled(scan) { Work::default() } else { scan.history.cleanable };
-        let closed = self
-            .superseded(removed)
+        let closed_segments = self
+            .describe_superseded(removed)
             .map(|records| format!("Closed segments hold {records}.{}", self.mirror_caveat()));
-        let evidence: Vec<_> = closed.into_iter().chain(self.brokers.dirtiest().map(sizes)).collect();
+        let largest_surplus = self.brokers.dirtiest().map(sizes);
+        let evidence: Vec<_> = closed_segments.into_iter().chain(largest_surplus).collect();
+
         let keeps_surplus = |replica: &Replica<'_>| replica.is_oversized || self.is_stalled(replica.scan);
         let remaining_seconds = self.brokers.window_keeping(keeps_surplus, |scan| scan.work - removed(scan));
         (!evidence.is_empty()).then(|| Candidate {
@@ -51,11 +54,12 @@ impl Diagnosis<'_> {
             evidence: evidence.join(" "),
             action: self.advisor.lagging_cleaner(),
             own_seconds: self.estimate.window.seconds - remaining_seconds,
-            predicted_seconds: self.cleaned(),
+            predicted_seconds: self.window_after_pass(),
         })
     }
 }
 
+/// A sentence that compares a replica's size with its leader's.
 fn sizes(replica: &Replica<'_>) -> String {
     format!(
         "Partition {} has {} on {}, against {} on its leader.",
