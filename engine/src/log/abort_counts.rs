@@ -35,12 +35,13 @@ impl AbortCounts {
             Err(e) => return Err(Error::io("read", path)(e)),
         };
         let mut counts = BTreeMap::new();
-        let read = read_entries(&bytes, |_, line| {
+        let parsed = read_entries(&bytes, |_line_number, line| {
             let [base_offset, count] = fields(line)?;
             counts.insert(Offset(base_offset.parse().ok()?), count.parse().ok()?);
             Some(Ok(()))
         });
-        Ok(Self(read.map_or_else(|_| BTreeMap::new(), |()| counts)))
+        let is_well_formed = parsed.is_ok();
+        Ok(if is_well_formed { Self(counts) } else { Self::default() })
     }
 
     /// Entries that a segment's index had; 0 if nothing is known.
@@ -48,18 +49,18 @@ impl AbortCounts {
         self.0.get(&base_offset).copied().unwrap_or(0)
     }
 
-    /// Updates some counts and drops segments for which `is_there` is false. Durably rewrites the file if anything
-    /// changed.
+    /// Stores `counts`, and drops the count of each segment whose base offset `segment_exists` rejects. Durably
+    /// rewrites the file if anything changed.
     pub(super) fn update(
         &mut self,
         storage: &dyn Storage,
         directory: &Path,
         counts: impl IntoIterator<Item = (Offset, usize)>,
-        is_there: impl Fn(Offset) -> bool,
+        segment_exists: impl Fn(Offset) -> bool,
     ) -> Result<(), Error> {
         let mut updated = self.0.clone();
         updated.extend(counts);
-        updated.retain(|base_offset, count| *count > 0 && is_there(*base_offset));
+        updated.retain(|base_offset, count| *count > 0 && segment_exists(*base_offset));
         if updated == self.0 {
             return Ok(());
         }

@@ -24,19 +24,21 @@ impl Addresses {
     /// # Errors
     /// [`Error::LogTooLong`].
     pub(crate) fn of(listing: &LogListing) -> Result<Self, Error> {
-        let mut next = 0u64;
+        let mut total_bytes = 0u64;
         let mut starts = Vec::with_capacity(listing.segments.len());
         for segment in &listing.segments {
-            starts.push(next);
-            next = next.saturating_add(segment.len);
+            starts.push(total_bytes);
+            total_bytes = total_bytes.saturating_add(segment.len);
         }
-        if next > LOG_BYTES_MAX {
+        if total_bytes > LOG_BYTES_MAX {
             let partition = listing.topic_partition.clone();
-            return Err(Error::LogTooLong { partition, bytes: next, most: LOG_BYTES_MAX });
+            return Err(Error::LogTooLong { partition, bytes: total_bytes, most: LOG_BYTES_MAX });
         }
-        let first_of =
+
+        let segment_at =
             |address: u64| starts.partition_point(|start| *start <= address).saturating_sub(1) as u32;
-        let blocks = (0..=next >> BLOCK_BITS).map(|block| first_of(block << BLOCK_BITS)).collect();
+        let last_block = total_bytes >> BLOCK_BITS;
+        let blocks = (0..=last_block).map(|block| segment_at(block << BLOCK_BITS)).collect();
         Ok(Self { starts, blocks })
     }
 

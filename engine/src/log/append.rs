@@ -1,4 +1,14 @@
 //! Appending to a log, as its leader and as a follower.
+//!
+//! An append has three steps, all under the log's writer lock:
+//!
+//! 1. It validates the batches, and checks them against the state of their producers. The result is an *analysis*: the
+//!    changes to the producer state, not yet applied. The size, offsets and timestamp of each batch are collected in
+//!    `writer.facts`.
+//! 2. It rolls the active segment if needed, stores any new leader epoch, and writes the batches.
+//! 3. It applies the analysis, and publishes the new log end offset to readers.
+//!
+//! The caller gets a *ticket*, which completes once the batches are durable.
 
 use std::io::{self, ErrorKind};
 use std::ops::Deref;
@@ -20,6 +30,13 @@ use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
 use crate::types::Offset;
 
+/// The verification guard of a batch that needs none.
+pub(super) const NO_GUARD: Option<VerificationGuard> = None;
+/// The transaction version of a batch that comes without one.
+pub(super) const DEFAULT_TRANSACTION_VERSION: i16 = 0;
+/// Kafka's value for a missing timestamp.
+pub(super) const NO_TIMESTAMP: i64 = -1;
+
 /// An append by the leader.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderRequest {
@@ -39,7 +56,7 @@ impl LeaderRequest {
     /// A client request without transaction verification.
     pub const fn new(leader_epoch: i32, now_ms: i64) -> Self {
         let origin = AppendOrigin::Client;
-        let transaction_version = 0;
+        let transaction_version = DEFAULT_TRANSACTION_VERSION;
         Self { origin, leader_epoch, now_ms, verification_guard: None, transaction_version }
     }
 }
@@ -212,15 +229,16 @@ impl Log {
                 AppendOrigin::Client => ProducerAppendOrigin::Client,
                 AppendOrigin::Coordinator => ProducerAppendOrigin::Coordinator,
             };
+            // The producer may still be only in the recovery checkpoint's file. If so, load it.
             writer.producers.read_idle(frame.producer_id())?;
             let mut analysis = writer.producers.begin_analysis(origin);
-            let verdict = writer.producers.analyze_batch(
+            let duplicate = writer.producers.analyze_batch(
                 &mut analysis,
                 &frame,
                 request.verification_guard,
                 request.transaction_version,
             )?;
-            if let Some(DuplicateBatch { first_offset, last_offset, timestamp }) = verdict {
+            if let Some(DuplicateBatch { first_offset, last_offset, timestamp }) = duplicate {
                 return Ok(Some(AppendInfo {
                     first_offset,
                     last_offset,
@@ -266,6 +284,7 @@ impl Log {
         self.append(|writer| self.write_records(writer, records, leader_epoch, now_ms))
     }
 
+    /// The part of `append_as_coordinator` that runs under the writer lock.
     pub(super) fn write_records<'r>(
         &self,
         writer: &mut Writer,
@@ -284,9 +303,9 @@ impl Log {
         batches.restart(first_offset, leader_epoch);
         writer.facts.clear();
 
-        let mut max_timestamp = -1;
+        let mut max_timestamp = NO_TIMESTAMP;
         for record in records {
-            if record.timestamp_ms < -1 {
+            if record.timestamp_ms < NO_TIMESTAMP {
                 let invalid = InvalidBatch::Field { field: "baseTimestamp", value: record.timestamp_ms };
                 return Err(AppendRejection::from(invalid).into());
             }
@@ -297,9 +316,12 @@ impl Log {
                 return Err(AppendRejection::BatchTooLarge { size, most }.into());
             }
             max_timestamp = max_timestamp.max(record.timestamp_ms);
-            let last_offset = base_offset;
-            let max_timestamp = record.timestamp_ms;
-            writer.facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
+            writer.facts.push(BatchFacts {
+                size: size as u32,
+                base_offset,
+                last_offset: base_offset,
+                max_timestamp: record.timestamp_ms,
+            });
         }
 
         writer.set_append_epoch(leader_epoch);
@@ -346,11 +368,12 @@ impl Log {
             "Log::append_as_follower",
             "Partition::append_as_follower in a replicated store",
         )?;
-        self.append_as_follower_unguarded(None, bytes, leader_epoch, now_ms)
+        let bytes_max = None;
+        self.append_as_follower_unguarded(bytes_max, bytes, leader_epoch, now_ms)
     }
 
-    /// Like [`append_as_follower`](Self::append_as_follower), also on a store's log. `bytes_max` replaces `segment.bytes` as
-    /// the limit of the append's size.
+    /// Like [`append_as_follower`](Self::append_as_follower), also on a store's log. `bytes_max` limits the append's
+    /// size, and defaults to `segment.bytes`.
     pub(crate) fn append_as_follower_unguarded(
         &self,
         bytes_max: Option<u32>,
@@ -360,14 +383,17 @@ impl Log {
     ) -> Result<Option<Appended>, AppendError> {
         let append =
             |writer: &mut Writer| self.append_verbatim(writer, bytes_max, bytes, leader_epoch, now_ms);
+        // The first batch's base offset, if the append failed only because an empty log starts inside that batch.
         let restart_offset = |error: &AppendError| match error {
             AppendError::Rejected(rejection) => rejection.restart_offset(self.log_start_offset()),
             _ => None,
         };
-        match self.append(append) {
-            Err(error) if restart_offset(&error).is_some() => {}
-            result => return result,
+        let first_try = self.append(append);
+        let needs_restart = first_try.as_ref().is_err_and(|error| restart_offset(error).is_some());
+        if !needs_restart {
+            return first_try;
         }
+
         // The log must restart at the first batch. That needs the `segment_files` lock, which must be taken before the
         // writer lock. The log may change while neither lock is held, so try the append again before restarting.
         let appended = self.change_segments(|writer| {
@@ -410,12 +436,17 @@ impl Log {
     pub(crate) fn sync_each_append(&self, ticket: &Ticket) -> Result<(), AppendError> {
         if self.core.syncs_each_append() {
             // After an error the caller treats the append as failed, so no later sync may make the append durable.
-            let synced = self.core.sync_to(ticket.offset()).inspect_err(|error| self.core.lose(error));
+            let synced = self
+                .core
+                .sync_to(ticket.offset())
+                .inspect_err(|error| self.core.poison_and_stop_syncs(error));
             self.core.notify();
             synced?;
             // A concurrent truncation may have removed the append, and the log may have grown again. The sync then
             // covered other records at these offsets, which only the ticket shows.
-            ticket.status().transpose()?;
+            if let Some(Err(not_durable)) = ticket.status() {
+                return Err(not_durable.into());
+            }
         }
         Ok(())
     }
@@ -442,17 +473,21 @@ impl Log {
         self.lock().defers_epochs = true;
     }
 
-    /// Brings `leader-epoch-checkpoint` up to date, unless the log is closed. Appends can run concurrently.
+    /// Brings `leader-epoch-checkpoint` up to date, unless the log is closed or poisoned. Appends can run concurrently.
     pub(crate) fn write_deferred_epochs(&self) -> Result<(), Error> {
         if self.core.deferred_epochs.lock().is_none() {
             return Ok(());
         }
         let writer = self.lock();
-        let syncing = self.check_writable(&writer).map(|()| self.core.lock_syncs());
+        if self.check_writable(&writer).is_err() {
+            return Ok(());
+        }
+        let syncing = self.core.lock_syncs();
         drop(writer);
-        syncing.map_or(Ok(()), |syncing| self.core.write_deferred_epochs(&syncing))
+        self.core.write_deferred_epochs(&syncing)
     }
 
+    /// The part of a follower's append that runs under the writer lock.
     fn append_verbatim(
         &self,
         writer: &mut Writer,
@@ -464,6 +499,7 @@ impl Log {
         let log_end_offset = self.log_end_offset();
         let Writer { config, stored, facts, producers, .. } = &mut *writer;
         let bytes_max = bytes_max.unwrap_or(config.segment_bytes);
+        // The scan fills `stored` with one entry for each batch that is to be appended.
         let scan =
             FollowerAppend { config, log_end_offset, leader_epoch }.scan_up_to(bytes_max, bytes, stored)?;
         let bytes = &bytes[..scan.valid_bytes];
@@ -478,16 +514,17 @@ impl Log {
             let StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch } =
                 *batch;
             facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
+            // Only message formats 0 and 1 lack a leader epoch, and they have no producer to check either.
             if let Some(epoch) = leader_epoch {
                 self.check_epoch(epoch)?;
                 let frame = BatchFrame::new(&bytes[position..position + size])
                     .map_err(|fault| AppendRejection::Frame { position, fault })?;
                 producers.read_idle(frame.producer_id())?;
-                producers.analyze_batch(&mut analysis, &frame, None, 0)?;
+                producers.analyze_batch(&mut analysis, &frame, NO_GUARD, DEFAULT_TRANSACTION_VERSION)?;
             }
         }
 
-        let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1);
+        let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
         })?;
@@ -508,8 +545,9 @@ impl Log {
         if epoch < 0 { Err(NegativeEpoch { epoch, start_offset }) } else { Ok(()) }
     }
 
-    /// Writes validated batches. `writer.facts` describes all of them, and `writer.stored` those whose epochs may be new. `apply`
-    /// updates the producer state after the write.
+    /// Writes validated batches. `writer.facts` must describe all of them, and `writer.stored` those that may start a
+    /// leader epoch. `bypass` says whether a large append may skip a store's journal. `apply` updates the producer
+    /// state after the write, and returns the transactions that the batches have ended.
     pub(super) fn write(
         &self,
         writer: &mut Writer,
@@ -518,16 +556,17 @@ impl Log {
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
-        self.write_run(writer, bytes, None, bypass, now_ms, apply)
+        let marker_size = None;
+        self.write_run(writer, bytes, marker_size, bypass, now_ms, apply)
     }
 
-    /// Like [`write`](Self::write). If `batch_size` is given, all batches are markers of that size, and `writer.facts`
-    /// has a single entry for the whole run.
+    /// Like [`write`](Self::write), but also accepts a *run*: consecutive markers of `marker_size` bytes each. For a
+    /// run, `writer.facts` has a single entry that covers all the markers.
     pub(super) fn write_run(
         &self,
         writer: &mut Writer,
         bytes: &[u8],
-        batch_size: Option<u32>,
+        marker_size: Option<u32>,
         bypass: Bypass,
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
@@ -537,40 +576,26 @@ impl Log {
         };
         let incoming = Incoming {
             bytes: bytes.len() as u64,
-            max_timestamp: writer.facts.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1),
+            max_timestamp: writer.facts.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP),
             last_offset: last.last_offset,
         };
         if writer.active().should_roll(&incoming, now_ms)?.is_some() {
             self.roll_at(writer, first.base_offset.max(self.log_end_offset()), now_ms)?;
         }
-        if self.core.is_synced()
+        if self.core.is_in_synced_mode()
             && self.core.storage.is_sync_required()
             && self.durable_offset() == self.log_end_offset()
         {
-            // The sync that this append starts has to open the directory. Fail now, before anything is written, if no
-            // descriptor is free for that.
+            // Everything else is durable, so this append starts a sync, which has to open the directory. Fail now,
+            // before anything is written, if no descriptor is free for that.
             self.core.check_descriptors(1)?;
         }
 
-        // A new leader epoch is stored before its first batch, unless recovery can rebuild the entry.
-        let mut is_epoch_new = writer.are_epochs_dirty;
-        let may_defer = writer.may_defer_epochs();
-        for batch in &writer.stored {
-            is_epoch_new |= match batch.leader_epoch {
-                Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
-                // Message formats 0 and 1 have no leader epochs.
-                None => writer.epochs.clear(),
-            };
-        }
-        if is_epoch_new && may_defer {
-            *writer.deferred_epochs.lock() = Some(writer.epochs.clone());
-        } else if is_epoch_new {
-            self.store_epochs(writer)
-                .inspect_err(|_| _ = writer.epochs.truncate_from_end(self.log_end_offset().next()))?;
-        }
+        self.assign_append_epochs(writer)?;
 
         let Some(active) = &mut writer.active else { return Ok(()) };
-        if let Some(size) = batch_size {
+        if let Some(size) = marker_size {
+            // Give each marker that gets an index entry its own entry in `facts`.
             active.split_run(&mut writer.facts, size);
         }
         writer.savepoints.before_append(&writer.producers, bytes.len());
@@ -580,13 +605,15 @@ impl Log {
             Err(
                 SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
             ) if writer.facts.len() > 1 => {
-                if let Some(size) = batch_size {
-                    let each =
+                if let Some(size) = marker_size {
+                    // Here every marker needs its own entry in `facts`.
+                    let marker_at =
                         |offset| BatchFacts { size, base_offset: offset, last_offset: offset, ..first };
-                    writer.facts = (first.base_offset.0..=last.last_offset.0).map(Offset).map(each).collect();
+                    let offsets = (first.base_offset.0..=last.last_offset.0).map(Offset);
+                    writer.facts = offsets.map(marker_at).collect();
                 }
-                // A transient error does not poison the log by itself. Here it must if part of the append is already
-                // in the log.
+                // A transient error, such as a lack of descriptors, normally does not poison the log, because nothing
+                // has changed. Here it must poison the log if part of the append is already written.
                 self.write_one_by_one(writer, bytes, now_ms).inspect_err(|error| {
                     if let Some(error) = error.of_storage()
                         && error.is_transient()
@@ -600,6 +627,36 @@ impl Log {
         }
     }
 
+    /// Records the leader epochs that the batches in `writer.stored` start. A new epoch is written to its file before
+    /// its first batch, unless that write may be deferred because recovery can rebuild the entry.
+    #[inline(always)]
+    fn assign_append_epochs(&self, writer: &mut Writer) -> Result<(), AppendError> {
+        let mut is_file_stale = writer.are_epochs_dirty;
+        let may_defer = writer.may_defer_epochs();
+        for batch in &writer.stored {
+            let has_changed = match batch.leader_epoch {
+                Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
+                // Message formats 0 and 1 have no leader epochs.
+                None => writer.epochs.clear(),
+            };
+            is_file_stale |= has_changed;
+        }
+        if !is_file_stale {
+            return Ok(());
+        }
+
+        if may_defer {
+            *writer.deferred_epochs.lock() = Some(writer.epochs.clone());
+            return Ok(());
+        }
+        let written = self.store_epochs(writer);
+        if written.is_err() {
+            // The batches will not be written, so drop the epochs that start after the log end offset.
+            writer.epochs.truncate_from_end(self.log_end_offset().next());
+        }
+        Ok(written?)
+    }
+
     /// Applies written batches to the producer state and makes them visible to readers.
     fn publish_append(
         &self,
@@ -611,8 +668,9 @@ impl Log {
         let completed = apply(&mut writer.producers, log_end);
         debug_assert_eq!(writer.producers.map_end_offset(), log_end, "the producer state lacks an append");
 
+        // Add the aborted transactions to the active segment's transaction index.
         let aborted: Vec<_> = completed.iter().filter_map(CompletedTransaction::aborted).collect();
-        let result = if aborted.is_empty() {
+        let indexed = if aborted.is_empty() {
             Ok(())
         } else {
             writer.active().segment().transactions_count().and_then(|count| {
@@ -624,7 +682,7 @@ impl Log {
                 appended
             })
         };
-        match result {
+        match indexed {
             Ok(()) => writer.producers.complete_all(&completed),
             Err(_) => writer.producers.leave_undecided(&completed),
         }
@@ -632,7 +690,7 @@ impl Log {
         // If the index write failed, the marker is still in the log, but readers see its transaction as undecided
         // until recovery rebuilds the index.
         self.change_offsets(writer, |offsets| offsets.log_end_offset = log_end);
-        result
+        indexed
     }
 
     /// Writes the batches separately, rolling where needed. It publishes each batch before writing the next, because an
@@ -651,10 +709,15 @@ impl Log {
             let coalesces = writer.coalesces;
             self.append_to(writer.active(), batch, &[facts], Bypass::Never, coalesces)
                 .map_err(|fault| self.append_fault(fault))?;
-            // The batches are already validated, so the follower rules suffice.
+            // The batches are already validated, so the lenient checks for replicated batches suffice.
             let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Replication);
             if let Ok(frame) = BatchFrame::new(batch) {
-                writer.producers.analyze_batch(&mut analysis, &frame, None, 0)?;
+                writer.producers.analyze_batch(
+                    &mut analysis,
+                    &frame,
+                    NO_GUARD,
+                    DEFAULT_TRANSACTION_VERSION,
+                )?;
             }
             self.publish_append(writer, last_offset.next(), |producers, log_end| {
                 producers.apply_analysis(analysis, log_end)

@@ -1,8 +1,9 @@
-//! Tells a follower of a log what has happened to the records since it last looked. A *follower* here is code that keeps state
-//! derived from the log, such as a table's index, and not a replica.
+//! Tells a reader of a log what has happened to the records since it last looked. The reader is code that keeps state
+//! derived from the log, such as a table's index. It needs to know whether that state is still valid.
 //!
-//! Each segment list has the [`History`] of the log up to that list. A follower keeps the [`LogVersion`] of the view that it
-//! has read, and asks a later view for the [`LogChange`] since then.
+//! A log publishes a new list of segments after each change to them, and each list has the [`History`] of the log so
+//! far. The reader keeps the [`LogVersion`] that it has read, and asks a later version for the [`LogChange`] since
+//! then.
 
 use std::sync::Arc;
 
@@ -13,21 +14,26 @@ use crate::types::Offset;
 /// reload.
 const EDITS_MAX: usize = 16;
 
-/// What has happened to a log since an earlier version, for a follower that has applied the records below some offset.
+/// An offset above that of every record.
+const ABOVE_ALL_RECORDS: Offset = Offset(i64::MAX);
+/// As the `below` of a rewrite, this says that no segment was replaced.
+const NO_SEGMENTS: Offset = Offset(0);
+
+/// What has happened to a log since an earlier version, for a reader that has applied the records below some offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogChange {
     /// Nothing has happened except appends and segment rolls.
     Appended,
-    /// Segments have changed, or the log start offset has. The follower's state is still right for its offset, and the
-    /// segments that it has pinned still hold its records.
+    /// Segments have changed, or the log start offset has moved. No record that the reader has applied was truncated,
+    /// and the old segments that the reader still holds stay readable.
     Rewritten {
-        /// Segments below this offset were replaced or deleted. If it is above the follower's offset, the log may have lost
-        /// records that the follower has not seen, such as a tombstone.
+        /// Segments below this offset were replaced or deleted. If the reader has not reached this offset yet, the log
+        /// may have lost records that the reader has not seen, such as a tombstone.
         below: Offset,
         /// The log start offset, if it has moved.
         log_start: Option<Offset>,
     },
-    /// A truncation has removed records that the follower has applied, or this is another log.
+    /// A truncation has removed records that the reader has applied, or this is another log.
     MustReload,
 }
 
@@ -38,27 +44,31 @@ pub(crate) struct LogVersion {
     pub(super) log_start: Offset,
 }
 
-/// The edits of a log since it was opened. An edit is any change other than an append or a roll.
+/// The edits of a log since it was opened. An *edit* is a truncation or a rewrite. A *rewrite* replaces or deletes
+/// segments, as compaction and retention do.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     /// Identifies the log: all its histories share this allocation.
     log: Arc<()>,
     /// The number of the latest edit.
     edits: u64,
-    /// The offsets to which the log was truncated, ascending. A truncation supersedes the earlier ones to higher offsets.
+    /// The offsets to which the log was truncated, ascending. A truncation to 50 removes an earlier entry for 80,
+    /// because it affects all the records that the earlier truncation did.
     truncations: Vec<Edit>,
-    /// The offsets below which segments were replaced, descending. A rewrite supersedes the earlier ones below lower offsets.
+    /// The offsets below which segments were replaced, descending. A rewrite below 80 removes an earlier entry for 50,
+    /// because it affects all the records that the earlier rewrite did.
     rewrites: Vec<Edit>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Edit {
+    /// The edit's position among all edits of the log, from 1.
     number: u64,
     offset: Offset,
 }
 
 impl LogChange {
-    /// Whether the follower's state is still that of the log up to its offset, from the same log start offset.
+    /// Whether the reader can keep its state: none of its records was truncated, and the log start has not moved.
     pub(crate) fn keeps_state(self) -> bool {
         matches!(self, Self::Appended | Self::Rewritten { log_start: None, .. })
     }
@@ -74,11 +84,11 @@ impl LogChange {
 }
 
 impl LogVersion {
-    /// What has happened since `earlier`, for a follower that has applied the records below `applied`.
+    /// What has happened since `earlier`, for a reader that has applied the records below `applied`.
     pub(crate) fn change_since(&self, earlier: &Self, applied: Offset) -> LogChange {
         let History { log, edits, truncations, rewrites } = &*self.history;
         let known_edits = earlier.history.edits;
-        // Reload if this is another log, or if this version is older than `earlier` and so may lack what the follower
+        // Reload if this is another log, or if this version is older than `earlier` and so may lack what the reader
         // has read.
         if !Arc::ptr_eq(log, &earlier.history.log) || *edits < known_edits {
             return LogChange::MustReload;
@@ -87,20 +97,23 @@ impl LogVersion {
         if *edits == known_edits && log_start.is_none() {
             return LogChange::Appended;
         }
-        // Each edit removes the earlier ones that it supersedes. So in both lists, the first edit that the follower
-        // does not know is the one that affects the most records.
+        // Each edit removes the earlier entries that affect fewer records. So in both lists, the first edit that the
+        // reader does not know is the one that affects the most records.
         let first_new = |edits: &[Edit]| edits.iter().find(|edit| edit.number > known_edits).copied();
         match (first_new(truncations), first_new(rewrites)) {
             (Some(truncation), _) if truncation.offset < applied => LogChange::MustReload,
-            (Some(_), _) => LogChange::Rewritten { below: Offset(i64::MAX), log_start },
+            // The truncation has spared the reader's records, but any segment may have been replaced.
+            (Some(_), _) => LogChange::Rewritten { below: ABOVE_ALL_RECORDS, log_start },
             (None, Some(rewrite)) => LogChange::Rewritten { below: rewrite.offset, log_start },
-            (None, None) => LogChange::Rewritten { below: Offset(0), log_start },
+            // Only the log start offset has moved.
+            (None, None) => LogChange::Rewritten { below: NO_SEGMENTS, log_start },
         }
     }
 
     /// Whether the log was truncated since `earlier`, to any offset.
     pub(crate) fn is_truncated_since(&self, earlier: &Self) -> bool {
-        self.change_since(earlier, Offset(i64::MAX)) == LogChange::MustReload
+        // A reader that had applied every record would have to reload after any truncation.
+        self.change_since(earlier, ABOVE_ALL_RECORDS) == LogChange::MustReload
     }
 }
 
@@ -141,17 +154,20 @@ fn push(edits: &mut Vec<Edit>, edit: Edit) {
 /// The offset below which segments of `old` were replaced or deleted in `new`. Returns `None` if `new` only has further
 /// segments at the end.
 fn replaced_below(old: &[Arc<Segment>], new: &[Arc<Segment>]) -> Option<Offset> {
-    let active = old.last().expect("a log has a segment");
-    let Some(position) = new.iter().rposition(|segment| Arc::ptr_eq(segment, active)) else {
-        return Some(Offset(i64::MAX));
+    let old_active = old.last().expect("a log has a segment");
+    let Some(position) = new.iter().rposition(|segment| Arc::ptr_eq(segment, old_active)) else {
+        return Some(ABOVE_ALL_RECORDS);
     };
+
+    // Ignore the segments that rolls have added, and count backwards how many the two lists share.
     let new = &new[..=position];
     let pairs = old.iter().rev().zip(new.iter().rev());
-    let kept = pairs.take_while(|(old, new)| Arc::ptr_eq(old, new)).count();
-    if kept == old.len() && kept == new.len() {
+    let shared = pairs.take_while(|(one, other)| Arc::ptr_eq(one, other)).count();
+    if shared == old.len() && shared == new.len() {
         return None;
     }
-    Some(old[old.len() - kept].base_offset())
+    let first_shared = &old[old.len() - shared];
+    Some(first_shared.base_offset())
 }
 
 #[cfg(test)]
@@ -167,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_learns_the_furthest_edit_since_its_own_version() {
+    fn a_reader_learns_the_furthest_edit_since_its_own_version() {
         let opened = Arc::<History>::default();
         let compacted = opened.with_rewrite(Offset(90));
         let trimmed = compacted.with_rewrite(Offset(10));

@@ -8,8 +8,8 @@
 //! between, redrive and Kafka can both rebuild the snapshot from the previous snapshot and the sealed segment.
 //!
 //! A deferred snapshot must therefore be written before any step that changes those two inputs, or lets recovery skip
-//! them: a swap of compacted segments, a new log start offset, a truncation, another roll, a recovery checkpoint and a
-//! close.
+//! them. These steps are the replacement of segments by compaction, a new log start offset, a truncation, another roll,
+//! a recovery checkpoint and a close.
 
 use std::sync::Arc;
 
@@ -21,9 +21,11 @@ use crate::error::Error;
 use crate::scheduler::{Occasion, Payoff};
 use crate::segment::ResumePoint;
 
-/// A checkpoint is due only after the log has grown by this many bytes for each byte of idle producers (those without
-/// an open transaction) that the checkpoint would write.
+/// A checkpoint is due only after the log has grown by this many bytes for each byte that the checkpoint would write.
 const LOG_BYTES_PER_BYTE: u64 = 4;
+
+/// As the `min_bytes` of a checkpoint, this asks for one however little the log has grown.
+const ANY_GROWTH: u64 = 0;
 
 impl Log {
     /// Flushes the log and records its end and producer state, so that
@@ -31,9 +33,9 @@ impl Log {
     /// Writes no checkpoint, and returns false, unless the active segment has grown by `min_bytes` since the last one.
     ///
     /// Once a log with over 1,024 producers has a checkpoint, its rolls leave their producer snapshot to the next call.
-    /// After a crash before that call, redrive or Kafka rebuilds the snapshot from the previous one and the sealed segment. A
-    /// restart leaves idle producers in the checkpoint until they are needed. It loads the newest snapshot instead if the
-    /// checkpoint is damaged or missing, or if Kafka or an earlier release has appended since.
+    /// After a crash before that call, redrive or Kafka rebuilds the snapshot from the previous one and the sealed
+    /// segment. A restart leaves idle producers in the checkpoint until they are needed. It loads the newest snapshot
+    /// instead if the checkpoint is damaged or missing, or if Kafka or an earlier release has appended since.
     ///
     /// Cost: up to seven syncs, of which five delay tickets. The file has 46 bytes per producer, or
     /// [far fewer](crate::producer_state::ProducerStateManager) if there are many, and then only the changed ones are
@@ -58,7 +60,8 @@ impl Log {
         // Copy the state under the writer lock, and write it without that lock.
         let is_file_intact = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
         let checkpoint = RecoveryCheckpoint { point, producers: writer.producers.clone() };
-        let has_new_aborts = self.vouch_for_aborts(&segment)?;
+        // A store's journal has a digest of each transaction index, against which recovery checks that index.
+        let has_new_aborts = self.queue_abort_digest(&segment)?;
         segment.write_buffered()?;
         writer.recovery_checkpoint = CheckpointFile::At(point);
         // This lock keeps truncations out until the file is written.
@@ -67,25 +70,31 @@ impl Log {
         drop(writer);
 
         // Everything up to the checkpoint must be durable before the file is written.
-        let flushed = self.core.check().and_then(|()| match point.next_offset {
-            end if end > self.recovery_point() => self.core.flush_locked(&syncing, end),
-            // The batches are durable already, but a recovery that resumed from a checkpoint leaves its index entries
-            // unflushed.
-            _ => segment.flush().inspect_err(|error| self.core.fail_unless_transient(error)),
+        let flushed = self.core.check_not_poisoned().and_then(|()| {
+            if point.next_offset > self.recovery_point() {
+                self.core.flush_locked(&syncing, point.next_offset)
+            } else {
+                // The batches are durable already. But if the log was recovered from a checkpoint, their index entries
+                // may not be.
+                segment.flush().inspect_err(|error| self.core.fail_unless_transient(error))
+            }
         });
         drop((segment, syncing));
 
-        let mut file = self.written_checkpoint.lock();
+        let mut written_file = self.written_checkpoint.lock();
         // The earlier file is updated in place only if it is known to be intact.
-        let earlier = file.take().filter(|_| is_file_intact);
-        let written = flushed
-            // Recovery trusts the transaction index up to the checkpoint.
-            .and_then(|()| if has_new_aborts { self.sync_facts() } else { Ok(()) })
-            // The log may have rolled since the start of this call.
-            .and_then(|()| self.write_deferred_locked(&mut deferred))
-            .and_then(|()| checkpoint.write(&*self.core.storage, &self.directory(), earlier))
-            .map(|written| *file = written);
-        drop((file, deferred));
+        let earlier_file = written_file.take().filter(|_| is_file_intact);
+        let written = flushed.and_then(|()| {
+            // Recovery does not rebuild the transaction index below the checkpoint, so its digest must be durable.
+            if has_new_aborts {
+                self.sync_facts()?;
+            }
+            // The log may have rolled, and deferred another snapshot, since the start of this call.
+            self.write_deferred_locked(&mut deferred)?;
+            *written_file = checkpoint.write(&*self.core.storage, &self.directory(), earlier_file)?;
+            Ok(())
+        });
+        drop((written_file, deferred));
 
         // Losing the checkpoint is harmless, because it is a cache. But a failed sync of the directory may also have
         // lost the names of segments, so that failure poisons the log.
@@ -94,13 +103,17 @@ impl Log {
         {
             self.core.fail_unless_transient(error);
         }
-        written.map(|()| true).inspect_err(|_| self.lock().recovery_checkpoint = CheckpointFile::Unchecked)
+        if written.is_err() {
+            self.lock().recovery_checkpoint = CheckpointFile::Unchecked;
+        }
+        written.map(|()| true)
     }
 
     /// Like [`checkpoint_recovery`](Self::checkpoint_recovery), but only if the checkpoint saves more than it costs.
     ///
-    /// The cost counts as a scan of `cost_bytes`, or of more if many idle producers change between two checkpoints. So
-    /// the bytes written to checkpoints stay proportional to the bytes appended.
+    /// Both the saving and the cost are measured in bytes of log that recovery scans. The cost is at least
+    /// `cost_bytes`, and grows with the size of the last update of the file. So the bytes written to checkpoints stay
+    /// proportional to the bytes appended.
     pub(crate) fn checkpoint_recovery_if_due(
         &self,
         occasion: Occasion,
@@ -110,7 +123,7 @@ impl Log {
         let update_bytes = self.written_checkpoint.lock().as_ref().map_or(0, |file| file.update_bytes);
         let mut writer = self.lock();
         self.check_writable(&writer)?;
-        let covered = covered_bytes(&mut writer);
+        let lacks_checkpoint = checkpoint_position(&mut writer).is_none();
         let has_many_producers = writer.producers.is_large();
         let payoff = Payoff {
             saved_bytes: recovery_tail_bytes(&mut writer),
@@ -118,9 +131,9 @@ impl Log {
             discount: None,
         };
         drop(writer);
-        if has_many_producers && (occasion == Occasion::Closing || covered.is_none()) {
+        if has_many_producers && (occasion == Occasion::Closing || lacks_checkpoint) {
             // Without a new checkpoint, the next open would load the producer snapshot, which is many times larger.
-            self.checkpoint_recovery(0)
+            self.checkpoint_recovery(ANY_GROWTH)
         } else if payoff.is_due(occasion, bytes_min) {
             self.checkpoint_recovery(bytes_min)
         } else {
@@ -139,15 +152,17 @@ impl Log {
 
     /// Returns the end of the log as the point for a new checkpoint, unless that is too close to the last checkpoint.
     fn next_resume_point(&self, writer: &mut Writer, min_bytes: u64) -> Result<Option<ResumePoint>, Error> {
-        let covered = covered_bytes(writer);
+        let lacks_checkpoint = checkpoint_position(writer).is_none();
         if recovery_tail_bytes(writer) >= min_bytes.max(1) {
             return writer.active().segment().resume_point().map(Some);
         }
 
-        // Right after a roll, a checkpoint still pays off for many producers, because it loads faster than their snapshot.
+        // Right after a roll, the active segment is empty, so there is no scan to save. With many producers, a
+        // checkpoint still pays off, because it loads faster than their snapshot. It has no batch to be tied to, so it
+        // records the CRC of that snapshot instead.
         let base_offset = writer.active().base_offset();
-        let replaces_snapshot = min_bytes == 0
-            && covered.is_none()
+        let replaces_snapshot = min_bytes == ANY_GROWTH
+            && lacks_checkpoint
             && writer.producers.is_large()
             && writer.producers.map_end_offset() == base_offset;
         if replaces_snapshot
@@ -158,34 +173,34 @@ impl Log {
         Ok(None)
     }
 
-    /// Writes a checkpoint if the last one is from before a roll. Call it before a compaction swap, which would invalidate that
-    /// older checkpoint.
+    /// Writes a checkpoint if a roll has deferred its snapshot, which means that the last checkpoint is from before
+    /// that roll. Call it before compaction replaces segments, which would invalidate that older checkpoint.
     pub(super) fn checkpoint_after_roll(&self) -> Result<(), Error> {
         if self.deferred_snapshot.lock().is_some() {
-            self.checkpoint_recovery(0)?;
+            self.checkpoint_recovery(ANY_GROWTH)?;
         }
         Ok(())
     }
 
     /// Writes the snapshot that a roll has deferred, if any. The caller holds no lock, so appends continue, and a roll
     /// may defer another snapshot. A change that depends on the snapshot must therefore also call
-    /// [`settle_snapshots`](Self::settle_snapshots) under its lock.
+    /// [`finish_snapshot_writes`](Self::finish_snapshot_writes) under the writer lock.
     pub(super) fn write_deferred_snapshot(&self) -> Result<(), Error> {
         self.check_process()?;
-        let written = self.settle_snapshots();
+        let written = self.finish_snapshot_writes();
         self.core.notify();
         written
     }
 
-    /// Waits for a checkpoint or snapshot that is being written, and writes a deferred snapshot. No other write starts
-    /// while the caller holds the writer lock. The caller must not hold the sync lock.
-    pub(super) fn settle_snapshots(&self) -> Result<(), Error> {
+    /// Waits for a checkpoint or snapshot that is being written, and writes a deferred snapshot. If the caller holds
+    /// the writer lock, no other such write starts until it releases that lock. The caller must not hold the sync lock.
+    pub(super) fn finish_snapshot_writes(&self) -> Result<(), Error> {
         self.write_deferred_locked(&mut self.deferred_snapshot.lock())
     }
 
     fn write_deferred_locked(&self, deferred: &mut DeferredSnapshot) -> Result<(), Error> {
         let Some(producers) = deferred else { return Ok(()) };
-        self.core.check()?;
+        self.core.check_not_poisoned()?;
         write_producers(&*self.core.storage, &self.directory(), producers).inspect_err(|error| {
             // The sync of the directory may also have lost the new segment's name.
             if error.is_failed_sync() {
@@ -199,13 +214,16 @@ impl Log {
 
 /// The bytes of the active segment after the last checkpoint, which crash recovery would scan.
 fn recovery_tail_bytes(writer: &mut Writer) -> u64 {
-    let covered = covered_bytes(writer).unwrap_or(0);
+    let covered = checkpoint_position(writer).unwrap_or(0);
     writer.active().size().saturating_sub(covered)
 }
 
-/// The position of the last checkpoint, if that is in the active segment and has shown no damage.
-fn covered_bytes(writer: &mut Writer) -> Option<u64> {
-    if writer.checkpoint_status.take_damage() {
+/// The byte position of the last checkpoint in the active segment. Returns `None` if the checkpoint is in an earlier
+/// segment, or if there is none that is known to be intact.
+fn checkpoint_position(writer: &mut Writer) -> Option<u64> {
+    // If a read has found the file damaged, forget the checkpoint, so that the file is written again.
+    let is_damaged = writer.checkpoint_status.take_damage();
+    if is_damaged {
         writer.recovery_checkpoint = CheckpointFile::Unchecked;
     }
     let CheckpointFile::At(point) = writer.recovery_checkpoint else { return None };

@@ -1,5 +1,8 @@
-//! State that a log shares with its compaction passes: a gate that lets a deletion or a reopening of the log cancel a
-//! pass and wait for it, a flag that lifts the pass's throttle, and the tombstones that the pass must keep.
+//! State that a log shares with its compaction passes:
+//!
+//! - a gate, through which a deletion or a reopening of the log cancels a pass and waits for it;
+//! - a flag that lifts the pass's throttle;
+//! - the tombstones that the pass must keep.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,13 +34,15 @@ impl KeptTombstones {
     }
 }
 
-/// Lets a deletion cancel the running compaction pass and wait for it. The pass would otherwise keep creating files under
-/// the old directory name, which may belong to a new partition by then.
+/// Lets a deletion cancel the running compaction pass and wait for it. The pass would otherwise keep creating files
+/// under the old directory name, which may belong to a new partition by then.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionGate {
     /// Reentrant, because a pass calls back into code that may delete the partition.
     running: ReentrantMutex<()>,
+    /// Whether passes are cancelled and refused.
     is_closed: AtomicBool,
+    /// Whether throttles are lifted.
     is_hurried: AtomicBool,
     /// The tombstones that the next pass must keep. A store finds them by searching the topic's other partitions, and
     /// sets them before each pass.

@@ -15,11 +15,13 @@ const PREFIX: &str = "redrive-compacting-";
 
 /// The offset of the marker among the entries of a partition directory.
 pub(crate) fn compacting_below(entries: &[Entry]) -> Option<Offset> {
-    let offset = |entry: &Entry| {
+    let parse_offset = |entry: &Entry| {
         let digits = entry.name.to_str()?.strip_prefix(PREFIX)?;
-        digits.parse().ok().map(Offset).filter(|offset| offset.to_string() == digits)
+        let offset = Offset(digits.parse().ok()?);
+        // A name such as `redrive-compacting-007` is not a marker, because `marker_path` would not find it again.
+        (offset.to_string() == digits).then_some(offset)
     };
-    entries.iter().filter_map(offset).max()
+    entries.iter().filter_map(parse_offset).max()
 }
 
 pub(crate) fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
@@ -40,8 +42,8 @@ impl Log {
         match compacting_below(&entries) {
             None => storage.create_file(&path).map(drop).map_err(Error::io("create", path)),
             Some(earlier) if earlier < end => {
-                let earlier = marker_path(&directory, earlier);
-                storage.rename(&earlier, &path).map_err(Error::io("rename", earlier))
+                let earlier_path = marker_path(&directory, earlier);
+                storage.rename(&earlier_path, &path).map_err(Error::io("rename", earlier_path))
             }
             Some(_) => Ok(()),
         }

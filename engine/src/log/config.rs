@@ -94,13 +94,14 @@ pub struct LogConfig {
     pub max_message_bytes: u32,
     /// `preallocate`: whether a new segment file is created at its full size. Default false.
     pub preallocate: bool,
-    /// `cleanup.policy`. The default is `delete` for every topic, whereas a [`Store`](crate::Store) compacts `__consumer_offsets`
-    /// and `__transaction_state`.
+    /// `cleanup.policy`. The default is `delete` for every topic, whereas a [`Store`](crate::Store) compacts
+    /// `__consumer_offsets` and `__transaction_state`.
     pub cleanup_policy: CleanupPolicy,
     /// `retention.ms`: how long a segment is kept after its newest record, or −1 for no limit.
     ///
-    /// **The default is 7 days, whereas a [`Store`](crate::Store) keeps records without limit.** The age comes from the records'
-    /// timestamps, so a record with the default timestamp of [`NewRecord`](crate::batch::NewRecord), 0, is expired at once.
+    /// **The default is 7 days, whereas a [`Store`](crate::Store) keeps records without limit.** The age comes from the
+    /// records' timestamps, so a record with the default timestamp of [`NewRecord`](crate::batch::NewRecord), 0, is
+    /// expired at once.
     pub retention_ms: i64,
     /// `retention.bytes`: the log size above which old segments are deleted, or negative for no limit. Default −1.
     pub retention_bytes: i64,
@@ -228,9 +229,9 @@ impl LogConfig {
             ("producer.id.expiration.ms", self.producer_id_expiration_ms, 1, INT),
         ];
         for (property, value, least, most) in ranges {
-            // 0 is not a valid gzip level.
-            let is_gap = property == "compression.gzip.level" && value == 0;
-            if !(least..=most).contains(&value) || is_gap {
+            // 0 is inside the range of gzip levels, but is not valid.
+            let is_gzip_level_zero = property == "compression.gzip.level" && value == 0;
+            if !(least..=most).contains(&value) || is_gzip_level_zero {
                 return Err(ConfigError::new(property, value, least, most));
             }
         }

@@ -5,11 +5,13 @@
 //!   background.
 //! - The log of a store may have a *journal*: a file that several logs share, so that one sync covers the appends to
 //!   all of them. A large append can bypass the journal, and is then synced in its own segment.
-//! - A *poisoned* log rejects writes. A *lost* log has also stopped syncing.
+//! - After a failure, a log is *poisoned*: it rejects writes. If a sync has failed, its syncs stop as well.
+//! - In the *synced modes*, which are all durability modes but `PageCache`, readers see only durable records.
+//!
+//! A parameter of type `Syncing` proves that the caller holds the sync lock.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Debug};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -18,10 +20,10 @@ use nix::libc;
 use parking_lot::MutexGuard;
 
 use super::abort_counts::AbortCounts;
-use super::changes::History;
 use super::directory_storage::DirectoryStorage;
 use super::epochs::LeaderEpochFileCache;
 use super::offsets::{LogOffsets, PublishedOffsets};
+pub(super) use super::segment_list::SegmentList;
 use super::state_files;
 use crate::batch::Limits;
 use crate::durability::{Durability, Notification, Progress, SyncTarget, Syncer, Ticket, WhyNotDurable};
@@ -29,9 +31,7 @@ use crate::error::Error;
 use crate::io::Storage;
 use crate::journal::JournaledLog;
 use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock};
-use crate::read_committed::large_batches::LargeBatches;
 use crate::segment::SegmentFileKind;
-use crate::segment::segment::Segment;
 use crate::types::{Offset, TopicPartition};
 
 /// The keeper of a log's recovery point and cleaner checkpoints.
@@ -50,8 +50,8 @@ pub trait LogOwner: Debug + Send + Sync {
     /// Any error fails the truncation.
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
 
-    /// Durably lowers the checkpointed log start offset to at most `offset`. Called before a truncation during or after
-    /// which the log ends below its present start. The default does nothing.
+    /// Durably lowers the checkpointed log start offset to at most `offset`. Called before a truncation that may make
+    /// the log end below its present start, even if only for a moment. The default does nothing.
     ///
     /// # Errors
     /// Any error fails the truncation.
@@ -82,63 +82,13 @@ pub(crate) struct Reclaim {
     pub(crate) skips_delete_delay: bool,
 }
 
-/// The segments at one moment.
-#[derive(Clone, Debug)]
-pub(super) struct SegmentList {
-    pub(super) directory: PathBuf,
-    /// By ascending base offset; never empty.
-    pub(super) segments: Vec<Arc<Segment>>,
-    pub(super) history: Arc<History>,
-    pub(super) large_batches: Arc<LargeBatches>,
-    /// The numbers of the segments that may have aborted transactions, ascending.
-    with_aborts: OnceLock<Vec<usize>>,
-}
-
-impl SegmentList {
-    pub(super) fn new(directory: PathBuf, segments: Vec<Arc<Segment>>) -> Self {
-        assert!(!segments.is_empty(), "{} has no segment", directory.display());
-        assert!(
-            segments.is_sorted_by(|one, next| one.base_offset() < next.base_offset()),
-            "the segments of {} are out of order",
-            directory.display()
-        );
-        for pair in segments.windows(2) {
-            pair[0].set_offset_max(Offset(pair[1].base_offset().0 - 1));
-        }
-        Self {
-            directory,
-            segments,
-            history: Arc::default(),
-            large_batches: Arc::default(),
-            with_aborts: OnceLock::new(),
-        }
-    }
-
-    /// The list that replaces this one.
-    pub(super) fn next(&self, directory: PathBuf, segments: Vec<Arc<Segment>>) -> Self {
-        let history = self.history.with_segments(&self.segments, &segments);
-        Self { history, ..Self::new(directory, segments) }
-    }
-
-    /// The segment that holds `offset` and all later ones, except sealed segments that have no aborted transactions.
-    pub(super) fn with_aborts_from(&self, offset: Offset) -> impl Iterator<Item = &Arc<Segment>> {
-        let count = self.segments.len();
-        let may_have = |number: &usize| {
-            number + 1 == count || !matches!(self.segments[*number].transactions_count(), Ok(0))
-        };
-        let numbers = self.with_aborts.get_or_init(|| (0..count).filter(may_have).collect());
-        let first = count - self.from(offset).len();
-        numbers[numbers.partition_point(|number| *number < first)..]
-            .iter()
-            .map(|number| &self.segments[*number])
-    }
-
-    /// The segments that hold offsets at or above `offset`. The active segment is always among them.
-    fn from(&self, offset: Offset) -> &[Arc<Segment>] {
-        let below =
-            self.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
-        &self.segments[below..]
-    }
+/// Which records a truncation has removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TruncationKind {
+    /// The records from the new log end offset on.
+    Suffix,
+    /// All records.
+    WholeLog,
 }
 
 /// The part of a log that is not under the writer lock.
@@ -155,25 +105,27 @@ pub(super) struct Core {
     pub(super) recovery_point: AtomicI64,
     /// Batches below this offset are durable, and recovery will not truncate them.
     durable: AtomicI64,
-    /// Whether records become visible only once they are durable.
-    is_synced: AtomicBool,
+    /// Whether the log is in a synced mode, in which records become visible only once they are durable.
+    is_in_synced_mode: AtomicBool,
+    /// Whether an append syncs the log itself before it returns.
     syncs_each_append: AtomicBool,
     /// The number of file syncs.
     pub(super) syncs: AtomicU64,
     /// The reason why the log no longer accepts writes.
     pub(super) poison: OnceLock<Poison>,
     /// Whether syncs have stopped as well as writes, so that the records that are not yet durable never will be.
-    is_lost: AtomicBool,
+    are_syncs_stopped: AtomicBool,
     /// Whether the partition was deleted. A flush that was still queued then fails, which is no failure of the log.
     is_deleted: AtomicBool,
-    /// Whether the log belongs to a store, and so [refuses](super::store_guard) the changes that would bypass the store.
+    /// Whether the log belongs to a store, and so [refuses](super::store_guard) the changes that would bypass the
+    /// store.
     pub(super) is_in_store: AtomicBool,
-    /// The base offsets of the segments that retention has taken from the view, until their removal is durable.
+    /// The base offsets of the segments that retention has removed from `view`, until their deletion is durable.
     pub(super) leaving_segments: Mutex<BTreeSet<Offset>>,
     /// Leader epochs that are not yet written to their file. This lock is taken after all others, and is held while
     /// the file is written.
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
-    /// Cleared when writing ends, because the owner may hold the log directory's lock.
+    /// Cleared when the log stops writing, because the owner may hold the log directory's lock.
     pub(super) owner: Mutex<Option<Arc<dyn LogOwner>>>,
     /// Serializes syncs, because only one of two concurrent syncs of a file would see a failure. Taken after the
     /// writer lock, never before it.
@@ -182,10 +134,11 @@ pub(super) struct Core {
     /// before the writer lock.
     pub(super) segment_files: Mutex<()>,
     pub(super) reclaim: Mutex<Reclaim>,
-    /// Changed only under the sync lock.
+    /// The recorded number of entries in each transaction index. Changed only under the sync lock.
     abort_counts: Mutex<AbortCounts>,
+    /// The durable offset as tickets see it. A truncation replaces it, so that older tickets keep their outcome.
     progress: ArcSwap<Progress>,
-    /// Notifications to deliver once no lock is held; see [`notify`](Self::notify).
+    /// Wake-ups for the tickets that have completed. [`notify`](Self::notify) delivers them once no lock is held.
     notifications: Mutex<Vec<Notification>>,
     /// Whether `notifications` has any, so that an append need not take its lock.
     has_notifications: AtomicBool,
@@ -206,8 +159,8 @@ impl Listener {
     }
 
     pub(super) fn rearm(&self) {
-        // `Core::changed` also uses a swap, so the two calls are ordered. Either a concurrent change finds the listener
-        // armed, or the caller of this method sees that change.
+        // `Core::call_listener` also uses a swap, so the two calls are ordered. Either a concurrent change finds the
+        // listener armed, or the caller of this method sees that change.
         self.is_armed.swap(true, Ordering::AcqRel);
     }
 }
@@ -243,9 +196,11 @@ struct SyncSchedule {
     durability: Durability,
     syncer: Option<Arc<Syncer>>,
     state: SyncState,
+    /// The number of appends since the last scheduled sync started.
     appends: u32,
+    /// The size of those appends.
     bytes: u64,
-    /// Whether segments were rolled that are to be flushed.
+    /// Whether the log has rolled since then, so that sealed segments need a flush.
     has_rolled: bool,
 }
 
@@ -282,11 +237,11 @@ impl Core {
             offsets: PublishedOffsets::new(offsets),
             recovery_point: AtomicI64::new(recovery_point.0),
             durable: AtomicI64::new(durable.0),
-            is_synced: AtomicBool::new(false),
+            is_in_synced_mode: AtomicBool::new(false),
             syncs_each_append: AtomicBool::new(false),
             syncs: AtomicU64::new(0),
             poison: OnceLock::new(),
-            is_lost: AtomicBool::new(false),
+            are_syncs_stopped: AtomicBool::new(false),
             is_deleted: AtomicBool::new(false),
             is_in_store: AtomicBool::new(false),
             leaving_segments: Mutex::default(),
@@ -307,7 +262,7 @@ impl Core {
 
     /// Calls the listener, if it is armed. Call this after each change that may need upkeep, such as retention.
     #[inline]
-    pub(super) fn changed(&self) {
+    pub(super) fn call_listener(&self) {
         if let Some(listener) = self.listener.get()
             && listener.is_armed.swap(false, Ordering::AcqRel)
         {
@@ -333,9 +288,9 @@ impl Core {
         Offset(self.durable.load(Ordering::Acquire))
     }
 
-    /// Whether records become visible only once they are durable.
-    pub(super) fn is_synced(&self) -> bool {
-        self.is_synced.load(Ordering::Acquire)
+    /// Whether the log is in a synced mode, in which records become visible only once they are durable.
+    pub(super) fn is_in_synced_mode(&self) -> bool {
+        self.is_in_synced_mode.load(Ordering::Acquire)
     }
 
     pub(super) fn syncs_each_append(&self) -> bool {
@@ -344,7 +299,7 @@ impl Core {
 
     /// The offset up to which readers may see the log.
     pub(super) fn visible(&self, log_end: Offset) -> Offset {
-        if self.is_synced() { log_end.min(self.durable_offset()) } else { log_end }
+        if self.is_in_synced_mode() { log_end.min(self.durable_offset()) } else { log_end }
     }
 
     // ---- failures ----
@@ -355,7 +310,7 @@ impl Core {
 
     /// # Errors
     /// [`Error::Poisoned`] if the log is poisoned.
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(super) fn check_not_poisoned(&self) -> Result<(), Error> {
         match self.poison.get() {
             None => Ok(()),
             Some(Poison { reason, .. }) => {
@@ -365,8 +320,8 @@ impl Core {
     }
 
     /// Fails if syncs have stopped.
-    pub(super) fn check_not_lost(&self) -> Result<(), Error> {
-        if self.is_lost.load(Ordering::Acquire) { self.check() } else { Ok(()) }
+    pub(super) fn check_can_sync(&self) -> Result<(), Error> {
+        if self.are_syncs_stopped.load(Ordering::Acquire) { self.check_not_poisoned() } else { Ok(()) }
     }
 
     /// Rejects further writes. Existing records can still become durable.
@@ -374,26 +329,31 @@ impl Core {
         let cause = cause.into();
         if self.poison.set(cause.clone()).is_ok() {
             tracing::error!(partition = %self.topic_partition, reason = ?cause.reason, "log poisoned; reopen it to write again");
-            self.changed();
+            self.call_listener();
         }
     }
 
-    /// Poisons the log. After a failed sync the page cache may hold data that never reaches the disk, so syncs stop
-    /// too, and a marker file makes the next recovery rewrite the data. After a failed sync of a segment, call it before
-    /// the sync lock is released: another thread's sync of that file would report success.
+    /// Poisons the log after `error`.
+    ///
+    /// After a failed sync, the page cache may hold data that never reaches the disk. So in that case syncs stop too,
+    /// and a marker file makes the next recovery rewrite the data.
+    ///
+    /// If the sync of a segment has failed, call this before releasing the sync lock. The kernel reports the failure
+    /// only once, so another thread's sync of that file would seem to succeed.
     pub(super) fn fail(&self, error: &Error) {
         if !error.is_failed_sync() {
             return self.poison(error);
         }
         let mut cause = Poison::from(error);
         let directory = self.view.load().directory.clone();
-        if let Err(unnoted) = state_files::note_failed_sync(&*self.storage, &directory) {
-            cause.reason = state_files::with_reboot_advice(error, &unnoted).into();
+        if let Err(marker_error) = state_files::note_failed_sync(&*self.storage, &directory) {
+            cause.reason = state_files::with_reboot_advice(error, &marker_error).into();
         }
-        self.lose(cause);
+        self.poison_and_stop_syncs(cause);
     }
 
-    /// Like [`fail`](Self::fail), for an operation that can simply be repeated after a transient error.
+    /// Like [`fail`](Self::fail), but only logs a transient error, such as a lack of descriptors, after which the
+    /// operation can be repeated. Errors of a deleted log are ignored.
     pub(super) fn fail_unless_transient(&self, error: &Error) {
         if self.is_deleted.load(Ordering::Acquire) {
             return;
@@ -421,11 +381,11 @@ impl Core {
     }
 
     /// Rejects further writes and syncs, and fails pending tickets.
-    pub(super) fn lose(&self, cause: impl Into<Poison>) {
+    pub(super) fn poison_and_stop_syncs(&self, cause: impl Into<Poison>) {
         let cause = cause.into();
         self.poison(cause.clone());
-        self.is_lost.store(true, Ordering::Release);
-        self.defer(self.progress.load().end(WhyNotDurable::SyncFailed(cause.reason)));
+        self.are_syncs_stopped.store(true, Ordering::Release);
+        self.queue_notifications(self.progress.load().end(WhyNotDurable::SyncFailed(cause.reason)));
     }
 
     // ---- syncing ----
@@ -441,7 +401,11 @@ impl Core {
     /// [`Error::Io`]; [`Error::Poisoned`] after a sync that failed.
     pub(super) fn sync_to(&self, offset: Offset) -> Result<(), Error> {
         // Another thread's sync often covers this offset too.
-        if self.durable_offset() >= offset || self.sync_queued()? {
+        if self.durable_offset() >= offset {
+            return Ok(());
+        }
+        let is_done = self.try_sync_journal_only()?;
+        if is_done {
             return Ok(());
         }
         let syncing = self.lock_syncs();
@@ -452,25 +416,26 @@ impl Core {
     /// no journal or an unsynced append has bypassed it.
     ///
     /// This syncs no file of the log, so it need not wait for a checkpoint that holds the sync lock.
-    fn sync_queued(&self) -> Result<bool, Error> {
-        // Read first: a later append may bypass the journal.
+    fn try_sync_journal_only(&self) -> Result<bool, Error> {
+        // Read the end before the check below, because an append that arrives after the check may bypass the journal.
         let end = self.log_end_offset();
         let Some(log) = self.journal.get().filter(|log| !log.has_bypassed()) else { return Ok(false) };
-        self.check_not_lost()?;
-        log.journal.flush().inspect_err(|error| self.lose(error))?;
+        self.check_can_sync()?;
+        log.journal.flush().inspect_err(|error| self.poison_and_stop_syncs(error))?;
         self.set_durable(end);
         Ok(true)
     }
 
     /// Syncs all batches.
     pub(super) fn sync_locked(&self, syncing: &Syncing<'_>) -> Result<(), Error> {
-        self.check_not_lost()?;
+        self.check_can_sync()?;
         if let Some(log) = self.journal.get() {
             return self.sync_journaled(syncing, &log.journal);
         }
-        // The buffer is written before the end is read, so that this sync also completes the appends that arrive during that write.
+        // Write the buffer before reading the end, so that this sync also covers the appends that arrive during that
+        // write. The second call below writes those appends.
         self.write_buffered(&self.view.load())?;
-        // Read before the view, so that the view covers this offset.
+        // Read the end before the segment list, so that the list has every segment up to that offset.
         let end = self.log_end_offset();
         let durable = self.durable_offset();
         if end <= durable {
@@ -479,11 +444,11 @@ impl Core {
         let view = self.view.load_full();
         self.write_buffered(&view)?;
 
-        let segments = view.from(durable);
+        let segments = view.segments_from(durable);
         self.syncs.fetch_add(segments.len() as u64, Ordering::Relaxed);
         let synced = segments.iter().try_for_each(|segment| segment.sync_written());
         synced
-            .and_then(|()| self.sync_names(&view))
+            .and_then(|()| self.sync_directory_if_required(&view))
             .inspect_err(|error| self.fail_unless_transient(error))?;
         self.set_durable(end);
         Ok(())
@@ -492,12 +457,12 @@ impl Core {
     /// Writes the appends that wait in the active segment's buffer. If that fails, their tickets fail.
     fn write_buffered(&self, view: &SegmentList) -> Result<(), Error> {
         let written = view.segments.last().map_or(Ok(()), |active| active.write_buffered());
-        written.inspect_err(|error| self.lose(error))
+        written.inspect_err(|error| self.poison_and_stop_syncs(error))
     }
 
     /// Syncs batches and indexes up to an offset, and advances the recovery point to it.
     pub(super) fn flush_locked(&self, syncing: &Syncing<'_>, offset: Offset) -> Result<(), Error> {
-        self.check_not_lost()?;
+        self.check_can_sync()?;
         let end = offset.min(self.log_end_offset());
         let from = self.recovery_point();
         if end <= from {
@@ -506,22 +471,22 @@ impl Core {
         let view = self.view.load_full();
         self.write_buffered(&view)?;
 
-        let mut segments = view.from(from).iter().take_while(|segment| segment.base_offset() < end);
+        let mut segments = view.segments_from(from).iter().take_while(|segment| segment.base_offset() < end);
         let flushed = segments.try_for_each(|segment| segment.flush());
-        let sealed = view.segments.len().saturating_sub(1);
+        let sealed_count = view.segments.len().saturating_sub(1);
         flushed
-            .and_then(|()| self.note_aborts(syncing, &view, from, sealed))
+            .and_then(|()| self.record_sealed_abort_counts(syncing, &view, from, sealed_count))
             .and_then(|()| self.write_deferred_epochs(syncing))
-            .and_then(|()| self.sync_names(&view))
+            .and_then(|()| self.sync_directory_if_required(&view))
             .inspect_err(|error| self.fail_unless_transient(error))?;
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
-        self.changed();
+        self.call_listener();
         Ok(())
     }
 
-    /// Writes the deferred leader epochs. This must precede each advance of the recovery point, because recovery rebuilds only the
-    /// epochs after that point.
+    /// Writes the deferred leader epochs. This must precede each advance of the recovery point, because recovery
+    /// rebuilds only the epochs after that point.
     pub(super) fn write_deferred_epochs(&self, _: &Syncing<'_>) -> Result<(), Error> {
         let mut deferred = self.deferred_epochs.lock();
         if let Some(epochs) = &*deferred {
@@ -531,51 +496,53 @@ impl Core {
         Ok(())
     }
 
-    /// Records the number of aborted transactions in each segment of a range. The range starts at the segment that
-    /// holds `from`, and ends before segment number `count`. These segments must be sealed.
-    pub(super) fn note_aborts(
+    /// Records the number of aborted transactions in each segment of a range, so that recovery can detect a lost index
+    /// entry. The range starts at the segment that holds `from`, and ends before segment number `end`. These segments
+    /// must be sealed.
+    pub(super) fn record_sealed_abort_counts(
         &self,
         syncing: &Syncing<'_>,
         view: &SegmentList,
         from: Offset,
-        count: usize,
+        end: usize,
     ) -> Result<(), Error> {
-        let first = view.segments.len() - view.from(from).len();
-        let counts = view.segments.iter().take(count).skip(first);
-        let counts = counts.map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
+        let first = view.segments.len() - view.segments_from(from).len();
+        let segments = view.segments.iter().take(end).skip(first);
+        let counts = segments.map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;
-        self.note_abort_counts(syncing, view, counts)
+        self.record_abort_counts(syncing, view, counts)
     }
 
-    /// Notes numbers of aborted transactions by base offset, and forgets segments that the view does not have.
-    pub(super) fn note_abort_counts(
+    /// Records numbers of aborted transactions by base offset, and forgets segments that the view does not have.
+    pub(super) fn record_abort_counts(
         &self,
         _: &Syncing<'_>,
         view: &SegmentList,
         counts: impl IntoIterator<Item = (Offset, usize)>,
     ) -> Result<(), Error> {
-        let is_there = |base: Offset| view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok();
-        let mut noted = self.abort_counts.lock();
-        noted.update(&*self.storage, &view.directory, counts, is_there)
+        let segment_exists =
+            |base: Offset| view.segments.binary_search_by_key(&base, |s| s.base_offset()).is_ok();
+        let mut recorded = self.abort_counts.lock();
+        recorded.update(&*self.storage, &view.directory, counts, segment_exists)
     }
 
     /// The recorded number of aborted transactions of a segment. The segment may have more.
-    pub(super) fn noted_aborts(&self, _: &Syncing<'_>, base_offset: Offset) -> usize {
+    pub(super) fn recorded_abort_count(&self, _: &Syncing<'_>, base_offset: Offset) -> usize {
         self.abort_counts.lock().get(base_offset)
     }
 
     /// Syncs the directory if records depend on a change of it that is not yet durable, such as a new segment.
-    pub(super) fn sync_names(&self, view: &SegmentList) -> Result<(), Error> {
+    pub(super) fn sync_directory_if_required(&self, view: &SegmentList) -> Result<(), Error> {
         self.storage.sync_if_required(&view.directory)
     }
 
     pub(super) fn set_durable(&self, offset: Offset) {
         self.durable.fetch_max(offset.0, Ordering::AcqRel);
-        self.defer(self.progress.load().advance(offset));
+        self.queue_notifications(self.progress.load().advance(offset));
     }
 
     /// Queues notifications for the next call of `notify`.
-    fn defer(&self, notifications: Vec<Notification>) {
+    fn queue_notifications(&self, notifications: Vec<Notification>) {
         self.notifications.lock().extend(notifications);
         self.has_notifications.store(true, Ordering::Release);
     }
@@ -583,6 +550,7 @@ impl Core {
     /// Delivers pending notifications. Call it after a sync, truncation or close, with all of the log's locks
     /// released, because callbacks may take any.
     pub(super) fn notify(&self) {
+        // The load spares the usual call, which has nothing to deliver, the cost of the swap.
         if !self.has_notifications.load(Ordering::Acquire)
             || !self.has_notifications.swap(false, Ordering::AcqRel)
         {
@@ -593,32 +561,32 @@ impl Core {
     }
 
     /// Records that the log was flushed up to `end` and closed.
-    pub(super) fn closed(&self, _: &Syncing<'_>, end: Offset) {
+    pub(super) fn record_closed(&self, _: &Syncing<'_>, end: Offset) {
         self.recovery_point.fetch_max(end.0, Ordering::AcqRel);
         self.set_durable(end);
         self.owner.lock().take();
     }
 
-    /// Records a truncation: the log now ends at `offset`, and all that remains is durable. If the truncation `keeps`
-    /// the records below `offset`, their pending tickets complete. All other pending tickets fail.
-    pub(super) fn truncated(&self, _: &Syncing<'_>, offset: Offset, keeps: bool) {
+    /// Records a truncation: the log now ends at `offset`, and all that remains is durable. The pending tickets of the
+    /// remaining records complete, and all other pending tickets fail.
+    pub(super) fn record_truncated(&self, _: &Syncing<'_>, offset: Offset, kind: TruncationKind) {
         self.durable.store(offset.0, Ordering::Release);
         let before = self.progress.swap(Progress::new(self.topic_partition.clone(), offset));
-        if keeps {
-            self.defer(before.advance(offset));
+        if kind == TruncationKind::Suffix {
+            self.queue_notifications(before.advance(offset));
         }
-        self.defer(before.end(WhyNotDurable::Truncated(offset)));
+        self.queue_notifications(before.end(WhyNotDurable::Truncated(offset)));
     }
 
     /// Ends the log before its files are removed.
     pub(super) fn mark_deleted(&self, _: &Syncing<'_>) {
         self.is_deleted.store(true, Ordering::Release);
-        self.end();
+        self.fail_pending_tickets();
     }
 
     /// Fails pending tickets, because no sync will follow.
-    pub(super) fn end(&self) {
-        self.defer(self.progress.load().end(WhyNotDurable::Closed));
+    pub(super) fn fail_pending_tickets(&self) {
+        self.queue_notifications(self.progress.load().end(WhyNotDurable::Closed));
     }
 
     // ---- tickets ----
@@ -644,16 +612,17 @@ impl Core {
             before
         };
         self.syncs_each_append.store(durability == Durability::EachAppend, Ordering::Release);
-        self.is_synced.store(durability.is_synced(), Ordering::Release);
+        self.is_in_synced_mode.store(durability.is_synced(), Ordering::Release);
         before
     }
 
-    /// Attaches the journal. An append then reaches its segment only when the journal is flushed, so in `PageCache` mode each
-    /// append flushes the journal, without a sync.
+    /// Attaches the journal. An append then reaches its segment only when the journal is flushed. A log in `PageCache`
+    /// mode is therefore switched to "sync" each append. In that mode, this only flushes the journal to the page cache.
     pub(super) fn set_journal(&self, journal: JournaledLog) {
-        if self.journal.set(journal).is_ok() && !self.is_synced() {
+        let is_attached = self.journal.set(journal).is_ok();
+        if is_attached && !self.is_in_synced_mode() {
             self.syncs_each_append.store(true, Ordering::Release);
-            self.is_synced.store(true, Ordering::Release);
+            self.is_in_synced_mode.store(true, Ordering::Release);
         }
     }
 
@@ -674,7 +643,7 @@ impl Core {
 
     /// Returns the ticket for an append of `bytes` bytes that ends below `end`. With group commit, it schedules a sync.
     pub(super) fn ticket(self: &Arc<Self>, end: Offset, bytes: usize) -> Ticket {
-        if !self.is_synced() {
+        if !self.is_in_synced_mode() {
             return Ticket::done(end);
         }
         let ticket = Ticket::new(end, &self.progress.load());
@@ -688,7 +657,7 @@ impl Core {
     }
 
     /// Schedules a background flush of the sealed segments after a roll, as Kafka does.
-    pub(super) fn rolled(self: &Arc<Self>) {
+    pub(super) fn schedule_flush(self: &Arc<Self>) {
         let mut schedule = self.schedule.lock();
         schedule.has_rolled = true;
         self.schedule_sync(&mut schedule);
@@ -698,41 +667,45 @@ impl Core {
     fn schedule_sync(self: &Arc<Self>, schedule: &mut SyncSchedule) {
         let Some(syncer) = &schedule.syncer else { return };
         let target = || Arc::clone(self) as Arc<dyn SyncTarget>;
-        // How long the waiting appends may still wait. `None` means that there is no reason to delay the sync.
-        let interval = match schedule.durability {
-            Durability::Group(bounds) if !bounds.is_reached(schedule.appends, schedule.bytes) => {
-                (schedule.appends > 0).then_some(bounds.interval)
+        // How long the sync may be delayed. Only appends that wait for a group commit to fill up can delay it.
+        let delay = match schedule.durability {
+            Durability::Group(bounds) => {
+                let is_filling = !bounds.is_reached(schedule.appends, schedule.bytes) && schedule.appends > 0;
+                (is_filling && !schedule.has_rolled).then_some(bounds.interval)
             }
             _ => None,
         };
-        match (schedule.state, interval) {
-            (SyncState::Idle, Some(interval)) if !schedule.has_rolled => {
-                // An interval that overflows the clock never ends.
-                let Some(deadline) = Instant::now().checked_add(interval) else { return };
+        match (schedule.state, delay) {
+            (SyncState::Idle, Some(delay)) => {
+                // A delay that overflows the clock never ends.
+                let Some(deadline) = Instant::now().checked_add(delay) else { return };
                 schedule.state = SyncState::Scheduled;
                 syncer.sync_at(target(), deadline);
             }
-            (SyncState::Idle | SyncState::Scheduled, _) if interval.is_none() || schedule.has_rolled => {
+            (SyncState::Idle | SyncState::Scheduled, None) => {
                 schedule.state = SyncState::Queued;
                 syncer.sync_soon(target());
             }
-            // A running sync reschedules when it finishes.
+            // The syncer already has the log. A running sync reschedules when it finishes.
             _ => {}
         }
     }
 
     /// Does the work of one scheduled sync: syncs the appends, and flushes the sealed segments if the log has rolled.
     fn sync_scheduled(&self, has_rolled: bool) -> Result<(), Error> {
-        if !has_rolled && !self.is_deleted.load(Ordering::Acquire) && self.sync_queued()? {
-            return Ok(());
+        if !has_rolled && !self.is_deleted.load(Ordering::Acquire) {
+            let is_done = self.try_sync_journal_only()?;
+            if is_done {
+                return Ok(());
+            }
         }
         let syncing = self.lock_syncs();
         if self.is_deleted.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.is_synced() {
+        if self.is_in_synced_mode() {
             // No caller would retry, so the tickets must fail.
-            self.sync_locked(&syncing).inspect_err(|error| self.lose(error))?;
+            self.sync_locked(&syncing).inspect_err(|error| self.poison_and_stop_syncs(error))?;
         }
         if has_rolled && !self.is_poisoned() {
             let view = self.view.load();
@@ -746,9 +719,9 @@ impl Core {
 
 impl SyncTarget for Core {
     fn start_writeback(&self) {
-        if self.is_synced() {
+        if self.is_in_synced_mode() {
             let view = self.view.load_full();
-            view.from(self.durable_offset()).iter().for_each(|segment| segment.start_writeback());
+            view.segments_from(self.durable_offset()).iter().for_each(|segment| segment.start_writeback());
         }
     }
 
@@ -774,14 +747,14 @@ impl SyncTarget for Core {
             if schedule.syncer.is_some() {
                 return self.schedule_sync(&mut schedule);
             }
-            // The log was dropped during the sync, so this thread must sync the last appends.
+            // The log was dropped during the sync, and has released its syncer. So this thread syncs the last appends.
         }
     }
 }
 
 impl Drop for Core {
     fn drop(&mut self) {
-        self.end();
+        self.fail_pending_tickets();
         self.notify();
     }
 }

@@ -20,9 +20,9 @@ use crate::machine::sync::Mutex;
 #[derive(Debug)]
 pub(crate) struct DirectoryStorage {
     inner: Arc<dyn Storage>,
-    /// Every creation, rename and removal.
+    /// Counts every creation, rename and removal of a file, and how many of them are synced.
     all: Changes,
-    /// The changes that records depend on, such as a new segment.
+    /// Counts only the changes that records depend on, such as a new segment.
     required: Changes,
     /// The first failure of a sync. Locked during each sync.
     failure: Mutex<Option<io::Error>>,
@@ -38,7 +38,7 @@ impl DirectoryStorage {
         &self.inner
     }
 
-    /// Makes the next sync of records include the names that the directory has now.
+    /// Makes the next sync of the log's records also sync the directory.
     pub(super) fn require_sync(&self) {
         self.all.add();
         self.required.add();
@@ -66,8 +66,8 @@ impl DirectoryStorage {
         self.sync_directory(path).map_err(Error::sync(path))
     }
 
-    /// Counts a change, unless its error shows that there was no such file.
-    fn changed<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    /// Counts the operation that gave `result` as a change, unless its error shows that there was no such file.
+    fn count_change<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if !matches!(&result, Err(error) if error.kind() == io::ErrorKind::NotFound) {
             self.all.add();
         }
@@ -81,8 +81,9 @@ impl Storage for DirectoryStorage {
         if let Some(failure) = &*failure {
             return Err(clone_error(failure));
         }
+        // One sync of the directory marks the changes in both counters as synced.
         let synced = self.all.sync(|| self.required.sync(|| self.inner.sync_directory(path)));
-        // Without a descriptor the sync has not started, and can be repeated.
+        // Remember a failure, except a lack of descriptors: the sync has then not started, and can be repeated.
         if let Err(error) = &synced
             && !matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
         {
@@ -92,19 +93,19 @@ impl Storage for DirectoryStorage {
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        self.changed(self.inner.create_file(path))
+        self.count_change(self.inner.create_file(path))
     }
 
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
-        self.changed(self.inner.copy_start(from, to, len))
+        self.count_change(self.inner.copy_start(from, to, len))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.changed(self.inner.rename(from, to))
+        self.count_change(self.inner.rename(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.changed(self.inner.remove_file(path))
+        self.count_change(self.inner.remove_file(path))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {

@@ -98,10 +98,11 @@ impl LeaderEpochFileCache {
         if self.latest_epoch() == Some(epoch) {
             return Some(EpochEndOffset { epoch, end_offset: log_end_offset });
         }
+        // The epoch ends where the next known epoch starts.
         let up_to = self.entries.partition_point(|entry| entry.epoch <= epoch);
-        let (known, later) = self.entries.split_at(up_to);
-        let end_offset = later.first()?.start_offset;
-        Some(EpochEndOffset { epoch: known.last().map_or(epoch, |entry| entry.epoch), end_offset })
+        let (at_or_below, above) = self.entries.split_at(up_to);
+        let end_offset = above.first()?.start_offset;
+        Some(EpochEndOffset { epoch: at_or_below.last().map_or(epoch, |entry| entry.epoch), end_offset })
     }
 
     /// Removes the epochs that began at or above `end_offset`, as after a truncation of the log. Returns whether

@@ -104,10 +104,11 @@ impl LogView {
     ) -> Result<Vec<AbortedTransaction>, Error> {
         let segments = self.pinned_segments();
         let first = segments.partition_point(|segment| segment.base_offset() < base_offset);
-        let Some((segment, later)) = segments.get(first..).and_then(<[_]>::split_first) else {
+        let Some((segment, later)) = segments.get(first..).and_then(|rest| rest.split_first()) else {
             return Ok(Vec::new());
         };
-        // An `end` that is too high only lists more transactions. One that is too low would expose aborted records.
+        // `end` is an upper bound for the offsets in the fetched range. A bound that is too high only lists more
+        // transactions, but one that is too low would expose aborted records.
         let end = match (segment.offset_after(position, bytes)?, later.first()) {
             (Some(end), _) => end,
             (None, Some(next)) => next.base_offset(),
@@ -116,8 +117,8 @@ impl LogView {
         self.aborted_between(start, end)
     }
 
-    /// The aborted transactions with a marker at or above `start`, and a first offset below `end`; a few of them may have no
-    /// data in between.
+    /// The aborted transactions with a marker at or above `start`, and a first offset below `end`; a few of them may
+    /// have no data in between.
     pub(crate) fn aborted_between(
         &self,
         start: Offset,
@@ -126,8 +127,9 @@ impl LogView {
         let mut found = Vec::new();
         for segment in self.view.with_aborts_from(start) {
             for mut aborted in segment.aborted_transactions_from(start)? {
-                // A follower may have stored a stable offset beyond the marker, based on transactions that began later.
-                // That value could end this search too early, so cap it.
+                // Each entry has the last stable offset as of its marker. A follower replica may have stored a value
+                // beyond the marker, based on transactions that began later. That could end this search too early, so
+                // cap the value.
                 aborted.last_stable_offset = aborted.last_stable_offset.min(aborted.last_offset.next());
                 if aborted.first_offset < end {
                     found.push(aborted);

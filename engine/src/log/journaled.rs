@@ -7,7 +7,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::append::{AppendError, AppendInfo, Appended, CoordinatorRecord};
+use super::append::{
+    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD, NO_TIMESTAMP,
+};
 use super::core::{Core, Syncing};
 use super::log::Log;
 use super::markers::MarkerRequest;
@@ -37,7 +39,8 @@ pub(crate) enum Verified {
 }
 
 impl Log {
-    /// Sends all later appends through `journal`. From now on a durable record may be durable only there.
+    /// Sends all later appends through `journal`. From now on, a record can be durable in the journal before it is
+    /// durable in its segment.
     pub(crate) fn attach(&self, journal: &Arc<Journal>, topic_id: [u8; 16]) -> Result<(), Error> {
         self.sync()?;
         self.change(|writer| {
@@ -104,7 +107,7 @@ impl Log {
             return Ok(());
         }
         let syncing = self.core.lock_syncs();
-        // Without an owner the log was deleted or closed, and a failed sync must not stop the store.
+        // The log drops its owner when it is deleted or closed. A sync could then fail, which would stop the store.
         let is_open = self.core.owner.lock().is_some();
         let synced = if is_open { self.core.sync_bypassed(&syncing) } else { Err(Error::Cancelled) };
         drop(syncing);
@@ -134,10 +137,14 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<Vec<Result<Offset, ProducerRejection>>, AppendError> {
-        self.queue(|writer| Ok(self.write_marker_groups(writer, markers, leader_epoch, now_ms)?.0))
+        self.queue(|writer| {
+            let (results, _bytes) = self.write_marker_groups(writer, markers, leader_epoch, now_ms)?;
+            Ok(results)
+        })
     }
 
-    /// Marks the records below `end` as durable. The caller has queued the last of them, and has flushed the journal since.
+    /// Marks the records below `end` as durable. The caller has queued the last of them, and has flushed the journal
+    /// since.
     pub(crate) fn confirm(&self, end: Offset) {
         self.core.set_durable(end);
         self.core.notify();
@@ -149,6 +156,7 @@ impl Log {
         self.change(append)
     }
 
+    /// Assigns offsets to the consecutive batches in `batch`, checks them against their producer, and writes them.
     fn write_built(
         &self,
         writer: &mut Writer,
@@ -158,22 +166,22 @@ impl Log {
         leader_epoch: i32,
         now_ms: i64,
     ) -> Result<AppendInfo, AppendError> {
-        let refused = |fault| AppendRejection::Frame { position: 0, fault };
+        let frame_error = |fault| AppendRejection::Frame { position: 0, fault };
 
         // Assign the offsets, the leader epoch and any log append time in place.
         let is_append_time = writer.config.message_timestamp_type == TimestampType::LogAppendTime;
         let first_offset = self.log_end_offset();
         let mut next_offset = first_offset;
-        let mut max_timestamp = -1;
+        let mut max_timestamp = NO_TIMESTAMP;
         let mut position = 0;
         writer.facts.clear();
         while position < batch.len() {
-            let mut header = MutableBatch::parse(&mut batch[position..]).map_err(refused)?;
+            let mut header = MutableBatch::parse(&mut batch[position..]).map_err(frame_error)?;
             header.set_base_offset(next_offset).set_partition_leader_epoch(leader_epoch);
             if is_append_time {
                 header.set_max_timestamp(TimestampType::LogAppendTime, now_ms);
             }
-            let facts = BatchFacts::of(&BatchFrame::new(&batch[position..]).map_err(refused)?);
+            let facts = BatchFacts::of(&BatchFrame::new(&batch[position..]).map_err(frame_error)?);
             next_offset = facts.last_offset.next();
             max_timestamp = max_timestamp.max(facts.max_timestamp);
             position += facts.size as usize;
@@ -181,26 +189,38 @@ impl Log {
         }
 
         // Check the first batch against its producer's state. The later batches continue it.
-        let (frame, mut rest) = BatchFrame::parse(batch).map_err(refused)?;
+        let (frame, mut rest) = BatchFrame::parse(batch).map_err(frame_error)?;
         let producer_id = frame.producer_id();
         let epoch = frame.producer_epoch();
+        // The producer may still be only in the recovery checkpoint's file. If so, load it.
         writer.producers.read_idle(producer_id)?;
         let guard = match verified {
             Verified::By(guard) => guard,
             Verified::Exclusive if !frame.is_transactional() => None,
             Verified::Exclusive => {
-                writer.producers.start_verification(producer_id, 0, epoch, true, now_ms)?
+                // Only the caller can end this transaction, so take the guard here, without asking a coordinator.
+                let sequence = 0;
+                let supports_epoch_bump = true;
+                writer.producers.start_verification(
+                    producer_id,
+                    sequence,
+                    epoch,
+                    supports_epoch_bump,
+                    now_ms,
+                )?
             }
         };
         let mut analysis = writer.producers.begin_analysis(ProducerAppendOrigin::Client);
+        let duplicate =
+            writer.producers.analyze_batch(&mut analysis, &frame, guard, DEFAULT_TRANSACTION_VERSION)?;
         // The store never retries its own batches, so an apparent duplicate belongs to another transaction.
-        if writer.producers.analyze_batch(&mut analysis, &frame, guard, 0)?.is_some() {
+        if duplicate.is_some() {
             return Err(ProducerRejection::NotVerified { producer_id, offset: frame.base_offset() }.into());
         }
         while !rest.is_empty() {
             analysis.trust_later_batches();
-            let (later, after) = BatchFrame::parse(rest).map_err(refused)?;
-            writer.producers.analyze_batch(&mut analysis, &later, None, 0)?;
+            let (later, after) = BatchFrame::parse(rest).map_err(frame_error)?;
+            writer.producers.analyze_batch(&mut analysis, &later, NO_GUARD, DEFAULT_TRANSACTION_VERSION)?;
             rest = after;
         }
 
@@ -230,8 +250,8 @@ impl Log {
         coalesces: bool,
     ) -> Result<(), SegmentAppendError> {
         let (Some(journal), Some(last)) = (self.core.journal.get(), facts.last()) else {
-            // An append may wait in the buffer only if a later sync will write that buffer out.
-            let may_wait = coalesces && self.core.is_synced() && !self.core.syncs_each_append();
+            // The log has no journal. An append may wait in the buffer only if a later sync will write that buffer out.
+            let may_wait = coalesces && self.core.is_in_synced_mode() && !self.core.syncs_each_append();
             let route = if may_wait { Route::Coalesced } else { Route::Direct };
             return active.append_through(route, bytes, facts).map(drop);
         };
@@ -240,7 +260,7 @@ impl Log {
         // durable before its first append.
         if active.size() == 0 {
             let _syncing = self.core.lock_syncs();
-            self.core.sync_names(&self.core.view.load())?;
+            self.core.sync_directory_if_required(&self.core.view.load())?;
         }
 
         if bypass == Bypass::IfLarge && bytes.len() >= BYPASS_BYTES_MIN.get() {
@@ -262,12 +282,13 @@ impl Log {
         active.append_through(Route::Journal(journal), bytes, facts).map(drop)
     }
 
-    /// Makes the log independent of the journal and removes it from there, before its directory is renamed.
+    /// Removes the log from the journal. Call it before the log's directory is renamed for deletion.
     pub(super) fn leave_journal(&self) -> Result<(), Error> {
         let Some(log) = self.core.journal.get() else { return Ok(()) };
-        // A crash before the rename keeps the log, so its records are synced first. A failed flush is ignored, because
-        // a full disk must not prevent the deletion.
-        if log.journal.flush().is_ok() && log.is_dirty() && !self.is_poisoned() {
+        // After a crash before the rename, the log still exists, but the journal no longer restores its records. So
+        // sync them first. A failed flush is ignored, because a full disk must not prevent the deletion.
+        let is_flushed = log.journal.flush().is_ok();
+        if is_flushed && log.is_dirty() && !self.is_poisoned() {
             self.core.sync_active(&self.core.lock_syncs())?;
         }
         log.delete();
@@ -277,13 +298,12 @@ impl Log {
     /// Syncs the journal and the active segment in `PageCache` mode, in which a flush of the journal does not sync. In
     /// the other modes it does nothing.
     pub(super) fn sync_page_cache(&self) -> Result<(), Error> {
-        match self.core.journal.get().filter(|log| !log.journal.is_synced) {
-            Some(log) => {
-                log.journal.sync().inspect_err(|error| self.core.lose(error))?;
-                self.core.sync_active(&self.core.lock_syncs())
-            }
-            None => Ok(()),
+        let Some(log) = self.core.journal.get() else { return Ok(()) };
+        if log.journal.is_synced {
+            return Ok(());
         }
+        log.journal.sync().inspect_err(|error| self.core.poison_and_stop_syncs(error))?;
+        self.core.sync_active(&self.core.lock_syncs())
     }
 
     /// Tells the journal that the list of segments has changed, before any file of the old list is deleted.
@@ -291,7 +311,9 @@ impl Log {
         let Some(journal) = self.core.journal.get() else { return Ok(()) };
         let (first, sealed_bytes) = self.sealed_segments();
         let active = self.core.view.load().segments.last().map_or(first, |active| active.base_offset());
-        journal.set_segments(first, sealed_bytes, active).inspect_err(|error| self.core.lose(error))
+        journal
+            .set_segments(first, sealed_bytes, active)
+            .inspect_err(|error| self.core.poison_and_stop_syncs(error))
     }
 
     /// The base offset of the first segment, and the size of all but the last.
@@ -303,12 +325,13 @@ impl Log {
 }
 
 impl Core {
-    /// Makes all appends durable, by a sync of the journal. The segment is synced only for appends that bypassed the journal.
+    /// Makes all appends durable, by a sync of the journal. The segment is synced only for appends that bypassed the
+    /// journal.
     pub(super) fn sync_journaled(&self, syncing: &Syncing<'_>, journal: &Journal) -> Result<(), Error> {
-        // Read first: the flush need not cover an append that arrives later.
+        // Read the end first, because the flush may not cover an append that arrives later.
         let end = self.log_end_offset();
         self.sync_bypassed(syncing)?;
-        journal.flush().inspect_err(|error| self.lose(error))?;
+        journal.flush().inspect_err(|error| self.poison_and_stop_syncs(error))?;
         self.set_durable(end);
         Ok(())
     }
@@ -319,7 +342,7 @@ impl Core {
 
     /// Syncs the active segment. The other segments were synced when they were rolled.
     fn sync_active(&self, _: &Syncing<'_>) -> Result<(), Error> {
-        self.check_not_lost()?;
+        self.check_can_sync()?;
         let view = self.view.load_full();
         let Some(active) = view.segments.last().filter(|active| !active.is_synced()) else { return Ok(()) };
         self.syncs.fetch_add(1, Ordering::Relaxed);
@@ -333,7 +356,7 @@ impl SyncedLog for Core {
     }
 
     fn sync_segments(&self) -> Result<(), Error> {
-        // A log without an owner was deleted.
+        // A log that was deleted has dropped its owner, and a failure to sync it does not matter.
         let synced = self.sync_active(&self.lock_syncs()).or_else(|error| match *self.owner.lock() {
             Some(_) => Err(error),
             None => Ok(()),

@@ -63,6 +63,7 @@ pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let text = rest?;
         let (line, after) = match text.split_once(['\n', '\r']) {
+            // The line ends at a carriage return, so a line feed that follows belongs to the same line break.
             Some((line, after)) if text.as_bytes().get(line.len()) == Some(&b'\r') => {
                 (line, after.strip_prefix('\n').unwrap_or(after))
             }
@@ -74,8 +75,8 @@ pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Splits an entry line at runs of blanks, as Kafka does. Trailing blanks are dropped, and a leading blank makes the line invalid.
-/// Returns `None` unless there are exactly `N` fields.
+/// Splits an entry line at runs of blanks, as Kafka does. Trailing blanks are dropped, and a leading blank makes the
+/// line invalid. Returns `None` unless there are exactly `N` fields.
 pub(crate) fn fields<const N: usize>(line: &str) -> Option<[&str; N]> {
     const BLANKS: [char; 6] = [' ', '\t', '\n', '\x0b', '\x0c', '\r'];
     let line = line.trim_end_matches(BLANKS);
@@ -110,8 +111,12 @@ pub(crate) fn read_entries(
     };
     let mut found = 0;
     for (i, text) in lines.enumerate() {
+        // Lines count from 1, and the version and the count take the first two.
         let line = i + 3;
-        entry(line, text).unwrap_or_else(|| Err(CheckpointError::Malformed { line, text: shown(text) }))?;
+        match entry(line, text) {
+            Some(result) => result?,
+            None => return Err(CheckpointError::Malformed { line, text: shown(text) }),
+        }
         found += 1;
     }
     if usize::try_from(stated) != Ok(found) {
@@ -159,8 +164,9 @@ impl LeaderEpochCheckpoint {
                 return Some(Err(CheckpointError::NegativeEpoch { line, epoch, start_offset }));
             }
             let entry = LeaderEpochEntry { epoch, start_offset: Offset(start_offset) };
-            // `assign` returns the number of entries that it removed, or `None` if this one line is a duplicate.
-            checkpoint.dropped += assign(&mut checkpoint.entries, entry).unwrap_or(1);
+            // A line that conflicts with earlier entries removes them. A line that repeats an epoch is dropped itself.
+            let removed = assign(&mut checkpoint.entries, entry);
+            checkpoint.dropped += removed.unwrap_or(1);
             Some(Ok(()))
         })?;
         Ok(checkpoint)
@@ -177,8 +183,8 @@ impl LeaderEpochCheckpoint {
     }
 }
 
-/// Adds an entry, removes the earlier entries whose epoch or start offset is not lower, and returns their number. Returns `None`
-/// and changes nothing if the last entry has the same epoch and starts no later.
+/// Adds an entry, removes the earlier entries whose epoch or start offset is not lower, and returns their number.
+/// Returns `None` and changes nothing if the last entry has the same epoch and starts no later.
 pub(crate) fn assign(entries: &mut Vec<LeaderEpochEntry>, entry: LeaderEpochEntry) -> Option<usize> {
     if let Some(last) = entries.last()
         && last.epoch == entry.epoch
@@ -188,7 +194,12 @@ pub(crate) fn assign(entries: &mut Vec<LeaderEpochEntry>, entry: LeaderEpochEntr
     }
     let before = entries.len();
     // Epochs and start offsets both ascend, so the entries to remove are at the end.
-    while entries.pop_if(|e| e.epoch >= entry.epoch || e.start_offset >= entry.start_offset).is_some() {}
+    let conflicts = |earlier: &LeaderEpochEntry| {
+        earlier.epoch >= entry.epoch || earlier.start_offset >= entry.start_offset
+    };
+    while entries.last().is_some_and(conflicts) {
+        entries.pop();
+    }
     let removed = before - entries.len();
     entries.push(entry);
     Some(removed)

@@ -3,6 +3,9 @@
 //!
 //! An append returns a *ticket*, which completes once its batches are durable. Syncs queue their *notifications* for
 //! waiting tickets, and `Core::notify` delivers them once no lock is held.
+//!
+//! The log of a `Store` refuses the public methods that would change it without the store's knowledge. The store itself
+//! calls their variants that end in `_unguarded`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -33,13 +36,13 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 /// Writes are serialized by a lock. Reads do not take that lock and are zero-copy: they use an immutable list of
 /// segments and return bytes of mapped files.
 ///
-/// [`set_durability`](Self::set_durability) sets the guarantee that an append gives. **By default an append is not synced, and
-/// retention deletes records after seven days;** see [Defaults](crate::log#defaults).
+/// [`set_durability`](Self::set_durability) sets the guarantee that an append gives. **By default an append is not
+/// synced, and retention deletes records after seven days;** see [Defaults](crate::log#defaults).
 ///
 /// The log of a [`Store`](crate::Store) refuses most writes. [`Partition::log`](crate::Partition::log) lists them.
 ///
-/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays readable.
-/// The [module documentation](crate::log#failures) covers failures and resources.
+/// After a failed write or sync, the log rejects changes with [`Error::Poisoned`] until it is reopened, but stays
+/// readable. The [module documentation](crate::log#failures) covers failures and resources.
 #[derive(Debug)]
 pub struct Log {
     pub(super) core: Arc<Core>,
@@ -47,7 +50,8 @@ pub struct Log {
     /// The producer state of a snapshot that a roll has left to be written later. Locked while that snapshot or a
     /// recovery checkpoint is written. Taken after the writer lock, and before the sync lock.
     pub(super) deferred_snapshot: Mutex<DeferredSnapshot>,
-    /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. Taken after `deferred_snapshot`.
+    /// The recovery checkpoint's file, if the next checkpoint can be written as an update of that file. This lock is
+    /// taken after `deferred_snapshot`.
     pub(super) written_checkpoint: Mutex<Option<WrittenFile>>,
     pub(crate) compaction: CompactionGate,
     /// The process that opened the log.
@@ -59,7 +63,8 @@ impl Log {
     /// segments are [flushed](Self::flush) in the background in any mode, which advances the recovery point and
     /// shortens crash recovery.
     ///
-    /// The default is [`Durability::PageCache`], in which a power loss can lose appends. A [`Store`](crate::Store) syncs by default.
+    /// The default is [`Durability::PageCache`], in which a power loss can lose appends. A [`Store`](crate::Store)
+    /// syncs by default.
     ///
     /// # Errors
     /// [`Error::Config`] for [`Durability::Group`] without a syncer; [`Error::Io`]; [`Error::Poisoned`]
@@ -70,22 +75,23 @@ impl Log {
                 reason: "Durability::Group needs a Syncer; pass one to set_durability".to_owned(),
             });
         }
-        let before = self.change(|_| {
+        let previous_syncer = self.change(|_| {
             // Sync now, because tickets from the previous mode might never complete in the new one.
             if durability.is_synced() || self.core.durability().is_synced() {
                 self.core.sync_to(self.log_end_offset())?;
             }
             Ok::<_, Error>(self.core.set_durability(durability, syncer))
         })?;
-        drop(before);
+        // Dropping a syncer may wait for pending syncs, so it must happen with no lock held.
+        drop(previous_syncer);
         Ok(())
     }
 
     /// Sets whether appends of up to 16 KiB share one write, in the `Group` and `OnFlush` modes. Default false.
     ///
-    /// They then wait in a buffer of at most 1 MiB until the next sync or read. A completed ticket guarantees the same as
-    /// without coalescing. However, a process crash can lose appends whose tickets are pending, and a failed write, as on
-    /// a full disk, fails all pending tickets instead of one append.
+    /// They then wait in a buffer of at most 1 MiB until the next sync or read. A completed ticket guarantees the same
+    /// as without coalescing. However, a process crash can lose appends whose tickets are pending, and a failed write,
+    /// as on a full disk, fails all pending tickets instead of one append.
     ///
     /// A [`Store`](crate::Store) coalesces only if it is replicated, because otherwise its journal combines writes.
     pub fn set_write_coalescing(&self, is_on: bool) {
@@ -211,7 +217,7 @@ impl Log {
     /// # Errors
     /// [`Error::Poisoned`], with the cause.
     pub(crate) fn check_not_poisoned(&self) -> Result<(), Error> {
-        self.core.check()
+        self.core.check_not_poisoned()
     }
 
     /// Whether the log was poisoned by a full disk or quota.
@@ -230,8 +236,8 @@ impl Log {
     }
 
     /// Sets whether a client batch that starts a transaction needs a verification guard
-    /// (`transaction.partition.verification.enable`). The default is false, unlike in Kafka and in a [`Store`](crate::Store).
-    /// A client can then leave a hanging transaction.
+    /// (`transaction.partition.verification.enable`). The default is false, unlike in Kafka and in a
+    /// [`Store`](crate::Store). A client can then leave a hanging transaction.
     pub fn set_transaction_verification(&self, is_on: bool) {
         self.lock().producers.set_transaction_verification(is_on);
     }
@@ -270,16 +276,20 @@ impl Log {
         let view = self.core.view.load_full();
         let first = view.segments.partition_point(|segment| segment.base_offset() <= from).saturating_sub(1);
         let segments = &view.segments[first..];
-        let end = segments.first().map_or(Offset(0), |segment| segment.base_offset());
+        let first_base = segments.first().map_or(Offset(0), |segment| segment.base_offset());
 
         // Rebuild the producer state at the start of the first segment.
         let mut producers = ProducerStateManager::new(writer.config.producer_id_expiration_ms);
         let log_start = self.log_start_offset();
-        let extent = Extent { log_start, end, snapshot_max: end };
+        let extent = Extent { log_start, end: first_base, snapshot_max: first_base };
         let storage = &*self.core.storage;
         let snapshots = list_snapshots(storage, &writer.directory)?.into_iter().cold_collect();
-        producers_at(storage, &writer.directory, &snapshots, &mut producers, &view.segments, extent, 0)?;
+        // With a time of 0, the rebuild drops no producer as expired.
+        let now_ms = 0;
+        producers_at(storage, &writer.directory, &snapshots, &mut producers, &view.segments, extent, now_ms)?;
 
+        // The callback gets the correct entries for each wrong index. A poisoned log must not write, so it corrects
+        // even the active segment only in memory.
         let mut active = writer.active.as_mut().filter(|_| !self.core.is_poisoned());
         let wrong = check_transaction_indexes(&mut producers, segments, log_start, |segment, entries| {
             match &mut active {
@@ -316,7 +326,8 @@ impl Log {
     /// Changes the settings, starting with the next append. The index capacity of the active segment is unchanged.
     ///
     /// # Errors
-    /// [`ConfigError`] for a setting that is out of range, and for the log of a [`Store`](crate::Store). Nothing changes then.
+    /// [`ConfigError`] for a setting that is out of range, and for the log of a [`Store`](crate::Store). Nothing
+    /// changes then.
     pub fn set_config(&self, config: LogConfig) -> Result<(), ConfigError> {
         self.refuse_in_store("Log::set_config", "Store::topic").map_err(ConfigError::of_all)?;
         self.set_config_unguarded(config)
@@ -349,14 +360,15 @@ impl Log {
 
     /// Fails if the log is poisoned or closed.
     pub(super) fn check_writable(&self, writer: &Writer) -> Result<(), Error> {
-        self.core.check()?;
+        self.core.check_not_poisoned()?;
         match writer.active {
             Some(_) => Ok(()),
             None => Err(Error::Closed { partition: self.core.topic_partition.clone() }),
         }
     }
 
-    /// Runs a change under the writer lock. A storage failure poisons the log unless it is transient.
+    /// Runs a change under the writer lock. A storage failure poisons the log, unless the failure is transient, such as
+    /// a lack of descriptors.
     pub(super) fn change<T, E: Failure>(
         &self,
         change: impl FnOnce(&mut Writer) -> Result<T, E>,
@@ -398,8 +410,8 @@ impl Log {
         self.check_writable(&writer)?;
         let result = change(&mut writer);
         if let Some(error) = result.as_ref().err().and_then(Failure::of_storage) {
-            // A transient error need not poison the log here: a change that it left half done has done that already.
-            // But a log that the change has left without an active segment cannot continue.
+            // A transient error normally leaves the log usable. If the change was left half done, it has poisoned the
+            // log itself. But without an active segment the log cannot continue, whatever the error.
             if writer.active.is_some() {
                 self.core.fail_unless_transient(error)
             } else {
@@ -421,14 +433,14 @@ impl Log {
         );
         offsets.last_stable_offset = writer.producers.last_stable_offset(high_watermark, log_start_offset);
         self.core.offsets.write(offsets);
-        self.core.changed();
+        self.core.call_listener();
     }
 
     /// Publishes a new segment list to readers.
     pub(super) fn publish(&self, writer: &Writer, segments: Vec<Arc<Segment>>) {
         let next = self.core.view.load().next(writer.directory.clone(), segments);
         self.core.view.store(Arc::new(next));
-        self.core.changed();
+        self.core.call_listener();
     }
 
     /// Renames the partition directory ahead of its deletion, and closes the log without flushing.
@@ -445,11 +457,13 @@ impl Log {
         self.close_unflushed(Some(to))
     }
 
-    /// Like [`rename_directory`](Self::rename_directory), for a directory that cannot be renamed and is deleted in place.
+    /// Like [`rename_directory`](Self::rename_directory), for a directory that cannot be renamed and is deleted in
+    /// place.
     pub(crate) fn close_for_deletion(&self) -> Result<(), Error> {
         self.close_unflushed(None)
     }
 
+    /// Closes the log of a deleted partition, and renames its directory if `new_directory` is given.
     fn close_unflushed(&self, new_directory: Option<&Path>) -> Result<(), Error> {
         self.check_process()?;
         self.compaction.close();
@@ -460,6 +474,7 @@ impl Log {
 
         self.leave_journal()?;
         let segments = self.core.view.load().segments.clone();
+        // Readers may outlive the files, so load the indexes now.
         segments.iter().for_each(|segment| load_indexes(segment));
         // Under this lock, a concurrent flush either ends before the rename, or finds the log deleted.
         let syncing = self.core.lock_syncs();
@@ -494,7 +509,7 @@ impl Log {
     /// [`Error::Io`], which poisons the log if a sync failed; [`Error::Poisoned`].
     pub fn flush(&self, offset: Offset) -> Result<(), Error> {
         self.check_process()?;
-        self.core.check()?;
+        self.core.check_not_poisoned()?;
         let syncing = self.core.lock_syncs();
         let flushed = self.core.flush_locked(&syncing, offset);
         drop(syncing);
@@ -502,8 +517,8 @@ impl Log {
         flushed
     }
 
-    /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have changed.
-    /// The log stays readable. A second call does nothing.
+    /// Flushes the log, trims the index files and writes a producer snapshot. It syncs only the files that have
+    /// changed. The log stays readable. A second call does nothing.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Poisoned`]. The caller must then not write the clean shutdown marker.
@@ -516,50 +531,64 @@ impl Log {
     pub(crate) fn close_unguarded(&self) -> Result<(), Error> {
         let result = self.change_segments(|writer| {
             let end = self.log_end_offset();
-            self.settle_snapshots()?;
+            self.finish_snapshot_writes()?;
             let syncing = self.core.lock_syncs();
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
             if writer.are_epochs_dirty {
                 writer.write_epochs(&*self.core.storage)?;
             }
 
-            // Sealed first, so that one flush also covers the closing index entry and the trimmed lengths.
+            // Seal before the flush, so that the flush also covers the closing index entry and the trimmed lengths.
             let active = writer.active();
             let last = active.seal_in_place().inspect_err(|error| self.core.fail(error))?;
             if let Err(error) = self.core.flush_locked(&syncing, end) {
-                // After a transient error the log stays open.
-                return active.unseal().and(Err(error));
+                // Undo the seal, so that the log stays usable if the error is transient.
+                active.unseal()?;
+                return Err(error);
             }
             writer.active = None;
             // `flush_locked` does nothing if the recovery point was at the end already.
             last.flush()?;
             let view = self.core.view.load();
-            self.core.note_aborts(&syncing, &view, last.base_offset(), view.segments.len())?;
+            self.core.record_sealed_abort_counts(&syncing, &view, last.base_offset(), view.segments.len())?;
 
-            // A producer snapshot at the end spares the next open a replay.
-            let storage = &*self.core.storage;
-            writer.producers.set_map_end_offset(end);
-            let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
-            if is_due && !writer.has_recent_snapshot(&last, self.log_start_offset())? {
-                // This keeps the newest snapshot, and shares the new one's sync of the directory.
-                remove_stray_snapshots(storage, &writer.directory, &view.segments)?;
-                writer.take_snapshot(storage)?;
-            }
-            if writer.producers.is_large() {
-                // The snapshot of the previous close is large, and no longer needed.
-                remove_stray_snapshots(storage, &writer.directory, &view.segments)?;
-            }
+            self.write_closing_snapshot(writer, &last, &view.segments, end)?;
 
-            if storage.has_changed() {
-                storage.sync(&writer.directory)?;
+            if self.core.storage.has_changed() {
+                self.core.storage.sync(&writer.directory)?;
             }
-            self.core.closed(&syncing, end);
+            self.core.record_closed(&syncing, end);
             Ok(())
         });
         match result {
             Err(Error::Closed { .. }) => Ok(()),
             other => other,
         }
+    }
+
+    /// Writes a producer snapshot at the log's `end`, which spares the next open a replay, unless a recent one exists.
+    /// It also removes the snapshots of earlier closes. `last` is the last of the `segments`.
+    fn write_closing_snapshot(
+        &self,
+        writer: &mut Writer,
+        last: &Segment,
+        segments: &[Arc<Segment>],
+        end: Offset,
+    ) -> Result<(), Error> {
+        let storage = &*self.core.storage;
+        writer.producers.set_map_end_offset(end);
+        let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
+        if is_due && !writer.has_recent_snapshot(last, self.log_start_offset())? {
+            // The removal comes first, so that it shares the new snapshot's sync of the directory. It spares the newest
+            // snapshot, which is that of the previous close.
+            remove_stray_snapshots(storage, &writer.directory, segments)?;
+            writer.take_snapshot(storage)?;
+        }
+        if writer.producers.is_large() {
+            // With many producers, the snapshot of the previous close is large enough to be worth a second removal.
+            remove_stray_snapshots(storage, &writer.directory, segments)?;
+        }
+        Ok(())
     }
 
     /// Releases the syncer of a closed log.
@@ -578,7 +607,7 @@ impl Log {
         // Write the buffered appends now. If they stayed, a reader of this log would later write them into the file of
         // the reopened log.
         let _ = writer.write_buffered();
-        self.core.lose("the log was reopened");
+        self.core.poison_and_stop_syncs("the log was reopened");
         writer.active = None;
         writer.checkpoint_status.abandon();
         writer.deleted.clear();
@@ -603,7 +632,7 @@ impl Drop for Log {
             // The core is leaked, because dropping it could wait for the parent's sync threads.
             return std::mem::forget(Arc::clone(&self.core));
         }
-        // A view can outlive the log, and must then have nothing left to write.
+        // A `LogView` can outlive the log. Write the buffered appends now, so that its reads have nothing to write.
         let _ = self.lock().write_buffered();
         if self.core.is_poisoned() {
             // The syncer may keep the core alive, which must not block reopening the log.

@@ -1,4 +1,6 @@
 //! The leader's handling of the markers in a WriteTxnMarkers request.
+//!
+//! A request can have many markers. They are validated and written in *groups*, so that many markers share one write.
 
 use super::append::AppendError;
 use super::log::Log;
@@ -28,32 +30,37 @@ pub struct MarkersAppended {
     pub ticket: Option<Ticket>,
 }
 
-/// Validates and encodes a prefix of `markers` into a *group*, which shares one write, and adds their `results`.
+/// Validates a prefix of `markers`. Each valid marker is added to `group` and encoded in `batches`. Every marker of the
+/// prefix, valid or not, gets an entry in `results`.
 ///
 /// The group ends before a marker whose producer is already in it, because that marker must be checked against the
 /// result of the producer's earlier marker.
-fn take(
+fn fill_group(
     producers: &ProducerStateManager,
     mut markers: &[MarkerRequest],
     now_ms: i64,
-    (group, batches): (&mut MarkerGroup, &mut MarkerBatches),
+    group: &mut MarkerGroup,
+    batches: &mut MarkerBatches,
     results: &mut Vec<Result<Offset, ProducerRejection>>,
 ) {
     loop {
-        let before = group.len();
-        let first = batches.next_offset();
-        let rest = producers.check_markers(
+        let len_before = group.len();
+        let first_offset = batches.next_offset();
+        // This adds markers to the group until one cannot be added, and then says why.
+        let stop_reason = producers.check_markers(
             group,
             markers,
             |request| (&request.marker, request.transaction_version),
-            first,
+            first_offset,
             now_ms,
         );
-        let (taken, after) = markers.split_at(group.len() - before);
-        batches.extend(taken.iter().map(|request| &request.marker), now_ms);
-        results.extend((0..taken.len() as i64).map(|number| Ok(Offset(first.0.saturating_add(number)))));
+        let (accepted, after) = markers.split_at(group.len() - len_before);
+        batches.extend(accepted.iter().map(|request| &request.marker), now_ms);
+        let offset_of = |number: i64| Offset(first_offset.0.saturating_add(number));
+        results.extend((0..accepted.len() as i64).map(|number| Ok(offset_of(number))));
+
         // A rejected marker does not end the group: record its error, and continue with the next marker.
-        let Err(NotTaken::Rejected(rejection)) = rest else { return };
+        let Err(NotTaken::Rejected(rejection)) = stop_reason else { return };
         results.push(Err(rejection));
         markers = &after[1..];
     }
@@ -134,7 +141,8 @@ impl Log {
 
         // No append is larger than a segment.
         let count_max = markers.len().min(writer.config.segment_bytes as usize / MARKER_LEN).max(1);
-        // The buffer is not kept per log, because with many logs a fresh allocation is more likely to be in the CPU cache.
+        // The buffer is not kept per log, because with many logs a fresh allocation is more likely to be in the CPU
+        // cache.
         let mut batches = MarkerBatches::with_capacity(self.log_end_offset(), leader_epoch, count_max);
         // Take the reusable buffer out of the writer, because `write_group` borrows the whole writer. An early return
         // drops the buffer, which only costs a new allocation.
@@ -145,22 +153,24 @@ impl Log {
         while results.len() < markers.len() {
             batches.restart(self.log_end_offset(), leader_epoch);
             group.clear();
-            let first = results.len();
-            let next = &markers[first..markers.len().min(first + count_max)];
-            take(&writer.producers, next, now_ms, (&mut group, &mut batches), &mut results);
-            let taken = next.iter().zip(&results[first..]).filter(|(_, result)| result.is_ok());
-            let taken = taken.map(|(request, _)| &request.marker);
-            bytes += self.write_group(writer, (&group, taken), &batches, leader_epoch, now_ms)?;
+            let done = results.len();
+            let candidates = &markers[done..markers.len().min(done + count_max)];
+            fill_group(&writer.producers, candidates, now_ms, &mut group, &mut batches, &mut results);
+
+            let checked = candidates.iter().zip(&results[done..]);
+            let accepted = checked.filter(|(_, result)| result.is_ok()).map(|(request, _)| &request.marker);
+            bytes += self.write_group(writer, &group, accepted, &batches, leader_epoch, now_ms)?;
         }
         writer.markers = group;
         Ok((results, bytes))
     }
 
-    /// Writes a group of markers, and returns its size in bytes.
+    /// Writes a group, and returns its size in bytes. `markers` are the group's markers, and `batches` their encoding.
     fn write_group<'m>(
         &self,
         writer: &mut Writer,
-        (group, markers): (&MarkerGroup, impl Iterator<Item = &'m TransactionMarker>),
+        group: &MarkerGroup,
+        markers: impl Iterator<Item = &'m TransactionMarker>,
         batches: &MarkerBatches,
         leader_epoch: i32,
         now_ms: i64,
@@ -170,9 +180,9 @@ impl Log {
             return Ok(0);
         }
 
-        let first = batches.next_offset().0 - batches.len() as i64;
+        // One entry describes all the markers, because they have the same size and timestamp.
+        let base_offset = Offset(batches.next_offset().0 - batches.len() as i64);
         writer.facts.clear();
-        let base_offset = Offset(first);
         let last_offset = Offset(batches.next_offset().0 - 1);
         writer.facts.push(BatchFacts {
             size: bytes.len() as u32,

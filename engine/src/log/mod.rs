@@ -50,45 +50,46 @@
 //! | settings | not stored | stored |
 //! | the high watermark, retention and compaction | the caller's task | automatic |
 //!
-//! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`] and
-//! [`Log::remove_deleted`].
+//! To free a prefix whatever its age, call [`Log::increment_log_start_offset`], [`Log::delete_segments_below_start`]
+//! and [`Log::remove_deleted`].
 //!
 //! # Syncs in every mode
 //!
-//! A truncation, retention and a close are durable when they return. A roll syncs the producer snapshot, and in the synced modes the
-//! previous segment too. Compaction, or a truncation below the cleaner offset, syncs `cleaner-offset-checkpoint`.
+//! A truncation, retention and a close are durable when they return. A roll syncs the producer snapshot, and in the
+//! synced modes the previous segment too. Compaction, or a truncation below the cleaner offset, syncs
+//! `cleaner-offset-checkpoint`.
 //!
-//! A new leader epoch is synced before its first batch is written. A replicated `Store` that does not sync writes the epoch about a
-//! second later, so that a failover does not wait, and crash recovery rebuilds the entry.
+//! A new leader epoch is synced before its first batch is written. A replicated `Store` that does not sync writes the
+//! epoch about a second later, so that a failover does not wait, and crash recovery rebuilds the entry.
 //!
-//! Appends wait for a producer snapshot only if the log has no [recovery checkpoint](Log::checkpoint_recovery), if it rolls again
-//! before the last snapshot is written, or if the log start offset has reached the segment that is rolled.
+//! Appends wait for a producer snapshot only if the log has no [recovery checkpoint](Log::checkpoint_recovery), if it
+//! rolls again before the last snapshot is written, or if the log start offset has reached the segment that is rolled.
 //!
 //! # Failures
 //!
-//! After a failed write or sync, a log rejects changes with [`Poisoned`](crate::Error::Poisoned) until it is reopened, but stays
-//! readable. A full disk, a read-only file system or a missing directory gives [`Io`](crate::Error::Io), and after a full disk, earlier
-//! appends can still become durable. A failed sync fails the waiting tickets.
+//! After a failed write or sync, a log rejects changes with [`Poisoned`](crate::Error::Poisoned) until it is reopened,
+//! but stays readable. A full disk, a read-only file system or a missing directory gives [`Io`](crate::Error::Io), and
+//! after a full disk, earlier appends can still become durable. A failed sync fails the waiting tickets.
 //!
 //! An operation that fails only because a file cannot be opened, as with EMFILE, can be retried. It
-//! [poisons](Log::is_poisoned) the log only in the middle of a change: during a truncation, a segment swap or a close, between
-//! a synced append and its directory sync, or while coalesced or journaled appends are written. A failed recovery, truncation
-//! or creation can be repeated, in the same process or after a restart.
+//! [poisons](Log::is_poisoned) the log only in the middle of a change: during a truncation, a segment swap or a close,
+//! between a synced append and its directory sync, or while coalesced or journaled appends are written. A failed
+//! recovery, truncation or creation can be repeated, in the same process or after a restart.
 //!
 //! # Resources
 //!
-//! On ext4, an active segment of 1 MiB or more gets its blocks ahead of the appends (`fallocate` with `FALLOC_FL_KEEP_SIZE`),
-//! which makes them faster. The file's length and bytes are the same as Kafka's, but `du` shows up to an eighth more, and at most
-//! 8 MiB. A roll, a clean shutdown or crash recovery frees the rest. If the disk is too full for this, appends allocate their own
-//! blocks.
+//! On ext4, an active segment of 1 MiB or more gets its blocks ahead of the appends (`fallocate` with
+//! `FALLOC_FL_KEEP_SIZE`), which makes them faster. The file's length and bytes are the same as Kafka's, but `du` shows
+//! up to an eighth more, and at most 8 MiB. A roll, a clean shutdown or crash recovery frees the rest. If the disk is
+//! too full for this, appends allocate their own blocks.
 //!
-//! The active segment's indexes are in memory, at 8 bytes per offset entry and 12 per time entry. Other indexes are loaded on
-//! first use and stay loaded. Each segment holds up to four file descriptors, unless the storage is a
+//! The active segment's indexes are in memory, at 8 bytes per offset entry and 12 per time entry. Other indexes are
+//! loaded on first use and stay loaded. Each segment holds up to four file descriptors, unless the storage is a
 //! [`FileCache`](crate::io::FileCache).
 
-// To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared). Writes are in
-// `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and `replace` remove data.
-// `journaled`, `vouch`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
+// To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
+// Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
+// `replace` remove data. `journaled`, `vouch`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
 
 mod abort_counts;
 mod addresses;
@@ -117,6 +118,7 @@ mod replace;
 mod retention;
 mod roll;
 mod savepoints;
+mod segment_list;
 mod state_files;
 mod store_guard;
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! A log's producer state as a whole: copies of it, and expiration.
+//! Copies and expires a log's producer state, without making appends wait for long.
 //!
-//! An *idle* producer has no open transaction. The recovery checkpoint stores idle producers in *blocks*, which an open
-//! log may leave *unread* until it needs them. So a complete copy of the state may have to read that file.
+//! A log's recovery checkpoint is a file that stores the producers without an open transaction, called *idle*
+//! producers, in blocks. An open log reads a block only when it needs one of its producers, so some blocks may still be
+//! *unread*. A complete copy of the state must read those blocks first.
 
 use std::time::Duration;
 
@@ -15,9 +16,9 @@ const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
 impl Log {
     /// A copy of the producer state. The copy is cheap, but its `entries` decodes every producer.
     ///
-    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). If that fails for any
-    /// reason, the copy lacks some of them, and an open log is poisoned. [`try_producer_state`](Self::try_producer_state) returns
-    /// the error instead.
+    /// The first call may read the idle producers of the [recovery checkpoint](Self::checkpoint_recovery). If that
+    /// fails for any reason, the copy lacks some of them, and an open log is poisoned.
+    /// [`try_producer_state`](Self::try_producer_state) returns the error instead.
     pub fn producer_state(&self) -> ProducerStateManager {
         self.try_producer_state().unwrap_or_else(|error| {
             tracing::warn!(partition = %self.topic_partition(), %error, "a copy of the producer state is incomplete");
@@ -33,13 +34,14 @@ impl Log {
     /// Like [`producer_state`](Self::producer_state), but the copy is always complete. Appends can run concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`] or [`Error::Corrupt`] if idle producers can be neither read nor rebuilt. That poisons the log, unless the
-    /// error is transient, such as a lack of descriptors.
+    /// [`Error::Io`] or [`Error::Corrupt`] if idle producers can be neither read nor rebuilt. That poisons the log,
+    /// unless the error is transient, such as a lack of descriptors.
     pub fn try_producer_state(&self) -> Result<ProducerStateManager, Error> {
         let mut producers = self.clone_producers_without_io();
         let Err(error) = producers.read_all_idle() else { return Ok(producers) };
-        // A concurrent truncation may have emptied the log, which fails the read. The log then no longer needs the
-        // blocks, and its current state is complete.
+
+        // The read also fails if a concurrent truncation has emptied the log. The log then has no unread blocks left,
+        // so a new copy is complete.
         let current = self.clone_producers_without_io();
         if !current.has_unread() {
             return Ok(current);
@@ -48,44 +50,48 @@ impl Log {
         Err(error)
     }
 
-    /// Reads the remaining blocks of the recovery checkpoint without the writer lock. It does so through a copy of the
-    /// state. That also serves the log's own state, because all copies share their blocks.
-    pub(super) fn read_idle_blocks(&self) -> Result<(), Error> {
+    /// Reads the unread blocks of the recovery checkpoint, without holding the writer lock.
+    pub(super) fn read_checkpointed_producers(&self) -> Result<(), Error> {
         let has_unread = self.lock().producers.has_unread();
         if has_unread {
+            // A copy of the state shares its blocks with the log's own state. So the blocks that this copy reads are
+            // then in memory for the log too, and the copy itself is not needed.
             self.try_producer_state()?;
         }
         Ok(())
     }
 
-    /// A copy of the producer state that does no I/O. The caller must [read](ProducerStateManager::read_all_idle) the idle
-    /// producers before it looks at them.
+    /// A copy of the producer state that does no I/O. The caller must [read](ProducerStateManager::read_all_idle) the
+    /// idle producers before it looks at them.
     pub(crate) fn clone_producers_without_io(&self) -> ProducerStateManager {
         self.lock().producers.clone()
     }
 
-    /// Removes producers and verifications that have been idle for `producer.id.expiration.ms`, and returns the
-    /// number of producers. Call it about every ten minutes. Appends can run concurrently.
+    /// Removes the producers and verifications that have not been used for `producer.id.expiration.ms`, and returns the
+    /// number of producers that it removed. Call it about every ten minutes. Appends can run concurrently.
     ///
-    /// It does no I/O. Expired producers that share an unread block of the recovery checkpoint with others are dropped when that
-    /// block is read, and are not counted.
+    /// It does no I/O, so it removes an unread block of the recovery checkpoint only if all its producers have expired.
+    /// The expired producers of any other unread block are dropped when that block is read, and are not counted.
     pub fn remove_expired_producers(&self, now_ms: i64) -> usize {
-        // Expire the savepoints' unread blocks too. Savepoints are earlier copies of the state, to which a truncation
-        // can return. They must not depend on a block that the log will never read.
+        // Savepoints are earlier copies of the state, to which a truncation can return. The log is about to drop its
+        // expired blocks without reading them, and a truncation may later remove their file. A savepoint that still
+        // listed such a block could then not read it, so the savepoints drop these blocks too.
         self.lock().savepoints.iter_mut().for_each(|state| state.expire_unread(now_ms));
+
+        // Work in short steps, and release the writer lock between them.
         let mut removed = 0;
-        let mut next = None;
+        let mut resume_at = None;
         loop {
             let mut writer = self.lock();
             let before = writer.producers.len();
-            next = writer.producers.remove_some_expired(next, now_ms);
-            let count = before.saturating_sub(writer.producers.len());
+            resume_at = writer.producers.remove_some_expired(resume_at, now_ms);
+            let removed_in_step = before.saturating_sub(writer.producers.len());
             drop(writer);
-            removed += count;
-            if next.is_none() {
+            removed += removed_in_step;
+            if resume_at.is_none() {
                 return removed;
             }
-            if count > 0 {
+            if removed_in_step > 0 {
                 std::thread::sleep(EXPIRATION_PAUSE);
             }
         }

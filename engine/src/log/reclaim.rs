@@ -18,7 +18,8 @@ impl Log {
     /// concurrently.
     ///
     /// # Errors
-    /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next time.
+    /// [`Error::Io`]: the first failure. Every segment was tried, and those that are left are tried again the next
+    /// time.
     pub fn remove_deleted(&self, now_ms: i64) -> Result<usize, Error> {
         self.check_process()?;
         let mut unlinked = Vec::new();
@@ -39,9 +40,13 @@ impl Log {
     }
 
     fn unlink_due(&self, now_ms: i64, unlinked: &mut Vec<Arc<Segment>>) -> Result<(), Error> {
-        // A poisoned log removes nothing. A failed compaction may have renamed a segment's `.log` file to `.deleted`,
-        // but not its indexes. If an earlier deleted segment has the same base offset, removing it would take that
-        // file. Recovery would then find indexes without a `.log` file, and report a lost segment.
+        // A poisoned log removes nothing, because a removal could take a file that recovery needs. For example:
+        //
+        // 1. A segment with base offset 100 was deleted earlier, and waits for its removal.
+        // 2. Compaction fails while it deletes a newer segment 100. It has renamed that segment's `.log` file to
+        //    `.log.deleted`, but has not renamed its indexes.
+        // 3. Removing the older segment would unlink that file, because both segments use the same name.
+        // 4. Recovery would find indexes without any `.log` file, and report a lost segment.
         //
         // The exception is a full disk, where freeing the space matters more.
         if self.is_poisoned() && !self.is_disk_full() {
@@ -75,18 +80,18 @@ impl Log {
     pub(super) fn rename_to_deleted(&self, segment: &Arc<Segment>, now_ms: i64) -> Result<(), Error> {
         let view = self.core.view.load_full();
         let base_offset = segment.base_offset();
+        // Compaction may have put a new segment at the same base offset.
         let successor = view.segments.binary_search_by_key(&base_offset, |live| live.base_offset()).ok();
-        assert!(
-            successor.is_none_or(|at| !Arc::ptr_eq(&view.segments[at], segment)),
-            "readers still find the deleted segment {base_offset}"
-        );
+        let is_still_live = successor.is_some_and(|at| Arc::ptr_eq(&view.segments[at], segment));
+        assert!(!is_still_live, "readers still find the deleted segment {base_offset}");
+
         load_indexes(segment);
         segment.rename(SegmentFileState::Deleted)?;
         let mut writer = self.lock();
         let due_ms = now_ms.saturating_add(writer.config.file_delete_delay_ms);
         writer.deleted.push((Arc::clone(segment), due_ms));
         drop(writer);
-        self.core.changed();
+        self.core.call_listener();
         if successor.is_none() {
             remove_snapshot(&*self.core.storage, &view.directory, base_offset)?;
         }

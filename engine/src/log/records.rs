@@ -14,9 +14,10 @@ use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A reader looks up the aborted transactions for this many offsets at first, and then for twice as many each time. So a short
-/// read pays for few, and the memory of a long one is bounded.
+/// Records are read in *steps*: ranges of offsets for which the aborted transactions are looked up together. The first
+/// step has this many offsets, and each further step twice as many, so that a short read looks up little.
 const STEP_OFFSETS_MIN: Threshold<i64> = Threshold::new(256, &[1, 5]);
+/// The size of the largest step, which bounds the memory of a long read.
 const STEP_OFFSETS_MAX: Threshold<i64> = Threshold::new(1 << 16, &[2]);
 
 /// The records that a consumer would receive from a view of a log, in offset order. Each is borrowed until the
@@ -138,7 +139,8 @@ impl LogRecords {
             if let Some(reader) = &mut self.reader {
                 sink.set_segment(reader.bytes());
                 let taken = reader.take_run(count_max, bytes_max, sink);
-                if let count @ 1.. = taken.map_err(|fault| corrupt(&self.log, self.segment, fault))? {
+                let count = taken.map_err(|fault| corrupt(&self.log, self.segment, fault))?;
+                if count > 0 {
                     return Ok(count);
                 }
             }
@@ -152,6 +154,7 @@ impl LogRecords {
     fn next_step(&mut self) -> Result<bool, Error> {
         loop {
             if let Some(reader) = &mut self.reader {
+                // The segment's reader pauses at the end of each step. If it has more to read, give it the next step.
                 if let Some(start) = reader.paused_at().filter(|start| *start < self.end) {
                     let until = Offset(start.0.saturating_add(self.step)).min(self.end);
                     let aborted = match self.isolation {
@@ -165,6 +168,8 @@ impl LogRecords {
                     self.step = (2 * self.step).min(STEP_OFFSETS_MAX.get());
                     return Ok(true);
                 }
+
+                // The reader has finished its segment.
                 self.next_offset = reader.next_offset();
                 self.reader = None;
                 self.segment += 1;
@@ -184,6 +189,7 @@ impl LogRecords {
     }
 }
 
+/// Turns a failure to read the segment with this number into an error that names the file.
 fn corrupt(log: &LogView, segment: usize, fault: ConsumeError) -> Error {
     let base_offset = log.pinned_segments()[segment].base_offset();
     let name =

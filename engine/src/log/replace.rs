@@ -7,8 +7,11 @@
 //! | 3 | `.swap` | their own, then `.deleted` | continues with step 4 |
 //! | 4 | their own | `.deleted` | removes the old ones |
 //!
-//! The directory is synced between the steps, so that a power loss cannot reorder them. Recovery discards the `.swap`
-//! files at or after any `.cleaned` file. In step 3, those `.swap` files are the only copy of their records. So:
+//! The directory is synced between the steps, so that a power loss cannot reorder them.
+//!
+//! Recovery takes a `.cleaned` file as the sign of an unfinished step 2, and discards the `.swap` files from its offset
+//! on. But in step 3, the `.swap` files are the only copy of their records. Two rules keep a new `.cleaned` file from
+//! appearing beside them:
 //!
 //! - A failure from step 2 on poisons the log, and only recovery touches the files again.
 //! - A `.cleaned` file is created only in a log that is not poisoned, and after earlier renames are durable.
@@ -22,13 +25,16 @@ use std::sync::Arc;
 use super::core::{SegmentList, Syncing};
 use super::log::Log;
 use super::recovery::remove_left_over;
-use super::writer::{Writer, segment_config};
+use super::writer::{NO_JITTER, Writer, segment_config};
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::{Offset, ProducerId};
+
+/// The number of file descriptors that must be free before a swap starts.
+const SWAP_DESCRIPTORS: usize = 2;
 
 /// A producer's last record (Kafka's LastRecord).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +62,8 @@ impl LastRecords {
 }
 
 impl Log {
-    /// Returns each producer's last record. Compaction must keep those batches, if only as headers, because after a restart they
-    /// are all that is known of their producers.
+    /// Returns each producer's last record. Compaction must keep those batches, if only as headers, because after a
+    /// restart they are all that is known of their producers.
     pub(crate) fn last_records(&self) -> Result<LastRecords, Error> {
         self.try_producer_state().map(LastRecords)
     }
@@ -74,12 +80,12 @@ impl Log {
         // No other thread may rename or remove segment files concurrently.
         self.with_segment_files(|| {
             // The previous process may have been killed between the last rename of a swap and its sync.
-            self.sync_names()?;
+            self.sync_directory_if_required()?;
             self.check_writable(&self.lock())?;
             if !self.has_segments(old, &[]) {
                 return Ok(None);
             }
-            let mut config = segment_config(&self.config(), 0);
+            let mut config = segment_config(&self.config(), NO_JITTER);
             config.preallocate = false;
             SegmentWriter::create_cleaned(self.directory_storage(), &self.directory(), base_offset, config)
                 .map(Some)
@@ -103,9 +109,10 @@ impl Log {
     /// Replaces the consecutive segments `old` with `new`, which must be sealed, durable, sorted, and start at the
     /// same base offset. Readers can keep using the old segments, whose files are removed after a delay.
     ///
-    /// `after` are the following segments, whose newer records justify what the pass has removed. Returns false, and
-    /// replaces nothing, if a segment of `old` or `after` was truncated or replaced concurrently. Deletion by retention
-    /// is tolerated.
+    /// `after` are the segments that follow `old`. The pass has removed records because `after` has newer ones with the
+    /// same keys, so `after` must still be in the log. If a segment of `old` or `after` was truncated or replaced
+    /// concurrently, this returns false and replaces nothing. It does not matter if retention has deleted the first
+    /// segments of `old`.
     ///
     /// # Errors
     /// [`Error::Io`]; the log is poisoned if a file was renamed. The next recovery then finishes or undoes the swap.
@@ -122,12 +129,13 @@ impl Log {
             // Only rolls can change the list now, and they leave the range as it is.
             let view = self.core.view.load_full();
             let Some(range) = range_of(&view, old, after) else { return Ok(false) };
-            self.core.check_descriptors(2)?;
-            self.settle_snapshots()?;
+            self.core.check_descriptors(SWAP_DESCRIPTORS)?;
+            self.finish_snapshot_writes()?;
             // No file is renamed yet, so only a failed sync or flush poisons the log.
             self.prepare_abort_counts(new, view.segments[range.end].base_offset())?;
-            let bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
-            remove_left_over(&*self.core.storage, &view.directory, &bases)?;
+            let new_bases: Vec<Offset> = new.iter().map(|segment| segment.base_offset()).collect();
+            // Remove any other `.cleaned` files, which a failed pass has left.
+            remove_left_over(&*self.core.storage, &view.directory, &new_bases)?;
             self.sync_directory()?;
 
             self.rename_to_swap(new)
@@ -137,9 +145,9 @@ impl Log {
         })
     }
 
-    /// Lowers the recorded number of aborted transactions of each segment to what both its old and its new version
-    /// have. A crash may leave either version, and recovery treats fewer entries than recorded as damage. `end` is the
-    /// base offset of the first segment after the replaced ones.
+    /// Prepares the recorded numbers of aborted transactions for a swap. Recovery treats a transaction index with fewer
+    /// entries than recorded as damaged, and a crash may leave either the old or the new version of a segment. So this
+    /// lowers each number to what both versions have. `end` is the base offset of the segment after the replaced ones.
     fn prepare_abort_counts(&self, new: &[Arc<Segment>], end: Offset) -> Result<(), Error> {
         self.with_syncs(|syncing| {
             // Flush the old segments now. A flush during the swap would record their counts again, and write their
@@ -147,16 +155,16 @@ impl Log {
             self.core.flush_locked(syncing, end)?;
             let counts = new.iter().map(|segment| {
                 let base_offset = segment.base_offset();
-                let noted = self.core.noted_aborts(syncing, base_offset);
-                Ok((base_offset, noted.min(segment.transactions_count()?)))
+                let recorded = self.core.recorded_abort_count(syncing, base_offset);
+                Ok((base_offset, recorded.min(segment.transactions_count()?)))
             });
             let counts = counts.collect::<Result<Vec<_>, Error>>()?;
-            self.core.note_abort_counts(syncing, &self.core.view.load(), counts)
+            self.core.record_abort_counts(syncing, &self.core.view.load(), counts)
         })
     }
 
-    /// Step 2. Recovery would accept an earlier `.swap` segment without the later ones, so each is synced before the
-    /// one that precedes it is renamed.
+    /// Step 2. The last segment is renamed first, and each rename is synced before the next. So a crash halfway leaves a
+    /// `.cleaned` file before the `.swap` files, which keeps recovery from accepting only some of the new segments.
     fn rename_to_swap(&self, new: &[Arc<Segment>]) -> Result<(), Error> {
         for segment in new.iter().rev() {
             segment.rename(SegmentFileState::Swap)?;
@@ -185,14 +193,16 @@ impl Log {
         for segment in old {
             self.rename_to_deleted(segment, now_ms)?;
             if segment.base_offset() >= new_end {
-                // No `.swap` file covers this segment, so recovery would keep it. It must not reappear without the
-                // later ones, which may hold tombstones for its records.
+                // No `.swap` file covers this segment's offsets, so recovery keeps it if a power loss undoes its
+                // rename. A later segment may hold tombstones for its records, and must not be deleted while that can
+                // happen.
                 self.sync_directory()?;
             }
         }
         self.sync_directory()?;
 
-        // Step 4. The segments are renamed one at a time, because recovery deletes a live segment that is between two `.swap` segments.
+        // Step 4. Each rename is synced before the next. A power loss could otherwise leave a renamed segment between
+        // two `.swap` segments, and recovery would delete it as one of the old ones.
         for segment in new {
             segment.rename(SegmentFileState::Live)?;
             self.sync_directory()?;
@@ -200,7 +210,7 @@ impl Log {
 
         let counts = new.iter().map(|segment| Ok((segment.base_offset(), segment.transactions_count()?)));
         let counts = counts.collect::<Result<Vec<_>, Error>>()?;
-        self.with_syncs(|syncing| self.core.note_abort_counts(syncing, &self.core.view.load(), counts))
+        self.with_syncs(|syncing| self.core.record_abort_counts(syncing, &self.core.view.load(), counts))
     }
 
     /// Shows the new segments to readers and the journal.
@@ -208,9 +218,9 @@ impl Log {
         let view = self.core.view.load_full();
         let range = range_of(&view, old, &[]).expect("no sealed segment leaves the log during a swap");
         self.publish(writer, [&view.segments[..range.start], new, &view.segments[range.end..]].concat());
-        old.iter().for_each(|segment| self.forget_aborts(segment));
+        old.iter().for_each(|segment| self.clear_abort_digest(segment));
         for segment in new {
-            self.vouch_for_aborts(segment)?;
+            self.queue_abort_digest(segment)?;
         }
         self.journal_segments()
     }
@@ -223,7 +233,7 @@ impl Log {
     fn with_syncs(&self, step: impl FnOnce(&Syncing<'_>) -> Result<(), Error>) -> Result<(), Error> {
         let syncing = self.core.lock_syncs();
         // Another thread's failed sync may have lost the renames so far.
-        self.core.check_not_lost()?;
+        self.core.check_can_sync()?;
         step(&syncing).inspect_err(|error| {
             if error.is_failed_sync() {
                 self.core.fail_unless_transient(error);
@@ -232,16 +242,19 @@ impl Log {
     }
 }
 
-/// The range of `old` in the current view, if `after` still follows it. A proper prefix of `old` may have been
-/// deleted. The active segment is never replaced.
+/// The positions of the segments `old` in `view`. Returns `None` unless they are all sealed, and are still followed by
+/// `after`. Retention may have deleted the first segments of `old`; the range then has the remaining ones.
 fn range_of(view: &SegmentList, old: &[Arc<Segment>], after: &[Arc<Segment>]) -> Option<Range<usize>> {
-    let (_, sealed) = view.segments.split_last()?;
-    let first = sealed.first()?.base_offset();
-    let deleted = old.iter().take_while(|segment| segment.base_offset() < first).count();
-    let left = &old[deleted..];
-    let start = left.first().and_then(|first| sealed.iter().position(|other| Arc::ptr_eq(other, first)))?;
-    let range = start..start + left.len();
+    let (_active, sealed) = view.segments.split_last()?;
+    let first_base = sealed.first()?.base_offset();
+    let deleted_count = old.iter().take_while(|segment| segment.base_offset() < first_base).count();
+    let remaining = &old[deleted_count..];
+    let first_remaining = remaining.first()?;
+    let start = sealed.iter().position(|segment| Arc::ptr_eq(segment, first_remaining))?;
+    let range = start..start + remaining.len();
+
     let found = view.segments.get(start..range.end + after.len())?;
-    let is_there = found.iter().zip(left.iter().chain(after)).all(|(one, other)| Arc::ptr_eq(one, other));
-    (is_there && range.end <= sealed.len()).then_some(range)
+    let expected = remaining.iter().chain(after);
+    let is_unchanged = found.iter().zip(expected).all(|(one, other)| Arc::ptr_eq(one, other));
+    (is_unchanged && range.end <= sealed.len()).then_some(range)
 }

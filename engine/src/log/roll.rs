@@ -9,6 +9,7 @@ use super::writer::{Writer, can_rebuild_snapshot, jitter};
 use crate::error::Error;
 use crate::journal::SyncedLog;
 use crate::segment::config::SegmentConfig;
+use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::Offset;
 
@@ -33,18 +34,18 @@ impl Log {
         self.write_deferred_snapshot()?;
         SyncedLog::sync_segments(&*self.core)?;
         self.roll(now_ms)?;
-        self.with_segment_files(|| self.sync_names())
+        self.with_segment_files(|| self.sync_directory_if_required())
     }
 
     /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
-        self.settle_snapshots()?;
+        self.finish_snapshot_writes()?;
         let newest_snapshot = writer.newest_snapshot;
         let rolled = self.start_segment(writer, base_offset, now_ms);
         if let Some(active) = &writer.active
             && rolled.as_ref().is_err_and(Error::is_transient)
         {
-            // The old segment stays active.
+            // The old segment stays active, so undo what the roll has done to it and to the producer state.
             active.unseal()?;
             writer.producers.set_map_end_offset(self.log_end_offset());
             writer.newest_snapshot = newest_snapshot;
@@ -55,6 +56,7 @@ impl Log {
         rolled
     }
 
+    /// The steps of a roll, which `roll_at` undoes after a transient error.
     fn start_segment(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         let mut segments = self.core.view.load().segments.clone();
         let config = writer.active().config().clone();
@@ -68,23 +70,15 @@ impl Log {
             writer.delete_segments(&self.core.storage, &[empty], now_ms)?;
         } else {
             let sealed = active.seal_in_place()?;
-            if self.core.recovery_point() >= base_offset {
-                // Recovery will skip this segment, so its closing index entries must be durable.
-                let syncing = self.core.lock_syncs();
-                sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;
-                let view = self.core.view.load();
-                self.core.note_aborts(&syncing, &view, sealed.base_offset(), view.segments.len())?;
-            } else if self.core.is_synced() || self.core.durable_offset() >= base_offset {
-                // If the new segment became durable before this one, a power loss could leave a gap.
-                let _syncing = self.core.lock_syncs();
-                sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
-            }
+            self.sync_sealed(&sealed, base_offset)?;
 
-            self.vouch_for_aborts(&sealed)?;
+            // A store's journal keeps a digest of the transaction index, which recovery will no longer rebuild.
+            self.queue_abort_digest(&sealed)?;
             writer.producers.set_map_end_offset(base_offset);
             // A large snapshot is left to the next recovery checkpoint, so that appends need not wait for it. That
             // requires a log that writes checkpoints, and a snapshot that could be rebuilt after a crash.
-            defers_snapshot = matches!(writer.recovery_checkpoint, CheckpointFile::At(_))
+            let writes_checkpoints = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
+            defers_snapshot = writes_checkpoints
                 && writer.producers.is_large()
                 && writer.producers.is_snapshot_due(writer.newest_snapshot)
                 && can_rebuild_snapshot(sealed.base_offset(), self.log_start_offset());
@@ -105,7 +99,28 @@ impl Log {
         writer.active = Some(active);
         self.core.storage.require_sync();
         self.publish(writer, segments);
-        self.core.rolled();
+        self.core.schedule_flush();
         self.journal_segments()
+    }
+
+    /// Syncs as much of a segment that was just sealed as must be durable before a segment starts at `next_base`.
+    fn sync_sealed(&self, sealed: &Segment, next_base: Offset) -> Result<(), Error> {
+        if self.core.recovery_point() >= next_base {
+            // Recovery will skip the sealed segment, so its closing index entries must be durable.
+            let syncing = self.core.lock_syncs();
+            sealed.flush().inspect_err(|error| self.core.fail_unless_transient(error))?;
+            let view = self.core.view.load();
+            self.core.record_sealed_abort_counts(
+                &syncing,
+                &view,
+                sealed.base_offset(),
+                view.segments.len(),
+            )?;
+        } else if self.core.is_in_synced_mode() || self.core.durable_offset() >= next_base {
+            // If the new segment became durable before the sealed one, a power loss could leave a gap.
+            let _syncing = self.core.lock_syncs();
+            sealed.sync().inspect_err(|error| self.core.fail_unless_transient(error))?;
+        }
+        Ok(())
     }
 }

@@ -22,6 +22,7 @@ const KEPT: usize = 2;
 pub(super) struct Savepoints {
     /// By ascending end offset.
     states: VecDeque<ProducerStateManager>,
+    /// The bytes appended since the newest savepoint.
     bytes_since: usize,
 }
 
@@ -29,14 +30,15 @@ impl Savepoints {
     /// Takes a savepoint if one is due. Call it with the producer state before each append.
     #[inline]
     pub(super) fn before_append(&mut self, producers: &ProducerStateManager, bytes: usize) {
-        if self.bytes_since >= INTERVAL_BYTES.get().max(producers.len() * INTERVAL_BYTES_PER_PRODUCER.get()) {
+        let interval = INTERVAL_BYTES.get().max(producers.len() * INTERVAL_BYTES_PER_PRODUCER.get());
+        if self.bytes_since >= interval {
             self.push(producers.clone());
         }
         self.bytes_since += bytes;
     }
 
-    /// Drops the savepoints after `offset`. If the batches to be removed from the `active` segment have no producer, the
-    /// current state is also the state at `offset`, and may become a new savepoint.
+    /// Drops the savepoints after `offset`. If the batches to be removed from the `active` segment have no producer,
+    /// the current state is also the state at `offset`, and may become a new savepoint.
     pub(super) fn before_truncation(
         &mut self,
         producers: &ProducerStateManager,
@@ -45,8 +47,12 @@ impl Savepoints {
     ) {
         self.states.retain(|state| state.map_end_offset() <= offset);
         let is_worthwhile = active.base_offset() < offset && active.size() >= INTERVAL_BYTES.get() as u64;
-        // An error only means that no savepoint is taken: the batches to be removed may be corrupt.
-        if is_worthwhile && matches!(has_producers(active, offset), Ok(false)) {
+        if !is_worthwhile {
+            return;
+        }
+        // The batches to be removed may be corrupt. An error only means that no savepoint is taken.
+        let Ok(removes_producer_batches) = has_producers(active, offset) else { return };
+        if !removes_producer_batches {
             let mut state = producers.clone();
             state.set_map_end_offset(offset);
             self.push(state);

@@ -47,8 +47,8 @@ pub(crate) fn note_if_failed_sync(storage: &dyn Storage, directory: &Path, error
         return error;
     }
     match (note_failed_sync(storage, directory), error) {
-        (Err(unnoted), Error::Io { operation, path, source }) => {
-            let source = std::io::Error::new(source.kind(), with_reboot_advice(&source, &unnoted));
+        (Err(marker_error), Error::Io { operation, path, source }) => {
+            let source = std::io::Error::new(source.kind(), with_reboot_advice(&source, &marker_error));
             Error::Io { operation, path, source }
         }
         (_, error) => error,
@@ -56,9 +56,9 @@ pub(crate) fn note_if_failed_sync(storage: &dyn Storage, directory: &Path, error
 }
 
 /// The message for a failed sync whose marker could not be created.
-pub(super) fn with_reboot_advice(failure: &dyn Display, unnoted: &Error) -> String {
+pub(super) fn with_reboot_advice(failure: &dyn Display, marker_error: &Error) -> String {
     format!(
-        "{failure} (the failure could not be recorded for recovery, so restart the machine first: {unnoted})"
+        "{failure} (the failure could not be recorded for recovery, so restart the machine first: {marker_error})"
     )
 }
 
@@ -100,7 +100,8 @@ pub(super) fn write_producers(
     let write = |file: &dyn WritableFile| {
         encode_in_pieces(producers.len(), producers.snapshot_entries(), |position, piece| {
             file.write_at(position, piece)?;
-            // One large burst at the end would delay the syncs of commits.
+            // Start writing each piece to disk now, because one large burst at the end would delay the syncs of
+            // commits.
             file.start_writeback();
             Ok(())
         })
@@ -115,7 +116,10 @@ pub(super) fn replace_large_file(
     write: &dyn Fn(&dyn WritableFile) -> std::io::Result<()>,
 ) -> Result<(), Error> {
     let replaced = replace_file_with(storage, path, write).map_err(Error::replace(path));
-    replaced.inspect_err(|_| _ = storage.remove_file(&temporary_path(path)))
+    if replaced.is_err() {
+        let _ = storage.remove_file(&temporary_path(path));
+    }
+    replaced
 }
 
 /// The CRC in a snapshot's header, which identifies its content, or `None` if that cannot be read.

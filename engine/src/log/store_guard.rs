@@ -1,8 +1,11 @@
 //! Refuses the calls on a [`Store`](crate::Store)'s log that the store would not learn of.
 //!
-//! A store hands out its logs for reading. It also keeps facts about them elsewhere: their ends in the journal, their roles,
-//! and their settings in a file. A change that bypasses those facts can lose records, or keep the store from opening again.
-//! So the public method of each such change fails on a store's log, and the store calls a variant that ends in `_unguarded`.
+//! A store hands out its logs for reading. It also records some of their state elsewhere, such as their end offsets in
+//! its journal and their settings in a file. A change that the store does not see would make those records wrong, which
+//! can lose data or keep the store from opening again.
+//!
+//! So the public method of each such change fails on a store's log. The store itself calls a variant whose name ends in
+//! `_unguarded`.
 
 use std::sync::atomic::Ordering;
 

@@ -1,26 +1,33 @@
-//! Log truncation: to an offset (Kafka's truncateTo), or of the whole log (truncateFullyAndStartAt).
+//! Log truncation: to an offset (Kafka's truncateTo), or of the whole log (truncateFullyAndStartAt). The second kind is
+//! called a *restart* here, because the empty log starts again at a given offset.
+//!
+//! The steps are ordered so that recovery can open the files after a crash at any point, and so that a concurrent
+//! reader never takes an aborted record for a committed one. A storage failure halfway poisons the log.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use super::core::{SegmentList, Syncing};
+use super::core::{SegmentList, Syncing, TruncationKind};
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
 use super::recovery::{Extent, forget_cleaned, forget_cleaned_in_snapshots, rebuild_producers};
 use super::state_files::{list_snapshots, remove_snapshot};
-use super::writer::{SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
+use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
 use crate::types::Offset;
 
+/// The offset of a truncation that affects every record.
+const WHOLE_LOG: Offset = Offset(0);
+
 impl Log {
     /// Removes every batch with a record at or after `offset`, which becomes the log end offset, and returns whether
     /// anything was removed. **A batch that contains `offset` is removed whole, with its records below `offset`.**
     ///
-    /// The truncation is durable on return. If the log has no [`LogManager`](crate::log_dir::LogManager), the caller must lower
-    /// any recovery point that it has stored.
+    /// The truncation is durable on return. If the log has no [`LogManager`](crate::log_dir::LogManager), the caller
+    /// must lower any recovery point that it has stored.
     ///
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
     /// map holds it, and otherwise truncated in place.
@@ -29,10 +36,10 @@ impl Log {
     /// has already removed: it stays ended, because the leader may no longer have its marker to send again. To find
     /// such transactions, a truncation that removes whole segments reads the remaining producer snapshots.
     ///
-    /// Cost: the producer state is rebuilt from one of two copies in memory. A copy is taken every 1 MiB of appends or
-    /// every 16 KiB per producer, whichever is more. If the truncation removes producers' batches that are older than
-    /// both copies, it replays the batch headers since the last producer snapshot, as in Kafka. It does the same for
-    /// batches from before a restart, unless they follow the recovery checkpoint.
+    /// Cost: the producer state is rebuilt from a recent copy in memory. The log takes such a copy every 1 MiB of
+    /// appends or every 16 KiB per producer, whichever is more, and keeps the last two. In a reopened log, the state of
+    /// the recovery checkpoint serves as such a copy. If the truncation removes producers' batches that are older
+    /// than every copy, it replays the batch headers since the last producer snapshot, as in Kafka.
     ///
     /// # Errors
     /// [`Error::NegativeOffset`]; [`Error::Io`]; [`Error::Checkpoint`] for a malformed checkpoint of log start offsets.
@@ -51,18 +58,20 @@ impl Log {
         self.change_segments(|writer| {
             let log_end = self.log_end_offset();
             if offset >= log_end {
-                if writer.epochs.truncate_from_end(log_end) || writer.are_epochs_dirty {
+                // No record is removed. As in Kafka, a leader epoch that has no records yet is still dropped.
+                let has_dropped_epoch = writer.epochs.truncate_from_end(log_end);
+                if has_dropped_epoch || writer.are_epochs_dirty {
                     writer.write_epochs(&*self.core.storage)?;
                 }
                 return Ok(false);
             }
             self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
-            self.settle_snapshots()?;
+            self.finish_snapshot_writes()?;
             // Load the producers that are still only in the recovery checkpoint, because the truncation may remove it.
             writer.producers.read_all_idle()?;
             let syncing = self.core.lock_syncs();
             self.truncate_segments(&syncing, writer, offset, now_ms)
-                .inspect_err(|error| self.lose(writer, error))?;
+                .inspect_err(|error| self.fail_truncation(writer, error))?;
             Ok(true)
         })
     }
@@ -77,55 +86,111 @@ impl Log {
     ) -> Result<(), Error> {
         // Below the high watermark, compaction may have deleted earlier records in favour of the truncated ones. So
         // such a truncation is reported as affecting the whole log.
-        self.record_truncation(writer, if offset < self.high_watermark() { Offset(0) } else { offset });
+        let affected_from = if offset < self.high_watermark() { WHOLE_LOG } else { offset };
+        self.record_truncation(writer, affected_from);
+
+        // `last` is the number of the segment that holds the offset, and so of the last segment that remains.
         let view = self.core.view.load_full();
-        let Some(last) =
-            view.segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1)
-        else {
+        let remaining_count = view.segments.partition_point(|segment| segment.base_offset() <= offset);
+        let Some(last) = remaining_count.checked_sub(1) else {
             return self.restart_locked(syncing, writer, offset, offset, now_ms);
         };
 
         // First lower the checkpoints and caches that could point beyond the new end.
-        if loses_start(&view.segments[last], self.log_start_offset().min(offset), offset)? {
+        let new_start = self.log_start_offset().min(offset);
+        if would_end_below_start(&view.segments[last], new_start, offset)? {
+            // The log will be restarted below. Until then, only the start of its first segment is a safe log start.
             self.lower_log_start(view.segments[0].base_offset())?;
         } else if offset < self.log_start_offset() {
             self.lower_log_start(offset)?;
         }
-        // The checkpoint is read before any segment changes, because a malformed checkpoint does not poison the log.
+        // `durable_log_start` may read the checkpoint file of log start offsets. A malformed file fails the truncation
+        // but leaves the log in use, so the file must be read while the segments are still unchanged.
         let owner = self.core.owner.lock().clone();
         let durable_start = self.durable_log_start(owner.as_deref())?.min(offset);
         writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, offset)?;
         if let Some(active) = view.segments.last() {
+            // Savepoints are the copies of the producer state in memory.
             writer.savepoints.before_truncation(&writer.producers, active, offset);
         }
 
-        // Delete the segments after the one that holds the offset.
-        let mut segments = view.segments[..=last].to_vec();
-        let gone = &view.segments[last + 1..];
-        if !gone.is_empty() {
+        // Then remove the records.
+        let remaining = view.segments[..=last].to_vec();
+        if remaining.len() < view.segments.len() {
             self.keep_transactions_ended(writer, &view.segments, offset)?;
-            // Removing markers makes aborted transactions look committed, so nothing is stable until the producer
-            // state is rebuilt.
-            let offsets = self.offsets();
-            let last_stable_offset = offsets.log_start_offset;
-            self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
-            // Readers must stop finding the segments before their files are deleted.
-            writer.truncations += 1;
-            self.publish(writer, segments.clone());
-            // The newest segment is deleted first, so that a crash leaves no gap.
-            let gone: Vec<_> = gone.iter().rev().cloned().collect();
-            writer.active = None;
-            writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
-            let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
-            writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
+            self.delete_later_segments(writer, &view.segments, last, now_ms)?;
         }
-
-        // Truncate the last remaining segment: its indexes, then the published offsets, then its file.
-        self.lower_checkpoints(offset, segments[last].base_offset())?;
+        self.lower_checkpoints(offset, remaining[last].base_offset())?;
+        // While anything still holds the last segment, its file must be copied instead of truncated in place.
         drop(view);
+        let data_end = self.truncate_last_segment(writer, remaining, offset, new_start, now_ms)?;
+
+        if data_end < new_start {
+            // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
+            // that the log ends below its start.
+            self.restart_locked(syncing, writer, offset, new_start, now_ms)?;
+            return self.cover_log_start(writer, now_ms);
+        }
+        self.core.sync_locked(syncing)?;
+        self.core.record_truncated(syncing, offset, TruncationKind::Suffix);
+
+        // Last, make the leader epochs and the producer state match the remaining records.
+        let has_dropped_epoch = writer.epochs.truncate_from_end(offset);
+        if has_dropped_epoch {
+            writer.write_epochs(&*self.core.storage)?;
+        }
+        let view = self.core.view.load_full();
+        let high_watermark = self.high_watermark();
+        // The markers above the high watermark are still not replicated, so no snapshot above it may be used.
+        let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
+        rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
+        writer.producers.on_log_start_raised(new_start);
+        writer.take_snapshot(&*self.core.storage)?;
+        self.store_high_watermark(writer, high_watermark);
+        Ok(())
+    }
+
+    /// Deletes the `segments` after number `last`, and makes that one the active segment.
+    fn delete_later_segments(
+        &self,
+        writer: &mut Writer,
+        segments: &[Arc<Segment>],
+        last: usize,
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        // Removing markers makes aborted transactions look committed, so nothing is stable until the producer state is
+        // rebuilt.
+        let offsets = self.offsets();
+        let last_stable_offset = offsets.log_start_offset;
+        self.core.offsets.write(LogOffsets { last_stable_offset, ..offsets });
+
+        // Readers must stop finding the segments before their files are deleted.
+        writer.truncations += 1;
+        self.publish(writer, segments[..=last].to_vec());
+
+        // The newest segment is deleted first, so that a crash leaves no gap.
+        let newest_first: Vec<_> = segments[last + 1..].iter().rev().cloned().collect();
+        writer.active = None;
+        writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
+        let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
+        writer.active = Some(SegmentWriter::resume(Arc::clone(&segments[last]), config, now_ms)?);
+        Ok(())
+    }
+
+    /// Truncates the active segment, which is the last of `segments`, and publishes the log's new offsets. Returns the
+    /// offset after the last remaining record, which can be below `offset`.
+    fn truncate_last_segment(
+        &self,
+        writer: &mut Writer,
+        mut segments: Vec<Arc<Segment>>,
+        offset: Offset,
+        log_start: Offset,
+        now_ms: i64,
+    ) -> Result<Offset, Error> {
+        // Truncating the indexes replaces the active `Segment` with a shorter one over the same file.
+        let last = segments.len() - 1;
         writer.active().truncate_indexes(offset, now_ms)?;
         segments[last] = Arc::clone(writer.active().segment());
-        let log_start = self.log_start_offset().min(offset);
         let (data_end, _) = writer.active().segment().end()?;
         debug_assert!(data_end <= offset, "a truncation to {offset} has left records up to {data_end}");
         self.core.offsets.write(LogOffsets {
@@ -134,38 +199,20 @@ impl Log {
             high_watermark: self.high_watermark().min(offset),
             log_end_offset: offset,
         });
-        // The list is published first, so that no new reader can take the old segment.
+
+        // Publish the shorter `Segment` before the file shrinks, so that no new reader can take the longer one.
         self.publish(writer, segments.clone());
         writer.active().truncate_file()?;
+
+        // If a reader still held the longer one, the file was copied, which has replaced the `Segment` once more.
         segments[last] = Arc::clone(writer.active().segment());
         self.publish(writer, segments);
-
-        if data_end < log_start {
-            // The batch that held the log start is gone. What is left can no longer be read, and recovery would find
-            // that the log ends below its start.
-            self.restart_locked(syncing, writer, offset, log_start, now_ms)?;
-            return self.cover_log_start(writer, now_ms);
-        }
-        self.core.sync_locked(syncing)?;
-        self.core.truncated(syncing, offset, true);
-
-        // Last, make the leader epochs and the producer state match the remaining records.
-        if writer.epochs.truncate_from_end(offset) {
-            writer.write_epochs(&*self.core.storage)?;
-        }
-        let view = self.core.view.load_full();
-        let high_watermark = self.high_watermark();
-        // The markers above the high watermark are still not replicated, so no snapshot above it may be used.
-        let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
-        rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
-        writer.producers.on_log_start_raised(log_start);
-        writer.take_snapshot(&*self.core.storage)?;
-        self.store_high_watermark(writer, high_watermark);
-        Ok(())
+        Ok(data_end)
     }
 
-    /// Tells the log's [followers](super::changes) that the records at or after `offset` are affected. These followers
-    /// are not replicas, but code that derives state from the log. This precedes every other step of a truncation.
+    /// Notes in the log's [history](super::changes) that the records at or after `offset` are affected. Code that
+    /// derives state from the log, such as a table's index, learns of the truncation from there. This precedes every
+    /// other step.
     fn record_truncation(&self, _: &Writer, offset: Offset) {
         let mut list = SegmentList::clone(&self.core.view.load());
         list.history = list.history.with_truncation(offset);
@@ -181,15 +228,18 @@ impl Log {
         }
         let storage = self.directory_storage();
         let directory = &writer.directory;
-        let config = segment_config(&writer.config, 0);
+        let config = segment_config(&writer.config, NO_JITTER);
         let empty = SegmentWriter::create(storage, directory, log_start, config, now_ms)?.close()?;
         self.core.storage.sync(directory)?;
         self.publish(writer, vec![empty, active]);
         Ok(())
     }
 
-    /// Corrects the old producer states that survive a truncation into the sealed, possibly compacted segments. They may
-    /// list a transaction as open whose marker the cleaner has removed, and no leader would send that marker again.
+    /// Prepares a truncation into the sealed segments, which may be compacted.
+    ///
+    /// The truncation rebuilds the producer state from an older snapshot or savepoint. That older state may list a
+    /// transaction as open whose marker the cleaner has since removed. No leader would send that marker again, so the
+    /// transaction would stay open forever. This ends such transactions in all the older states.
     fn keep_transactions_ended(
         &self,
         writer: &mut Writer,
@@ -200,13 +250,14 @@ impl Log {
         forget_cleaned_in_snapshots(storage, &writer.directory, segments, offset)?;
         writer.savepoints.iter_mut().try_for_each(|state| forget_cleaned(state, segments))?;
         // The recovery checkpoint is only a cache, so it is removed instead of corrected.
-        writer.recovery_checkpoint.truncate(storage, &writer.directory, Offset(0))
+        writer.recovery_checkpoint.truncate(storage, &writer.directory, WHOLE_LOG)
     }
 
-    /// Makes a restart find a log start offset of at most `offset`, because recovery refuses a log that ends below its
-    /// start. The recovery point is lowered too: it caps the start offset that a later checkpoint or a reopened log
-    /// gets, so neither can bring the old value back.
+    /// Lowers the checkpointed log start offset to at most `offset`. Recovery refuses a log that ends below its start,
+    /// so this must precede a step that could leave such a log after a crash.
     fn lower_log_start(&self, offset: Offset) -> Result<(), Error> {
+        // The log start offset in memory is still the old one, and a concurrent checkpoint could store it again. The
+        // log manager never stores or reopens a log with a start above its recovery point, so lower that point too.
         self.core.set_recovery_point(self.recovery_point().min(offset));
         let owner = self.core.owner.lock().clone();
         owner.map_or(Ok(()), |owner| owner.lower_log_start(&self.core.topic_partition, offset))
@@ -240,13 +291,14 @@ impl Log {
         (writer.active.is_some() && writer.truncations == truncations).then(act)
     }
 
-    /// Poisons the log after a failed truncation, which leaves its content unknown.
-    fn lose(&self, writer: &mut Writer, error: &Error) {
+    /// Handles a failed truncation. A storage failure leaves the log's content unknown, so it stops writes and syncs.
+    fn fail_truncation(&self, writer: &mut Writer, error: &Error) {
         // Leave the `.deleted` files for recovery to remove. They tell it to drop the leader epochs of their segments.
         writer.deleted.clear();
         if let Some(error) = error.of_storage() {
+            // `fail` notes a failed sync for recovery. After any other error it would let syncs continue.
             self.core.fail(error);
-            self.core.lose(error);
+            self.core.poison_and_stop_syncs(error);
         }
     }
 
@@ -299,11 +351,12 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         self.core.check_descriptors(SEGMENT_DESCRIPTORS)?;
-        self.settle_snapshots()?;
+        self.finish_snapshot_writes()?;
         self.restart_locked(&self.core.lock_syncs(), writer, offset, log_start, now_ms)
-            .inspect_err(|error| self.lose(writer, error))
+            .inspect_err(|error| self.fail_truncation(writer, error))
     }
 
+    /// The steps of `restart_at`, for a caller that holds the sync lock and handles a failure.
     fn restart_locked(
         &self,
         syncing: &Syncing<'_>,
@@ -314,15 +367,20 @@ impl Log {
     ) -> Result<(), Error> {
         let view = self.core.view.load_full();
         writer.truncations += 1;
-        self.record_truncation(writer, Offset(0));
+        self.record_truncation(writer, WHOLE_LOG);
         self.lower_checkpoints(offset, offset)?;
 
+        // The newest segment is deleted first, so after a crash the log can end below its present start. The stored
+        // start is therefore lowered to the first segment. That also lowers the recovery point, which is needed only
+        // while the old segments are deleted, so it is restored at the end.
         let recovery_point = self.recovery_point();
-        // The newest segment is deleted first, so after a crash the log can end below its present start.
-        let first = view.segments.first().map_or(offset, |segment| segment.base_offset());
-        self.lower_log_start(first.min(offset))?;
+        let first_base = view.segments.first().map_or(offset, |segment| segment.base_offset());
+        self.lower_log_start(first_base.min(offset))?;
+
+        // The recovery checkpoint describes the old records: stop reading producers from it, and remove it.
         writer.checkpoint_status.abandon();
-        writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, Offset(0))?;
+        writer.recovery_checkpoint.truncate(&*self.core.storage, &writer.directory, WHOLE_LOG)?;
+
         writer.active = None;
         let config = segment_config(&writer.config, jitter(writer.config.segment_jitter_ms));
         let create = |directory: &Path| {
@@ -334,11 +392,11 @@ impl Log {
 
         // Create the new segment before the old ones are deleted, because a crash that left no segment would restart
         // the log at 0. That is not possible if the new segment would overlap an old one.
-        let is_inside = (first..self.log_end_offset()).contains(&offset)
+        let overlaps_old = (first_base..self.log_end_offset()).contains(&offset)
             || view.segments.iter().any(|segment| segment.base_offset() == offset);
-        let early = if is_inside { None } else { Some(create(&writer.directory)?) };
-        let gone: Vec<_> = view.segments.iter().rev().cloned().collect();
-        writer.delete_in_order(&self.core.storage, &gone, now_ms)?;
+        let created_early = if overlaps_old { None } else { Some(create(&writer.directory)?) };
+        let newest_first: Vec<_> = view.segments.iter().rev().cloned().collect();
+        writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
 
         writer.producers.truncate_fully_and_start_at(offset);
         for snapshot in list_snapshots(&*self.core.storage, &writer.directory)? {
@@ -346,22 +404,25 @@ impl Log {
         }
         writer.newest_snapshot = None;
         writer.savepoints.clear();
-        if writer.epochs.clear() {
+        let had_epochs = writer.epochs.clear();
+        if had_epochs {
             writer.write_epochs(&*self.core.storage)?;
         }
 
-        let active = match early {
+        let active = match created_early {
             Some(active) => active,
             None => create(&writer.directory)?,
         };
         let directory = &writer.directory;
         self.core.storage.sync(directory)?;
         // The new segment may have the base offset of a deleted one, whose files are already renamed to `.deleted`.
-        debug_assert!(gone.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
+        debug_assert!(newest_first.iter().all(|segment| segment.state() == SegmentFileState::Deleted));
         let segments = vec![Arc::clone(active.segment())];
         writer.active = Some(active);
-        // Publish the new log start before the new segments. With a lower start, a reader that still holds the old
-        // segments could treat their transactions as decided.
+
+        // Publish the offsets first, with the high watermark at the log start, so that consumers can read nothing.
+        // Raise it only after the new list is published. A reader that combined a higher value with the old segments
+        // could treat their transactions as decided.
         self.core.offsets.write(LogOffsets {
             log_start_offset: log_start,
             last_stable_offset: log_start,
@@ -371,17 +432,22 @@ impl Log {
         self.publish(writer, segments);
         self.store_high_watermark(writer, offset);
         self.core.set_recovery_point(recovery_point);
-        self.core.truncated(syncing, offset, false);
+        self.core.record_truncated(syncing, offset, TruncationKind::WholeLog);
         Ok(())
     }
 }
 
-/// Whether a truncation to `offset` makes the data in `segment`, the last segment that remains, end below `log_start`.
-/// That can happen because the batch that contains `offset` is removed whole.
-fn loses_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<bool, Error> {
+/// Whether a truncation to `offset` would leave no record at or after `log_start - 1`, so that the data ends below the
+/// log start. `segment` is the last segment that remains.
+///
+/// This can happen because the batch that contains `offset` is removed whole. For example, with a batch for offsets 10
+/// to 19 and a log start of 15, a truncation to 17 leaves data that ends at 10.
+fn would_end_below_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<bool, Error> {
     if segment.base_offset() >= log_start {
         return Ok(false);
     }
-    let reaching_start = segment.find(Offset(log_start.0 - 1))?;
-    Ok(reaching_start.is_none_or(|batch| batch.last_offset >= offset))
+    // The data reaches the log start only if the first batch that gets that far is kept.
+    let Some(batch) = segment.find(Offset(log_start.0 - 1))? else { return Ok(true) };
+    let is_removed = batch.last_offset >= offset;
+    Ok(is_removed)
 }

@@ -33,7 +33,7 @@ impl LogView {
 }
 
 impl Log {
-    /// Returns a view in which no truncation is halfway.
+    /// Returns a view that does not show a truncation in progress.
     ///
     /// Cost: waits for a change that is being made.
     ///
@@ -81,8 +81,11 @@ impl Log {
             has_producers: writer.producers.has_expirable(),
             has_many_producers: writer.producers.is_large(),
             next_removal_ms: writer.deleted.iter().map(|(_, due_ms)| *due_ms).min(),
-            // The lock is held while the file is written, so do not wait for it: a held lock counts as deferred epochs.
-            has_deferred_epochs: self.core.deferred_epochs.try_lock().is_none_or(|epochs| epochs.is_some()),
+            has_deferred_epochs: match self.core.deferred_epochs.try_lock() {
+                Some(deferred) => deferred.is_some(),
+                // The lock is held while the file is written. Assume that epochs are deferred, instead of waiting.
+                None => true,
+            },
         }
     }
 
@@ -92,9 +95,9 @@ impl Log {
         let has_limit = config.cleanup_policy.delete && config.retention_ms >= 0;
         let view = self.view();
         let segments = view.pinned_segments();
-        let end = segments.get(1).map_or(view.offsets.log_end_offset, |next| next.base_offset());
+        let first_end = segments.get(1).map_or(view.offsets.log_end_offset, |next| next.base_offset());
         let is_empty_active = segments.len() == 1 && segments[0].size() == 0;
-        let is_kept = is_empty_active || end > view.offsets.high_watermark;
+        let is_kept = is_empty_active || first_end > view.offsets.high_watermark;
         if !has_limit || is_kept || self.topic_partition().topic == TRANSACTION_STATE_TOPIC {
             return Ok(None);
         }

@@ -61,7 +61,7 @@ pub struct LogView {
     pub(crate) limits: Limits,
 }
 
-/// Tells with one load whether a log's offsets have changed.
+/// Tells with a single atomic load whether a log's offsets have changed.
 #[derive(Debug)]
 pub(crate) struct OffsetsWatch(Arc<Core>);
 
@@ -142,7 +142,8 @@ impl Log {
     }
 
     /// Finds the first record with the largest timestamp (ListOffsets −3). Unlike in Kafka 4.4, records below the log
-    /// start offset do not count (KAFKA-21425). If one of them has its segment's largest timestamp, that segment is scanned.
+    /// start offset do not count (KAFKA-21425). If one of them has its segment's largest timestamp, that segment is
+    /// scanned.
     ///
     /// # Errors
     /// Same as [`find_by_timestamp`](Self::find_by_timestamp).
@@ -157,7 +158,8 @@ impl LogView {
         self.offsets
     }
 
-    /// The same view, in which `read_committed` goes on to the high watermark, as if every open transaction had committed.
+    /// The same view, in which `read_committed` goes on to the high watermark, as if every open transaction had
+    /// committed.
     pub(crate) fn with_open_transactions(mut self) -> Self {
         self.offsets.last_stable_offset = self.offsets.high_watermark;
         self
@@ -168,7 +170,7 @@ impl LogView {
         &self.view.segments
     }
 
-    /// The number of the segment that holds an offset, or 0 if that is below all.
+    /// The number of the segment that holds an offset, or 0 if the offset is below the first segment.
     pub(crate) fn segment_number(&self, offset: Offset) -> usize {
         self.view.segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1)
     }
@@ -267,11 +269,15 @@ impl LogView {
     /// The same errors as the corresponding method of [`Log`].
     pub fn find_max_timestamp(&self, limits: &Limits) -> Result<Option<TimestampedRecord>, Error> {
         let start = self.offsets.log_start_offset;
+        // The largest timestamp so far, and the first segment that has it.
         let mut largest: Option<(i64, &Arc<Segment>)> = None;
         for segment in &self.view.segments {
             let mut timestamp = segment.max_timestamp_so_far()?.timestamp;
-            let is_largest =
-                |timestamp| timestamp >= 0 && largest.is_none_or(|(before, _)| timestamp > before);
+            let is_largest = |timestamp: i64| match largest {
+                Some((so_far, _)) => timestamp > so_far,
+                None => timestamp >= 0,
+            };
+            // If the segment starts below the log start, its maximum may come from a record that no longer counts.
             if is_largest(timestamp) && segment.base_offset() < start {
                 timestamp = max_timestamp_from(segment, timestamp, start, limits)?;
             }
@@ -289,7 +295,8 @@ impl LogView {
     }
 }
 
-/// The largest timestamp of a segment's records from `start` on, or -1. `overall` is the largest timestamp of all its records.
+/// The largest timestamp of a segment's records from `start` on, or -1. `overall` is the largest timestamp of all its
+/// records.
 fn max_timestamp_from(segment: &Segment, overall: i64, start: Offset, limits: &Limits) -> Result<i64, Error> {
     if segment.find_by_timestamp(overall, start, limits)?.is_some() {
         return Ok(overall);

@@ -1,9 +1,10 @@
 //! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
 //!
-//! A *fact* is a value that has no checksum in the log's own files. To *vouch* for it is to copy it, or a digest of it,
-//! to the store's journal, so that recovery can check the file that holds it.
+//! Some of a log's files have no checksum. So a store copies their content, or a digest of it, to its journal, and
+//! recovery checks the files against those copies. Such a copy is a *fact*, and `vouch` queues one for the journal.
 //!
-//! Recovery prefers the journal to the files. So each fact must be durable there before anything depends on it:
+//! If a file and the journal differ, recovery trusts the journal. So each fact must be durable in the journal before
+//! anything depends on it:
 //!
 //! | fact | is durable |
 //! |---|---|
@@ -40,9 +41,9 @@ impl Log {
     /// Queues the leader epochs and the digests of all transaction indexes.
     pub(crate) fn vouch_for_files(&self) -> Result<(), Error> {
         let writer = self.lock();
-        self.vouch_for_epochs(&writer);
+        self.queue_epochs(&writer);
         for segment in &self.core.view.load_full().segments {
-            self.vouch_for_aborts(segment)?;
+            self.queue_abort_digest(segment)?;
         }
         Ok(())
     }
@@ -51,17 +52,18 @@ impl Log {
     /// the write fails, because they stay changed in memory.
     pub(super) fn store_epochs(&self, writer: &mut Writer) -> Result<(), Error> {
         let written = writer.write_epochs(&*self.core.storage);
-        self.vouch_for_epochs(writer);
+        self.queue_epochs(writer);
         written
     }
 
-    fn vouch_for_epochs(&self, writer: &Writer) {
+    fn queue_epochs(&self, writer: &Writer) {
         let epochs = writer.epochs.entries().iter().map(|entry| (entry.epoch, entry.start_offset));
         self.vouch(Fact::Epochs(epochs.collect()));
     }
 
-    /// Extends the digest of a segment's transaction index, and returns whether it has grown. The caller holds the writer lock.
-    pub(super) fn vouch_for_aborts(&self, segment: &Segment) -> Result<bool, Error> {
+    /// Adds the new entries of a segment's transaction index to the digest of that index, and queues the digest.
+    /// Returns whether there were any. The caller holds the writer lock.
+    pub(super) fn queue_abort_digest(&self, segment: &Segment) -> Result<bool, Error> {
         let Some(log) = self.core.journal.get() else { return Ok(false) };
         let known = log.aborts(segment.base_offset());
         let digest = segment.aborted_after(known.count as usize)?.fold(known, AbortDigest::with);
@@ -69,7 +71,7 @@ impl Log {
     }
 
     /// Drops the digest of a segment that is being deleted or replaced.
-    pub(super) fn forget_aborts(&self, segment: &Segment) {
+    pub(super) fn clear_abort_digest(&self, segment: &Segment) {
         self.vouch(Fact::Aborts(segment.base_offset(), AbortDigest::default()));
     }
 }

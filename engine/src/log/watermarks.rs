@@ -70,15 +70,16 @@ impl Log {
     }
 
     /// Raises the log start offset and returns whether it changed (`maybeIncrementLogStartOffset`). Earlier records
-    /// become unreadable, and [`delete_segments_below_start`](Self::delete_segments_below_start) frees their segments. The new
-    /// offset is persisted by the log directory's checkpoint, not by this call.
+    /// become unreadable, and [`delete_segments_below_start`](Self::delete_segments_below_start) frees their segments.
+    /// The new offset is persisted by the log directory's checkpoint, not by this call.
     ///
     /// # Errors
     /// [`Error::OffsetOutOfRange`] above the high watermark; [`Error::Io`] if the leader epochs cannot be written;
     /// [`Error::Config`] for an internal topic of a [`Store`](crate::Store).
     pub fn increment_log_start_offset(&self, offset: Offset) -> Result<bool, Error> {
         // An old record of a coordinator's topic may be the only one of a live id or group.
-        if [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*self.topic_partition().topic) {
+        let topic: &str = &self.topic_partition().topic;
+        if topic == TRANSACTION_STATE_TOPIC || topic == CONSUMER_OFFSETS_TOPIC {
             self.refuse_in_store("Log::increment_log_start_offset", "Topic::compact")?;
         }
 
@@ -97,18 +98,20 @@ impl Log {
         if offset <= self.log_start_offset() {
             return Ok(false);
         }
-        // A deferred producer snapshot can be rebuilt only from the last sealed segment. If the new start rules that
-        // out, write the snapshot now.
-        let sealed = self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
-        if sealed.is_some_and(|sealed| !can_rebuild_snapshot(sealed, offset)) {
-            self.settle_snapshots()?;
+        // A roll may have left its producer snapshot to be written later. After a crash, that snapshot is rebuilt from
+        // the last sealed segment. If the new log start rules out such a rebuild, write the snapshot now.
+        let last_sealed_base =
+            self.core.view.load().segments.iter().rev().nth(1).map(|sealed| sealed.base_offset());
+        if last_sealed_base.is_some_and(|base| !can_rebuild_snapshot(base, offset)) {
+            self.finish_snapshot_writes()?;
         }
         writer.producers.on_log_start_raised(offset);
         self.change_offsets(writer, |offsets| {
             offsets.log_start_offset = offset;
             offsets.high_watermark = offsets.high_watermark.max(offset);
         });
-        if writer.epochs.truncate_from_start(offset) {
+        let have_epochs_changed = writer.epochs.truncate_from_start(offset);
+        if have_epochs_changed {
             self.store_epochs(writer)?;
         }
         Ok(true)

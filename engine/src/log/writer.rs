@@ -26,10 +26,15 @@ use crate::types::Offset;
 /// Descriptors needed to rewrite a segment: its four files and a temporary one.
 pub(super) const SEGMENT_DESCRIPTORS: usize = 5;
 
-/// A snapshot is recent if at most this many bytes follow it. Replaying them costs less than the two syncs of a new one.
+/// The jitter of a segment that is never rolled by age, such as the cleaner's output.
+pub(super) const NO_JITTER: i64 = 0;
+
+/// A snapshot is recent if at most this many bytes follow it. Replaying them costs less than the two syncs of a new
+/// one.
 const RECENT_SNAPSHOT_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0, 300]);
 
-/// Whether a large append may bypass the log's journal, if it has one, and go straight to its segment.
+/// Whether a large append may skip the journal and go straight to its segment. The journal is a file through which
+/// the logs of a store share their syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bypass {
     /// It may. The caller then syncs the segment, or waits for a ticket, whose sync covers the segment.
@@ -42,8 +47,10 @@ pub(super) enum Bypass {
 /// The producer state at the base offset of the active segment, until its snapshot is written.
 pub(super) type DeferredSnapshot = Option<ProducerStateManager>;
 
-/// Whether the snapshot at the end of the segment that starts at `base_offset` could be rebuilt with all its producers.
-/// A rebuild ignores a snapshot at or below the log start offset, and the batches below it.
+/// Whether the producer snapshot at the end of a segment could be rebuilt after a crash, with all its producers.
+///
+/// The rebuild starts from the previous snapshot, which is at the segment's `base_offset`. It ignores a snapshot at or
+/// below the log start offset. So that snapshot must be above the log start, unless the log still has all its records.
 pub(super) fn can_rebuild_snapshot(base_offset: Offset, log_start: Offset) -> bool {
     base_offset > log_start || log_start == Offset(0)
 }
@@ -55,18 +62,21 @@ pub(super) struct Writer {
     pub(super) config: LogConfig,
     /// The last segment; none once the log is closed.
     pub(super) active: Option<SegmentWriter>,
-    /// Whether write coalescing is enabled.
+    /// Whether small appends wait in a buffer, so that they share one write.
     pub(super) coalesces: bool,
     pub(super) producers: ProducerStateManager,
+    /// Recent copies of `producers`, for truncations.
     pub(super) savepoints: Savepoints,
+    /// What is known about the file from which crash recovery can resume.
     pub(super) recovery_checkpoint: CheckpointFile,
     /// The status of the recovery checkpoint that was read when the log was opened.
     pub(super) checkpoint_status: Arc<RecoveryCheckpointHealth>,
     pub(super) epochs: LeaderEpochFileCache,
-    /// Whether the last write of the leader epochs failed.
+    /// Whether the last write of the leader epochs failed, so that their file is out of date.
     pub(super) are_epochs_dirty: bool,
-    /// Whether an append may leave a new epoch in `deferred_epochs`, which is shared with the core.
+    /// Whether an append may leave a new epoch in `deferred_epochs`, instead of writing the file itself.
     pub(super) defers_epochs: bool,
+    /// The leader epochs that are still to be written. The log's `Core` shares them, and writes them at a flush.
     pub(super) deferred_epochs: Arc<Mutex<Option<LeaderEpochFileCache>>>,
     pub(super) validator: LogValidator,
     /// This and the next three fields are buffers that appends reuse.
@@ -76,7 +86,7 @@ pub(super) struct Writer {
     pub(super) stored: Vec<StoredBatch>,
     /// The sizes, offsets and timestamps of the current append's batches.
     pub(super) facts: Vec<BatchFacts>,
-    /// Segments renamed to `.deleted`, and when each may be removed.
+    /// Segments renamed to `.deleted`, each with the Unix time in ms at which its files may be removed.
     pub(super) deleted: Vec<(Arc<Segment>, i64)>,
     /// The offset of the newest producer snapshot. It can also be an offset that needs no snapshot, such as the log
     /// start.
@@ -100,7 +110,8 @@ impl Writer {
         self.active.as_mut().expect("a log that is not closed has a last segment")
     }
 
-    /// Fills `stored` for an append in which all the batches of `facts` have one leader epoch.
+    /// Fills `stored` for an append whose batches all have one leader epoch. Only the first batch can start that epoch,
+    /// so it gets the only entry.
     pub(super) fn set_append_epoch(&mut self, epoch: i32) {
         self.stored.clear();
         if let Some(&BatchFacts { size, base_offset, last_offset, max_timestamp }) = self.facts.first() {
@@ -135,8 +146,12 @@ impl Writer {
             .write_buffered()
             .and_then(|()| state_files::write_epochs(storage, &self.directory, &self.epochs));
         self.are_epochs_dirty = written.is_err();
-        // A successful write leaves nothing deferred. After a failure, deferred epochs are updated to the current ones.
-        *deferred = (self.are_epochs_dirty && deferred.is_some()).then(|| self.epochs.clone());
+        *deferred = if written.is_err() && deferred.is_some() {
+            // The epochs are still to be written, and the later attempt must write the current ones.
+            Some(self.epochs.clone())
+        } else {
+            None
+        };
         written
     }
 
@@ -153,9 +168,11 @@ impl Writer {
     /// Whether the newest snapshot is so close to the log end that no new one is needed. The next open then replays the
     /// few batches after it.
     ///
-    /// Some snapshot must exist, because Kafka assumes that a cleanly closed log without any has no producers. The
-    /// snapshot must be above the log start offset, or a load would ignore it. It must also be in the active segment,
-    /// which is never compacted.
+    /// Three things must hold for that snapshot:
+    ///
+    /// - It exists, because Kafka assumes that a cleanly closed log without any snapshot has no producers.
+    /// - It is above the log start offset, or a load would ignore it.
+    /// - It is in the active segment, which is never compacted.
     pub(super) fn has_recent_snapshot(&self, active: &Segment, log_start: Offset) -> Result<bool, Error> {
         let Some(snapshot) = self.newest_snapshot else { return Ok(false) };
         if !self.keeps_recent_snapshot
