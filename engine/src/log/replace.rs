@@ -163,8 +163,8 @@ impl Log {
         })
     }
 
-    /// Step 2. The last segment is renamed first, and each rename is synced before the next. So a crash halfway leaves a
-    /// `.cleaned` file before the `.swap` files, which keeps recovery from accepting only some of the new segments.
+    /// Step 2. The last segment is renamed first, and each rename is synced before the next. So a crash halfway leaves
+    /// a `.cleaned` file before the `.swap` files, which keeps recovery from accepting only some of the new segments.
     fn rename_to_swap(&self, new: &[Arc<Segment>]) -> Result<(), Error> {
         for segment in new.iter().rev() {
             segment.rename(SegmentFileState::Swap)?;
