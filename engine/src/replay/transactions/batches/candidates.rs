@@ -1,8 +1,11 @@
 //! Reads the records of `__transaction_state` into *candidates* for the index: each record's id, address and state.
 //!
-//! `read_fast` passes runs of usual batches to the fast path. `read_batch` accepts any other batch. A record's
-//! *address* is the byte position of its batch in the log. That is not enough to find a record in a compressed or
-//! multi-record batch, so such a record also gets a *side entry* with its index in the batch.
+//! The *fast path* checks a *run* of adjacent single-record batches at once, and `read_fast` calls it. `read_batch` is
+//! the slow path, which accepts any batch. Both read from a *window*, the bytes of a segment that are in memory.
+//!
+//! A record's *address* is the byte position of its batch in the log. That is not enough to find a record in a
+//! compressed or multi-record batch, so such a record also gets a *side entry* with its index in the batch. A *mark*
+//! says whether a record is a tombstone, has a side entry, or else which state it has.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,14 +26,21 @@ use crate::types::Offset;
 
 /// The candidates must be applied once there are this many, which is more than a default chunk has.
 const CANDIDATES_MAX: usize = 1 << 15;
-/// The bytes that are scanned at a time while the fast path is not merging the records of each id. One positioned read
-/// fetches that many.
+/// The bytes that are scanned at a time while the fast path is not merging, which means replacing an id's candidate by
+/// a later record of that id. One positioned read fetches this many bytes.
 const UNMERGED_STEP_BYTES: usize = 224 << 10;
-/// While a batch is read, its candidates hold record numbers instead of addresses. The numbers wrap at this mask.
+/// While the slow path reads a batch, its candidates hold *record numbers* instead of addresses. A record's number is
+/// the count of records that the scan has seen before it. The numbers wrap at this mask.
 const NUMBER_MASK: u64 = (1 << 33) - 1;
 
-/// A batch whose side entries are not in the index yet: its address, and its records with their ids.
-type NewSideBatch = (u64, Vec<SideRecord>, Vec<Box<[u8]>>);
+/// A batch whose side entries are not in the index yet.
+#[derive(Debug)]
+struct NewSideBatch {
+    address: u64,
+    records: Vec<SideRecord>,
+    /// The id of each of `records`.
+    ids: Vec<Box<[u8]>>,
+}
 
 /// The records that may be the newest of their transactional ids.
 #[derive(Debug, Default)]
@@ -50,8 +60,8 @@ impl IdCandidates {
     /// Moves the side entries to `side`, and returns whether there were any. Call it before applying their candidates.
     pub(crate) fn flush_side_entries(&mut self, side: &Side) -> bool {
         let has_any = !self.side.is_empty();
-        for (batch, records, ids) in self.side.drain(..) {
-            side.add(batch, records, ids);
+        for NewSideBatch { address, records, ids } in self.side.drain(..) {
+            side.add(address, records, ids);
         }
         side.add_tombstone_batches(&mut self.tombstone_batches);
         has_any
@@ -86,12 +96,13 @@ impl Candidates for IdCandidates {
 
         // `expected` is the offset after the last batch, and `expected_before` the one after the batch before it. Each
         // batch of a run has one record and one offset, so any other offsets that the run spans are in gaps.
-        let [expected, expected_before] = run.next_offsets.map(Offset);
+        let expected = Offset(run.offsets.after_last);
+        let expected_before = Offset(run.offsets.after_previous);
         stats.batches += run.batches;
         stats.records += run.batches;
         stats.tombstones += run.tombstones;
         stats.odd_values += run.odd_values;
-        stats.gaps += run.gaps;
+        stats.gaps += run.offsets.gaps;
         stats.gap_offsets += expected.0.abs_diff(tracker.expected.0) - run.batches;
         *tracker = OffsetTracker { expected, expected_before, end: Some(expected), ..*tracker };
         FastRead::Accepted { end: run.end }
@@ -112,11 +123,14 @@ impl Candidates for IdCandidates {
         }
 
         // Id expiry writes batches of many tombstones, which have a fast path of their own.
-        if let Some((window, at)) = in_window.filter(|_| frame.records_count() > 1) {
+        if let Some((window, at)) = in_window
+            && frame.records_count() > 1
+        {
             let hasher = scan.hasher;
             let list = &mut scan.found.list;
             let input = Input { window, address: address - at as u64, hasher, list };
-            if scan.config.cpu.run(ReadTombstones { input, frame, at }) {
+            let are_all_tombstones = scan.config.cpu.run(ReadTombstones { input, frame, at });
+            if are_all_tombstones {
                 let records = u64::from(frame.records_count().unsigned_abs());
                 scan.stats.records += records;
                 scan.stats.tombstones += records;
@@ -125,30 +139,33 @@ impl Candidates for IdCandidates {
             }
         }
 
-        // `before.0` is the index of this batch's first candidate.
-        let before = scan.found.list.used();
-        let number_before = scan.stats.records & NUMBER_MASK;
+        let size_before = scan.found.list.size();
+        let first_candidate = size_before.candidates;
+        let first_number = scan.stats.records & NUMBER_MASK;
         let is_single = frame.records_count() == 1 && frame.compression() == Ok(Compression::None);
-        let mut limit = before.0 + CANDIDATES_MAX;
-        let mut is_refused = false;
+        let mut deduplicate_at = first_candidate + CANDIDATES_MAX;
+        let mut has_too_many_ids = false;
 
         scan.each_record(batch, segment, position, |scan, record| {
-            let Some((id, mark)) = scan.record(record)? else { return Ok(()) };
-            // A compressed batch may have millions of records, so drop the superseded ones as the list grows. A batch
-            // with more ids than bytes is refused by `assign_addresses`, so stop collecting them.
-            if scan.found.list.len >= limit {
-                let ids = keep_last_of_each_id(&mut scan.found.list, before.0);
-                limit = before.0 + CANDIDATES_MAX.max(2 * ids);
-                is_refused |= ids > frame.size();
+            let Some((id, mark)) = scan.parse_record(record)? else { return Ok(()) };
+
+            // A compressed batch may have millions of records, so drop the superseded ones as the list grows.
+            if scan.found.list.len >= deduplicate_at {
+                let ids = keep_last_of_each_id(&mut scan.found.list, first_candidate);
+                deduplicate_at = first_candidate + CANDIDATES_MAX.max(2 * ids);
+                has_too_many_ids |= ids > frame.size();
             }
-            if is_refused {
+            // `assign_addresses` will refuse a batch with more ids than bytes, so stop collecting them.
+            if has_too_many_ids {
                 return Ok(());
             }
-            // Until the batch is done, the address is the number of the record.
-            scan.push(id, NewestRecord::new((scan.stats.records - 1) & NUMBER_MASK, mark))
+
+            // The statistics already count this record. Its number stands in for its address until the batch is done.
+            let number = (scan.stats.records - 1) & NUMBER_MASK;
+            scan.push(id, NewestRecord::new(number, mark))
         })
-        .and_then(|()| scan.assign_addresses(before.0, address, number_before, is_single, frame.size()))
-        .inspect_err(|_| scan.found.list.truncate(before))
+        .and_then(|()| scan.assign_addresses(first_candidate, address, first_number, is_single, frame.size()))
+        .inspect_err(|_| scan.found.list.truncate(size_before))
     }
 
     fn record_name(key: &[u8]) -> Option<&[u8]> {
@@ -161,10 +178,9 @@ impl Candidates for IdCandidates {
     /// The bytes to scan before the candidates are applied. While the fast path merges the records of each id, a long
     /// step finds more to merge. Without merging, a long step would yield more candidates than fit the L2 cache.
     fn step_bytes(&self) -> usize {
-        if self.scratch.as_ref().is_none_or(|scratch| scratch.is_merging()) {
-            usize::MAX
-        } else {
-            UNMERGED_STEP_BYTES
+        match &self.scratch {
+            Some(scratch) if !scratch.is_merging() => UNMERGED_STEP_BYTES,
+            _ => usize::MAX,
         }
     }
 
@@ -178,7 +194,9 @@ impl Candidates for IdCandidates {
 
     fn clear(&mut self) {
         self.list.clear();
-        self.scratch.iter_mut().for_each(|scratch| scratch.forget_window());
+        if let Some(scratch) = &mut self.scratch {
+            scratch.forget_window();
+        }
         self.sizes.clear();
         self.side.clear();
         self.tombstone_batches.clear();
@@ -192,26 +210,29 @@ impl Candidates for IdCandidates {
 
 /// Keeps only the last candidate of each id among those from index `first` on. Returns the number that are kept.
 fn keep_last_of_each_id(list: &mut CandidateList, first: usize) -> usize {
-    let mut last = BTreeMap::new();
-    for (number, candidate) in list.candidates().iter().enumerate().skip(first) {
-        last.insert(candidate.id(&list.long_ids), number);
+    let mut last_by_id = BTreeMap::new();
+    for (index, candidate) in list.candidates().iter().enumerate().skip(first) {
+        last_by_id.insert(candidate.id(&list.long_ids), index);
     }
-    let mut last: Vec<usize> = last.into_values().collect();
-    last.sort_unstable();
-    last.iter().enumerate().for_each(|(rank, number)| list.slots[first + rank] = list.slots[*number]);
-    list.len = first + last.len();
-    last.len()
+    let mut kept: Vec<usize> = last_by_id.into_values().collect();
+    kept.sort_unstable();
+
+    for (rank, index) in kept.iter().enumerate() {
+        list.slots[first + rank] = list.slots[*index];
+    }
+    list.len = first + kept.len();
+    kept.len()
 }
 
 impl BatchScanner<'_, IdCandidates> {
     /// Replaces the record numbers of a batch's candidates, which start at index `first`, with addresses. Keeps only
-    /// the last record of each id. `number_before` is the number of the batch's first record. `is_single` says that the
+    /// the last record of each id. `first_number` is the number of the batch's first record. `is_single` says that the
     /// batch is uncompressed and has one record, and `size` is the batch's size.
     fn assign_addresses(
         &mut self,
         first: usize,
         address: u64,
-        number_before: u64,
+        first_number: u64,
         is_single: bool,
         size: usize,
     ) -> Result<(), BatchFailure> {
@@ -239,19 +260,20 @@ impl BatchScanner<'_, IdCandidates> {
         let mut records = Vec::with_capacity(count);
         let mut copies = Vec::with_capacity(count);
         for (rank, candidate) in list.slots[first..list.len].iter_mut().enumerate() {
-            let ordinal = candidate.newest.address().wrapping_sub(number_before) & NUMBER_MASK;
+            let number = candidate.newest.address();
+            let ordinal = number.wrapping_sub(first_number) & NUMBER_MASK;
             records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
             copies.push(candidate.id(&list.long_ids).into());
             candidate.newest = NewestRecord::new(address + rank as u64, Mark::Side);
         }
         if !records.is_empty() {
-            self.found.side.push((address, records, copies));
+            self.found.side.push(NewSideBatch { address, records, ids: copies });
         }
         Ok(())
     }
 
     /// Validates a record, and returns its id and its state or tombstone mark. Returns `None` for an unknown version.
-    fn record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, BatchFailure> {
+    fn parse_record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, BatchFailure> {
         let offset = record.offset;
         let id = match state_record::key(record).map_err(|reason| (reason.into(), None))? {
             Key::TransactionalId(id) => id,

@@ -9,14 +9,18 @@
 //!          │ padding │ attributes … │    32 bytes    │    32 bytes   │
 //!          └─────── 32 bytes ───────┘
 //! ```
+//!
+//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `RUN_START`. While
+//! it works, this loop also prefetches the next run, one cache line (`BLOCK`) with each step of the prefetcher.
 
 use super::framing::{CLASSES, CRC_BLOCK, FramedRun};
-use super::layout::{Ahead, LEAD, RunView, ViewSpan, bytes, is_in_view};
+use super::layout::{RUN_START, RunPrefetcher, RunView, ViewSpan, bytes, is_in_view};
 use crate::batch::{CRC_START, has_valid_crc};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::crc::Padded;
 
-/// The batches whose CRCs are computed together. The CPU does not look far enough ahead to overlap them by itself.
+/// The number of batches whose CRCs are computed together. The CPU does not look far enough ahead to overlap them by
+/// itself.
 const TOGETHER: usize = 3;
 /// The position of the stored CRC in a batch.
 const CRC_AT: usize = CRC_START - size_of::<u32>();
@@ -24,48 +28,60 @@ const CRC_AT: usize = CRC_START - size_of::<u32>();
 const PADDED_BYTES: usize = 512;
 /// The fast path's other loops each prefetch one cache line of the next run per batch, this many in all. For larger
 /// batches, this loop prefetches the remaining lines.
-const LINES_OF_OTHER_LOOPS: usize = Ahead::LOOPS - 1;
+const LINES_OF_OTHER_LOOPS: usize = RunPrefetcher::LOOPS - 1;
 
-const _: () = assert!(CRC_BLOCK - 1 <= LEAD + CRC_START, "the padding of the first batch starts in the view");
+const _: () =
+    assert!(CRC_BLOCK - 1 <= RUN_START + CRC_START, "the padding of the first batch starts in the view");
 const _: () = assert!(CRC_BLOCK * (CLASSES - 2) <= PADDED_BYTES && is_in_view(PADDED_BYTES));
 
 /// Checks the CRCs of a run. Returns the advanced prefetcher, or `None` if any CRC is wrong.
 #[inline(always)]
-pub(super) fn check(cpu: impl Cpu, view: &RunView, batches: &FramedRun, mut ahead: Ahead) -> Option<Ahead> {
+pub(super) fn check(
+    cpu: impl Cpu,
+    view: &RunView,
+    batches: &FramedRun,
+    mut prefetcher: RunPrefetcher,
+) -> Option<RunPrefetcher> {
     let mut wrong = 0;
     for (blocks, spans) in batches.by_size.lists() {
         // The usual sizes get loops without inner branches.
         wrong |= match blocks {
-            4 => differences(cpu, view, &mut ahead, spans, 4),
-            5 => differences(cpu, view, &mut ahead, spans, 5),
-            6 => differences(cpu, view, &mut ahead, spans, 6),
-            7 => differences(cpu, view, &mut ahead, spans, 7),
-            8 => differences(cpu, view, &mut ahead, spans, 8),
-            _ if blocks < CLASSES - 1 => differences(cpu, view, &mut ahead, spans, blocks),
+            4 => differences(cpu, view, &mut prefetcher, spans, 4),
+            5 => differences(cpu, view, &mut prefetcher, spans, 5),
+            6 => differences(cpu, view, &mut prefetcher, spans, 6),
+            7 => differences(cpu, view, &mut prefetcher, spans, 7),
+            8 => differences(cpu, view, &mut prefetcher, spans, 8),
+            blocks if blocks < CLASSES - 1 => differences(cpu, view, &mut prefetcher, spans, blocks),
             // The last class has batches of any larger size.
             _ => {
                 for &[start, end] in spans {
                     let batch = &view[start.into()..end.into()];
-                    (LINES_OF_OTHER_LOOPS..batch.len() / BLOCK).for_each(|_| ahead.step(view));
+                    (LINES_OF_OTHER_LOOPS..batch.len() / BLOCK).for_each(|_| prefetcher.step(view));
                     wrong |= u32::from(!has_valid_crc(batch, cpu));
                 }
                 0
             }
         };
     }
-    (wrong == 0).then_some(ahead)
+    (wrong == 0).then_some(prefetcher)
 }
 
 /// Checks the batches of one size class, whose CRCs cover `blocks` blocks. Returns 0 if all are correct, and otherwise
 /// the bits in which any CRC differs from the stored one.
 #[inline(always)]
-fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSpan], blocks: usize) -> u32 {
+fn differences(
+    cpu: impl Cpu,
+    view: &RunView,
+    prefetcher: &mut RunPrefetcher,
+    spans: &[ViewSpan],
+    blocks: usize,
+) -> u32 {
     let mut wrong = 0;
     let (groups, rest) = spans.as_chunks::<TOGETHER>();
     // Fill an incomplete last group with repeats of the last batch.
-    let last = rest.last().map(|last| std::array::from_fn(|number| *rest.get(number).unwrap_or(last)));
+    let last_group = rest.last().map(|last| std::array::from_fn(|number| *rest.get(number).unwrap_or(last)));
 
-    for group in groups.iter().chain(&last) {
+    for group in groups.iter().chain(&last_group) {
         let mut messages = [Padded { bytes: bytes(view, 0), padding: 0 }; TOGETHER];
         let mut stored = [0; TOGETHER];
         for number in 0..TOGETHER {
@@ -81,7 +97,8 @@ fn differences(cpu: impl Cpu, view: &RunView, ahead: &mut Ahead, spans: &[ViewSp
             stored[number] = u32::from_be_bytes(*bytes(view, start + CRC_AT));
             // Prefetch the batch's size in cache lines, less the lines that the other loops fetch, but at least one.
             let lines = blocks / (BLOCK / CRC_BLOCK);
-            (0..lines.max(Ahead::LOOPS) - LINES_OF_OTHER_LOOPS).for_each(|_| ahead.step(view));
+            let steps = lines.max(RunPrefetcher::LOOPS) - LINES_OF_OTHER_LOOPS;
+            (0..steps).for_each(|_| prefetcher.step(view));
         }
 
         let sums = cpu.crc32c_padded(messages, blocks);

@@ -37,7 +37,7 @@
 //! harmless:
 //!
 //! ```text
-//!  0    LEAD                  until       log_end                        size_of::<View>()
+//!  0    RUN_START             until       log_end                        size_of::<View>()
 //!  │ any │ batch │ batch │ … │ batch │ bat│ any bytes                                     │
 //! ```
 //!
@@ -59,8 +59,8 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::framing::{FramedRun, Single};
-use super::layout::{Ahead, LEAD, RunView, SPAN, bytes};
+use super::framing::{FramedRun, RunOffsets, Single};
+use super::layout::{RUN_START, RunPrefetcher, RunView, SPAN, bytes};
 use super::recent::{RecentIds, RunRecords};
 use super::tag_patterns::TagPatterns;
 use super::{checksums, values};
@@ -101,10 +101,10 @@ impl RunScratch {
     }
 
     /// Runs only the framing and CRC loops, for readers of a log that is already loaded. The run starts at `at` in the
-    /// window. Returns a view in which the run starts at [`LEAD`], the run's batches, and the prefetcher.
+    /// window. Returns a view in which the run starts at [`RUN_START`], the run's batches, and the prefetcher.
     ///
-    /// Returns `None` if the first batch is of another kind, or if a CRC is wrong. The caller takes the prefetch steps
-    /// of the other two loops.
+    /// Returns `None` if the first batch does not suit the fast path, or if a CRC is wrong. The prefetcher expects four
+    /// loops over the run, so the caller should take the steps of the loops that did not run here.
     #[inline(always)]
     pub(crate) fn frame<'a>(
         &'a mut self,
@@ -112,36 +112,36 @@ impl RunScratch {
         window: ScanWindow<'a>,
         at: usize,
         checks_crcs: bool,
-    ) -> Option<(&'a RunView, &'a [Single], Ahead)> {
+    ) -> Option<(&'a RunView, &'a [Single], RunPrefetcher)> {
         let Self { batches, copy, batch_bytes, .. } = self;
         let rest = &window.log()[at..];
         single_header_on(rest, cpu)?;
         fault_ahead(rest, 0);
 
         let view = copy.view_in(window.bytes, at..window.len, window.at);
-        let log_end = LEAD + rest.len().min(SPAN);
-        let (end, mut ahead) = cpu.call(
+        let log_end = RUN_START + rest.len().min(SPAN);
+        let (end, mut prefetcher) = cpu.call(
             loops::FrameBatches,
             #[inline(always)]
-            || batches.find(cpu, view, log_end, log_end, Ahead::new(*batch_bytes)),
+            || batches.find(cpu, view, log_end, log_end, RunPrefetcher::new(*batch_bytes)),
         );
         *batch_bytes = end / batches.singles().len().max(1);
 
         if checks_crcs {
-            ahead = cpu.call(
+            prefetcher = cpu.call(
                 loops::CheckCrcs,
                 #[inline(always)]
-                || checksums::check(cpu, view, batches, ahead),
+                || checksums::check(cpu, view, batches, prefetcher),
             )?;
         }
-        Some((view, batches.singles(), ahead))
+        Some((view, batches.singles(), prefetcher))
     }
 
     /// The sizes of the batches in the run that was just accepted, which has `run_bytes` in all.
     pub(super) fn sizes(&self, run_bytes: usize) -> impl Iterator<Item = u16> {
         let start = |single: &Single| single.start() as u16;
         let singles = self.batches.singles();
-        let last = singles.last().map(|last| (LEAD + run_bytes) as u16 - start(last));
+        let last = singles.last().map(|last| (RUN_START + run_bytes) as u16 - start(last));
         singles.windows(2).map(move |pair| start(&pair[1]) - start(&pair[0])).chain(last)
     }
 
@@ -160,6 +160,7 @@ impl RunScratch {
 #[derive(Debug, Default)]
 struct WindowCopy {
     bytes: Vec<u8>,
+    /// The addresses of the bytes that were copied.
     addresses: Range<u64>,
 }
 
@@ -167,22 +168,24 @@ impl WindowCopy {
     /// A view of the range `rest` of a window that starts at `address`. It is a copy only if necessary.
     #[inline(always)]
     fn view_in<'a>(&'a mut self, window: &'a [u8], rest: Range<usize>, address: u64) -> &'a RunView {
-        match window.get(rest.start.wrapping_sub(LEAD)..).and_then(<[u8]>::first_chunk) {
+        // A view starts `RUN_START` bytes before `rest`. If the window lacks those, the subtraction wraps and `get`
+        // fails.
+        match window.get(rest.start.wrapping_sub(RUN_START)..).and_then(<[u8]>::first_chunk) {
             Some(view) => view,
-            None => self.view(&window[rest.clone()], address + rest.start as u64),
+            None => self.copied_view(&window[rest.clone()], address + rest.start as u64),
         }
     }
 
-    /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`LEAD`]. `address` is that of `rest` in
-    /// the log.
-    fn view(&mut self, rest: &[u8], address: u64) -> &RunView {
-        // One copy serves several runs.
+    /// A view with a copy of the first [`SPAN`] bytes of `rest` at position [`RUN_START`]. `address` is that of `rest`
+    /// in the log.
+    fn copied_view(&mut self, rest: &[u8], address: u64) -> &RunView {
+        // One copy serves several runs, so copy again only if it lacks bytes of this run.
         if address < self.addresses.start || address + rest.len().min(SPAN) as u64 > self.addresses.end {
             let rest = &rest[..rest.len().min(size_of::<RunView>())];
             if self.bytes.is_empty() {
                 self.bytes = vec![0; 2 * size_of::<RunView>()];
             }
-            self.bytes[LEAD..][..rest.len()].copy_from_slice(rest);
+            self.bytes[RUN_START..][..rest.len()].copy_from_slice(rest);
             self.addresses = address..address + rest.len() as u64;
         }
         // At most one view's length was copied, so a view that starts within it ends within `bytes`.
@@ -223,9 +226,7 @@ pub(crate) struct AcceptedRun {
     pub(crate) tombstones: u64,
     /// The values that are valid but have warnings.
     pub(crate) odd_values: u64,
-    pub(crate) gaps: u64,
-    /// The offset after the last batch, and the one after the batch before it.
-    pub(crate) next_offsets: [i64; 2],
+    pub(super) offsets: RunOffsets,
 }
 
 impl Work for ReadRun<'_> {
@@ -242,57 +243,60 @@ impl Work for ReadRun<'_> {
         }
         fault_ahead(rest, 0);
 
-        // The first batch is at `LEAD` in the view. Near the start of a window, `view_at` wraps below zero. The view is
-        // then a copy, and adding a position in it to `view_at` wraps back.
-        let view_at = positions.start.wrapping_sub(LEAD);
-        let log_end = LEAD + rest.len().min(SPAN);
+        // The first batch is at `RUN_START` in the view. Near the start of a window, `view_at` wraps below zero. The
+        // view is then a copy, and adding a position in it to `view_at` wraps back.
+        let view_at = positions.start.wrapping_sub(RUN_START);
+        let log_end = RUN_START + rest.len().min(SPAN);
         let view = copy.view_in(window, positions.start..len, address);
-        let until = LEAD + positions.len();
-        let ahead = Ahead::new(*batch_bytes);
+        let until = RUN_START + positions.len();
+        let prefetcher = RunPrefetcher::new(*batch_bytes);
 
         // 1. Headers, offsets and record framing.
-        let ((end, ahead), order) = cpu.call(
+        let ((end_in_view, prefetcher), run_offsets) = cpu.call(
             loops::FrameBatches,
             #[inline(always)]
-            || (batches.find(cpu, view, until, log_end, ahead), batches.gaps(*offsets.start())),
+            || (batches.find(cpu, view, until, log_end, prefetcher), batches.check_offsets(*offsets.start())),
         );
-        debug_assert!(end <= log_end);
+        debug_assert!(end_in_view <= log_end);
         let singles = batches.singles();
         let tombstones = batches.tombstones;
-        *batch_bytes = end / singles.len().max(1);
-        let end = end.wrapping_add(view_at);
+        *batch_bytes = end_in_view / singles.len().max(1);
+        let end = end_in_view.wrapping_add(view_at);
         let declined = RunResult::Declined { until: end };
+        let Some(run_offsets) = run_offsets else { return declined };
         // The offsets rise, so only the last one can be too large.
-        let Some((gaps, next_offsets)) = order.filter(|(_, next)| next[0].wrapping_sub(1) <= *offsets.end())
-        else {
+        let last_offset = run_offsets.after_last.wrapping_sub(1);
+        if last_offset > *offsets.end() {
             return declined;
-        };
+        }
 
         // 2. CRCs.
-        let Some(ahead) = cpu.call(
+        let Some(prefetcher) = cpu.call(
             loops::CheckCrcs,
             #[inline(always)]
-            || checksums::check(cpu, view, batches, ahead),
+            || checksums::check(cpu, view, batches, prefetcher),
         ) else {
             return declined;
         };
 
         // 3. Values.
-        let Some((odd_values, ahead)) = cpu.call(
+        let Some((odd_values, prefetcher)) = cpu.call(
             loops::CheckValues,
             #[inline(always)]
-            || values::count_odd(view, batches, tags, ahead),
+            || values::count_odd(view, batches, tags, prefetcher),
         ) else {
             return declined;
         };
 
         // 4. Candidates. This is the first step that changes anything outside the scratch memory.
-        let before = list.used();
-        let address = address.wrapping_add(view_at as u64);
-        if recent.add(cpu, RunRecords { view, address, singles, hasher, ahead }, list).is_none() {
+        let size_before = list.size();
+        let view_address = address.wrapping_add(view_at as u64);
+        let records = RunRecords { view, address: view_address, singles, hasher, prefetcher };
+        let added = recent.add(cpu, records, list);
+        if added.is_none() {
             // An id is not UTF-8. Merges into earlier candidates are not undone, which is harmless: the slow path adds
             // the same records again.
-            list.truncate(before);
+            list.truncate(size_before);
             return declined;
         }
         RunResult::Accepted(AcceptedRun {
@@ -300,8 +304,7 @@ impl Work for ReadRun<'_> {
             batches: singles.len() as u64,
             tombstones,
             odd_values,
-            gaps,
-            next_offsets,
+            offsets: run_offsets,
         })
     }
 }
@@ -330,7 +333,8 @@ mod tests {
         let read = ReadRun { input, len, positions: 0..1, offsets: 0..=i64::MAX - 1, scratch };
         let (size, is_odd) = match hasher.cpu().run(read) {
             RunResult::Accepted(run) => {
-                assert_eq!(run.next_offsets, [i64::from_be_bytes(*window.first_chunk()?) + 1, 0]);
+                assert_eq!(run.offsets.after_last, i64::from_be_bytes(*window.first_chunk()?) + 1);
+                assert_eq!(run.offsets.after_previous, 0);
                 (run.end, run.odd_values > 0)
             }
             RunResult::Declined { .. } => {

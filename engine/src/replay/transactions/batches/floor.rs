@@ -1,12 +1,12 @@
 //! A baseline for the benchmarks: only the framing and CRC checks of a load, which no checked load can avoid.
 
 use super::fast_path::RunScratch;
-use super::layout::{Ahead, LEAD, LENGTH_AT, bytes};
-use crate::batch::{BatchFrame, LOG_OVERHEAD};
+use super::layout::{RUN_START, RunPrefetcher, batch_size};
+use crate::batch::BatchFrame;
 use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
 use crate::scan::ScanWindow;
 
-/// The loops that [`RunScratch::frame`] runs.
+/// The number of loops that [`RunScratch::frame`] runs: one for the framing, and one for the CRCs.
 const FRAME_LOOPS: usize = 2;
 
 /// Steps through the batches of a segment of `__transaction_state` and checks each CRC, with the code that a load uses.
@@ -28,17 +28,17 @@ impl Work for CheckRuns<'_> {
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { segment, scratch } = self;
         let mut position = 0;
+        let checks_crcs = true;
         loop {
-            // Check a run of single-record batches on the fast path. `true` asks for the CRC checks.
-            if let Some((view, singles @ [.., last], mut ahead)) =
-                scratch.frame(cpu, ScanWindow::exact(segment, 0), position, true)
+            // Check a run of adjacent single-record batches on the fast path. `view` has the run's bytes.
+            if let Some((view, singles @ [.., last], mut prefetcher)) =
+                scratch.frame(cpu, ScanWindow::exact(segment, 0), position, checks_crcs)
             {
                 // A load has two more loops over each run, which also prefetch the next one. Do their prefetches here.
-                (0..singles.len() * (Ahead::LOOPS - FRAME_LOOPS)).for_each(|_| ahead.step(view));
-                // Continue after the run's last batch. In the view, the run starts at `LEAD`.
-                let last_start = last.start();
-                let last_length = u32::from_be_bytes(*bytes(view, last_start + LENGTH_AT));
-                position += last_start - LEAD + LOG_OVERHEAD + last_length as usize;
+                (0..singles.len() * (RunPrefetcher::LOOPS - FRAME_LOOPS)).for_each(|_| prefetcher.step(view));
+                // Continue after the run's last batch. In the view, the run starts at `RUN_START`.
+                let run_end = last.start() + batch_size(view, last.start());
+                position += run_end - RUN_START;
                 continue;
             }
             // The fast path declined, so check one batch of any kind.

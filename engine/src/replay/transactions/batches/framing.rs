@@ -6,15 +6,17 @@
 //! Each read then depends on the one before. But in the [common batch](super::layout) the size and the id length
 //! determine all other lengths, so their expected bytes are looked up in tables and compared.
 //!
-//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `LEAD`.
+//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `RUN_START`. A
+//! value's *status* is the byte with the transaction's state.
 
 use std::hint::black_box;
 
 use super::layout::{
-    Ahead, COMMON_ID_AT, ID_IN_KEY_AT, LEAD, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT,
-    RUN_BYTES, RunView, SPAN, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view,
+    COMMON_ID_AT, ID_IN_KEY_AT, LENGTH_AT, LENGTH_LIMIT, RECORD_BODY_AT, RECORD_LENGTH_AT, RUN_BYTES,
+    RUN_START, RunPrefetcher, RunView, SPAN, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, batch_size, bytes,
+    is_in_view,
 };
-use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD, SINGLE_HEADER, only_record};
+use crate::batch::{CRC_START, HEADER_LEN, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::transactions::index::{Mark, NewestRecord};
@@ -36,9 +38,11 @@ const TWO_BYTE_LENGTH: usize = 64;
 /// The most bytes after an id if the value length has one byte: that byte, the value and the header count.
 const AFTER_ID_SHORT_MAX: usize = 1 + (TWO_BYTE_LENGTH - 1) + 1;
 
+/// The header of a single-record batch. Only the bits that are set in [`HEADER_MASK`] matter.
+const EXPECTED_HEADER: [u8; BLOCK] = SINGLE_HEADER.0;
 /// The mask of [`SINGLE_HEADER`], extended so that it also requires a length below [`LENGTH_LIMIT`].
 const HEADER_MASK: [u8; BLOCK] = {
-    let mut mask = SINGLE_HEADER.1;
+    let (_, mut mask) = SINGLE_HEADER;
     let too_long = (!(LENGTH_LIMIT as u32 - 1)).to_be_bytes();
     let mut at = 0;
     while at < too_long.len() {
@@ -55,7 +59,7 @@ const _: () = assert!(size_class(COMMON_BYTES - 1) == CLASSES - 2 && size_class(
 // bytes to the topic count, and that may be outside the batch.
 const _: () =
     assert!(is_in_view(BLOCK) && is_in_view(COMMON_ID_AT + u8::MAX as usize + 2 + TOPIC_COUNT_AT + 1));
-// `any_record` loads the topic count of a value that starts within its batch, however short the value is.
+// `add_uncommon` loads the topic count of a value that starts within its batch, however short the value is.
 const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 
 /// A batch of one record, by the positions of its fields in the [`RunView`].
@@ -119,7 +123,8 @@ impl Classes {
     #[inline(always)]
     pub(super) fn lists(&self) -> impl Iterator<Item = (usize, &[ViewSpan])> {
         let is_used = |class: usize| u32::from(self.ends[class] != (class * Self::STRIDE) as u32);
-        // `used` has a bit for each list that is not empty. The iterator takes and clears the lowest bit.
+        // `used` has a bit for each list that is not empty. The iterator takes and clears the lowest bit. Once no bit
+        // is left, `class` is 32, for which `ends` has no element, and the iterator ends.
         let mut used = (0..CLASSES).fold(0, |used, class| used | is_used(class) << class);
         std::iter::from_fn(move || {
             let class = used.trailing_zeros() as usize;
@@ -136,6 +141,7 @@ pub(super) struct FramedRun {
     singles: [Single; BATCHES],
     /// The base offsets as they are stored, from index 1. Index 0 has the first permitted offset minus one.
     offsets: [[u8; 8]; BATCHES + 1],
+    /// The number of batches.
     len: usize,
     /// The start and end of each batch, by [`size_class`].
     pub(super) by_size: Classes,
@@ -158,6 +164,17 @@ impl Default for FramedRun {
     }
 }
 
+/// The result of checking a run's offsets.
+#[derive(Debug)]
+pub(super) struct RunOffsets {
+    /// The number of batches that do not directly follow the previous offset.
+    pub(super) gaps: u64,
+    /// The offset after the last batch.
+    pub(super) after_last: i64,
+    /// The offset after the batch before the last. For a run of one batch, it is the first permitted offset.
+    pub(super) after_previous: i64,
+}
+
 /// The expected bytes of common records.
 struct ExpectedBytes {
     /// By batch size, from [`RECORD_LENGTH_AT`]: the record length, the attributes and the timestamp delta.
@@ -165,8 +182,8 @@ struct ExpectedBytes {
     /// By the low byte of the id length, from [`RECORD_BODY_AT`]: the attributes, both deltas, the key length, the key
     /// version and the id length.
     key_prefixes: [[u8; 8]; 256],
-    /// By the number of bytes after the id: the value length. If that has one byte, the first byte of the version
-    /// follows.
+    /// By the number of bytes after the id: the value length. If that has one byte, the second byte here is the first
+    /// byte of the value's version, which is 0.
     value_lengths: [[u8; 2]; COMMON_BYTES],
 }
 
@@ -182,12 +199,14 @@ const fn varint(len: usize) -> ([u8; 2], usize) {
 }
 
 static EXPECTED: ExpectedBytes = {
-    // An entry that the loop below does not set must let no batch through, which saves a check of its index:
-    // - a record length of 0xff bytes overlaps the key prefix, and every key prefix starts with two zeros;
-    // - a key prefix stays all zeros for an id length of 60 or more. That length is the prefix's last byte in the
-    //   batch, so it cannot match;
-    // - a value length of zeros is left only for fewer than two bytes after the id. It can match, but the value then
-    //   starts at or after the end of its batch, and `values` declines it.
+    // Some entries are for lengths that no common batch has, and the loop below does not set them. Their initial values
+    // let no batch through, so a lookup needs no separate check for those lengths:
+    // - An unset record length is four bytes of 0xff. Its last two bytes are also the first two of the key prefix,
+    //   which must be zeros. So the two cannot both match.
+    // - The key prefix for an id length of 60 or more is all zeros. But in the batch, its last byte is that length. So
+    //   it cannot match.
+    // - The value length for fewer than two bytes after the id is zeros. It can match, but the value then starts at or
+    //   after the end of its batch, and the loop that validates the values declines it.
     let mut all = ExpectedBytes {
         record_lengths: [[0xff; 4]; _],
         key_prefixes: [[0; 8]; _],
@@ -212,8 +231,8 @@ static EXPECTED: ExpectedBytes = {
         }
         n += 1;
     }
-    // The loop leaves out one value of `after_id`, where the value length grows from one byte to two. That number
-    // occurs only if the longest one-byte length is padded to two bytes, which is a valid encoding.
+    // The loop sets nothing for 66 bytes after the id: a value of 63 bytes gives 65, and one of 64 bytes gives 67,
+    // because its length takes two bytes. 66 occurs if the length 63 is padded to two bytes, which is a valid encoding.
     let ([longest_short, _], _) = varint(TWO_BYTE_LENGTH - 1);
     all.value_lengths[AFTER_ID_SHORT_MAX + 1] = [longest_short | 0x80, 0];
     all
@@ -225,8 +244,8 @@ impl FramedRun {
         &self.singles[..self.len]
     }
 
-    /// Finds the run's batches. The first is at [`LEAD`]. Each must start before `until`, end by `log_end`, and have a
-    /// valid header and a well-formed record. Returns the position after them, and the advanced prefetcher. The
+    /// Finds the run's batches. The first is at [`RUN_START`]. Each must start before `until`, end by `log_end`, and
+    /// have a valid header and a well-formed record. Returns the position after them, and the advanced prefetcher. The
     /// records' header counts are checked later, with the values.
     #[inline(always)]
     pub(super) fn find(
@@ -235,32 +254,33 @@ impl FramedRun {
         view: &RunView,
         until: usize,
         log_end: usize,
-        mut ahead: Ahead,
-    ) -> (usize, Ahead) {
-        debug_assert!(log_end <= LEAD + SPAN, "positions are stored in 16 bits");
+        mut prefetcher: RunPrefetcher,
+    ) -> (usize, RunPrefetcher) {
+        debug_assert!(log_end <= RUN_START + SPAN, "positions are stored in 16 bits");
         self.by_size.clear();
         self.by_topics.clear();
         self.tombstones = 0;
         // Hide the table's address from the compiler, which would otherwise compute it again for each use.
         let expected = black_box(&EXPECTED);
 
-        let mut start = LEAD;
+        let mut start = RUN_START;
         let mut count = 0;
         let until = until.min(RUN_BYTES);
         while count < BATCHES && start < until {
-            ahead.step(view);
+            prefetcher.step(view);
             // The run is in the L2 cache, and the next length must be in L1 when the loop gets there.
             (0..NEAR_LINES).for_each(|line| prefetch_at(view, start + NEAR_BYTES + line * BLOCK));
 
-            // The mask below checks that the high half of the length is 0.
-            let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
+            // `batch_size` reads only the low half of the length. `HEADER_MASK` checks below that the high half is 0.
+            let size = batch_size(view, start);
             let end = start + size;
             // Stop at a batch that is not completely in the window. The bytes after `log_end` are arbitrary.
-            if end > log_end || !cpu.is_like(bytes(view, start), &SINGLE_HEADER.0, &HEADER_MASK) {
+            if end > log_end || !cpu.is_like(bytes(view, start), &EXPECTED_HEADER, &HEADER_MASK) {
                 break;
             }
 
             self.offsets[count + 1] = *bytes(view, start);
+            // A value stores its number of topics plus one. A common batch has a class for that stored count.
             if let Some((id_len, value_at)) = common_record(expected, view, start, size)
                 && let stored_count @ ..CLASSES = usize::from(view[value_at + TOPIC_COUNT_AT])
             {
@@ -272,8 +292,8 @@ impl FramedRun {
                 single.newest = NewestRecord::relative(start, view[value_at + STATUS_AT]);
                 self.by_topics.push(stored_count, [value_at as u16, end as u16]);
                 self.by_size.push(size_class(size), [start as u16, end as u16]);
-            } else if self.any_record(view, start, size, count).is_none() {
-                break;
+            } else {
+                let Some(()) = self.add_uncommon(view, start, size, count) else { break };
             }
 
             start = end;
@@ -281,13 +301,13 @@ impl FramedRun {
         }
 
         self.len = count;
-        (start, ahead)
+        (start, prefetcher)
     }
 
-    /// Checks that the offsets rise, and that none is below `first_offset`. Returns the number of gaps, and the offsets
-    /// after the last batch and after the batch before it. Returns `None` if the check fails or the run is empty.
+    /// Checks that the offsets rise, and that none is below `first_offset`. Returns `None` if the check fails or the
+    /// run is empty.
     #[inline(always)]
-    pub(super) fn gaps(&mut self, first_offset: i64) -> Option<(u64, [i64; 2])> {
+    pub(super) fn check_offsets(&mut self, first_offset: i64) -> Option<RunOffsets> {
         self.offsets[0] = (first_offset - 1).to_be_bytes();
         let offsets = &self.offsets[..=self.len];
         let mut gaps = 0;
@@ -298,22 +318,25 @@ impl FramedRun {
             is_rising &= offset > previous;
         }
         let [before, last] = offsets.last_chunk()?.map(i64::from_be_bytes);
-        is_rising.then(|| (gaps, [last.wrapping_add(1), before + 1]))
+        is_rising.then(|| RunOffsets { gaps, after_last: last.wrapping_add(1), after_previous: before + 1 })
     }
 
     /// Adds a batch that is not a common one: a tombstone, a large batch or one with a long id. Returning `None` leaves
     /// the batch to the slow path.
     #[inline(never)]
     #[cold]
-    fn any_record(&mut self, view: &RunView, start: usize, size: usize, number: usize) -> Option<()> {
-        let batch = view.get(start..start + size).filter(|_| size >= HEADER_LEN)?;
+    fn add_uncommon(&mut self, view: &RunView, start: usize, size: usize, number: usize) -> Option<()> {
+        if size < HEADER_LEN {
+            return None;
+        }
+        let batch = view.get(start..start + size)?;
         let ((key_at, key_len), value) = only_record(batch)?;
         let id_at = (start + key_at + ID_IN_KEY_AT) as u16;
         let id_len = id_len(batch, key_at, key_len)? as u16;
 
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
-            // `NewestRecord::at` adds one to a status to get its mark.
+            // A tombstone has no status. `NewestRecord::at` will add one, and so arrive at the code of a tombstone.
             None => (start, Mark::Tombstone.code() as u8 - 1),
         };
         self.singles[number] = Single {
@@ -323,12 +346,12 @@ impl FramedRun {
             value_at: value_at as u16,
         };
 
-        let span = [start as u16, (start + size) as u16];
-        self.by_size.push(size_class(size).min(CLASSES - 1), span);
+        let end = (start + size) as u16;
+        self.by_size.push(size_class(size).min(CLASSES - 1), [start as u16, end]);
         match value {
             Some(_) => {
                 let stored_count = usize::from(view[value_at + TOPIC_COUNT_AT]);
-                self.by_topics.push(stored_count.min(CLASSES - 1), [value_at as u16, span[1]]);
+                self.by_topics.push(stored_count.min(CLASSES - 1), [value_at as u16, end]);
             }
             None => self.tombstones += 1,
         }
@@ -351,7 +374,7 @@ fn common_record(
     start: usize,
     size: usize,
 ) -> Option<(usize, usize)> {
-    // The key prefix checks that the high byte is 0.
+    // Read only the low byte of the id length. The comparison of the key prefix checks that the high byte is 0.
     let id_len = usize::from(view[start + COMMON_ID_AT - 1]);
     let id_end = start + COMMON_ID_AT + id_len;
     // For an id that ends after the batch, this wraps to an index that no table has.
@@ -360,7 +383,9 @@ fn common_record(
         && expected.key_prefixes[id_len] == *bytes(view, start + RECORD_BODY_AT)
         && expected.value_lengths.get(after_id)? == bytes(view, id_end);
     // The value follows its length, which has two bytes if many bytes follow the id, and otherwise one.
-    is_common.then_some((id_len, id_end + 1 + usize::from(after_id > AFTER_ID_SHORT_MAX)))
+    let has_long_length = after_id > AFTER_ID_SHORT_MAX;
+    let value_at = id_end + 1 + usize::from(has_long_length);
+    is_common.then_some((id_len, value_at))
 }
 
 /// The length of the id in a key that has version 0 and nothing after the id.

@@ -5,7 +5,8 @@
 //!
 //! # The common batch
 //!
-//! It has one record with a length of two bytes, an id of `n` < 60 bytes, and a value. "v" marks a zigzag varint.
+//! It has one record, whose length field takes two bytes. That record has an id of `n` < 60 bytes, and a value. "v"
+//! marks a zigzag varint. "From a table" means that the expected bytes are looked up by the named number.
 //!
 //! ```text
 //! at      bytes  field                  expected
@@ -25,7 +26,7 @@
 //! 67        2    key version            0                               │
 //! 69        2    id length              n                               ┘
 //! 71        n    id                     UTF-8
-//! 71 + n  1–2 v  value length           what is left, less the last byte  by that, from a table
+//! 71 + n  1–2 v  value length           what is left, less the last byte  by size − 71 − n, from a table
 //!                value
 //! size − 1  1 v  header count           0
 //! ```
@@ -53,7 +54,7 @@ use crate::machine::prefetch::prefetch_far;
 use crate::scan::{WINDOW_LEAD, WINDOW_SLACK};
 
 /// Positions in the common batch.
-pub(crate) const LENGTH_AT: usize = 8;
+pub(super) const LENGTH_AT: usize = 8;
 pub(super) const RECORD_LENGTH_AT: usize = HEADER_LEN;
 pub(super) const RECORD_BODY_AT: usize = RECORD_LENGTH_AT + 2;
 /// After the attributes, both deltas and the key length.
@@ -63,7 +64,7 @@ pub(super) const COMMON_ID_AT: usize = KEY_AT + ID_IN_KEY_AT;
 /// The position of the id in any key: after the version and the id length.
 pub(super) const ID_IN_KEY_AT: usize = 2 + 2;
 
-/// Positions in a value. The first two are the same in both versions.
+/// Positions in a value. The producer id and the status are at the same positions in versions 0 and 1.
 pub(super) const PRODUCER_ID_AT: usize = 2;
 pub(super) const STATUS_AT: usize = PRODUCER_ID_AT + 8 + 2 + 4;
 pub(super) const TOPIC_COUNT_AT: usize = STATUS_AT + 1;
@@ -72,7 +73,7 @@ pub(super) const TOPIC_COUNT_AT: usize = STATUS_AT + 1;
 const _: () = assert!(COMMON_ID_AT == 71 && STATUS_AT == 16 && LENGTH_AT + 4 == LOG_OVERHEAD);
 
 /// The position of a run's first batch in its view. The CRC may load the bytes before it as padding.
-pub(crate) const LEAD: usize = 16;
+pub(crate) const RUN_START: usize = 16;
 /// No batch of a run starts at or after this position, so that a run fits an L1 cache of 32 KiB.
 pub(super) const RUN_BYTES: usize = 28 << 10;
 /// The length field of a batch on the fast path is below this.
@@ -94,10 +95,10 @@ pub(super) const fn is_in_view(reach: usize) -> bool {
     POSITIONS + reach <= size_of::<RunView>()
 }
 
-const _: () = assert!(LEAD + SPAN < POSITIONS, "every position in a run fits 16 bits");
-const _: () = assert!(LEAD + SPAN <= size_of::<RunView>(), "a copy of one view holds a run");
+const _: () = assert!(RUN_START + SPAN < POSITIONS, "every position in a run fits 16 bits");
+const _: () = assert!(RUN_START + SPAN <= size_of::<RunView>(), "a copy of one view holds a run");
 const _: () =
-    assert!(LEAD <= WINDOW_LEAD && size_of::<RunView>() <= WINDOW_SLACK, "a read buffer needs no copy");
+    assert!(RUN_START <= WINDOW_LEAD && size_of::<RunView>() <= WINDOW_SLACK, "a read buffer needs no copy");
 
 /// The start and end of a range in a [`RunView`].
 pub(super) type ViewSpan = [u16; 2];
@@ -108,16 +109,25 @@ pub(crate) fn bytes<const N: usize>(view: &[u8], at: usize) -> &[u8; N] {
     &view[at..at + N].as_chunks().0[0]
 }
 
+/// The size of the batch at `start`. It reads only the low half of the length field, which is enough for a batch on the
+/// fast path.
+#[inline(always)]
+pub(crate) fn batch_size(view: &RunView, start: usize) -> usize {
+    LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)))
+}
+
 /// Prefetches the next run into the L2 cache. The fast path has four loops over a run's batches, and each iteration of
 /// each loop fetches one cache line. Fetching in ascending order like this is a sixth faster than prefetching at a
 /// fixed distance from each batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Ahead {
+pub(crate) struct RunPrefetcher {
+    /// The next position to prefetch, counted from the start of the current view.
     at: usize,
+    /// The bytes by which each step advances.
     step: usize,
 }
 
-impl Ahead {
+impl RunPrefetcher {
     /// The loops that take a step for each batch.
     pub(super) const LOOPS: usize = 4;
     /// The first position to prefetch: a page into the next run, where the previous run's prefetches have ended.
@@ -130,6 +140,7 @@ impl Ahead {
         Self { at: Self::FIRST, step: size.div_ceil(Self::LOOPS).min(BLOCK) }
     }
 
+    /// Prefetches one cache line, and advances.
     #[inline(always)]
     pub(crate) fn step(&mut self, view: &RunView) {
         prefetch_far(view, self.at, 1);

@@ -7,9 +7,12 @@
 //! A simple loop would hash each id and add a candidate. This one first looks for an earlier candidate in a small
 //! cache, by the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if
 //! their ids are equal. If the cache misses a merge, the index makes it later.
+//!
+//! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. The records are
+//! read from the run's *view*, a byte array of fixed size. Each record also takes one step of prefetching the next run.
 
 use super::framing::Single;
-use super::layout::{Ahead, PRODUCER_ID_AT, RunView, bytes, is_in_view};
+use super::layout::{PRODUCER_ID_AT, RunPrefetcher, RunView, bytes, is_in_view};
 use crate::hash::{IdHasher, short_hash};
 use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::cpu::{cold_path, loops};
@@ -18,17 +21,17 @@ use crate::replay::transactions::index::{CandidateList, IdCandidate, NewestRecor
 /// The position in a value of the lower half of the producer id, which the records of one transaction share.
 const PRODUCER_ID_LOW_AT: usize = PRODUCER_ID_AT + 4;
 const SLOT_BITS: u32 = 12;
-/// Records after which the hit rate is evaluated.
+/// The number of records after which the hit rate is evaluated.
 const SAMPLE: usize = 8192;
-/// Records that bypass the cache after a sample with few hits, as in a compacted log.
+/// The number of records that bypass the cache after a sample with few hits, as in a compacted log.
 const PAUSE: usize = 32 * SAMPLE;
 
 // A whole block is loaded for an id of any length, and the bytes after the id are masked when it is compared or hashed.
 // For a tombstone, the bytes that stand in for the producer id are those of the batch header.
 const _: () = assert!(is_in_view(BLOCK) && is_in_view(PRODUCER_ID_LOW_AT + 4));
 
-/// A slot is selected by the top bits of a hash of the producer id. It holds a tag, which is the 16 low bits of that
-/// hash, and the index of a candidate. A stale index only costs a comparison.
+/// A slot is selected by the top bits of a hash of the producer id. Its upper half is a *tag*, the 16 low bits of that
+/// hash. Its lower half is the index of a candidate in the list. A stale index only costs a comparison.
 type RecentIdSlots = [u32; 1 << SLOT_BITS];
 
 /// The cache, and the hit rate that decides whether to use it.
@@ -52,11 +55,12 @@ impl Default for RecentIds {
 #[derive(Clone, Copy)]
 pub(super) struct RunRecords<'a> {
     pub(crate) view: &'a RunView,
-    /// The address of the view.
+    /// The byte position in the whole log that corresponds to the start of the view.
     pub(crate) address: u64,
+    /// The positions of each record's fields in the view. The loops remove records from the front as they add them.
     pub(crate) singles: &'a [Single],
     pub(crate) hasher: &'a IdHasher,
-    pub(crate) ahead: Ahead,
+    pub(crate) prefetcher: RunPrefetcher,
 }
 
 impl RecentIds {
@@ -74,13 +78,13 @@ impl RecentIds {
         mut records: RunRecords<'_>,
         list: &mut CandidateList,
     ) -> Option<()> {
-        let before = list.len;
+        let len_before = list.len;
         let count = records.singles.len();
         // A slot of the cache has 16 bits for the index of a candidate, so a longer list cannot use the cache.
-        let merges = self.is_merging() && before + count <= usize::from(u16::MAX);
+        let merges = self.is_merging() && len_before + count <= usize::from(u16::MAX);
         list.may_have_merged |= merges;
-        // A new list makes all indexes in the cache stale.
-        if merges && before <= 1 {
+        // A list with at most one candidate is usually new, and the indexes in the cache are then stale.
+        if merges && len_before <= 1 {
             self.cache.fill(u32::MAX);
         }
         // `add_short` writes each record to the slot after the last candidate, and then decides whether to keep it.
@@ -96,7 +100,7 @@ impl RecentIds {
         }
 
         // Add the other records without hashes. Short and long ids have separate loops, which alternate.
-        let unhashed = list.len;
+        let first_unhashed = list.len;
         while !records.singles.is_empty() {
             let cache = &mut self.cache;
             records = match merges {
@@ -114,8 +118,9 @@ impl RecentIds {
             while let Some((single, rest)) = records.singles.split_first()
                 && usize::from(single.id_len) > BLOCK
             {
-                records.ahead.step(records.view);
-                records.add_long(cpu, single, Some(&mut *cache).filter(|_| merges), list)?;
+                records.prefetcher.step(records.view);
+                let merge_cache = if merges { Some(&mut *cache) } else { None };
+                records.add_long(cpu, single, merge_cache, list)?;
                 records.singles = rest;
             }
         }
@@ -123,26 +128,34 @@ impl RecentIds {
         self.paused_for = self.paused_for.saturating_sub(count);
         if merges {
             self.sampled += count;
-            self.merged += count - (list.len - before);
+            let added = list.len - len_before;
+            self.merged += count - added;
         }
-        if self.sampled >= SAMPLE {
-            // A lookup costs a third of the index update that a hit saves.
-            self.paused_for = if 3 * self.merged < self.sampled { PAUSE } else { 0 };
-            self.sampled = 0;
-            self.merged = 0;
-        }
+        self.end_sample_if_full();
 
         // Hash only the ids that are left after merging.
         let CandidateList { slots, len, long_ids, .. } = list;
         cpu.call(
             loops::HashIds,
             #[inline(always)]
-            || hash_all(cpu, records.hasher, &mut slots[unhashed..*len], long_ids),
+            || hash_all(cpu, records.hasher, &mut slots[first_unhashed..*len], long_ids),
         )
+    }
+
+    /// Once the sample is full, starts the next one, and pauses the merging if it does not pay.
+    #[inline(always)]
+    fn end_sample_if_full(&mut self) {
+        if self.sampled >= SAMPLE {
+            // A lookup costs a third of the index update that a hit saves.
+            self.paused_for = if 3 * self.merged < self.sampled { PAUSE } else { 0 };
+            self.sampled = 0;
+            self.merged = 0;
+        }
     }
 }
 
 impl<'a> RunRecords<'a> {
+    /// The record's position in the log and its state, as the index stores them.
     #[inline(always)]
     fn newest(self, single: &Single) -> NewestRecord {
         NewestRecord::at(self.address, single.newest)
@@ -150,7 +163,7 @@ impl<'a> RunRecords<'a> {
 
     /// A record's slot in the cache, and its tag, shifted to its place above the index.
     #[inline(always)]
-    fn slot<'c>(self, single: &Single, cache: &'c mut RecentIdSlots) -> (&'c mut u32, u32) {
+    fn cache_slot<'c>(self, single: &Single, cache: &'c mut RecentIdSlots) -> (&'c mut u32, u32) {
         let producer_id =
             u32::from_be_bytes(*bytes(self.view, usize::from(single.value_at) + PRODUCER_ID_LOW_AT));
         // Fibonacci hashing: 2³² divided by the golden ratio.
@@ -165,9 +178,11 @@ impl<'a> RunRecords<'a> {
         for (single, candidate) in self.singles.iter().zip(&mut list.slots[list.len..]) {
             let len @ ..=BLOCK = usize::from(single.id_len) else { break };
             let head = *bytes(self.view, single.id_at.into());
-            // The flag says whether the id is ASCII.
-            let (hash, true) = short_hash(cpu, &keys, &head, len) else { break };
-            self.ahead.step(self.view);
+            let (hash, is_ascii) = short_hash(cpu, &keys, &head, len);
+            if !is_ascii {
+                break;
+            }
+            self.prefetcher.step(self.view);
             candidate.head = head;
             candidate.hash = hash;
             candidate.newest = self.newest(single);
@@ -187,13 +202,14 @@ impl<'a> RunRecords<'a> {
         list: &mut CandidateList,
     ) -> Self {
         let slots = &mut list.slots[..];
+        // The index that the next new candidate gets.
         let mut next = list.len;
         let mut rest = self.singles.iter();
         while let Some(single) = rest.as_slice().first()
             && let len @ ..=BLOCK = usize::from(single.id_len)
         {
             rest.next();
-            self.ahead.step(self.view);
+            self.prefetcher.step(self.view);
             let head = *bytes(self.view, single.id_at.into());
             let slots = &mut slots[..=next];
             slots[next].head = head;
@@ -202,19 +218,20 @@ impl<'a> RunRecords<'a> {
             if MERGES {
                 // Hits are unpredictable, so there is no branch for them: after a miss, the record is "merged" with its
                 // own copy in `slots[next]`. The only branch is for a tag that matches a candidate with another id.
-                let (slot, tag) = self.slot(single, cache);
+                let (cached, tag) = self.cache_slot(single, cache);
                 // If the tag matches, the XOR leaves the index. Otherwise it is at least 2¹⁶, and `min` selects `next`.
-                let at = next.min((*slot ^ tag) as usize);
+                let at = next.min((*cached ^ tag) as usize);
                 let old = &mut slots[at];
                 if old.id_len as usize == len && cpu.is_like(&old.head, &head, prefix_mask(len)) {
-                    *slot = tag | at as u32;
+                    *cached = tag | at as u32;
                     old.newest = self.newest(single);
                     // After a miss, keep the copy as a new candidate.
-                    next += usize::from(at >= next);
+                    let is_miss = at >= next;
+                    next += usize::from(is_miss);
                     continue;
                 }
                 cold_path();
-                *slot = tag | next as u32;
+                *cached = tag | next as u32;
             }
             slots[next].newest = self.newest(single);
             next += 1;
@@ -235,17 +252,21 @@ impl<'a> RunRecords<'a> {
     ) -> Option<()> {
         let id = &self.view[single.id_at.into()..];
         let len = usize::from(single.id_len);
-        if let Some((slot, tag)) = cache.map(|cache| self.slot(single, cache)) {
-            if let Some(old) = list.slots[..list.len].get_mut((*slot ^ tag) as usize)
+        if let Some(cache) = cache {
+            let (cached, tag) = self.cache_slot(single, cache);
+            // If the tag matches, the XOR leaves the index. Otherwise the result is past the end of the list.
+            if let Some(old) = list.slots[..list.len].get_mut((*cached ^ tag) as usize)
                 && old.id_len as usize == len
                 && cpu.is_same_start(old.blocks(&list.long_ids), id, len)
             {
                 old.newest = self.newest(single);
                 return Some(());
             }
-            *slot = tag | list.len as u32;
+            *cached = tag | list.len as u32;
         }
-        list.push(id, len, 0, self.newest(single))
+        // `hash_all` computes the hash later.
+        let no_hash = 0;
+        list.push(id, len, no_hash, self.newest(single))
     }
 }
 
@@ -255,8 +276,10 @@ fn hash_all(cpu: impl Cpu, hasher: &IdHasher, candidates: &mut [IdCandidate], lo
     let short_keys = hasher.short_keys().copied();
     for candidate in candidates {
         let len = candidate.id_len as usize;
-        candidate.hash = if let (Some(keys), ..=BLOCK) = (&short_keys, len)
-            && let (hash, true) = short_hash(cpu, keys, &candidate.head, len)
+        candidate.hash = if let Some(keys) = &short_keys
+            && len <= BLOCK
+            && let (hash, is_ascii) = short_hash(cpu, keys, &candidate.head, len)
+            && is_ascii
         {
             hash
         } else {
@@ -309,8 +332,13 @@ mod tests {
             let singles = &[(0, len), (1, len), (2, len), (3, len), (4, len - 1)].map(single);
             let hasher = &IdHasher::new(false, cpu);
             let mut list = CandidateList::default();
-            let records =
-                RunRecords { view: bytes(&view, 0), address: 0, singles, hasher, ahead: Ahead::new(0) };
+            let records = RunRecords {
+                view: bytes(&view, 0),
+                address: 0,
+                singles,
+                hasher,
+                prefetcher: RunPrefetcher::new(0),
+            };
             cpu.run(Add(records, &mut list)).expect("ASCII");
             assert!(list.candidates().iter().map(|kept| kept.newest.address()).eq([2, 3, 4]), "{len} bytes");
         }

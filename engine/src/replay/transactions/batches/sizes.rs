@@ -61,7 +61,8 @@ impl BatchSizes {
         self.batches += std::mem::take(&mut found.batches);
         // The slow path makes a run of each batch, which takes far more memory than `fit` assumes.
         let has_short_runs = self.runs.len() > SHORT_RUNS_MAX + self.batches / RUN_BATCHES_MIN;
-        if self.has_given_up || has_short_runs || self.batches > BATCHES_PER_ID_MAX * ids {
+        let has_too_many_batches = self.batches > BATCHES_PER_ID_MAX * ids;
+        if self.has_given_up || has_short_runs || has_too_many_batches {
             *self = Self { has_given_up: true, ..Self::default() };
             found.has_given_up = true;
         }
@@ -74,12 +75,15 @@ impl BatchSizes {
             return None;
         }
 
-        let mut live = LiveRecords::new(index, Vec::new(), log_bytes);
+        // Only single-record batches have sizes here, so the records of other batches need not be listed.
+        let other_records = Vec::new();
+        let mut live = LiveRecords::new(index, other_records, log_bytes);
         self.runs.sort_unstable_by_key(|run| run.address);
         let mut batches = 0;
         let mut bytes = 0;
         for SizeRun { mut address, sizes } in self.runs {
             for size in sizes.iter().copied().map(u64::from) {
+                // Live batches come at random, so count them without a branch.
                 let is_live = live.has_single(address);
                 batches += usize::from(is_live);
                 bytes += u64::from(is_live) * size;

@@ -31,6 +31,7 @@ struct TagPattern {
 #[derive(Debug)]
 pub(super) struct TagPatterns {
     patterns: [TagPattern; PATTERN_BYTES],
+    /// Whether each length has a pattern yet.
     is_set: [bool; PATTERN_BYTES],
 }
 
@@ -47,7 +48,8 @@ impl TagPatterns {
     pub(super) fn accepts(&mut self, bytes: &[u8; PATTERN_BYTES], len: usize) -> bool {
         let Some(TagPattern { expected, mask }) = self.patterns.get(len) else { return false };
         let found = words(bytes);
-        let different = (0..WORDS).fold(0, |different, at| different | (found[at] ^ expected[at]) & mask[at]);
+        let different_bits = |at: usize| (found[at] ^ expected[at]) & mask[at];
+        let different = (0..WORDS).fold(0, |different, at| different | different_bits(at));
         if self.is_set[len] && different == 0 {
             return true;
         }

@@ -19,7 +19,8 @@ use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::transactions::index::{Mark, NewestRecord};
 
-/// The bits that may be set in a zigzag-encoded length that is not negative and has at most two bytes of seven bits.
+/// The bits that may be set in a zigzag-encoded length of at most two bytes: 14 bits, less the lowest, which is the
+/// sign.
 const SHORT_LENGTH_BITS: usize = (1 << 14) - 2;
 /// How a tombstone ends: a value length of −1, and no headers.
 const RECORD_END: [u8; 2] = [1, 0];
@@ -39,36 +40,39 @@ impl Work for ReadTombstones<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(mut self, cpu: C) -> bool {
-        let before = self.input.list.used();
-        let is_read = self.frame.compression() == Ok(Compression::None) && self.records(cpu).is_some();
+        let size_before = self.input.list.size();
+        let is_read = self.frame.compression() == Ok(Compression::None) && self.add_candidates(cpu).is_some();
         if !is_read {
-            self.input.list.truncate(before);
+            self.input.list.truncate(size_before);
         }
         is_read
     }
 }
 
 impl ReadTombstones<'_> {
+    /// Adds a candidate for each record. Returns `None` at the first record that is not a well-formed tombstone.
     #[inline(always)]
-    fn records(&mut self, cpu: impl Cpu) -> Option<()> {
+    fn add_candidates(&mut self, cpu: impl Cpu) -> Option<()> {
         let bytes = self.input.window.get(..self.at + self.frame.size())?;
         let last_delta = self.frame.last_offset().0.checked_sub(self.frame.base_offset().0)?;
         let mut at = self.at + HEADER_LEN;
-        let mut next_delta = 0;
+        let mut delta_min = 0;
         for _ in 0..self.frame.records_count() {
             prefetch_at(bytes, at + self.frame.size());
-            let (record_len, body_at) = short_varint(bytes, at)?;
+            let (record_zigzag, body_at) = short_varint(bytes, at)?;
             // Any attributes and timestamp delta are valid.
             let mut rest = bytes.get(body_at + 1..)?;
             read_varlong(&mut rest)?;
             let delta = i64::from(read_varint(&mut rest)?);
-            let (key_len, key_at) = short_varint(bytes, bytes.len() - rest.len())?;
+            let (key_zigzag, key_at) = short_varint(bytes, bytes.len() - rest.len())?;
 
-            // The lengths are still zigzag-encoded, which doubles them.
-            let end = body_at + record_len / 2;
-            if (record_len | key_len) & !SHORT_LENGTH_BITS != 0
-                || !(next_delta..=last_delta).contains(&delta)
-                || bytes.get(key_at + key_len / 2..end)? != RECORD_END
+            // Zigzag encoding doubles a length.
+            let end = body_at + record_zigzag / 2;
+            let key_len = key_zigzag / 2;
+            // Both lengths must be short, the offsets must rise within the batch, and no value may follow the key.
+            if (record_zigzag | key_zigzag) & !SHORT_LENGTH_BITS != 0
+                || !(delta_min..=last_delta).contains(&delta)
+                || bytes.get(key_at + key_len..end)? != RECORD_END
             {
                 return None;
             }
@@ -77,10 +81,11 @@ impl ReadTombstones<'_> {
             let newest =
                 NewestRecord::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
             let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
-            let len = id_len(bytes, key_at, key_len / 2)?;
-            self.input.list.push(id, len, hash_text(cpu, self.input.hasher, id, len)?, newest)?;
+            let len = id_len(bytes, key_at, key_len)?;
+            let hash = hash_text(cpu, self.input.hasher, id, len)?;
+            self.input.list.push(id, len, hash, newest)?;
             at = end;
-            next_delta = delta + 1;
+            delta_min = delta + 1;
         }
         (at == bytes.len()).then_some(())
     }

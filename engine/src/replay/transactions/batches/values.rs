@@ -4,13 +4,18 @@
 //! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to
 //! topic, and checks once that they lead to the end of the batch. The values are sorted by their number of topics, so
 //! the end of that inner loop is predictable.
+//!
+//! The *status* is the byte with the transaction's state. A value stores each length and count plus one, and 0 means
+//! null. Positions are within the run's *view*, a byte array of fixed size that may be read past the end of a batch.
 
 use super::framing::{CLASSES, FramedRun};
-use super::layout::{Ahead, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
+use super::layout::{RunPrefetcher, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};
 use super::tag_patterns::{PATTERN_BYTES, TagPatterns};
 use crate::machine::cpu::cold_path;
 use crate::transaction_log::{TransactionState, Value, is_plain_tags, plain_state};
 
+/// The first two bytes of a value of version 1.
+const VERSION_1: [u8; 2] = [0, 1];
 /// The number of status codes. Empty has code 0.
 const STATUSES: u8 = TransactionState::ALL.len() as u8;
 /// The most topics that [`is_common`] follows. Values are sorted into classes by their stored count, which is the
@@ -36,21 +41,21 @@ pub(super) fn count_odd(
     view: &RunView,
     batches: &FramedRun,
     tags: &mut TagPatterns,
-    mut ahead: Ahead,
-) -> Option<(u64, Ahead)> {
+    mut prefetcher: RunPrefetcher,
+) -> Option<(u64, RunPrefetcher)> {
     let mut odd = 0;
     for (stored_count, values) in batches.by_topics.lists() {
         // The usual counts get loops without inner loops.
         odd += match stored_count {
-            1 => count_in_class(view, tags, &mut ahead, values, 1),
-            2 => count_in_class(view, tags, &mut ahead, values, 2),
-            3 => count_in_class(view, tags, &mut ahead, values, 3),
-            4 => count_in_class(view, tags, &mut ahead, values, 4),
-            5 => count_in_class(view, tags, &mut ahead, values, 5),
-            _ => count_in_class(view, tags, &mut ahead, values, stored_count),
+            1 => count_in_class(view, tags, &mut prefetcher, values, 1),
+            2 => count_in_class(view, tags, &mut prefetcher, values, 2),
+            3 => count_in_class(view, tags, &mut prefetcher, values, 3),
+            4 => count_in_class(view, tags, &mut prefetcher, values, 4),
+            5 => count_in_class(view, tags, &mut prefetcher, values, 5),
+            _ => count_in_class(view, tags, &mut prefetcher, values, stored_count),
         }?;
     }
-    Some((odd, ahead))
+    Some((odd, prefetcher))
 }
 
 /// Does the work of [`count_odd`] for the values with one topic count. `stored_count` is that count plus one, or 0 for
@@ -59,14 +64,15 @@ pub(super) fn count_odd(
 fn count_in_class(
     view: &RunView,
     tags: &mut TagPatterns,
-    ahead: &mut Ahead,
+    prefetcher: &mut RunPrefetcher,
     values: &[ViewSpan],
     stored_count: usize,
 ) -> Option<u64> {
     let mut odd = 0;
     for &[at, end] in values {
-        ahead.step(view);
-        if stored_count >= CLASSES - 1 || !is_common(view, tags, at, end, stored_count) {
+        prefetcher.step(view);
+        let is_last_class = stored_count >= CLASSES - 1;
+        if is_last_class || !is_common(view, tags, at, end, stored_count) {
             cold_path();
             odd += u64::from(has_warnings(view, tags, at, end)?);
         }
@@ -89,7 +95,7 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
         1 => 0..STATUSES,
         _ => 1..STATUSES,
     };
-    if *bytes(view, at) != [0, 1] || !statuses.contains(&status) {
+    if *bytes(view, at) != VERSION_1 || !statuses.contains(&status) {
         return false;
     }
 
@@ -99,11 +105,12 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
     for _ in 1..stored_count {
         // Read as a signed byte, a stored length is 0 if null, and negative if its varint has more bytes. A length is
         // stored plus one, so this is the size of the name and its length byte together.
-        let name @ 1.. = rest[1].cast_signed() else { return false };
-        rest = &rest[name as usize..];
-        let ids @ 1.. = rest[1].cast_signed() else { return false };
-        // The count, `ids - 1` partitions of four bytes, and the tag count.
-        rest = &rest[4 * ids as usize - 2..];
+        let name_bytes @ 1.. = rest[1].cast_signed() else { return false };
+        rest = &rest[name_bytes as usize..];
+        let stored_partitions @ 1.. = rest[1].cast_signed() else { return false };
+        // Advance by 1 byte for the count, 4 for each of `stored_partitions - 1` partitions, and 1 for the tag count.
+        rest = &rest[4 * stored_partitions as usize - 2..];
+        // The topic must have no tagged fields.
         if rest[0] != 0 {
             return false;
         }
@@ -111,7 +118,9 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
 
     // This one check covers all the lengths above: the tagged fields must fill the bytes up to the header count, which
     // ends the batch. If a length has led past that, the subtraction wraps, and no pattern of tags is so long.
-    let tags_len = view[end.into()..].as_ptr().addr().wrapping_sub(rest.as_ptr().addr() + TAGS_AT + 1);
+    let batch_end = view[end.into()..].as_ptr().addr();
+    let tags_start = rest.as_ptr().addr() + TAGS_AT;
+    let tags_len = batch_end.wrapping_sub(tags_start + 1);
     tags.accepts(bytes(rest, TAGS_AT), tags_len)
 }
 
@@ -120,9 +129,11 @@ fn is_common(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16, stored_c
 #[inline(never)]
 fn has_warnings(view: &RunView, tags: &mut TagPatterns, at: u16, end: u16) -> Option<bool> {
     let at = usize::from(at);
+    // The last byte is the header count, which must be 0.
     let value = view.get(at..end.into())?.strip_suffix(&[0])?;
 
-    // Large transactions always come here, so compare their tagged fields with the patterns too, before parsing them.
+    // `plain_state` accepts only a value without warnings, and leaves the check of the tagged fields to the closure.
+    // Large transactions always come here, so that check tries the patterns before it parses the fields.
     let state = plain_state(
         value,
         #[inline(always)]

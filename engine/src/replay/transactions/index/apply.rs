@@ -12,13 +12,15 @@ use super::side::Side;
 use crate::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
 use crate::machine::cpu::Cpu;
 
-/// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A decrease wraps below zero.
+/// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A code stands for a transaction's
+/// state, or for another kind of record such as a tombstone. A decrease wraps below zero.
 pub(super) type CountChanges = [usize; 16];
 
 /// The rules for one call of the upsert loop.
 pub(super) struct IdRules<'a, I> {
     /// The extra entries that locate records in compressed and multi-record batches.
     pub(super) side: &'a Side,
+    /// The way in which ids are compared.
     pub(super) identity: I,
     pub(super) changes: &'a mut CountChanges,
 }
@@ -66,8 +68,10 @@ impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
         slot: ProbedSlot,
         claim: impl FnOnce(u64) -> bool,
     ) -> Insertion {
+        // `claim` writes the record into the slot, and returns false if another thread has filled the slot first.
         let insertion = self.identity.insert(cpu, candidate, slot, || claim(candidate.newest.0));
         let count = &mut self.changes[candidate.newest.code()];
+        // Count the id only if it was inserted, without a branch.
         *count = count.wrapping_add(usize::from(insertion == Insertion::Inserted));
         insertion
     }
@@ -75,10 +79,11 @@ impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
     #[inline(always)]
     fn update(&mut self, words: &mut impl Words, candidate: &IdCandidate, slot: ProbedSlot) -> Option<()> {
         // `raise` stores the later of the two records, and returns the one that the slot had before.
-        let older = NewestRecord(slot.raise(words, candidate.newest.0));
-        self.side.supersede(older, candidate.newest);
+        let former = NewestRecord(slot.raise(words, candidate.newest.0));
+        self.side.supersede(former, candidate.newest);
         // Move the id from the count of the slot's former record to the count of the record that won.
-        for (entry, change) in [(older, -1), (older.max(candidate.newest), 1)] {
+        let winner = former.max(candidate.newest);
+        for (entry, change) in [(former, -1), (winner, 1)] {
             self.changes[entry.code()] = self.changes[entry.code()].wrapping_add_signed(change);
         }
         Some(())

@@ -12,6 +12,7 @@ pub(crate) struct IdCandidate {
     /// The first 64 bytes of the id. If the id is shorter, the rest is arbitrary.
     pub(crate) head: [u8; BLOCK],
     pub(crate) hash: u64,
+    /// The record's position in the log, and its state.
     pub(crate) newest: NewestRecord,
     /// The id's length. It needs 32 bits, because replacement characters can make a malformed id three times as long as
     /// its key.
@@ -48,23 +49,30 @@ pub(crate) struct CandidateList {
     pub(crate) may_have_merged: bool,
 }
 
+/// How much a [`CandidateList`] holds at some moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ListSize {
+    pub(crate) candidates: usize,
+    long_id_bytes: usize,
+}
+
 impl CandidateList {
     pub(crate) fn candidates(&self) -> &[IdCandidate] {
         &self.slots[..self.len]
     }
 
-    /// The number of candidates and the bytes of long ids, for a later [`truncate`](Self::truncate).
-    pub(crate) fn used(&self) -> (usize, usize) {
-        (self.len, self.long_ids.len())
+    /// The current size, to which a later [`truncate`](Self::truncate) can return.
+    pub(crate) fn size(&self) -> ListSize {
+        ListSize { candidates: self.len, long_id_bytes: self.long_ids.len() }
     }
 
-    pub(crate) fn truncate(&mut self, (len, long_bytes): (usize, usize)) {
-        self.len = len;
-        self.long_ids.truncate(long_bytes);
+    pub(crate) fn truncate(&mut self, size: ListSize) {
+        self.len = size.candidates;
+        self.long_ids.truncate(size.long_id_bytes);
     }
 
     pub(crate) fn clear(&mut self) {
-        self.truncate((0, 0));
+        self.truncate(ListSize::default());
         self.may_have_merged = false;
     }
 
@@ -83,8 +91,9 @@ impl CandidateList {
         let long_at = self.long_ids.len();
         let head = bytes.first_chunk().copied().unwrap_or_else(|| padded_block(bytes));
         if len > BLOCK {
-            let end = u32::try_from(long_at + len.next_multiple_of(BLOCK)).ok()?;
-            self.long_ids.extend_from_slice(&bytes[..len.next_multiple_of(BLOCK).min(bytes.len())]);
+            let padded_len = len.next_multiple_of(BLOCK);
+            let end = u32::try_from(long_at + padded_len).ok()?;
+            self.long_ids.extend_from_slice(&bytes[..padded_len.min(bytes.len())]);
             self.long_ids.resize(end as usize, 0);
         }
         self.reserve(1);

@@ -47,8 +47,9 @@ impl NewestRecord {
         Self(address << MARK_BITS | mark.code() as u64)
     }
 
-    /// Packs a batch's position with its value's status byte, for the fast path. The position is relative to a run of
-    /// batches, and is below 2²⁸. [`at`](Self::at) turns the result into an entry.
+    /// Packs a batch's position with its value's status byte, which is the code of the transaction's state. The fast
+    /// path keeps this 32-bit form while it checks a run of adjacent batches. The position is relative to that run, and
+    /// is below 2²⁸. [`at`](Self::at) turns the result into an entry.
     #[inline(always)]
     pub(crate) fn relative(position: usize, status: u8) -> u32 {
         ((position as u32) << MARK_BITS) + u32::from(status)
@@ -61,8 +62,10 @@ impl NewestRecord {
     }
 
     /// The entry for a result of [`relative`](Self::relative). Its position counts from the address `base`, which may
-    /// have wrapped below zero. The mark's code is the status plus one. So the status must be that of a valid value, or
-    /// the code of a tombstone minus one.
+    /// have wrapped below zero.
+    ///
+    /// This adds one to the status to get the mark's code. So the status must be valid. For a tombstone, the caller
+    /// packs the code of `Mark::Tombstone` minus one as the status.
     #[inline(always)]
     pub(crate) fn at(base: u64, relative: u32) -> Self {
         Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))

@@ -6,7 +6,8 @@
 //! - [`Noted`] keeps a *note* for each slot: either the position of a copy of the id in a buffer called the *arena*, or
 //!   a [`Digest`] of the id.
 //!
-//! Each has a fast comparison for usual ids, which may fail to decide, and an exact one.
+//! Each has a fast comparison for *common* (usual) ids, which may fail to decide, and an exact one. Ids are compared in
+//! *blocks* of 64 bytes. A candidate holds the first block of its id, and `long_ids` holds the ids that are longer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,8 +22,15 @@ use crate::machine::cpu::{BLOCK, Cpu, prefix_mask};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::{prefetch, prefetch_at};
 
-/// The start of a batch: its header, the 10 bytes of a record before its id, and a block with the start of the id.
-pub(crate) type BatchHead = [u8; HEADER_LEN + 10 + BLOCK];
+/// The position in the usual batch of the byte after the record's length, which takes two bytes.
+const AFTER_LENGTH_AT: usize = HEADER_LEN + 2;
+/// The position of the id in the usual batch. The eight bytes before it are drawn at `InLog::is_common_key`.
+const ID_AT: usize = AFTER_LENGTH_AT + 8;
+/// The usual batch has an id shorter than this, so that the length of its key takes one byte.
+const COMMON_ID_LIMIT: u64 = 60;
+
+/// The start of the usual batch, up to and including the first block of its id.
+pub(crate) type BatchHead = [u8; ID_AT + BLOCK];
 
 /// The log, for comparing ids with older records.
 pub(crate) trait LogKeys {
@@ -44,7 +52,7 @@ pub(super) trait IdComparison {
     /// The location of a slot's id.
     type Location: Copy + Default;
 
-    /// Prefetches what [`locate`](Self::locate) reads for the slots of a line.
+    /// Prefetches what [`locate`](Self::locate) reads for the slots in one cache line of the table.
     #[inline(always)]
     fn prefetch(&self, _line: usize) {}
 
@@ -84,13 +92,18 @@ impl<'a, K: LogKeys> IdComparison for InLog<'a, K> {
     #[inline(always)]
     fn locate(&self, slot: ProbedSlot, candidate: &IdCandidate) -> Self::Location {
         let older = NewestRecord(slot.content());
-        let head = self.keys.head(older.address()).filter(|_| !older.is_side())?;
+        let head = self.keys.head(older.address())?;
+        // The address of a side entry is not that of a batch.
+        if older.is_side() {
+            return None;
+        }
+
         // Prefetch every cache line of the bytes that `is_common_key` reads, and more of them for a long id.
-        prefetch_at(head, HEADER_LEN + 2);
-        prefetch_at(head, HEADER_LEN + 66);
-        prefetch_at(head, HEADER_LEN + 73);
-        if candidate.id_len > 64 {
-            (2..5).for_each(|line| prefetch_at(head, HEADER_LEN + 10 + 64 * line));
+        prefetch_at(head, AFTER_LENGTH_AT);
+        prefetch_at(head, AFTER_LENGTH_AT + BLOCK);
+        prefetch_at(head, ID_AT + BLOCK - 1);
+        if candidate.id_len > BLOCK as u32 {
+            (2..5).for_each(|line| prefetch_at(head, ID_AT + BLOCK * line));
         }
         Some(head)
     }
@@ -106,11 +119,17 @@ impl<'a, K: LogKeys> IdComparison for InLog<'a, K> {
     /// record, so a match also proves the width.
     #[inline(always)]
     fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, head: Self::Location) -> bool {
-        let (Some(head), len @ ..60) = (head, u64::from(candidate.id_len)) else { return false };
-        let (lead, older) = head[HEADER_LEN + 2..].split_at(8);
+        let Some(head) = head else { return false };
+        let len = u64::from(candidate.id_len);
+        if len >= COMMON_ID_LIMIT {
+            return false;
+        }
+
+        let (before_id, older_id) = head[AFTER_LENGTH_AT..].split_at(8);
         // The shift by 33 doubles the key length and puts it in the fourth byte.
-        u64::from_be_bytes(lead.as_chunks().0[0]) == (len + 4) << 33 | len
-            && cpu.is_like(&older.as_chunks().0[0], &candidate.head, prefix_mask(len as usize))
+        let expected = (len + 4) << 33 | len;
+        u64::from_be_bytes(before_id.as_chunks().0[0]) == expected
+            && cpu.is_like(&older_id.as_chunks().0[0], &candidate.head, prefix_mask(len as usize))
     }
 
     #[inline(always)]
@@ -122,7 +141,8 @@ impl<'a, K: LogKeys> IdComparison for InLog<'a, K> {
         }
 
         let batch = self.keys.from(older.address());
-        // A key is version 0 and the id's length, two bytes each, then the id.
+        // A key is version 0 and the id's length, two bytes each, then the id. So its first four bytes, read as one
+        // number, are the id's length.
         if let Some(at) = first_key_position(batch)
             && let Some((head, id)) = batch[at..].split_first_chunk()
             && u32::from_be_bytes(*head) as usize == len
@@ -216,14 +236,15 @@ impl Note for Digest<'_> {
 pub(super) struct Noted<'a, K, N> {
     pub(super) notes: &'a [AtomicU64],
     /// The kind of note, which says how notes are made and compared.
-    pub(super) meaning: N,
+    pub(super) kind: N,
     pub(super) log: InLog<'a, K>,
     /// Whether the index had entries before it got notes. Such an entry is compared in the log once, and then gets a
     /// note.
-    pub(super) is_late: bool,
+    pub(super) has_unnoted_entries: bool,
 }
 
 impl<'a, K, N> Noted<'a, K, N> {
+    /// The candidate's id, padded to whole blocks, and its real length.
     #[inline(always)]
     fn id<'c>(&self, candidate: &'c IdCandidate) -> (&'c [u8], usize)
     where
@@ -250,13 +271,13 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
             self.log.locate(slot, candidate);
             return None;
         }
-        self.meaning.locate(note, candidate.id_len as usize)
+        self.kind.locate(note, candidate.id_len as usize)
     }
 
     #[inline(always)]
     fn is_common_key(&self, cpu: impl Cpu, candidate: &IdCandidate, location: Self::Location) -> bool {
         let Some(location) = location else { return false };
-        self.meaning.is_common(cpu, location, &candidate.head, candidate.id_len as usize)
+        self.kind.is_common(cpu, location, &candidate.head, candidate.id_len as usize)
     }
 
     #[inline(always)]
@@ -264,16 +285,17 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
         let (id, len) = self.id(candidate);
         loop {
             match self.notes[slot.at].load(Ordering::Acquire) {
-                0 if self.is_late => break,
+                // The entry may be older than the notes, so compare in the log.
+                0 if self.has_unnoted_entries => break,
                 // The thread that claimed the slot is about to write its note.
                 0 => std::thread::yield_now(),
-                note => return self.meaning.is_of(cpu, note, id, len),
+                note => return self.kind.is_of(cpu, note, id, len),
             }
         }
 
         let is_key = self.log.is_key(cpu, candidate, slot);
         // If there is no space for a note, the id is compared in the log again next time.
-        if is_key && let Some(note) = self.meaning.make(cpu, id, len) {
+        if is_key && let Some(note) = self.kind.make(cpu, id, len) {
             self.notes[slot.at].store(note, Ordering::Release);
         }
         is_key
@@ -290,7 +312,7 @@ impl<K: LogKeys, N: Note> IdComparison for Noted<'_, K, N> {
         let (id, len) = self.id(candidate);
         // Make the note before claiming the slot. Other threads wait for the note of a claimed slot, so making the note
         // must not fail after the claim.
-        let Some(note) = self.meaning.make(cpu, id, len) else { return Insertion::ArenaFull };
+        let Some(note) = self.kind.make(cpu, id, len) else { return Insertion::ArenaFull };
         let is_claimed = claim();
         if is_claimed {
             self.notes[slot.at].store(note, Ordering::Release);

@@ -6,6 +6,9 @@
 //! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two
 //! forms keep a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs
 //! neither.
+//!
+//! Besides the address, an entry has a *mark* with the record's state or kind. The table consists of cache *lines* of
+//! eight slots.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -42,7 +45,8 @@ pub(crate) struct IdIndex {
     table: SlotTable,
     form: Form,
     /// Whether the index already had entries when it started to keep notes. Those entries have no note.
-    is_late: bool,
+    has_unnoted_entries: bool,
+    /// The copies of the ids, in `Form::Listed` and `Form::Arena`.
     arena: Option<Arena>,
     /// Empty except in [`Form::Listed`].
     list: IdList,
@@ -54,13 +58,18 @@ pub(crate) struct IdIndex {
 /// What applying a thread's candidates needs besides the index.
 pub(crate) struct ApplyContext<'a, K> {
     pub(crate) hasher: &'a IdHasher,
+    /// The bytes of the candidates' ids that are too long for a candidate itself.
     pub(crate) long_ids: &'a [u8],
+    /// The log, for comparing an id with the key of an older record.
     pub(crate) keys: &'a K,
+    /// The extra entries that locate records in compressed and multi-record batches.
     pub(crate) side: &'a Side,
+    /// The part of the arena into which this thread copies ids.
     pub(crate) extent: &'a mut ArenaExtent,
 }
 
-/// Applies candidates through `SlotTable::exclusive` or `SlotTable::shared`. It is a macro because those borrow the
+/// Applies candidates through `SlotTable::exclusive` or `SlotTable::shared`, with the comparison of ids that the
+/// index's form requires. Evaluates to the number that were applied. It is a macro because those two methods borrow the
 /// index differently.
 macro_rules! apply {
     ($index:ident, $access:ident, $candidates:ident, $with:expr) => {{
@@ -68,7 +77,7 @@ macro_rules! apply {
         let candidates = $candidates;
         let cpu = hasher.cpu();
         let shape = $index.table.shape();
-        let is_late = $index.is_late;
+        let has_unnoted_entries = $index.has_unnoted_entries;
         let (words, notes) = $index.table.$access();
         let log = InLog { long_ids, keys, side };
         let changes = &mut [0; 16];
@@ -81,18 +90,22 @@ macro_rules! apply {
             (Form::Listed, Some(arena)) => {
                 let ids = ListedIds { list: &$index.list, arena };
                 // List the ids first. If the arena must grow for that, no candidate is applied.
-                if cpu.run(ListIds { ids, candidates, long_ids }).is_none() {
+                let listed = cpu.run(ListIds { ids, candidates, long_ids });
+                if listed.is_none() {
                     return 0;
                 }
+                // The list stands in for the log: it finds an id by the address of its record.
                 let identity = InLog { long_ids, keys: &ids, side };
                 cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
+            // `Form::Arena`.
             (_, Some(arena)) => {
-                let identity = Noted { notes, meaning: arena.writer(extent), log, is_late };
+                let identity = Noted { notes, kind: arena.writer(extent), log, has_unnoted_entries };
                 cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
+            // `Form::ByHash`.
             (_, None) => {
-                let identity = Noted { notes, meaning: Digest(hasher), log, is_late };
+                let identity = Noted { notes, kind: Digest(hasher), log, has_unnoted_entries };
                 cpu.run(Upsert { shape, words, candidates, rules: IdRules { side, identity, changes } })
             }
         };
@@ -114,7 +127,7 @@ impl IdIndex {
         Ok(Self {
             table,
             form: Form::InLog,
-            is_late: false,
+            has_unnoted_entries: false,
             arena: None,
             list: IdList::default(),
             counts: Default::default(),
@@ -130,7 +143,7 @@ impl IdIndex {
     pub(crate) fn start_notes(&mut self, form: Form, notes: Lines, arena: impl FnOnce() -> Arena) {
         self.table.replace_notes(notes);
         self.form = form;
-        self.is_late = self.len() > 0;
+        self.has_unnoted_entries = self.len() > 0;
         self.arena = (form == Form::Arena).then(arena);
     }
 
@@ -247,7 +260,8 @@ impl IdIndex {
     /// Calls `visit` with the newest record of every id, in no order.
     pub(crate) fn for_each(&self, mut visit: impl FnMut(NewestRecord)) {
         self.table.for_each_line(|slots| {
-            slots.iter().map(newest).filter(|entry| entry.0 != 0).for_each(&mut visit)
+            let is_occupied = |entry: &NewestRecord| entry.0 != 0;
+            slots.iter().map(newest).filter(is_occupied).for_each(&mut visit)
         });
     }
 
@@ -269,17 +283,19 @@ impl IdIndex {
         marks: impl IntoIterator<Item = Mark>,
         mut visit: impl FnMut(&[NewestRecord]),
     ) {
+        const BUFFER_LEN: usize = 256;
         // One bit for each wanted code.
         let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
-        let mut buffer = [NewestRecord(0); 256];
+        let mut buffer = [NewestRecord(0); BUFFER_LEN];
         let mut count = 0;
         self.table.for_each_line(|slots| {
             for entry in slots.iter().map(newest) {
                 // Write every entry, but keep only a wanted one. A branch here would be unpredictable.
-                buffer[count % 256] = entry;
-                count += wanted >> entry.code() & 1;
+                buffer[count % BUFFER_LEN] = entry;
+                count += (wanted >> entry.code()) & 1;
             }
-            if count > 256 - WORDS {
+            // Empty the buffer unless another whole line fits.
+            if count > BUFFER_LEN - WORDS {
                 visit(&buffer[..std::mem::take(&mut count)]);
             }
         });

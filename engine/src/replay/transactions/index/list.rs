@@ -3,10 +3,13 @@
 //!
 //! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But
 //! writing that note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a
-//! chance match of two hash tags leads to a comparison.
+//! chance match of the hash bits in a slot leads to a comparison.
 //!
 //! So a load at first only appends its copies to a buffer, the *arena*, and searches them for those few comparisons.
 //! Once the searches have cost as much as the notes would, each slot gets the note of its copy.
+//!
+//! The ids come from *candidates*, the scanned records that are about to be applied to the index. Each copy is an
+//! *entry* of 64-bit words:
 //!
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │
@@ -34,12 +37,13 @@ const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
 /// A search takes about as long as writing this many notes.
 const NOTES_PER_SEARCH: usize = 32;
 
-/// The directory of the entries in an arena.
+/// An index of the entries in an arena, by address. It points to *runs* of a few consecutive entries.
 #[derive(Debug, Default)]
 pub(super) struct IdList {
     /// The runs of each call of [`add`](Self::add), by the address of that call's last record. The address ranges of
     /// two calls do not overlap.
     parts: RwLock<BTreeMap<u64, Vec<ListedRun>>>,
+    /// The number of runs in `parts`.
     runs: AtomicUsize,
     /// The work that notes would have saved, as the number of notes that could be written in that time.
     cost: AtomicUsize,
@@ -49,8 +53,9 @@ pub(super) struct IdList {
 #[derive(Debug)]
 struct ListedRun {
     first_address: u64,
-    /// The index of the first word.
+    /// The index in the arena of the run's first word.
     at: usize,
+    /// The number of entries.
     len: usize,
 }
 
@@ -68,12 +73,12 @@ impl ListedRun {
     fn entries(&self, words: &[AtomicU64]) -> impl Iterator<Item = ListedId> {
         let mut at = self.at;
         (0..self.len).map(move |_| {
-            let first = words[at].load(Ordering::Relaxed);
+            let address_and_len = words[at].load(Ordering::Relaxed);
             let entry = ListedId {
-                address: first >> LEN_BITS,
+                address: address_and_len >> LEN_BITS,
                 hash: words[at + 1].load(Ordering::Relaxed),
                 id_at: at + HEADER_WORDS,
-                id_len: first as usize % (1 << LEN_BITS),
+                id_len: address_and_len as usize % (1 << LEN_BITS),
             };
             at += entry_words(entry.id_len);
             entry
@@ -97,19 +102,22 @@ impl IdList {
             return Some(());
         }
 
-        let mut at = arena
-            .allocate(candidates.iter().map(|candidate| entry_words(candidate.id_len as usize)).sum())?;
+        let total_words = candidates.iter().map(|candidate| entry_words(candidate.id_len as usize)).sum();
+        let mut at = arena.allocate(total_words)?;
         let words = arena.words();
         let mut runs = Vec::with_capacity(candidates.len().div_ceil(RUN_ENTRIES));
         for run in candidates.chunks(RUN_ENTRIES) {
             runs.push(ListedRun { first_address: run[0].newest.address(), at, len: run.len() });
             for candidate in run {
                 let id_len = candidate.id_len as usize;
-                let [first, hash, head @ ..]: &[_; HEADER_WORDS + WORDS] =
+                let [address_and_len, hash, head @ ..]: &[_; HEADER_WORDS + WORDS] =
                     words[at..].first_chunk().expect("it was allocated");
                 prefetch_at(words, at + AHEAD_WORDS);
-                first.store(candidate.newest.address() << LEN_BITS | id_len as u64, Ordering::Relaxed);
+                address_and_len
+                    .store(candidate.newest.address() << LEN_BITS | id_len as u64, Ordering::Relaxed);
                 hash.store(candidate.hash, Ordering::Relaxed);
+                // Store a whole block of 64 bytes. What follows a shorter id is overwritten by the next entry, or
+                // unused.
                 cpu.store_shared(head, &candidate.head);
                 if id_len > BLOCK {
                     cold_path();
@@ -199,7 +207,8 @@ impl Work for WriteNotes<'_> {
         let (mut slots, notes) = self.table.exclusive();
         let words = self.ids.arena.words();
         for run in self.ids.list.parts.read().values().flatten() {
-            // Prefetch the slots and notes of the whole run before writing any.
+            // Prefetch the slots and notes of the whole run before writing any. `home` is the cache line of the table
+            // at which the search for a hash starts.
             for entry in run.entries(words) {
                 prefetch_at(words, entry.id_at + AHEAD_WORDS);
                 slots.prefetch(shape.home(entry.hash));

@@ -2,20 +2,21 @@
 //! its id.
 //!
 //! The profiler uses this to explain what a log consists of. The walk reads each segment a *window* of bytes at a time.
-//! For *runs* of adjacent single-record batches, it reuses the framing and CRC checks of the replay's fast path. It
-//! reads any other batch record by record.
+//! For *runs* of adjacent single-record batches, it reuses the framing and CRC checks of the replay's fast path. That
+//! path returns a *view*, a byte array in which the run starts at `RUN_START`, and a `Single` with the positions of
+//! each record's fields in the view. The walk reads any other batch record by record.
 
 use std::hint::select_unpredictable;
 
 use super::partition_map::PartitionMap;
-use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, LOG_OVERHEAD, single_timestamp};
+use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, single_timestamp};
 use crate::error::Error;
 use crate::hash::IdHasher;
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
-use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, RunView, bytes};
+use crate::replay::transactions::batches::layout::{RUN_START, RunView, batch_size, bytes};
 use crate::replay::transactions::batches::recent::hash_text;
 use crate::replay::transactions::query::{EntryRef, IdLayer, LiveRecords, REPLACED, canonical};
 use crate::scan::{Cancel, IoUsed, ReadBuffer, ScanWindow};
@@ -29,6 +30,8 @@ const WINDOW_BYTES: usize = 112 << 10;
 /// The most records in one visit. They and their batches stay in the L1 cache while the visitor makes several short
 /// loops over them, which the CPU overlaps better than one long loop.
 const RECORDS_PER_VISIT: usize = 48;
+/// The size of a cache line.
+const CACHE_LINE: u64 = BLOCK as u64;
 
 /// Takes some records, and the hash of each one's id.
 type WalkVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
@@ -65,7 +68,7 @@ impl<'a> WalkedRecord<'a> {
     }
 }
 
-/// The log that a map was loaded from.
+/// A sequential pass over the log that a map was loaded from.
 #[derive(Debug)]
 pub struct LogWalk<'a> {
     map: &'a PartitionMap,
@@ -88,10 +91,9 @@ impl<'a> LogWalk<'a> {
         let is_unchanged = |number: usize| {
             let segment = &loaded.segments[number];
             let may_grow = number + 1 == loaded.segments.len();
-            later.segments.get(number).is_some_and(|now| {
-                now.base_offset == segment.base_offset
-                    && (now.len == segment.len || may_grow && now.len > segment.len)
-            })
+            let Some(now) = later.segments.get(number) else { return false };
+            let has_grown = may_grow && now.len > segment.len;
+            now.base_offset == segment.base_offset && (now.len == segment.len || has_grown)
         };
         loaded.log_start_offset() == later.log_start_offset() && (0..loaded.segments.len()).all(is_unchanged)
     }
@@ -118,7 +120,7 @@ impl<'a> LogWalk<'a> {
         let mut walker = Walker {
             layer,
             live: layer.live_records(),
-            entries: 0,
+            live_count: 0,
             log_start: log.log_start_offset(),
             segment_start: 0,
             is_mapped: self.io == IoUsed::Mmap,
@@ -132,29 +134,37 @@ impl<'a> LogWalk<'a> {
 
         let files = layer.records.files();
         // Start with the segment that holds the log start offset, and stop at a torn tail.
-        let first = log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
-        for (number, segment) in log.segments.iter().enumerate().skip(first.saturating_sub(1)) {
+        let segments_up_to_start =
+            log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
+        let first = segments_up_to_start.saturating_sub(1);
+        for (number, segment) in log.segments.iter().enumerate().skip(first) {
             let torn = layer.stats.tail.as_ref().filter(|tail| tail.path == segment.path);
             let len = torn.map_or(segment.len, |tail| tail.position);
             let reader = SegmentReader::open(&*files, &segment.path, segment.base_offset, len, access)?;
             walker.segment_start = layer.records.addresses.start(number);
-            walker.segment(reader, &mut buffer, &mut scratch, self.cancel, visit)?;
+            walker.walk_segment(reader, &mut buffer, &mut scratch, self.cancel, visit)?;
             if torn.is_some() {
                 break;
             }
         }
 
-        // If the walk did not meet every entry of the map, the log has changed.
-        if walker.entries == layer.counts.total() { Ok(()) } else { Err(layer.records.changed(0, REPLACED)) }
+        // If the walk did not meet every entry of the map, the log has changed. The place of the change is unknown, so
+        // the error names the start of the log.
+        if walker.live_count != layer.counts.total() {
+            let log_start_address = 0;
+            return Err(layer.records.changed(log_start_address, REPLACED));
+        }
+        Ok(())
     }
 }
 
 /// The state of a walk.
 struct Walker<'a> {
+    /// The map's index of the whole log, with the reader of its records.
     layer: &'a IdLayer,
     live: LiveRecords<'a>,
-    /// The live records so far.
-    entries: usize,
+    /// The number of live records so far.
+    live_count: usize,
     log_start: Offset,
     /// The address of the current segment: the position of its first byte in the concatenated segments.
     segment_start: u64,
@@ -164,7 +174,7 @@ struct Walker<'a> {
 
 impl Walker<'_> {
     /// Visits the records of one segment, a window at a time.
-    fn segment(
+    fn walk_segment(
         &mut self,
         mut reader: SegmentReader,
         buffer: &mut ReadBuffer,
@@ -183,19 +193,23 @@ impl Walker<'_> {
             let window = match &mapping {
                 Some(mapping) => ScanWindow { bytes: mapping, len: mapping.len().min(end as usize), at: 0 },
                 None => {
-                    // The kernel copies faster from the start of a cache line.
-                    let start = position.saturating_sub(LEAD as u64) & !(BLOCK as u64 - 1);
+                    // Include the bytes that a view needs before its run. Then round down to a cache line, from whose
+                    // start the kernel copies faster.
+                    let start = position.saturating_sub(RUN_START as u64) / CACHE_LINE * CACHE_LINE;
                     buffer.begin(start);
                     buffer
                         .fill_window(reader.file(), (end - start) as usize)
                         .map_err(Error::io("read", reader.path()))?
                 }
             };
-            if window.at + (window.len as u64) < end {
+            // `window.at` is the position of the window's first byte in the segment.
+            let window_end = window.at + window.len as u64;
+            if window_end < end {
                 return Err(self.replaced(position));
             }
 
-            let walked = self.window(window, (position - window.at) as usize, scratch, visit)?;
+            let first_index = (position - window.at) as usize;
+            let walked = self.walk_window(window, first_index, scratch, visit)?;
             if walked > 0 {
                 reader.skip_to(position + walked as u64);
                 continue;
@@ -204,37 +218,40 @@ impl Walker<'_> {
             // The batch is larger than a window, or not valid.
             let Next::Frame(found) = reader.next()? else { return Err(self.replaced(position)) };
             let Frame::Batch(frame) = found.frame else { return Err(self.replaced(position)) };
-            self.batch(&frame, position, visit)?;
+            self.walk_batch(&frame, position, visit)?;
         }
         Ok(())
     }
 
-    /// Visits the batches that are completely in the window, from position `from` on. Returns their total size.
-    fn window(
+    /// Visits the batches that are completely in the window, from its byte `first_index` on. Returns their total size.
+    fn walk_window(
         &mut self,
         window: ScanWindow<'_>,
-        from: usize,
+        first_index: usize,
         scratch: &mut RunScratch,
         visit: WalkVisitor<'_>,
     ) -> Result<usize, Error> {
         scratch.forget_window();
-        let mut at = from;
+        let mut index = first_index;
         loop {
-            let walked = self.layer.cpu().run(WalkRun { walker: self, window, at, scratch, visit });
-            at += walked;
+            let walked = self.layer.cpu().run(WalkRun { walker: self, window, index, scratch, visit });
+            index += walked;
             // The fast path took nothing, so read one batch of any kind.
             if walked == 0 {
-                let Ok((frame, _)) = BatchFrame::parse(&window.log()[at..]) else { return Ok(at - from) };
-                self.batch(&frame, window.at + at as u64, visit)?;
-                at += frame.size();
+                let Ok((frame, _)) = BatchFrame::parse(&window.log()[index..]) else {
+                    return Ok(index - first_index);
+                };
+                let position = window.at + index as u64;
+                self.walk_batch(&frame, position, visit)?;
+                index += frame.size();
             }
         }
     }
 
     /// The record of the single-record batch at `start` in a view. `position` is the batch's position in its segment.
-    /// After `None`, the caller must read the batch with [`batch`](Self::batch).
+    /// After `None`, the caller must read the batch with `walk_batch`.
     #[inline(always)]
-    fn single<'v>(
+    fn single_record<'v>(
         &mut self,
         view: &'v RunView,
         single: &Single,
@@ -242,13 +259,11 @@ impl Walker<'_> {
         position: u64,
     ) -> Option<WalkedRecord<'v>> {
         let start = usize::from(start);
-        let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
-        let value = match usize::from(single.value_at) {
-            // This marks a tombstone.
-            value_at if value_at == start => None,
-            // The value ends before the batch's last byte, the header count.
-            value_at => Some(view.get(value_at..start + size - 1)?),
-        };
+        let size = batch_size(view, start);
+        let value_at = usize::from(single.value_at);
+        let is_tombstone = value_at == start;
+        // A value ends before the batch's last byte, the header count.
+        let value = if is_tombstone { None } else { Some(view.get(value_at..start + size - 1)?) };
 
         let mut record = WalkedRecord {
             position,
@@ -264,12 +279,17 @@ impl Walker<'_> {
         // which fails the check at the end of the walk.
         let is_live = self.live.has_single(self.segment_start + position);
         record.live = select_unpredictable(is_live, live_of(&record, HEADER_LEN), None);
-        self.entries += usize::from(record.live.is_some());
+        self.live_count += usize::from(record.live.is_some());
         Some(record)
     }
 
     /// Visits the records of any batch.
-    fn batch(&mut self, frame: &BatchFrame<'_>, position: u64, visit: WalkVisitor<'_>) -> Result<(), Error> {
+    fn walk_batch(
+        &mut self,
+        frame: &BatchFrame<'_>,
+        position: u64,
+        visit: WalkVisitor<'_>,
+    ) -> Result<(), Error> {
         let records = &self.layer.records;
         let address = self.segment_start + position;
         let batch = frame.verify().map_err(|fault| records.changed(address, fault))?;
@@ -277,7 +297,7 @@ impl Walker<'_> {
             return Ok(());
         }
 
-        let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
+        let header_share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
         let all = batch.records(&mut self.decompressor, &records.limits);
         for (found, ordinal) in all.map_err(|fault| records.changed(address, fault))?.zip(0..) {
             let found = found.map_err(|fault| records.changed(address, fault))?;
@@ -291,9 +311,10 @@ impl Walker<'_> {
                 live: None,
             };
             if self.live.has(address, ordinal) {
-                record.live =
-                    Some(live_of(&record, share).ok_or_else(|| records.changed(address, REPLACED))?);
-                self.entries += 1;
+                let live =
+                    live_of(&record, header_share).ok_or_else(|| records.changed(address, REPLACED))?;
+                record.live = Some(live);
+                self.live_count += 1;
             }
             let hash = hash_decoded(&self.layer.hasher, record.id.unwrap_or_default());
             visit(&[record], &[hash]);
@@ -301,6 +322,7 @@ impl Walker<'_> {
         Ok(())
     }
 
+    /// The error for a current segment that no longer has the loaded batch at `position`.
     fn replaced(&self, position: u64) -> Error {
         self.layer.records.changed(self.segment_start + position, REPLACED)
     }
@@ -310,7 +332,8 @@ impl Walker<'_> {
 struct WalkRun<'a, 'w> {
     walker: &'a mut Walker<'w>,
     window: ScanWindow<'a>,
-    at: usize,
+    /// The index in the window of the run's first byte.
+    index: usize,
     scratch: &'a mut RunScratch,
     visit: WalkVisitor<'a>,
 }
@@ -321,23 +344,26 @@ impl Work for WalkRun<'_, '_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
-        let Self { walker, window, at, scratch, visit } = self;
-        // The last argument says whether to check the CRCs.
-        let Some((view, singles, mut ahead)) = scratch.frame(cpu, window, at, !walker.is_mapped) else {
+        let Self { walker, window, index, scratch, visit } = self;
+        let checks_crcs = !walker.is_mapped;
+        // Each step of the prefetcher fetches a cache line of the next run. It is tuned to four steps for each batch:
+        // one in the framing loop, one in the CRC loop, and one in each of the two loops below.
+        let Some((view, singles, mut prefetcher)) = scratch.frame(cpu, window, index, checks_crcs) else {
             return 0;
         };
 
         let hasher = &*walker.layer.hasher;
-        let position = window.at + at as u64;
+        let run_position = window.at + index as u64;
         let mut records = [WalkedRecord::NONE; RECORDS_PER_VISIT];
         let mut hashes = [0; RECORDS_PER_VISIT];
         let mut walked = 0;
         for singles in singles.chunks(RECORDS_PER_VISIT) {
             let mut count = 0;
             for (slot, single) in records.iter_mut().zip(singles) {
-                ahead.step(view);
-                let start = (LEAD + walked) as u16;
-                let Some(record) = walker.single(view, single, start, position + walked as u64) else {
+                prefetcher.step(view);
+                let start = (RUN_START + walked) as u16;
+                let Some(record) = walker.single_record(view, single, start, run_position + walked as u64)
+                else {
                     break;
                 };
                 walked += HEADER_LEN + record.size;
@@ -346,13 +372,14 @@ impl Work for WalkRun<'_, '_> {
             }
 
             for (hash, single) in hashes.iter_mut().zip(singles) {
-                ahead.step(view);
+                prefetcher.step(view);
                 if walker.is_mapped {
                     // Take the prefetch step of the CRC loop too, which did not run.
-                    ahead.step(view);
+                    prefetcher.step(view);
                 }
                 let id = &view[single.id_at.into()..];
                 let len = usize::from(single.id_len);
+                // `hash_text` fails for an id that is not valid UTF-8.
                 *hash = hash_text(cpu, hasher, id, len).unwrap_or_else(|| hash_decoded(hasher, &id[..len]));
             }
 
@@ -367,6 +394,7 @@ impl Work for WalkRun<'_, '_> {
     }
 }
 
+/// The hash of an id as Kafka decodes it, with any malformed UTF-8 replaced.
 #[inline(never)]
 fn hash_decoded(hasher: &IdHasher, id: &[u8]) -> u64 {
     hasher.hash(&canonical(id))
@@ -383,6 +411,8 @@ fn id_of(key: &[u8]) -> Option<&[u8]> {
 /// [`WalkedRecord::live`] for a record with an id and a value. `share` is its part of the batch header.
 #[inline(always)]
 fn live_of(record: &WalkedRecord<'_>, share: usize) -> Option<(TransactionState, u32)> {
-    let state = TransactionState::from_code(status_code(record.id.and(record.value)?)?)?;
+    record.id?;
+    let status = status_code(record.value?)?;
+    let state = TransactionState::from_code(status)?;
     Some((state, u32::try_from(record.size + share).unwrap_or(u32::MAX)))
 }

@@ -1,16 +1,17 @@
 //! Reads entries from a part of the log in which most batches are wanted, as after compaction.
 //!
 //! There it is faster to check every batch than to parse the wanted ones one by one. The checks are those of the
-//! replay's fast path, whose loops verify the framing and the CRCs of a whole *run* of adjacent batches.
+//! replay's fast path, whose loops verify the framing and the CRCs of a whole *run* of adjacent batches. It returns a
+//! *view*, a byte array in which the run starts at `RUN_START`, and a `Single` with the positions of each record's
+//! fields.
 
 use std::ops::ControlFlow;
 
 use super::entry::EntryRef;
-use crate::batch::LOG_OVERHEAD;
 use crate::machine::cpu::Cpu;
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
-use crate::replay::transactions::batches::layout::{LEAD, LENGTH_AT, RunView, bytes};
+use crate::replay::transactions::batches::layout::{RUN_START, RunView, batch_size, bytes};
 use crate::replay::transactions::resume::checkpoint::IdLocation;
 use crate::scan::ScanWindow;
 use crate::threshold::Threshold;
@@ -34,17 +35,23 @@ pub(super) fn visit_dense(
     wanted: &mut &[IdLocation],
     visit: &mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    // While the next wanted records are close together and in the window, check a run that starts with the first.
-    while let Some([first, .., last]) = wanted.get(..=DENSE_RECORDS.get())
-        && last.batch < (first.batch + DENSE_BYTES).min(window.at + window.len as u64)
-        && let Some((view, singles, _)) = scratch.frame(cpu, window, (first.batch - window.at) as usize, true)
-    {
+    let checks_crcs = true;
+    while let Some([first, .., last]) = wanted.get(..=DENSE_RECORDS.get()) {
+        // The next wanted records must be close together, and in the window.
+        let window_end = window.at + window.len as u64;
+        if last.batch >= (first.batch + DENSE_BYTES).min(window_end) {
+            break;
+        }
+        let first_index = (first.batch - window.at) as usize;
+        let Some((view, singles, _)) = scratch.frame(cpu, window, first_index, checks_crcs) else { break };
+
+        // The run starts with the first wanted record. Step through it, and visit the batches that are wanted.
         let mut left = *wanted;
-        let mut start = LEAD;
+        let mut start = RUN_START;
         for single in singles {
-            let size = LOG_OVERHEAD + usize::from(u16::from_be_bytes(*bytes(view, start + LENGTH_AT + 2)));
+            let size = batch_size(view, start);
             if let [IdLocation { batch, ordinal: 0, state }, rest @ ..] = left
-                && *batch == first.batch + (start - LEAD) as u64
+                && *batch == first.batch + (start - RUN_START) as u64
             {
                 let Some(entry) = entry(view, single, start, size, *state) else { break };
                 visit(entry)?;
@@ -73,6 +80,7 @@ fn entry<'v>(
 ) -> Option<EntryRef<'v>> {
     let value_at = usize::from(single.value_at);
     let is_tombstone = value_at == start;
+    // The batch's last byte is the header count.
     let value = view.get(value_at..start + size)?.strip_suffix(&[0])?;
     if is_tombstone || status_code(value) != Some(state.code()) {
         return None;
