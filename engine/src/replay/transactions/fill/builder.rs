@@ -6,8 +6,9 @@
 //!
 //! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*:
 //!   it adds them if most records are updates, and gives them up if they take too much memory.
-//! - If the log does not stay mapped, the index starts with a list of copies of the ids. It adds notes once searching
-//!   that list costs more than they would. With little memory, or with digests, it has notes from the start.
+//! - If the log does not stay mapped, the index starts with a list of copies of the ids. It adds notes once the
+//!   searches of that list have cost more than writing the notes would. With little memory, or with digests, it has
+//!   notes from the start.
 //!
 //! The input is *candidates*: the records that a thread has scanned, each of which may be the newest of its id.
 
@@ -50,6 +51,7 @@ pub(crate) struct IndexBuilder {
     index: Growing<IdIndex>,
     /// The entries of compressed and multi-record batches, which an address alone cannot locate.
     side: Side,
+    /// The sizes of the scanned batches, from which the live bytes are counted after the load.
     sizes: Mutex<BatchSizes>,
     /// The number of candidates that were applied so far.
     applied: AtomicUsize,
@@ -78,17 +80,7 @@ impl MapBuilder for IndexBuilder {
         let capacity =
             initial_capacity(listing, start).max(context.budget.likely_keys(start.remaining(listing)));
 
-        let is_empty = start.remaining(listing) == 0;
-        let form = if is_empty || context.can_keep_mappings(listing) {
-            Form::InLog
-        } else if !context.hasher.has_digests()
-            && start.remaining(listing)
-                <= context.budget.free() / FREE_PER_LISTED_BYTE / context.threads as u64
-        {
-            Form::Listed
-        } else {
-            form_with_notes(context)
-        };
+        let form = initial_form(listing, start, context);
 
         let index = memory::new_index(&partition.charge, form, capacity)?;
         Ok(Self {
@@ -113,7 +105,7 @@ impl MapBuilder for IndexBuilder {
         let PartitionContext { context, charge, mappings, .. } = partition;
         let list = found.list.candidates();
         let long_ids = &found.list.long_ids[..];
-        let candidates = self.applied.fetch_add(list.len(), Ordering::Relaxed);
+        let applied_before = self.applied.fetch_add(list.len(), Ordering::Relaxed);
         let apply = |access: InsertAccess<'_, IdIndex>, left: &[_]| {
             let with = ApplyContext {
                 hasher: context.hasher,
@@ -127,14 +119,16 @@ impl MapBuilder for IndexBuilder {
                 InsertAccess::Shared(index) => index.apply_shared(left, with),
             })
         };
-        // The last argument is called when the table or the arena is too full for the remaining candidates.
-        self.index.apply_all(list, scanned.is_alone, apply, |index| {
-            let grown = match index.is_arena_full() {
-                true => memory::grow_arena(charge, index),
-                false => memory::grow(charge, index, partition.expected_keys(index.len())),
+        // This is called when the table or the arena is too full for the remaining candidates.
+        let grow = |index: &mut IdIndex| {
+            let grown = if index.is_arena_full() {
+                memory::grow_arena(charge, index)
+            } else {
+                memory::grow(charge, index, partition.expected_keys(index.len()))
             };
             grown.or_else(|error| self.do_without_notes(index, partition, error))
-        })?;
+        };
+        self.index.apply_all(list, scanned.is_alone, apply, grow)?;
 
         let index = self.index.read();
         partition.keys.store(index.len(), Ordering::Relaxed);
@@ -143,23 +137,18 @@ impl MapBuilder for IndexBuilder {
         }
         memory::charge_for(charge, &index, &self.side)?;
 
-        // With a mapped log, start or give up the optional notes, or grow their full arena. If any of that is needed,
-        // take the write lock and decide again, because another thread may have done it.
-        let wants_notes = self.wants_notes(&index, candidates, context);
-        let has_notes = |index: &IdIndex| index.form() != Form::InLog;
-        if !mappings.are_kept() || wants_notes == has_notes(&index) && !index.is_arena_full() {
+        // Notes are optional only while the log stays mapped. Changing them takes the write lock, so first check under
+        // the read lock whether there is anything to change.
+        let wants_notes = self.wants_notes(&index, applied_before, context);
+        if !mappings.are_kept() {
+            return Ok(());
+        }
+        let has_wanted_form = wants_notes == has_notes(&index);
+        if has_wanted_form && !index.is_arena_full() {
             return Ok(());
         }
         drop(index);
-        self.index.change(|index| {
-            let changed = match (self.wants_notes(index, candidates, context), has_notes(index)) {
-                (true, false) => memory::start_notes(charge, index, form_with_notes(context)),
-                (true, true) if index.is_arena_full() => memory::grow_arena(charge, index),
-                (false, true) => return self.give_up_notes(index, partition),
-                _ => Ok(()),
-            };
-            changed.or_else(|error| self.do_without_notes(index, partition, error))
-        })
+        self.index.change(|index| self.adjust_optional_notes(index, partition, applied_before))
     }
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltIndex, Error> {
@@ -188,9 +177,11 @@ impl IndexBuilder {
 
         let candidates = &mut list.slots[..list.len];
         let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
-        // Sorting is a cost that notes would avoid. Side entries count as a cost too. Their updates never search the
-        // list, so they would add no cost of their own. The list would then never end, and would grow with the number
-        // of records instead of ids.
+        // Sorting is a cost that notes would avoid.
+        //
+        // Candidates with side entries are charged the same cost, to make sure that the list ends. Their updates never
+        // search the list, so a log of such batches would otherwise add no cost at all. The list would then stay, and
+        // grow with the number of records instead of ids.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);
         if needs_notes {
@@ -210,11 +201,35 @@ impl IndexBuilder {
         Ok(())
     }
 
-    /// Whether an index whose log is mapped should have notes. They are faster than comparing with keys in the log if
-    /// most candidates are updates. But they are optional, so they may take only a small part of the free budget.
-    fn wants_notes(&self, index: &IdIndex, candidates: usize, context: &LoadContext<'_>) -> bool {
+    /// Starts or gives up the optional notes, or grows their full arena. It decides again under the write lock, because
+    /// another thread may have made the change already. `applied` is the number of candidates so far.
+    fn adjust_optional_notes(
+        &self,
+        index: &mut IdIndex,
+        partition: &PartitionContext<'_>,
+        applied: usize,
+    ) -> Result<(), Error> {
+        let PartitionContext { context, charge, .. } = partition;
+        if !self.wants_notes(index, applied, context) {
+            return if has_notes(index) { self.give_up_notes(index, partition) } else { Ok(()) };
+        }
+
+        let changed = if !has_notes(index) {
+            memory::start_notes(charge, index, form_with_notes(context))
+        } else if index.is_arena_full() {
+            memory::grow_arena(charge, index)
+        } else {
+            Ok(())
+        };
+        changed.or_else(|error| self.do_without_notes(index, partition, error))
+    }
+
+    /// Whether an index whose log is mapped should have notes, after `applied` candidates. Notes are faster than
+    /// comparing with keys in the log if most candidates are updates. But they are optional, so they may take only a
+    /// small part of the free budget.
+    fn wants_notes(&self, index: &IdIndex, applied: usize, context: &LoadContext<'_>) -> bool {
         // Once the index has notes, they stay useful. Before that, there must be over two candidates for each id.
-        let is_useful = index.form() != Form::InLog || candidates > NOTES_FROM.max(2 * index.len());
+        let is_useful = has_notes(index) || applied > NOTES_FROM.max(2 * index.len());
         let is_small = index.len() <= COPIED_IDS_MAX && index.bytes() <= COPIED_BYTES_MAX;
         // The next chunk can add its own size in copies.
         let next_bytes = (index.bytes() as u64).saturating_add(context.chunk_bytes as u64);
@@ -242,6 +257,24 @@ impl IndexBuilder {
         let may_give_up = partition.mappings.are_kept() && !self.has_given_up.load(Ordering::Relaxed);
         if may_give_up { self.give_up_notes(index, partition) } else { Err(error) }
     }
+}
+
+/// The form in which an index starts, by the rules at the top of this file.
+fn initial_form(listing: &LogListing, start: &ScanStart, context: &LoadContext<'_>) -> Form {
+    let log_bytes = start.remaining(listing);
+    if log_bytes == 0 || context.can_keep_mappings(listing) {
+        return Form::InLog;
+    }
+    if context.hasher.has_digests() {
+        return Form::ByHash;
+    }
+    let listed_bytes_max = context.budget.free() / FREE_PER_LISTED_BYTE / context.threads as u64;
+    if log_bytes <= listed_bytes_max { Form::Listed } else { Form::Arena }
+}
+
+/// Whether an index whose log is mapped has notes. Such an index is never a list.
+fn has_notes(index: &IdIndex) -> bool {
+    index.form() != Form::InLog
 }
 
 fn form_with_notes(context: &LoadContext<'_>) -> Form {

@@ -1,8 +1,10 @@
 //! Allocates, grows and trims an index within its partition's share of the memory budget.
 //!
 //! That share is the partition's [`Charge`]. An index consists of its table, optionally a *note* for each slot, and
-//! optionally an *arena* with copies of the ids, to which the notes point. Memory is allocated in cache *lines*. Every
-//! function here fails only with [`Error::Memory`].
+//! optionally an *arena* with copies of the ids, to which the notes point. Its `Form` says which of those it has. The
+//! `Side` entries, which locate the records of compressed and multi-record batches, count towards the same share.
+//!
+//! Memory is allocated in cache *lines*. Every function here fails only with [`Error::Memory`].
 
 use std::io;
 
@@ -29,7 +31,8 @@ pub(super) fn new_index(charge: &Charge<'_>, form: Form, capacity: usize) -> Res
         }
     };
 
-    let mut index = IdIndex::new(capacity, allocate).map_err(|fault| charge.cannot_grow(0, &fault))?;
+    let no_ids = 0;
+    let mut index = IdIndex::new(capacity, allocate).map_err(|fault| charge.cannot_grow(no_ids, &fault))?;
     charge_for(charge, &index, &Side::default())?;
     match form {
         Form::InLog => {}
@@ -60,8 +63,9 @@ pub(super) fn new_notes(charge: &Charge<'_>, index: &IdIndex) -> Result<Lines, E
 
 /// Grows an index to hold `ids`, and at least doubles it. After an error it is unchanged.
 pub(super) fn grow(charge: &Charge<'_>, index: &mut IdIndex, ids: usize) -> Result<(), Error> {
-    // If the estimate exceeds the budget, only double.
-    grow_to(charge, index, ids).or_else(|_| grow_to(charge, index, 0))
+    // If the estimate exceeds the budget, only double. `grow_to` always does that, even if it is asked for no ids.
+    let only_double = 0;
+    grow_to(charge, index, ids).or_else(|_| grow_to(charge, index, only_double))
 }
 
 fn grow_to(charge: &Charge<'_>, index: &mut IdIndex, ids: usize) -> Result<(), Error> {
@@ -87,6 +91,7 @@ pub(super) fn grow_arena(charge: &Charge<'_>, index: &mut IdIndex) -> Result<(),
 
 /// Reduces a complete map to what lookups need: no copies of ids, and no spare capacity.
 pub(super) fn trim(charge: &Charge<'_>, mut index: IdIndex, side: &mut Side) -> Result<IdIndex, Error> {
+    // Give the arena and the notes to the budget, which keeps them for reuse.
     let (notes, arena) = index.end_notes();
     if let Some(arena) = arena {
         let resident = arena.bytes() as u64;
@@ -96,6 +101,7 @@ pub(super) fn trim(charge: &Charge<'_>, mut index: IdIndex, side: &mut Side) -> 
     charge_for(charge, &index, side)?;
     charge.budget.keep(notes);
 
+    // Move the entries to a smaller table. If that cannot be allocated, the index keeps its table.
     let ids = index.len();
     let old = index.shrink(charge.threads(), |count| {
         charge.add(bytes_of(count), ids).map_err(|_| io::ErrorKind::OutOfMemory)?;
