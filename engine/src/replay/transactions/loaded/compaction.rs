@@ -27,10 +27,11 @@ impl ReplayedPartition {
         let Some(map) = self.map() else { return Ok(()) };
         let stack = map.stack();
         let records = &stack.newest().records;
-        match records.pinned.get() {
-            Some(_) => Ok(()),
-            None => records.pin_if(segments, &|_, _| true),
+        if records.pinned.get().is_some() {
+            return Ok(());
         }
+        // No segment was replaced since the load began, so their base offsets are all that needs checking.
+        records.pin_if(segments, &|_, _| true)
     }
 
     /// Compacts the loaded log from the positions of its live records, and updates the map. Queries on any thread
@@ -57,7 +58,7 @@ impl ReplayedPartition {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
         let (map, stats) = self.complete()?;
-        let _alone = map.compacting.lock();
+        let _only_pass = map.compacting.lock();
         let live = self.find_live_positions()?;
 
         let stable = log.last_stable_offset();
@@ -91,7 +92,8 @@ fn pin_loaded(records: &RecordReader, log: &Log) -> Result<Offset, Error> {
     let view = log.view();
     let segments = view.pinned_segments();
     let loaded = &records.listing.segments;
-    // Each segment must be as it was loaded, except that the last may have grown.
+    // Each segment must have the size that was loaded, except that the last may have grown. If the map has pinned its
+    // segments before, the log must still have those same segments.
     records.pin_if(segments, &|number, segment| {
         let len = loaded[number].len;
         let has_grown = number + 1 == loaded.len() && segment.size() > len;
@@ -99,6 +101,7 @@ fn pin_loaded(records: &RecordReader, log: &Log) -> Result<Offset, Error> {
         (segment.size() == len || has_grown) && !is_replaced
     })?;
 
+    // If the last loaded segment is complete and has a successor, it can be compacted too.
     let Some(last) = loaded.last() else { return Ok(Offset(0)) };
     let is_last_complete = segments[loaded.len() - 1].size() == last.len;
     match segments.get(loaded.len()) {
@@ -115,7 +118,9 @@ fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
     let Some(records) = after_compaction(&old.records, log, end)? else { return Ok(()) };
     let reloaded = stack.reloaded(records)?;
     if reloaded.top.counts != old.counts {
-        return Err(old.records.changed(0, "the live records differ after compaction"));
+        // No single record is at fault, so the error names the start of the log.
+        let log_start_address = 0;
+        return Err(old.records.changed(log_start_address, "the live records differ after compaction"));
     }
     map.replace(reloaded);
     Ok(())
@@ -124,9 +129,11 @@ fn reload(map: &PartitionMap, log: &Log, end: Offset) -> Result<(), Error> {
 /// The segments that now hold the loaded records; `None` if no segment was replaced.
 fn after_compaction(old: &RecordReader, log: &Log, end: Offset) -> Result<Option<RecordReader>, Error> {
     let last_loaded = old.listing.segments.last().map(|last| last.base_offset);
+    // Keep the segments with loaded records: those below `end`, and the last loaded one, which may start at `end`.
     let mut pinned = log.view().pinned_segments().to_vec();
     pinned.retain(|segment| segment.base_offset() < end || Some(segment.base_offset()) == last_loaded);
-    if pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr)) {
+    let are_unchanged = pinned.iter().map(Arc::as_ptr).eq(old.pinned().iter().map(Arc::as_ptr));
+    if are_unchanged {
         return Ok(None);
     }
 

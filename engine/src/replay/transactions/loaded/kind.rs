@@ -1,4 +1,8 @@
 //! Plugs `__transaction_state` into the generic load, and turns each scanned index into a [`ReplayedPartition`].
+//!
+//! A load may *resume* from a checkpoint or an earlier load, and then scans only the rest of the log. What it skips is
+//! its *base*. The scanned index becomes a *layer*, and the map is the *stack* of the base and that layer. The *live
+//! bytes* are the total size of each id's newest record.
 
 use std::sync::{Arc, OnceLock};
 
@@ -47,15 +51,17 @@ impl LogKind for TransactionLog {
     ) -> Result<(PartitionMap, PartitionStats), Error> {
         let mut stats = finished.stats.clone();
         let records = log_records(job, log, context.config.limits.clone());
-        let layer = IdLayer::new(finished, job.covered.base.end.clone(), Arc::clone(context.hasher), records);
+        let base = &job.covered.base;
+        let layer = IdLayer::new(finished, base.end.clone(), Arc::clone(context.hasher), records);
         // A coordinator loads its open log, and will ask for the unfinished transactions as soon as it is elected.
         if matches!(job.origin, LogOrigin::Open(_)) {
             layer.remember_unfinished();
         }
-        let map = PartitionMap::new(Stack::new(job.covered.base.clone(), layer, context.budget.limit()));
+        let map = PartitionMap::new(Stack::new(base.clone(), layer, context.budget.limit()));
 
         // Counting is free if the whole log was scanned. After a checkpoint it takes lookups, so it is optional.
-        if self.counts_states || !job.covered.base.end.is_resumed() {
+        let is_full_scan = !base.end.is_resumed();
+        if self.counts_states || is_full_scan {
             stats.by_state = map.stack().summary(job.covered.access)?.counts;
         }
         stats.map_bytes = map.bytes() as u64;
@@ -84,7 +90,8 @@ impl LogKind for TransactionLog {
     }
 }
 
-/// The reader of the loaded records.
+/// The reader of the loaded records. For an open log, it keeps the segments open ("pinned") from the start, because
+/// compaction may replace their files.
 fn log_records(job: &PartitionJob<'_, Resumed>, listing: &Arc<LogListing>, limits: Limits) -> RecordReader {
     let (storage, pinned) = match job.origin {
         LogOrigin::Directory { .. } => (Arc::clone(&job.storage), OnceLock::new()),

@@ -1,8 +1,11 @@
 //! [`PartitionMap`], the public queries on one loaded partition of `__transaction_state`.
 //!
 //! The map is a *stack* of layers, each of which indexes one range of the log. A full replay gives one layer. A load
-//! that continued from a checkpoint or an earlier load has several. Lookups and queries for unfinished transactions use
-//! the layers as they are. Other queries need one layer for the whole log, and replay the log if there is none.
+//! that continued from a checkpoint or an earlier load has several.
+//!
+//! A state is *final* if the coordinator has nothing left to do in it, and a transaction in any other state is
+//! *unfinished*. Lookups and queries for unfinished transactions use the layers as they are. Other queries need one
+//! layer for the whole log. `Stack::whole` returns it, and replays the log if there is none.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -35,7 +38,7 @@ use crate::transaction_log::TransactionState;
 /// finds that the checkpoint does not match the log. Its queries can then fail as a load does.
 #[derive(Debug)]
 pub struct PartitionMap {
-    /// Replaced by a compaction pass. A query keeps the stack that it began with, and with it the pinned segments.
+    /// Replaced by a compaction pass. A query keeps the stack that it began with, which holds the old segments open.
     stack: ArcSwap<Stack>,
     /// Held during a compaction pass, and while a checkpoint is written.
     pub(in crate::replay) compacting: Mutex<()>,
@@ -181,8 +184,9 @@ impl PartitionMap {
         // Each thread copies a consecutive part of the records, so that it reads the log sequentially.
         let layer = stack.whole()?;
         let wanted = layer.locate(&|state| states.contains(&state));
-        let parts = wanted.chunks(wanted.len().div_ceil(threads).max(256)).collect();
-        let parts = map_on_callers_pool(parts, threads, |wanted| {
+        let part_len = wanted.len().div_ceil(threads).max(PART_RECORDS_MIN);
+        let wanted_parts = wanted.chunks(part_len).collect();
+        let parts = map_on_callers_pool(wanted_parts, threads, |wanted| {
             let mut part = SortedEntries::default();
             let mut copied = Ok(());
             layer.records.read(layer.cpu(), &mut ReadCursor::default(), wanted, &mut |entry| {
@@ -242,6 +246,8 @@ impl PartitionMap {
 /// Owned entries in log order.
 pub(crate) type OwnedEntries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
 
+/// The fewest records that `select_on` gives to one thread.
+const PART_RECORDS_MIN: usize = 256;
 /// The bytes of log whose entries an iterator reads at once.
 const RUN_BYTES: u64 = 128 << 10;
 
@@ -249,8 +255,11 @@ const RUN_BYTES: u64 = 128 << 10;
 struct EntryIterator {
     records: Arc<RecordReader>,
     cpu: CpuKind,
+    /// The locations of all entries, in log order.
     wanted: Vec<IdLocation>,
+    /// The index in `wanted` of the first entry that was not read yet.
     next: usize,
+    /// The entries that were read and not yet returned.
     ready: VecDeque<TransactionEntry>,
     /// The error that follows the ready entries.
     error: Option<Error>,

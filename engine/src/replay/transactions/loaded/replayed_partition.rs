@@ -57,6 +57,7 @@ impl Decoded {
     ) -> Self {
         let begun = Instant::now();
         let stack = map.stack();
+        // The totals have the live bytes if the load began with a checkpoint. If not, add up the newest records.
         let live_bytes = stack.summary(LogAccess::Positioned).and_then(|summary| match summary.live_bytes {
             Some(bytes) => Ok(bytes),
             None => stack.whole()?.live_bytes(mapped, is_stopped),
@@ -68,9 +69,13 @@ impl Decoded {
 impl ReplayedPartition {
     /// The count of the live bytes. Computes it now if that is done on first use.
     fn decoded(&self) -> Option<&Decoded> {
-        match self.map().filter(|_| self.counts_on_use) {
-            Some(map) => Some(self.decoded.get_or_init(|| Decoded::count(map, None, &|| false))),
-            None => self.decoded.get(),
+        match self.map() {
+            Some(map) if self.counts_on_use => {
+                let mappings = None;
+                let is_stopped = || false;
+                Some(self.decoded.get_or_init(|| Decoded::count(map, mappings, &is_stopped)))
+            }
+            _ => self.decoded.get(),
         }
     }
 
@@ -106,7 +111,9 @@ impl ReplayedPartition {
         let stack = map.stack();
         let layer = stack.whole()?;
         if layer.is_by_hash() {
-            return Err(self.unknown("ids were compared by their hashes; load with exact identity"));
+            return Err(
+                self.live_records_unknown("ids were compared by their hashes; load with exact identity")
+            );
         }
         layer.live_positions()
     }
@@ -169,14 +176,17 @@ impl ReplayedPartition {
     /// The map and its statistics. Fails if the load skipped any record, or found a torn tail.
     pub(in crate::replay) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
         let (map, stats) = self.loaded()?;
-        if stats.unknown_records + stats.control_batches > 0 || stats.skipped.any() || stats.tail.is_some() {
-            return Err(self.unknown("the load skipped records or a torn tail; use the regular cleaner"));
+        let has_ignored_records = stats.unknown_records + stats.control_batches > 0;
+        if has_ignored_records || stats.skipped.any() || stats.tail.is_some() {
+            return Err(
+                self.live_records_unknown("the load skipped records or a torn tail; use the regular cleaner")
+            );
         }
         Ok((map, stats))
     }
 
     /// The error for a map that cannot say which records are live.
-    fn unknown(&self, reason: &str) -> Error {
+    fn live_records_unknown(&self, reason: &str) -> Error {
         let partition = &self.topic_partition;
         Error::Config { reason: format!("cannot determine the live records of {partition}: {reason}") }
     }
