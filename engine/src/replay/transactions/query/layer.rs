@@ -6,6 +6,9 @@
 //! confirm a match. A record in a compressed or multi-record batch also has a *side entry* with its index in the batch.
 //!
 //! A load that continues from earlier state adds an *upper* layer, which overrides the ones below it.
+//!
+//! An entry's *mark* has its record's state, or says that the record is a tombstone or has a side entry. A state is
+//! *final* if the coordinator has nothing left to do in it. An id is *canonical* if its malformed UTF-8 is replaced.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
@@ -47,9 +50,11 @@ pub(crate) struct IdLayer {
     /// The total size of each id's newest record. It is known here if the scan kept the sizes of all those batches.
     live_bytes: Option<u64>,
     pub(crate) counts: StateCounts,
+    /// The point in the log at which the layer's range starts.
     pub(crate) start: ScanStart,
     /// The statistics of the whole log, including the part before `start`.
     pub(crate) stats: PartitionStats,
+    /// The offset after the last batch.
     last_batch_end: Option<Offset>,
 }
 
@@ -73,10 +78,9 @@ impl IdLayer {
         let mut by_mark = index.counts();
         // The index counted side entries without their states, which only `side` knows.
         if by_mark[Mark::Side.code()] > 0 {
-            index
-                .with_marks([Mark::Side])
-                .into_iter()
-                .for_each(|entry| by_mark[side.mark(entry).code()] += 1);
+            for entry in index.with_marks([Mark::Side]) {
+                by_mark[side.mark(entry).code()] += 1;
+            }
         }
         let counts =
             StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
@@ -127,6 +131,7 @@ impl IdLayer {
         let mut found = Ok(None);
         self.find(id, &mut |newest| {
             found = self.read_if_id(newest, id, cursor);
+            // Stop the search at the id's entry, or at an error.
             !matches!(found, Ok(None))
         });
         found
@@ -145,15 +150,17 @@ impl IdLayer {
         id: &[u8],
         cursor: &mut ReadCursor,
     ) -> Result<Option<TransactionEntry>, Error> {
-        let Some(wanted) = self.wanted(newest) else { return Ok(None) };
+        let Some(wanted) = self.location_of(newest) else { return Ok(None) };
         let found = self.records.entry(self.cpu(), cursor, wanted)?;
-        match canonical(found.stored_id()) {
-            stored if *stored == *id => Ok(Some(found)),
-            // The record has another id. If a lookup of that id also leads to this slot, two tags have collided, which
-            // is harmless. If not, the log has changed.
-            other if self.find(&other, &mut |slot| slot == newest) => Ok(None),
-            _ => Err(self.records.changed(wanted.batch, REPLACED)),
+        let stored_id = canonical(found.stored_id());
+        if *stored_id == *id {
+            return Ok(Some(found));
         }
+
+        // The record has another id. If a lookup of that id also leads to this slot, two tags have collided, which is
+        // harmless. If not, the log has changed.
+        let is_collision = self.find(&stored_id, &mut |slot| slot == newest);
+        if is_collision { Ok(None) } else { Err(self.records.changed(wanted.batch, REPLACED)) }
     }
 
     /// Looks up a canonical id in an upper layer, where a tombstone hides the id's entries in the lower layers.
@@ -191,10 +198,11 @@ impl IdLayer {
         batches.dedup();
         batches.into_iter().try_for_each(|batch| {
             self.records.read_batch(cursor, batch, |record, _, _| {
-                id_of(&record)
-                    .filter(|_| record.value.is_none())
-                    .into_iter()
-                    .for_each(|id| visit(&canonical(id)));
+                if let Some(id) = id_of(&record)
+                    && record.value.is_none()
+                {
+                    visit(&canonical(id));
+                }
             })
         })
     }
@@ -203,6 +211,7 @@ impl IdLayer {
     pub(crate) fn for_each(&self, states: &[TransactionState], visit: EntryVisitor<'_>) -> Result<(), Error> {
         let keep = |state| states.contains(&state);
         let cursor = &mut ReadCursor::default();
+        // Few ids are in non-final states, so their records are located all at once.
         if !states.iter().copied().any(is_final) {
             return self.records.read(self.cpu(), cursor, &self.locate(&keep), visit);
         }
@@ -261,7 +270,11 @@ impl IdLayer {
     ) -> Vec<IdLocation> {
         let mut wanted = Vec::with_capacity(entries.len());
         for &entry in entries {
-            wanted.extend(self.wanted(entry).filter(|record| !entry.is_side() || keep(record.state)));
+            if let Some(location) = self.location_of(entry)
+                && (!entry.is_side() || keep(location.state))
+            {
+                wanted.push(location);
+            }
         }
         wanted
     }
@@ -277,12 +290,12 @@ impl IdLayer {
         }
         let mut entries = self.index.with_marks([Mark::Side]);
         sort_by_address(&mut entries);
-        entries.into_iter().filter_map(|entry| self.wanted(entry)).collect()
+        entries.into_iter().filter_map(|entry| self.location_of(entry)).collect()
     }
 
     /// Where the record of an entry is, or `None` for a tombstone.
     #[inline]
-    fn wanted(&self, newest: NewestRecord) -> Option<IdLocation> {
+    fn location_of(&self, newest: NewestRecord) -> Option<IdLocation> {
         let (batch, SideRecord { ordinal, mark }) = match newest.mark() {
             Mark::Side => self.side.get(newest.address())?,
             mark => (newest.address(), SideRecord { ordinal: 0, mark }),
@@ -299,17 +312,22 @@ impl IdLayer {
 
         let mut live = Vec::with_capacity(entries.len());
         let mut cursor = ReadCursor::default();
+        // Each entry gives one position, so `live.len()` is also the index of the next entry.
         while let Some(&newest) = entries.get(live.len()) {
             let address = newest.address();
             let missing = || self.records.changed(address, REPLACED);
             match newest.mark() {
-                Mark::State(_) | Mark::Tombstone => live.push(self.records.position(address, 0)),
+                Mark::State(_) | Mark::Tombstone => {
+                    let only_record = 0;
+                    live.push(self.records.position(address, only_record));
+                }
                 Mark::Side => {
                     let (batch, record) = self.side.get(address).ok_or_else(missing)?;
                     live.push(self.records.position(batch, record.ordinal));
                 }
                 // The load does not store the index of such a record in its batch, because only compaction needs it.
-                // Read the batch to find the indexes of all its live tombstones.
+                // Read the batch to find the indexes of all its live tombstones. The first record has the address of
+                // the batch, and each record's size leads to the address of the next.
                 Mark::BatchedTombstone => {
                     let batch = self.side.batch(newest).ok_or_else(missing)?;
                     let before = live.len();
@@ -342,23 +360,10 @@ impl IdLayer {
         if let Some(bytes) = self.live_bytes {
             return Ok(bytes);
         }
-        // Adding up the batches' length fields is enough if the log is mapped, each live record has a batch to itself,
-        // and compaction has moved nothing. Compaction pins the segments first, so unpinned ones are unchanged.
         if let Some(mapped) = mapped
-            && let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State))
-            && singles.len() == self.counts.total()
-            && self.records.pinned.get().is_none()
+            && let Some(bytes) = self.sum_of_batch_lengths(mapped, is_stopped)
         {
-            let sum = singles.chunks(64).map(|entries| {
-                entries.iter().for_each(|entry| prefetch_at(mapped.from(entry.address()), 12));
-                let batches = entries.iter().map(|entry| mapped.from(entry.address()));
-                let sizes =
-                    batches.map(|batch| Some(FramePrefix::parse(batch, batch.len() as u64).ok()?.size));
-                sizes.sum::<Option<u64>>().filter(|_| !is_stopped())
-            });
-            if let Some(bytes) = sum.sum() {
-                return Ok(bytes);
-            }
+            return Ok(bytes);
         }
 
         let mut bytes = 0;
@@ -367,6 +372,34 @@ impl IdLayer {
             if is_stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         if is_stopped() { Err(Error::Cancelled) } else { Ok(bytes) }
+    }
+
+    /// The live bytes, from the length fields of the batches in the mapped log. Returns `None` if those lengths are
+    /// not enough or cannot be read, or once `is_stopped` is true.
+    fn sum_of_batch_lengths(&self, mapped: &impl LogKeys, is_stopped: &dyn Fn() -> bool) -> Option<u64> {
+        const PREFETCHED_BATCHES: usize = 64;
+        /// The position in a batch at which its length field ends.
+        const LENGTH_END: usize = 12;
+
+        // Each live record must have a batch to itself.
+        let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State));
+        if singles.len() != self.counts.total() {
+            return None;
+        }
+        // Compaction must have moved nothing. It pins the segments (holds them open) before it starts, so segments
+        // that are not pinned are unchanged.
+        if self.records.pinned.get().is_some() {
+            return None;
+        }
+
+        let sums = singles.chunks(PREFETCHED_BATCHES).map(|entries| {
+            entries.iter().for_each(|entry| prefetch_at(mapped.from(entry.address()), LENGTH_END));
+            let batches = entries.iter().map(|entry| mapped.from(entry.address()));
+            let sizes = batches.map(|batch| Some(FramePrefix::parse(batch, batch.len() as u64).ok()?.size));
+            let sum = sizes.sum::<Option<u64>>()?;
+            if is_stopped() { None } else { Some(sum) }
+        });
+        sums.sum()
     }
 }
 

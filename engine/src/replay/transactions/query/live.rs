@@ -44,10 +44,11 @@ impl<'a> LiveRecords<'a> {
     #[inline(always)]
     pub(crate) fn has_single(&mut self, batch: u64) -> bool {
         let granule = batch / GRANULE;
-        let (word, bit) = place(granule - self.first_granule);
+        let (word, bit) = word_and_mask(granule - self.first_granule);
         match self.bits.get(word) {
             Some(word) => word & bit != 0,
             None => {
+                // The reader has passed the end of the bitmap. After the refill, this granule has the first bit.
                 self.fill_from(granule);
                 self.bits[0] & 1 != 0
             }
@@ -57,7 +58,7 @@ impl<'a> LiveRecords<'a> {
     /// Whether record number `ordinal` of the batch at byte `batch` of the log is live. The batch may be of any kind.
     pub(crate) fn has(&mut self, batch: u64, ordinal: u32) -> bool {
         let is_side = self.sides.next_if(|side| (side.batch, side.ordinal) == (batch, ordinal)).is_some();
-        is_side || ordinal == 0 && self.has_single(batch)
+        is_side || (ordinal == 0 && self.has_single(batch))
     }
 
     /// Fills the bitmap for the part of the log that starts at `first_granule`.
@@ -69,7 +70,7 @@ impl<'a> LiveRecords<'a> {
         self.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
             for newest in entries {
                 // For a granule before the bitmap, the subtraction wraps. It is then skipped like one after the bitmap.
-                let (word, bit) = place((newest.address() / GRANULE).wrapping_sub(first_granule));
+                let (word, bit) = word_and_mask((newest.address() / GRANULE).wrapping_sub(first_granule));
                 if let Some(word) = bits.get_mut(word) {
                     *word |= bit;
                 }
@@ -78,9 +79,9 @@ impl<'a> LiveRecords<'a> {
     }
 }
 
-/// The word and the mask of a bit.
+/// The index of the word that has bit `number` of the bitmap, and the mask of that bit.
 #[inline(always)]
-fn place(number: u64) -> (usize, u64) {
+fn word_and_mask(number: u64) -> (usize, u64) {
     let word_bits = u64::from(u64::BITS);
     ((number / word_bits) as usize, 1 << (number % word_bits))
 }

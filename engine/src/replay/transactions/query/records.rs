@@ -65,16 +65,24 @@ pub(crate) struct RecordReader {
 /// A reader's open file and buffers.
 #[derive(Debug, Default)]
 pub(crate) struct ReadCursor {
-    /// The open segment: its log, its number in that log, and its file.
-    file: Option<(Arc<LogListing>, usize, Arc<dyn StorageFile>)>,
+    open: Option<CursorFile>,
     buffer: ReadBuffer,
     decompressor: Decompressor,
     /// The scratch memory of the replay's fast path, once a read was long enough to use it.
     scratch: Option<Box<RunScratch>>,
     /// Set if the records are scattered over parts of the log that the load has not read.
     scattered: Option<LogAccess>,
-    /// How `file` is read.
+    /// How the open file is read.
     method: ReadMethod,
+}
+
+/// The segment that a cursor has open.
+#[derive(Debug)]
+struct CursorFile {
+    log: Arc<LogListing>,
+    /// The segment's number in `log`.
+    number: usize,
+    file: Arc<dyn StorageFile>,
 }
 
 /// The ways in which a query may read the log.
@@ -148,13 +156,16 @@ impl RecordReader {
         }
         let path = &self.listing.segments[number].path;
         let opened = self.storage.open(path);
-        // Check again after opening. If the segments are still not pinned, no compaction pass can have replaced the
-        // file.
-        pinned().map_or_else(|| opened.map(Arc::from).map_err(Error::io("open", path)), Ok)
+        // Check again after opening. If the segments were pinned just now, a compaction pass may have replaced the file
+        // at this path. If they are still not pinned, no pass has started, and the opened file is the loaded one.
+        match pinned() {
+            Some(file) => Ok(file),
+            None => opened.map(Arc::from).map_err(Error::io("open", path)),
+        }
     }
 
     /// Chooses how to read segment `number`. `next` has the remaining wanted records, and starts in this segment.
-    fn method(
+    fn choose_method(
         &self,
         file: &dyn StorageFile,
         number: usize,
@@ -165,7 +176,8 @@ impl RecordReader {
         let end = self.addresses.start(number) + len;
         let wanted = &next[..next.partition_point(|record| record.batch < end)];
         let [first, .., last] = wanted else { return ReadMethod::ShortReads };
-        if wanted.len() < DENSE_RECORDS_MIN || last.batch - first.batch > wanted.len() as u64 * DENSE_GAP {
+        let are_dense = last.batch - first.batch <= wanted.len() as u64 * DENSE_GAP;
+        if wanted.len() < DENSE_RECORDS_MIN || !are_dense {
             return ReadMethod::ShortReads;
         }
 
@@ -180,7 +192,7 @@ impl RecordReader {
 
     /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with
     /// the bytes that were read ahead. The batch's length is checked again, because a broker may have changed the log.
-    fn batch<'c>(
+    fn fetch_batch<'c>(
         &self,
         cursor: &'c mut ReadCursor,
         address: u64,
@@ -189,21 +201,23 @@ impl RecordReader {
         let (number, position) = self.addresses.locate(address);
         let segment = &self.listing.segments[number];
         // The address may come from a checkpoint file.
-        let left = segment
+        let bytes_left = segment
             .len
             .checked_sub(position)
             .ok_or_else(|| self.changed(address, "the position is past the end"))?;
 
         let is_open = cursor
-            .file
+            .open
             .as_ref()
-            .is_some_and(|(log, open, _)| *open == number && Arc::ptr_eq(log, &self.listing));
-        let ReadCursor { file, buffer, scattered, method, .. } = cursor;
+            .is_some_and(|open| open.number == number && Arc::ptr_eq(&open.log, &self.listing));
+        let ReadCursor { open, buffer, scattered, method, .. } = cursor;
         if !is_open {
-            let opened = self.file(number)?;
-            *method = scattered
-                .map_or(ReadMethod::ShortReads, |access| self.method(&*opened, number, next, access));
-            *file = Some((Arc::clone(&self.listing), number, opened));
+            let file = self.file(number)?;
+            *method = match *scattered {
+                Some(access) => self.choose_method(&*file, number, next, access),
+                None => ReadMethod::ShortReads,
+            };
+            *open = Some(CursorFile { log: Arc::clone(&self.listing), number, file });
             buffer.begin(0);
         }
 
@@ -222,49 +236,43 @@ impl RecordReader {
             }
         };
 
-        let Some((.., file)) = file else { return Err(self.changed(address, "it cannot be opened")) };
+        let Some(CursorFile { file, .. }) = open else {
+            return Err(self.changed(address, "it cannot be opened"));
+        };
         // The batch's size is not known yet, so first ask for its header, and then for all of it.
-        let mut want = (left.min(HEADER_LEN as u64)) as usize;
+        let mut needed = (bytes_left.min(HEADER_LEN as u64)) as usize;
         loop {
-            // `skip` is `Some` if the buffer already has `want` bytes of the batch.
-            let skip = position
-                .checked_sub(buffer.start)
-                .filter(|skip| skip + want as u64 <= buffer.bytes().len() as u64);
-            if skip.is_none() {
-                // The buffer lacks those bytes. Read them, and the wanted batches that follow closely.
+            let is_buffered = position >= buffer.start
+                && position - buffer.start + needed as u64 <= buffer.bytes().len() as u64;
+            if !is_buffered {
+                // Read the needed bytes, and the wanted batches that follow closely.
                 buffer.begin(position);
-                let mut last = address;
-                for IdLocation { batch, .. } in next {
-                    if batch.wrapping_sub(last) > gap_max || batch - address > READ_BYTES_MAX {
-                        break;
-                    }
-                    last = *batch;
-                }
-                let most = left.min((last - address + BATCH_BYTES).max(want as u64)) as usize;
-                buffer.fill(&**file, most).map_err(Error::io("read", &segment.path))?;
-                if buffer.bytes().len() < want {
+                let last = last_nearby_batch(address, next, gap_max);
+                let read_bytes = bytes_left.min((last - address + BATCH_BYTES).max(needed as u64)) as usize;
+                buffer.fill(&**file, read_bytes).map_err(Error::io("read", &segment.path))?;
+                if buffer.bytes().len() < needed {
                     return Err(self.changed(address, "the file was truncated"));
                 }
             }
 
             let from = (position - buffer.start) as usize;
-            let prefix = FramePrefix::parse(&buffer.bytes()[from..], left)
+            let prefix = FramePrefix::parse(&buffer.bytes()[from..], bytes_left)
                 .map_err(|fault| self.changed(address, fault))?;
             if from + prefix.size as usize <= buffer.bytes().len() {
                 return Ok(&buffer.bytes()[from..]);
             }
-            want = prefix.size as usize;
+            needed = prefix.size as usize;
         }
     }
 
-    /// The position of a record, from the address of its batch and its ordinal, here called `index`.
-    pub(crate) fn position(&self, batch: u64, index: u32) -> LivePosition {
+    /// The position of a record, from the address of its batch and its ordinal.
+    pub(crate) fn position(&self, batch: u64, ordinal: u32) -> LivePosition {
         let (number, position) = self.addresses.locate(batch);
         // No segment has 2^31 bytes.
         LivePosition {
             base_offset: self.listing.segments[number].base_offset,
             position: position as u32,
-            index,
+            index: ordinal,
         }
     }
 
@@ -313,7 +321,9 @@ impl RecordReader {
     ) -> Result<(), Error> {
         let changed = |reason: &dyn Display| self.changed(address, reason);
         let mut decompressor = std::mem::take(&mut cursor.decompressor);
-        let frame = BatchFrame::new(self.batch(cursor, address, &[])?).map_err(|fault| changed(&fault))?;
+        let read_ahead_for = &[];
+        let bytes = self.fetch_batch(cursor, address, read_ahead_for)?;
+        let frame = BatchFrame::new(bytes).map_err(|fault| changed(&fault))?;
         let batch = frame.verify().map_err(|fault| changed(&fault))?;
         let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
         let records = batch.records(&mut decompressor, &self.limits).map_err(|fault| changed(&fault))?;
@@ -333,6 +343,20 @@ impl RecordReader {
             reason: reason.to_string(),
         }
     }
+}
+
+/// The address of the last batch in `next` that can share a read with the batch at `address`. No gap in that read is
+/// larger than `gap_max`.
+#[inline(always)]
+fn last_nearby_batch(address: u64, next: &[IdLocation], gap_max: u64) -> u64 {
+    let mut last = address;
+    for IdLocation { batch, .. } in next {
+        if batch.wrapping_sub(last) > gap_max || batch - address > READ_BYTES_MAX {
+            break;
+        }
+        last = *batch;
+    }
+    last
 }
 
 pub(crate) type EntryVisitor<'a> = &'a mut dyn FnMut(EntryRef<'_>) -> ControlFlow<()>;
@@ -358,31 +382,25 @@ impl Work for ReadEntries<'_> {
         let Self { records, cursor, mut scratch, mut wanted, visit } = self;
         let mut flow = ControlFlow::Continue(());
         // Continue with the next wanted record until none is left, or the visitor has stopped.
-        while let Some(&IdLocation { batch: address, .. }) = wanted.first().filter(|_| flow.is_continue()) {
-            // Take the single-record batches that are in the buffer: in whole runs where they are dense, and then one
-            // by one.
-            let buffered = records.batch(cursor, address, wanted)?;
+        while let Some(&IdLocation { batch: address, .. }) = wanted.first()
+            && flow.is_continue()
+        {
+            let buffered = records.fetch_batch(cursor, address, wanted)?;
             let left_before = wanted.len();
-            if let Some(scratch) = &mut scratch
-                && visit_dense(cpu, scratch, ScanWindow::exact(buffered, address), &mut wanted, visit)
-                    .is_break()
-            {
-                return Ok(());
+
+            // Where most buffered batches are wanted, check many at once on the fast path.
+            if let Some(scratch) = &mut scratch {
+                let window = ScanWindow::exact(buffered, address);
+                let visited = visit_dense(cpu, scratch, window, &mut wanted, visit);
+                if visited.is_break() {
+                    return Ok(());
+                }
             }
 
-            // Continue while the next wanted record is the only one of a valid batch in the buffer, and has the
-            // expected state. `part` turns a position and a length in that batch into a slice.
+            // Take the following single-record batches from the buffer, one by one.
             while let [IdLocation { batch: next, ordinal: 0, state }, rest @ ..] = wanted
                 && let Some(batch) = buffered.get(next.wrapping_sub(address) as usize..)
-                && let Some(record) = single_record(batch, cpu)
-                && let part = (|(at, len): (usize, usize)| &batch[at..at + len])
-                && let Some(entry) = entry(
-                    Some(part(record.key)),
-                    record.value.map(part),
-                    Offset(record.offset),
-                    record.size,
-                    *state,
-                )
+                && let Some(entry) = entry_of_single(cpu, batch, *state)
             {
                 if visit(entry).is_break() {
                     return Ok(());
@@ -393,13 +411,13 @@ impl Work for ReadEntries<'_> {
                 continue;
             }
 
-            // The next record is in a batch of another kind.
+            // Neither loop has taken the next record, so its batch is of another kind. Parse all of that batch.
             records.read_batch(cursor, address, |record, ordinal, share| {
                 if let [next, rest @ ..] = wanted
                     && (next.batch, next.ordinal) == (address, ordinal)
                     && flow.is_continue()
                     && let Some(entry) =
-                        entry(record.key, record.value, record.offset, record.size + share, next.state)
+                        entry_of(record.key, record.value, record.offset, record.size + share, next.state)
                 {
                     flow = visit(entry);
                     wanted = rest;
@@ -414,9 +432,18 @@ impl Work for ReadEntries<'_> {
     }
 }
 
+/// The entry for the batch at the start of `batch`. Returns `None` unless that batch is valid and complete, and its
+/// only record is a transaction in the expected state.
+#[inline(always)]
+fn entry_of_single(cpu: impl Cpu, batch: &[u8], state: TransactionState) -> Option<EntryRef<'_>> {
+    let record = single_record(batch, cpu)?;
+    let slice = |(at, len): (usize, usize)| &batch[at..at + len];
+    entry_of(Some(slice(record.key)), record.value.map(slice), Offset(record.offset), record.size, state)
+}
+
 /// Builds the entry for a record. Returns `None` unless the record is a transaction in the expected state.
 #[inline(always)]
-fn entry<'a>(
+fn entry_of<'a>(
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
     offset: Offset,

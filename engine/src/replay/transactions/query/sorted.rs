@@ -38,6 +38,10 @@ const PREFIX: usize = 7;
 const AHEAD: usize = 16;
 /// Size of a buffer: two huge pages.
 const BUFFER_BYTES: usize = 4 << 20;
+/// The first buffer is smaller, because many selections have few entries.
+const FIRST_BUFFER_BYTES: usize = 64 << 10;
+/// Fewer items are sorted on one thread.
+const PARALLEL_ITEMS_MIN: usize = 1 << 12;
 
 /// What is sorted in place of an entry: its current prefix, and its position in the buffers.
 #[derive(Clone, Copy)]
@@ -89,11 +93,14 @@ impl SortedEntries {
     /// Adds a copy of an entry, unsorted.
     pub(crate) fn push(&mut self, entry: EntryRef<'_>) -> io::Result<()> {
         let key = canonical(entry.id);
-        let id = if std::ptr::eq(&*key, entry.id) { &[] } else { entry.id };
+        let is_canonical = std::ptr::eq(&*key, entry.id);
+        let id = if is_canonical { &[] } else { entry.id };
         let size = HEADER + key.len() + id.len() + entry.value.len();
 
-        if self.buffers.last().is_none_or(|buffer| buffer.len() - self.used < size) {
-            let buffer = MmapMut::map_anon(size.max(if self.is_empty() { 64 << 10 } else { BUFFER_BYTES }))?;
+        let fits = self.buffers.last().is_some_and(|buffer| buffer.len() - self.used >= size);
+        if !fits {
+            let usual_bytes = if self.is_empty() { FIRST_BUFFER_BYTES } else { BUFFER_BYTES };
+            let buffer = MmapMut::map_anon(size.max(usual_bytes))?;
             // Without huge pages this only takes more page faults.
             #[cfg(not(miri))]
             let _ = buffer.advise(memmap2::Advice::HugePage);
@@ -126,7 +133,9 @@ impl SortedEntries {
             all.buffers.extend(part.buffers);
         }
 
-        let mut runs = vec![(&mut all.items[..], 0)];
+        // Each run comes with its depth, the number of leading bytes that its ids are known to share.
+        let first_depth = 0;
+        let mut runs = vec![(&mut all.items[..], first_depth)];
         while !runs.is_empty() {
             let ties = map_on_callers_pool(runs, threads, |(run, depth)| {
                 sort_run(&all.buffers, run, depth, threads)
@@ -169,7 +178,8 @@ fn sort_run<'a>(
     mut depth: usize,
     threads: usize,
 ) -> Vec<(&'a mut [SortItem], usize)> {
-    let key = |items: &[SortItem], number: usize, depth: usize| {
+    // The sort key of an item, without its first `depth` bytes.
+    let key_from = |items: &[SortItem], number: usize, depth: usize| {
         let packed = packed(buffers, items, number);
         &packed[HEADER + depth..HEADER + field(packed, KEY_LEN_FIELD)]
     };
@@ -178,9 +188,9 @@ fn sort_run<'a>(
     }
 
     // Skip the bytes that all ids of the run share.
-    let mut common = key(run, 0, depth);
+    let mut common = key_from(run, 0, depth);
     for number in 1..run.len() {
-        let key = key(run, number, depth);
+        let key = key_from(run, number, depth);
         if !key.starts_with(common) {
             common = &common[..common.iter().zip(key).take_while(|(a, b)| a == b).count()];
         }
@@ -190,22 +200,24 @@ fn sort_run<'a>(
     }
     depth += common.len();
 
+    // Give each item its next seven bytes, padded with zeros, and then the number of those bytes that are real. An id
+    // that ends here thus sorts before one that continues with zeros.
     for number in 0..run.len() {
-        let key = key(run, number, depth);
+        let key = key_from(run, number, depth);
         let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
         let bytes = key.first_chunk().copied().unwrap_or_else(padded);
-        run[number].prefix = u64::from_be_bytes(bytes) & !0xff | key.len().min(PREFIX) as u64;
+        run[number].prefix = (u64::from_be_bytes(bytes) & !0xff) | key.len().min(PREFIX) as u64;
     }
     sort_by_prefix(run, threads);
 
     depth += PREFIX;
     // Ids with the same full prefix are still tied. A few are compared directly, and more go to the next round.
     let mut ties = Vec::new();
-    for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| tie[0].prefix as u8 == PREFIX as u8)
-    {
+    let is_full_prefix = |item: &SortItem| item.prefix as u8 == PREFIX as u8;
+    for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| is_full_prefix(&tie[0])) {
         match tie.len() {
             1 => {}
-            2..8 => tie.sort_unstable_by_key(|item| key(&[*item], 0, depth)),
+            2..8 => tie.sort_unstable_by_key(|item| key_from(&[*item], 0, depth)),
             _ => ties.push((tie, depth)),
         }
     }
@@ -214,7 +226,7 @@ fn sort_run<'a>(
 
 /// Splits at medians until each thread has a part for the standard library's branchless sort.
 fn sort_by_prefix(items: &mut [SortItem], threads: usize) {
-    if threads == 1 || items.len() < 1 << 12 {
+    if threads == 1 || items.len() < PARALLEL_ITEMS_MIN {
         return items.sort_unstable_by_key(|item| item.prefix);
     }
     let (low, _, high) = items.select_nth_unstable_by_key(items.len() / 2, |item| item.prefix);
@@ -225,6 +237,7 @@ fn sort_by_prefix(items: &mut [SortItem], threads: usize) {
 #[inline(always)]
 fn packed<'a>(buffers: &'a [MmapMut], items: &[SortItem], number: usize) -> &'a [u8] {
     if let Some(next) = items.get(number + AHEAD) {
+        // A usual entry spans about three cache lines.
         (0..3).for_each(|line| prefetch_at(&buffers[next.buffer as usize], next.at as usize + 60 * line));
     }
     &buffers[items[number].buffer as usize][items[number].at as usize..]
