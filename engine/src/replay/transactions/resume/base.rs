@@ -87,21 +87,24 @@ fn resume_checkpoint(
     lenient: bool,
     pace: Pacer<'_>,
 ) {
-    let Some((log, path)) = job.listing.as_ref().and_then(|log| Some((log, checkpoints.path(log)?))) else {
-        return;
-    };
+    let Some(log) = job.listing.as_ref() else { return };
+    let Some(path) = checkpoints.path(log) else { return };
 
     let begun = Instant::now();
-    let image = match lenient {
-        true => Err(Mismatch::Unsuitable("a lenient load reads the whole log")),
-        false => Image::open(&*job.origin.storage(), &path, may_map),
+    let image = if lenient {
+        Err(Mismatch::Unsuitable("a lenient load reads the whole log"))
+    } else {
+        Image::open(&*job.origin.storage(), &path, may_map)
     };
     match image.and_then(|image| OpenCheckpoint::new(image, &*job.storage, log, pace)) {
         Ok(checkpoint) => {
             job.covered.base.end = checkpoint.end();
             job.covered.base.checkpoint = Some(Arc::new(checkpoint));
-            // A running broker may truncate a segment, and reading its mapping would then raise SIGBUS.
-            if may_map && matches!(job.origin, LogOrigin::Directory { log_dir, .. } if !log_dir.is_held()) {
+            // A running broker holds the directory's lock. It may truncate a segment, and reading a mapping of that
+            // segment would then raise SIGBUS. So map only the segments of a directory that is not locked.
+            let is_unlocked_directory =
+                matches!(job.origin, LogOrigin::Directory { log_dir, .. } if !log_dir.is_held());
+            if may_map && is_unlocked_directory {
                 job.covered.access = LogAccess::MayMap;
             }
         }
@@ -123,7 +126,8 @@ fn resume_checkpoint(
 /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
 fn resume_id_offsets(job: &mut PartitionJob<'_, Resumed>, saved_bytes_min: u64) {
     let (LogOrigin::Open(_), Some(log)) = (job.origin, &job.listing) else { return };
-    // `job.bytes()` is what is left to scan without the id offsets. They must leave `saved_bytes_min` less.
+    // `job.bytes()` is what the load must scan without the id offsets. With them, the tail that is left to scan must be
+    // smaller by at least `saved_bytes_min`.
     let Some(tail_bytes_max) = job.bytes().checked_sub(saved_bytes_min) else { return };
     let begun = Instant::now();
     match IdOffsets::open(&*job.storage, log) {

@@ -24,6 +24,7 @@ const RECORDS_PER_STEP: usize = 1024;
 /// A checkpoint that matched the log when it was opened.
 #[derive(Debug)]
 pub(crate) struct OpenCheckpoint {
+    /// The checkpoint's file.
     pub(crate) image: Image,
     /// Whether every covered byte of the log has been compared with the checkpoint's checksums.
     pub(crate) is_verified: AtomicBool,
@@ -46,7 +47,9 @@ impl OpenCheckpoint {
     pub(crate) fn end(&self) -> ScanStart {
         let header = &self.image.header;
         let mut stats = PartitionStats::default();
-        stats.counters().into_iter().zip(header.counters).for_each(|(counter, count)| *counter = count);
+        for (counter, count) in stats.counters().into_iter().zip(header.counters) {
+            *counter = count;
+        }
         ScanStart {
             segment: header.segments.len().saturating_sub(1),
             position: header.segments.last().map_or(0, |last| last.len),
@@ -81,7 +84,8 @@ pub(crate) fn write(
     pace: Pacer<'_>,
 ) -> Result<u64, Error> {
     let records = &layer.records;
-    let locations = layer.locate(&|_| true);
+    let in_any_state = |_| true;
+    let locations = layer.locate(&in_any_state);
     let log = &records.listing;
     let mut end = layer.end();
 
@@ -97,7 +101,7 @@ pub(crate) fn write(
         return Err(refuse("it has records of unknown versions; use a newer release of redrive"));
     }
 
-    // Add the newest record of each id.
+    // Add the newest record of each id. The reader visits them in the order of `locations`.
     let mut writer =
         ImageWriter::new(&locations).ok_or_else(|| refuse("it is too large; compact it first"))?;
     let mut unwritten = locations.iter().copied();

@@ -72,19 +72,24 @@ impl ChangedIds {
         let ids: Vec<_> = self.iter().collect();
         let mut candidates = image.candidates_of_all(top.cpu(), &ids)?;
         sort_by_location(&mut candidates);
-        // A record is a candidate more than once if an id repeats, or if tags collide.
+        // Each candidate is a location, and the index in `ids` of the id that led to it. A record is a candidate more
+        // than once if an id repeats, or if tags collide. So group the candidates by record, and read each record once.
         let by_record = || candidates.chunk_by(|(one, _), (other, _)| one == other);
-        let wanted: Vec<_> = by_record().map(|same| same[0].0).collect();
+        let location_of = |group: &[(IdLocation, usize)]| {
+            let (location, _) = group[0];
+            location
+        };
+        let wanted: Vec<_> = by_record().map(location_of).collect();
 
         let mut unread = by_record();
         let mut checked = Ok(());
         top.records.read(top.cpu(), &mut ReadCursor::scattered(access), &wanted, &mut |entry| {
-            let Some(same) = unread.next() else { return ControlFlow::Break(()) };
+            let Some(group) = unread.next() else { return ControlFlow::Break(()) };
             let found = canonical(entry.stored_id());
-            if same.iter().any(|(_, number)| *ids[*number] == *found) {
+            if group.iter().any(|(_, number)| *ids[*number] == *found) {
                 visit(entry);
             } else {
-                checked = check_collision(image, top, &found, same[0].0);
+                checked = check_collision(image, top, &found, location_of(group));
             }
             if checked.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
@@ -99,19 +104,26 @@ fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
     const LOW_BITS: u32 = 6;
     // A radix sort orders the batches three times as fast as comparisons do.
     if candidates.len() >= 1 << DIGIT_BITS {
-        let first = candidates[0].0.batch;
-        let different = candidates.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first));
+        // Sort only by the digits up to the highest bit in which any two positions differ.
+        let (first, _) = candidates[0];
+        let different =
+            candidates.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first.batch));
+        let significant_bits = u64::BITS - different.leading_zeros();
         let mut sorted = candidates.clone();
-        for shift in (LOW_BITS..u64::BITS - different.leading_zeros()).step_by(DIGIT_BITS as usize) {
+        for shift in (LOW_BITS..significant_bits).step_by(DIGIT_BITS as usize) {
             let digit = |location: &IdLocation| (location.batch >> shift) as usize % (1 << DIGIT_BITS);
-            let mut next = [0; 1 << DIGIT_BITS];
+            let mut next = [0_usize; 1 << DIGIT_BITS];
             let mut total = 0;
             candidates.iter().for_each(|(location, _)| next[digit(location)] += 1);
             // Turn the count of each digit into the index at which that digit starts.
-            next.iter_mut().for_each(|count| total += std::mem::replace(count, total));
-            for candidate in candidates.iter() {
-                let place = &mut next[digit(&candidate.0)];
-                sorted[*place] = *candidate;
+            for place in &mut next {
+                let count = *place;
+                *place = total;
+                total += count;
+            }
+            for &(location, number) in candidates.iter() {
+                let place = &mut next[digit(&location)];
+                sorted[*place] = (location, number);
                 *place += 1;
             }
             std::mem::swap(candidates, &mut sorted);

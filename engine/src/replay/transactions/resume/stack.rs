@@ -10,6 +10,9 @@
 //! - A query reads every id, which costs as much as a replay anyway.
 //! - A query finds that the checkpoint does not match the log.
 //! - A query needs counts, and the bottom is the id offsets, which have none.
+//!
+//! A state is *final* if the coordinator has nothing left to do in it. An id is *canonical* if its malformed UTF-8 is
+//! replaced. A layer *is resumed* if its range starts after the start of the log, which makes it an upper layer.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -52,8 +55,8 @@ pub(crate) struct Base {
     pub(crate) id_offsets: Option<Arc<IdOffsets>>,
     /// Why there is no checkpoint.
     pub(crate) rejected: Option<String>,
-    /// The layers of earlier loads, oldest first. If the first one starts with the log, it is the bottom. If not, they
-    /// are all above the checkpoint or the id offsets.
+    /// The layers of earlier loads, oldest first. If the first one covers the start of the log, it is the bottom. If
+    /// not, they are all above the checkpoint or the id offsets.
     pub(crate) layers: Vec<Arc<IdLayer>>,
     /// Where the load continues.
     pub(crate) end: ScanStart,
@@ -77,7 +80,9 @@ pub(crate) struct Stack {
     whole: OnceLock<Arc<IdLayer>>,
     /// Held during the replay for `whole`. It stores any corruption that the replay found, for later queries.
     replaying: Mutex<Option<Box<Corruption>>>,
+    /// The totals over all layers, once they are computed.
     summary: OnceLock<MapTotals>,
+    /// The limit in bytes for the replay and the lookups that a query may need.
     memory_budget: Option<u64>,
 }
 
@@ -90,20 +95,24 @@ impl Stack {
 
     /// The base for a later load of `log`, which must have had only appends since this map was loaded.
     ///
-    /// A layer is dropped, and so replayed again, unless it is more than twice as large as the log after it. The number
-    /// of layers thus stays logarithmic.
+    /// A layer is kept only if it is more than twice as large as the log after it. A smaller one is dropped, and the
+    /// later load replays its range again. The number of layers thus stays logarithmic.
     pub(crate) fn base_for(&self, log: &LogListing) -> Option<Base> {
-        let mut layers: Vec<_> = match self.whole.get() {
-            Some(whole) => vec![Arc::clone(whole)],
-            None if self.is_rejected() => return None,
-            None => self.layers().cloned().collect(),
+        let mut layers: Vec<_> = if let Some(whole) = self.whole.get() {
+            vec![Arc::clone(whole)]
+        } else if self.is_rejected() {
+            return None;
+        } else {
+            self.layers().cloned().collect()
         };
         let mut end = layers.last()?.end();
         // The log must still reach the point at which the newest layer ends.
-        log.segments.get(end.segment).filter(|segment| segment.len >= end.position)?;
+        if log.segments.get(end.segment)?.len < end.position {
+            return None;
+        }
 
-        // `remaining` from a layer's start is the layer plus the log after it, so a factor of 3 here means "at most
-        // twice as large".
+        // Drop the small layers, newest first. The bytes that remain from a layer's start are the layer plus the log
+        // after it. So a layer is at most twice as large as that log if the sum is at most three times as large.
         while let Some(last) = layers.pop_if(|last| last.start.remaining(log) <= 3 * end.remaining(log)) {
             end = last.start.clone();
         }
@@ -120,14 +129,21 @@ impl Stack {
         self.base.layers.iter().chain([&self.top])
     }
 
-    /// The checkpoint, if it is the bottom. It is not once any layer starts with the log.
-    fn checkpoint(&self) -> Option<&OpenCheckpoint> {
-        self.base.checkpoint.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
+    /// Whether no layer covers the start of the log, so that the bottom is a checkpoint or the id offsets.
+    fn is_bottom_a_file(&self) -> bool {
+        self.layers().all(|layer| layer.start.is_resumed())
     }
 
-    /// The id offsets, if they are the lowest layer.
+    /// The checkpoint, if it is the bottom.
+    fn checkpoint(&self) -> Option<&OpenCheckpoint> {
+        let checkpoint = self.base.checkpoint.as_deref()?;
+        self.is_bottom_a_file().then_some(checkpoint)
+    }
+
+    /// The id offsets, if they are the bottom.
     fn id_offsets(&self) -> Option<&IdOffsets> {
-        self.base.id_offsets.as_deref().filter(|_| self.layers().all(|layer| layer.start.is_resumed()))
+        let id_offsets = self.base.id_offsets.as_deref()?;
+        self.is_bottom_a_file().then_some(id_offsets)
     }
 
     pub(crate) fn began_with_id_offsets(&self) -> bool {
@@ -139,14 +155,16 @@ impl Stack {
         self.id_offsets().is_some() && self.whole.get().is_none()
     }
 
-    /// Whether the lowest layer is a file in which a mismatch was found.
+    /// Whether the bottom is a file in which a mismatch was found.
     fn is_rejected(&self) -> bool {
         self.checkpoint().is_some_and(|checkpoint| checkpoint.damage.is_found())
             || self.id_offsets().is_some_and(|id_offsets| id_offsets.damage.is_found())
     }
 
     pub(crate) fn status(&self) -> CheckpointStatus {
-        if let Some(id_offsets) = self.id_offsets().filter(|_| self.is_provisional()) {
+        if let Some(id_offsets) = self.id_offsets()
+            && self.is_provisional()
+        {
             return id_offsets.status();
         }
         let rejected = self.base.rejected.clone();
@@ -156,8 +174,9 @@ impl Stack {
 
     /// Memory use in bytes. A checkpoint is only in the page cache.
     pub(crate) fn bytes(&self) -> usize {
-        let whole = self.whole.get().filter(|_| self.top.start.is_resumed());
-        self.layers().chain(whole).map(|layer| layer.bytes()).sum()
+        // After a full scan, `whole` is the top layer itself, and must not be counted twice.
+        let replayed = if self.top.start.is_resumed() { self.whole.get() } else { None };
+        self.layers().chain(replayed).map(|layer| layer.bytes()).sum()
     }
 
     /// One layer for the whole log. Replays it on this thread if necessary.
@@ -166,10 +185,12 @@ impl Stack {
             return Ok(whole);
         }
         let mut corruption = self.replaying.lock();
-        match (self.whole.get(), &*corruption) {
-            (Some(whole), _) => return Ok(whole),
-            (None, Some(found)) => return Err(Error::Corrupt(found.clone())),
-            (None, None) => {}
+        // Another thread may have replayed the log while this one waited for the lock.
+        if let Some(whole) = self.whole.get() {
+            return Ok(whole);
+        }
+        if let Some(found) = &*corruption {
+            return Err(Error::Corrupt(found.clone()));
         }
 
         let replayed = self.replay(RecordReader::clone(&self.top.records), self.memory_budget);
@@ -178,6 +199,7 @@ impl Stack {
             self.reject(error);
         }
         let whole = Arc::new(replayed?);
+        // The replay has checked every byte that the checkpoint let the load skip.
         if let Some(checkpoint) = self.checkpoint() {
             checkpoint.is_verified.store(true, Ordering::Relaxed);
         }
@@ -188,9 +210,10 @@ impl Stack {
     pub(crate) fn reloaded(&self, records: RecordReader) -> Result<Self, Error> {
         // Use no memory budget. The budget has admitted these ids already. Refusing them now would leave the map with
         // the replaced files.
-        let layer = self.replay(records, None)?;
+        let no_budget = None;
+        let layer = self.replay(records, no_budget)?;
         layer.remember_unfinished();
-        // The checkpoint is kept only for its status: the new layer starts with the log.
+        // The new layer covers the whole log, so the checkpoint is kept only for its status.
         let base = Base { layers: Vec::new(), end: ScanStart::default(), ..self.base.clone() };
         Ok(Self::new(base, layer, self.memory_budget))
     }
@@ -223,16 +246,22 @@ impl Stack {
         let partition = &records.listing.topic_partition;
         if let Some(checkpoint) = self.checkpoint() {
             checkpoint.damage.record(Checkpoint::Index, partition, reason);
-        } else if let Some(id_offsets) = self.id_offsets()
-            && id_offsets.damage.record(Checkpoint::IdOffsets, partition, reason)
-        {
-            IdOffsets::discard(records);
+        } else if let Some(id_offsets) = self.id_offsets() {
+            let is_first_mismatch = id_offsets.damage.record(Checkpoint::IdOffsets, partition, reason);
+            if is_first_mismatch {
+                IdOffsets::discard(records);
+            }
         }
     }
 
+    /// Whether the layers answer queries: there is no layer for the whole log yet, and no mismatch was found.
+    fn uses_layers(&self) -> bool {
+        self.whole.get().is_none() && !self.is_rejected()
+    }
+
     /// Runs a query on the layers. `None` means that [`whole`](Self::whole) must answer it.
-    fn layered<T>(&self, query: impl FnOnce() -> Result<T, Mismatch>) -> Option<T> {
-        if self.whole.get().is_some() || self.is_rejected() {
+    fn try_on_layers<T>(&self, query: impl FnOnce() -> Result<T, Mismatch>) -> Option<T> {
+        if !self.uses_layers() {
             return None;
         }
         query().inspect_err(|mismatch| self.reject(mismatch)).ok()
@@ -240,10 +269,11 @@ impl Stack {
 
     /// Looks up a canonical id.
     pub(crate) fn get(&self, id: &[u8]) -> Result<Option<TransactionEntry>, Error> {
-        let cursors = &mut Default::default();
-        match self.layered(|| self.get_layered(id, cursors)) {
+        let mut upper_cursor = ReadCursor::default();
+        let mut bottom_cursor = ReadCursor::default();
+        match self.try_on_layers(|| self.get_layered(id, &mut upper_cursor, &mut bottom_cursor)) {
             Some(found) => Ok(found),
-            None => self.whole()?.get(id, &mut cursors[0]),
+            None => self.whole()?.get(id, &mut upper_cursor),
         }
     }
 
@@ -252,31 +282,33 @@ impl Stack {
     fn get_layered(
         &self,
         id: &[u8],
-        [tail, bottom]: &mut [ReadCursor; 2],
+        upper_cursor: &mut ReadCursor,
+        bottom_cursor: &mut ReadCursor,
     ) -> Result<Option<TransactionEntry>, Mismatch> {
         for layer in self.upper_layers() {
-            match layer.newest(id, tail)? {
+            match layer.newest(id, upper_cursor)? {
                 InLayer::Entry(entry) => return Ok(Some(entry)),
                 InLayer::Deleted => return Ok(None),
                 InLayer::Absent => {}
             }
         }
-        self.get_bottom(id, bottom)
+        self.get_bottom(id, bottom_cursor)
     }
 
     /// The oldest layer. It is the bottom unless a checkpoint or the id offsets are.
-    fn first(&self) -> &IdLayer {
+    fn oldest_layer(&self) -> &IdLayer {
         self.base.layers.first().unwrap_or(&self.top)
     }
 
-    /// Looks up an id in the layer or checkpoint that starts with the log.
+    /// Looks up an id in the bottom.
     fn get_bottom(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<Option<TransactionEntry>, Mismatch> {
         if let Some(id_offsets) = self.id_offsets() {
             return id_offsets.get(id, &self.top.records, cursor);
         }
         let Some(OpenCheckpoint { image, .. }) = self.checkpoint() else {
-            return Ok(self.first().get(id, cursor)?);
+            return Ok(self.oldest_layer().get(id, cursor)?);
         };
+        // A checkpoint stores no ids, so read each record whose hash matches, and compare its id.
         for location in image.candidates(self.top.cpu(), id)? {
             let entry = self.top.records.entry(self.top.cpu(), cursor, location)?;
             let found = canonical(entry.stored_id());
@@ -290,10 +322,11 @@ impl Stack {
 
     /// The entries in some non-final states, in log order; `None` if [`whole`](Self::whole) must find them.
     pub(crate) fn unfinished(&self, states: &[TransactionState]) -> Option<UnfinishedEntries> {
-        self.layered(|| {
-            let stored = self.checkpoint().map(|checkpoint| checkpoint.image.stored(states)).transpose()?;
-            let mut found =
-                UnfinishedEntries { stored: stored.unwrap_or_default(), ..UnfinishedEntries::default() };
+        self.try_on_layers(|| {
+            let mut found = UnfinishedEntries::default();
+            if let Some(checkpoint) = self.checkpoint() {
+                found.stored = checkpoint.image.stored(states)?;
+            }
             let cursor = &mut ReadCursor::default();
             if let Some(id_offsets) = self.id_offsets() {
                 found.entries = id_offsets.unfinished(states, &self.top.records, cursor)?.into_iter();
@@ -317,13 +350,13 @@ impl Stack {
         })
     }
 
-    /// The totals of the layer or checkpoint that starts with the log.
+    /// The totals of the bottom.
     pub(crate) fn bottom_summary(&self) -> MapTotals {
         match self.checkpoint().map(|checkpoint| &checkpoint.image.header) {
             Some(header) => {
                 MapTotals { counts: StateCounts(header.ids), live_bytes: Some(header.live_bytes) }
             }
-            None => MapTotals { counts: self.first().counts, live_bytes: None },
+            None => MapTotals { counts: self.oldest_layer().counts, live_bytes: None },
         }
     }
 
@@ -331,25 +364,31 @@ impl Stack {
     /// lookups would exceed the memory budget.
     pub(crate) fn summary(&self, access: LogAccess) -> Result<MapTotals, Error> {
         // Reuse the earlier result while the layers still answer queries.
-        if let Some(summary) =
-            self.summary.get().filter(|_| self.whole.get().is_none() && !self.is_rejected())
+        if let Some(summary) = self.summary.get()
+            && self.uses_layers()
         {
             return Ok(*summary);
         }
 
-        // Lookups need a bottom that has totals, and must be few enough to beat a replay and to fit the budget.
-        let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
-        let faster_up_to = self.top.stats.records / RECORDS_PER_LOOKUP;
-        let fitting = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
-        let has_totals = self.id_offsets().is_none();
-        let looks_up = has_totals && lookups <= FREE_LOOKUPS.get().max(faster_up_to.min(fitting));
-        match looks_up.then(|| self.layered(|| self.layered_summary(access))).flatten() {
-            Some(summary) => Ok(*self.summary.get_or_init(|| summary)),
-            None => Ok(MapTotals { counts: self.whole()?.counts, live_bytes: None }),
+        if self.can_count_by_lookups()
+            && let Some(summary) = self.try_on_layers(|| self.layered_summary(access))
+        {
+            return Ok(*self.summary.get_or_init(|| summary));
         }
+        Ok(MapTotals { counts: self.whole()?.counts, live_bytes: None })
     }
 
-    /// The layers that do not start with the log, newest first.
+    /// Whether the totals should come from looking up each id of the upper layers in the bottom. The bottom must have
+    /// totals, and the lookups must be few enough to be faster than a replay and to fit the memory budget.
+    fn can_count_by_lookups(&self) -> bool {
+        let lookups = self.upper_layers().map(|layer| layer.index.len() as u64).sum::<u64>();
+        let max_by_time = self.top.stats.records / RECORDS_PER_LOOKUP;
+        let max_by_memory = self.memory_budget.map_or(u64::MAX, |bytes| bytes / BYTES_PER_LOOKUP);
+        let has_totals = self.id_offsets().is_none();
+        has_totals && lookups <= FREE_LOOKUPS.get().max(max_by_time.min(max_by_memory))
+    }
+
+    /// The layers above the bottom, newest first.
     fn upper_layers(&self) -> impl Iterator<Item = &Arc<IdLayer>> {
         self.layers().rev().take_while(|layer| layer.start.is_resumed())
     }
@@ -358,25 +397,26 @@ impl Stack {
     fn layered_summary(&self, access: LogAccess) -> Result<MapTotals, Mismatch> {
         let mut summary = self.bottom_summary();
         let mut changed = ChangedIds::default();
+        // From the top down, count each entry unless a newer layer has changed its id.
         for layer in self.upper_layers() {
-            let mut own = ChangedIds::default();
+            let mut changed_here = ChangedIds::default();
             let newer: HashSet<&[u8]> = changed.iter().collect();
             layer.for_each(&TransactionState::ALL, &mut |entry| {
                 let id = canonical(entry.stored_id());
                 if !newer.contains(&*id) {
-                    summary.add(entry, 1);
-                    own.push(&id);
+                    summary.add(entry);
+                    changed_here.push(&id);
                 }
                 ControlFlow::Continue(())
             })?;
-            layer.deleted_ids(&mut |id| own.push(id))?;
-            changed.append(own);
+            layer.deleted_ids(&mut |id| changed_here.push(id))?;
+            changed.append(changed_here);
         }
 
-        let subtract = &mut |entry: EntryRef<'_>| summary.add(entry, -1);
+        let subtract = &mut |entry: EntryRef<'_>| summary.subtract(entry);
         match self.checkpoint() {
             Some(checkpoint) => changed.find_in_checkpoint(&checkpoint.image, &self.top, access, subtract)?,
-            None => changed.find_in_layer(self.first(), subtract)?,
+            None => changed.find_in_layer(self.oldest_layer(), subtract)?,
         }
         Ok(summary)
     }
@@ -385,6 +425,7 @@ impl Stack {
     /// corrupt.
     pub(crate) fn verify(&self, pace: Pacer<'_>) -> Result<(), Error> {
         let Some(checkpoint) = self.checkpoint() else {
+            // The id offsets have no checksums of all covered bytes, so only a replay can check those.
             return if self.is_provisional() { self.whole().map(drop) } else { Ok(()) };
         };
 
@@ -392,11 +433,11 @@ impl Stack {
         let image = &checkpoint.image;
         let files = records.files();
         let mut segments = image.header.segments.iter().zip(&records.listing.segments);
-        let checked =
-            image.verify(pace).and_then(|()| match checkpoint.is_verified.load(Ordering::Relaxed) {
-                true => Ok(()),
-                false => segments.try_for_each(|(covered, info)| covered.check_content(&*files, info, pace)),
-            });
+        // Check the checkpoint's own file. Then check the covered segments, unless they were compared already.
+        let mut checked = image.verify(pace);
+        if checked.is_ok() && !checkpoint.is_verified.load(Ordering::Relaxed) {
+            checked = segments.try_for_each(|(covered, info)| covered.check_content(&*files, info, pace));
+        }
 
         match checked {
             Ok(()) => checkpoint.is_verified.store(true, Ordering::Relaxed),
@@ -411,8 +452,11 @@ impl Stack {
 /// a time, or from a list that combines all layers.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedEntries {
+    /// The checkpoint's records.
     stored: StoredRecords,
+    /// The index of the next record in `stored`.
     next: usize,
+    /// The list that combines the layers.
     entries: std::vec::IntoIter<TransactionEntry>,
 }
 
@@ -430,8 +474,16 @@ impl Iterator for UnfinishedEntries {
 }
 
 impl MapTotals {
-    /// Adds an entry to the totals, or subtracts it if `sign` is −1.
-    fn add(&mut self, entry: EntryRef<'_>, sign: i64) {
+    fn add(&mut self, entry: EntryRef<'_>) {
+        self.change(entry, 1);
+    }
+
+    fn subtract(&mut self, entry: EntryRef<'_>) {
+        self.change(entry, -1);
+    }
+
+    /// Adds an entry to the totals if `sign` is 1, and subtracts it if `sign` is −1.
+    fn change(&mut self, entry: EntryRef<'_>, sign: i64) {
         let count = &mut self.counts.0[entry.state() as usize];
         *count = count.saturating_add_signed(sign);
         let bytes = sign * i64::from(entry.stored_bytes());

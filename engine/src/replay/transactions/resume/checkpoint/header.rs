@@ -24,6 +24,13 @@ pub(crate) fn is_final(state: TransactionState) -> bool {
     matches!(state, Empty | CompleteCommit | CompleteAbort | Dead)
 }
 
+/// The length and checksum of a *section*, the part of the file with copies of the records in one state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct IndexSection {
+    pub(super) len: u64,
+    pub(super) crc: u32,
+}
+
 /// The contents of the header: the range of the log that the checkpoint covers, and the sizes of the file's parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IndexHeader {
@@ -32,14 +39,14 @@ pub(crate) struct IndexHeader {
     pub(crate) end_offset: Offset,
     /// The offset after the last batch. It is below `end_offset` if a gap precedes an empty last segment.
     pub(crate) last_batch_end: Option<Offset>,
+    /// The total size of each id's newest record.
     pub(crate) live_bytes: u64,
     /// Replay's statistics of the covered part.
     pub(crate) counters: [u64; 8],
     /// The number of ids in each state, by state code.
     pub(crate) ids: [u64; 8],
-    /// The length and CRC of each *section*, by state code. A section has copies of the records in that state, and is
-    /// empty for a final state.
-    pub(super) sections: [(u64, u32); 8],
+    /// The sections, by state code. The section of a final state is empty.
+    pub(super) sections: [IndexSection; 8],
     pub(crate) segments: Vec<CoveredSegment>,
 }
 
@@ -55,7 +62,7 @@ impl IndexHeader {
         }
         body.put_u64(self.live_bytes);
         self.counters.into_iter().for_each(|count| body.put_u64(count));
-        for (ids, (len, crc)) in self.ids.into_iter().zip(self.sections) {
+        for (ids, IndexSection { len, crc }) in self.ids.into_iter().zip(self.sections) {
             body.put_u64(ids);
             body.put_u64(len);
             body.put_u32(crc);
@@ -85,19 +92,22 @@ impl IndexHeader {
         }
         for (ids, section) in header.ids.iter_mut().zip(&mut header.sections) {
             *ids = count(body)?;
-            *section = (count(body)?, body.try_get_u32()?);
+            *section = IndexSection { len: count(body)?, crc: body.try_get_u32()? };
         }
         while !body.is_empty() {
             header.segments.push(CoveredSegment::parse(body)?);
         }
 
-        let last = header.segments.last();
+        // A last segment that starts before the end offset must have data, which leads up to that offset.
         let end = header.end_offset;
-        // Each id needs a slot of 8 bytes. The last segment must start at the end offset, or start before it and have
-        // data.
+        let reaches_end = match header.segments.last() {
+            Some(last) => last.base_offset == end || (last.base_offset < end && last.len > 0),
+            None => true,
+        };
+        // Each id needs a slot of 8 bytes.
         let is_valid = header.layout.is_valid()
             && header.ids.iter().sum::<u64>() <= header.layout.bytes() / 8
-            && last.is_none_or(|last| last.base_offset == end || last.base_offset < end && last.len > 0);
+            && reaches_end;
         if is_valid { Ok(header) } else { Err(Mismatch::Corrupt("the header is inconsistent")) }
     }
 }

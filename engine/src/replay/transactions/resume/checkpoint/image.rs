@@ -1,7 +1,7 @@
 //! An open index checkpoint, called its *image*, which is queried in place without being loaded.
 //!
-//! A lookup searches the file's hash table for the locations of records in the log. The records of unfinished
-//! transactions are also copied into the file, in one section for each state, in this format:
+//! A lookup searches the *blocks* of the file's hash table for the locations of records in the log. The records of
+//! unfinished transactions are also copied into the file, in one *section* for each state, in this format:
 //!
 //! ```text
 //! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value
@@ -27,6 +27,8 @@ use crate::types::Offset;
 
 /// How many lookups ahead a block is prefetched.
 const PREFETCHED_BLOCKS: usize = 4;
+/// The number of blocks that `verify` checks between two calls of `pace`.
+const BLOCKS_PER_STEP: u32 = 256;
 
 /// A copy of a record in a non-final state. It saves a new coordinator a random read of the log.
 #[derive(Clone, Copy, Debug)]
@@ -50,9 +52,14 @@ impl<'a> StoredRecord<'a> {
     fn parse(rest: &mut &'a [u8]) -> Result<Self, Mismatch> {
         let offset = Offset(rest.try_get_i64()?);
         let stored_bytes = rest.try_get_u32()?;
-        let [id, value] = [rest.try_get_u32()?, rest.try_get_u32()?]
-            .map(|len| rest.split_off(..len as usize).ok_or(Mismatch::Corrupt("a record is truncated")));
-        Ok(Self { offset, stored_bytes, id: id?, value: value? })
+        let id_len = rest.try_get_u32()?;
+        let value_len = rest.try_get_u32()?;
+        let id = rest.split_off(..id_len as usize);
+        let value = rest.split_off(..value_len as usize);
+        match (id, value) {
+            (Some(id), Some(value)) => Ok(Self { offset, stored_bytes, id, value }),
+            _ => Err(Mismatch::Corrupt("a record is truncated")),
+        }
     }
 }
 
@@ -60,13 +67,21 @@ impl<'a> StoredRecord<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct StoredRecords {
     bytes: Vec<u8>,
-    /// The offset and state of each record, and its position in `bytes`, in log order.
-    records: Vec<(Offset, TransactionState, usize)>,
+    /// In log order.
+    records: Vec<StoredPosition>,
+}
+
+/// A record in `StoredRecords::bytes`, which starts at `at`.
+#[derive(Debug)]
+struct StoredPosition {
+    offset: Offset,
+    state: TransactionState,
+    at: usize,
 }
 
 impl StoredRecords {
     pub(crate) fn get(&self, number: usize) -> Option<(TransactionState, StoredRecord<'_>)> {
-        let &(_, state, at) = self.records.get(number)?;
+        let &StoredPosition { state, at, .. } = self.records.get(number)?;
         Some((state, StoredRecord::parse(&mut &self.bytes[at..]).ok()?))
     }
 }
@@ -80,6 +95,7 @@ pub(crate) struct Image {
     lookup_mapping: OnceLock<Option<Region>>,
     /// A second mapping, with read-ahead, for work that needs much of the table.
     scan_mapping: OnceLock<Option<Region>>,
+    /// The positions in the file of the first section and of the table.
     sections_at: u64,
     table_at: u64,
 }
@@ -88,7 +104,7 @@ impl Image {
     pub(crate) fn open(storage: &dyn Storage, path: &Path, may_map: bool) -> Result<Self, Mismatch> {
         let HeaderBytes { file, body, end: sections_at } = Checkpoint::Index.open(storage, path)?;
         let header = IndexHeader::parse(&body)?;
-        let sections: u64 = header.sections.iter().map(|(len, _)| len).sum();
+        let sections: u64 = header.sections.iter().map(|section| section.len).sum();
         let table_at = (sections_at + sections).next_multiple_of(BLOCK_LEN as u64);
         let mapping = || if may_map { OnceLock::new() } else { OnceLock::from(None) };
         let image =
@@ -140,20 +156,25 @@ impl Image {
         };
 
         // The sections are in the order of their states. One read covers all from the first wanted to the last.
-        let start = |number: usize| self.header.sections[..number].iter().map(|(len, _)| len).sum::<u64>();
-        let bytes = read(&*self.file, self.sections_at + start(first), start(last + 1) - start(first))?;
+        let start =
+            |number: usize| self.header.sections[..number].iter().map(|section| section.len).sum::<u64>();
+        let read_from = start(first);
+        let bytes = read(&*self.file, self.sections_at + read_from, start(last + 1) - read_from)?;
 
         let mut records = Vec::new();
         for &state in states {
+            let number = state as usize;
             // The range of this state's section in `bytes`.
-            let [at, end] = [0, 1].map(|next| (start(state as usize + next) - start(first)) as usize);
-            let mut rest = checked(&bytes[at..end], self.header.sections[state as usize].1)?;
+            let begin = (start(number) - read_from) as usize;
+            let end = (start(number + 1) - read_from) as usize;
+            let mut rest = checked(&bytes[begin..end], self.header.sections[number].crc)?;
             while !rest.is_empty() {
                 let at = end - rest.len();
-                records.push((StoredRecord::parse(&mut rest)?.offset, state, at));
+                let offset = StoredRecord::parse(&mut rest)?.offset;
+                records.push(StoredPosition { offset, state, at });
             }
         }
-        records.sort_by_key(|(offset, ..)| *offset);
+        records.sort_by_key(|record| record.offset);
         Ok(StoredRecords { bytes, records })
     }
 
@@ -166,7 +187,8 @@ impl Image {
                 Some(mapping) => _ = self.header.layout.slots(number, self.block_in(mapping, number)?)?,
                 None => _ = self.header.layout.slots(number, &self.read_block(number)?)?,
             }
-            if number % 256 == 255 && pace(256 * BLOCK_LEN as u64).is_break() {
+            let ends_step = number % BLOCKS_PER_STEP == BLOCKS_PER_STEP - 1;
+            if ends_step && pace(u64::from(BLOCKS_PER_STEP) * BLOCK_LEN as u64).is_break() {
                 return Err(Error::Cancelled.into());
             }
         }
@@ -175,6 +197,7 @@ impl Image {
 
     /// The mapping for `lookups` consecutive lookups: with read-ahead if they touch much of the table.
     fn mapping_for(&self, lookups: usize) -> Option<&[u8]> {
+        // Reading the whole table is faster once the seeks of the lookups would cost more than its transfer.
         if lookups > 1 && lookups as u64 * BYTES_PER_SEEK > self.header.layout.bytes() {
             return self.scan_mapping();
         }

@@ -91,6 +91,7 @@ impl Layout {
         let mut hasher = std::hash::SipHasher::new_with_keys(self.key[0], self.key[1]);
         hasher.write(id);
         let hash = hasher.finish();
+        // Scale the low 32 bits of the hash to the number of blocks.
         let home = ((u64::from(hash as u32) * u64::from(self.blocks)) >> 32) as u32;
         BlockProbe { tag: hash >> self.tag_shift(), home }
     }
@@ -131,9 +132,11 @@ impl Layout {
 
     /// Checks a block and returns its used slots.
     pub(super) fn slots<'b>(&self, number: u32, block: &'b SlotBlock) -> Result<&'b [[u8; 8]], Mismatch> {
-        let used = block.as_chunks().0[..SLOTS].get(..usize::from(block[USED_AT]));
-        used.filter(|_| block[CHECKSUM_AT..] == self.checksum(number, block))
-            .ok_or(Mismatch::Corrupt("a table block has a wrong checksum"))
+        let slots = &block.as_chunks().0[..SLOTS];
+        match slots.get(..usize::from(block[USED_AT])) {
+            Some(used) if block[CHECKSUM_AT..] == self.checksum(number, block) => Ok(used),
+            _ => Err(Mismatch::Corrupt("a table block has a wrong checksum")),
+        }
     }
 
     /// Visits the records whose tag matches: usually none or one.
@@ -149,10 +152,11 @@ impl Layout {
         for number in self.blocks_from(probe.home) {
             let block = read(number)?;
             let slots = self.slots(number, block.borrow())?;
-            let mut alike = self.alike(cpu, block.borrow(), probe.tag);
-            // Once no bit is left, the index is 64, which is past the slots and ends the loop.
-            while let Some(slot) = slots.get(alike.trailing_zeros() as usize) {
-                alike &= alike - 1;
+            let mut likely = self.likely_slots(cpu, block.borrow(), probe.tag);
+            // Take and clear the lowest bit. Once no bit is left, the index is 64, which is past the slots and ends the
+            // loop.
+            while let Some(slot) = slots.get(likely.trailing_zeros() as usize) {
+                likely &= likely - 1;
                 let slot = u64::from_be_bytes(*slot);
                 if slot >> self.tag_shift() == probe.tag {
                     visit(IdLocation {
@@ -176,18 +180,21 @@ impl Layout {
     /// unpredictable slot.
     #[inline(always)]
     #[expect(clippy::little_endian_bytes, reason = "bytes that are only masked and compared")]
-    fn alike(&self, cpu: impl Cpu, block: &SlotBlock, tag: u64) -> u64 {
+    fn likely_slots(&self, cpu: impl Cpu, block: &SlotBlock, tag: u64) -> u64 {
         // Slots are big-endian and are loaded as little-endian, so a slot's first four bytes become the low half.
         let first_bytes = |slot: u64| slot.swap_bytes() as u32;
         let mask = first_bytes(u64::MAX << self.tag_shift());
         let value = first_bytes(tag << self.tag_shift());
-        let mut alike = 0;
-        for (number, line) in block.as_chunks::<8>().0.as_chunks::<8>().0.iter().enumerate() {
+        let mut likely = 0;
+        // Compare one cache line of eight words at a time.
+        let (all_words, _) = block.as_chunks::<8>();
+        let (lines, _) = all_words.as_chunks::<8>();
+        for (number, line) in lines.iter().enumerate() {
             let words = std::array::from_fn(|word| u64::from_le_bytes(line[word]));
             let (equal, _) = cpu.probe(&words, mask, value);
-            alike |= u64::from(equal) << (8 * number);
+            likely |= u64::from(equal) << (8 * number);
         }
-        alike
+        likely
     }
 }
 

@@ -1,7 +1,7 @@
 //! Builds an index checkpoint in memory: its header, the copies of unfinished transactions' records, and its hash
 //! table.
 
-use super::header::{IndexHeader, is_final};
+use super::header::{IndexHeader, IndexSection, is_final};
 use super::image::StoredRecord;
 use super::table::{BLOCK_LEN, IdLocation, Layout, SlotBlock};
 use crate::machine::crc::crc32c;
@@ -40,7 +40,9 @@ impl ImageWriter {
     /// Returns the bytes of the file.
     pub(crate) fn finish(self) -> Vec<u8> {
         let Self { mut header, sections, mut table } = self;
-        header.sections = sections.each_ref().map(|section| (section.len() as u64, crc32c(section)));
+        header.sections = sections
+            .each_ref()
+            .map(|section| IndexSection { len: section.len() as u64, crc: crc32c(section) });
         header.layout.seal(&mut table);
 
         let mut file = header.encode();

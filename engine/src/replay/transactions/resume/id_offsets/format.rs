@@ -29,6 +29,7 @@ use crate::io::{Region, Storage};
 use crate::scan::checkpoint::CoveredSegment;
 use crate::types::Offset;
 
+/// The size of each field of an entry: the hash and the offset.
 const FIELD_BYTES: usize = 6;
 pub(super) const ENTRY_BYTES: usize = 2 * FIELD_BYTES;
 /// An entry can hold the offsets below this.
@@ -112,7 +113,9 @@ impl Summary for FirstHash {
 /// The entries for a range of the log.
 #[derive(Clone, Debug)]
 pub(super) struct IdOffsetRun {
+    /// The number of entries.
     pub(super) entries: u64,
+    /// The encoded root of the run's tree.
     root: Vec<u8>,
 }
 
@@ -148,7 +151,7 @@ pub(super) struct IdOffsetsHeader {
     /// The identity of the segment with the last covered batch, which ties the file to its log.
     pub(super) anchor: CoveredSegment,
     pub(super) runs: Vec<IdOffsetRun>,
-    /// The canonical ids in non-final states, with the offsets of their records.
+    /// The ids of unfinished transactions, with the offsets of their records. Malformed UTF-8 in an id is replaced.
     pub(super) unfinished: BTreeMap<Vec<u8>, Offset>,
 }
 
@@ -202,7 +205,9 @@ fn take_sized(body: &mut &[u8]) -> Result<Vec<u8>, Mismatch> {
 pub(super) struct Opened {
     pub(super) key: HashKey,
     pub(super) header: IdOffsetsHeader,
+    /// The lengths that tell the next update where to append.
     pub(super) file: Updatable,
+    /// The reader of the trees' blocks.
     pub(super) source: BlockSource,
 }
 

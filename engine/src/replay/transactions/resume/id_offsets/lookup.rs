@@ -33,7 +33,9 @@ pub(crate) struct IdOffsets {
     /// The root of each run.
     runs: Vec<Blocks<IdOffsetLeaf>>,
     source: BlockSource,
+    /// The size of the part of the log that the file covers.
     covered_bytes: u64,
+    /// The first mismatch that a query found, after which the file is no longer used.
     pub(crate) damage: Damage,
 }
 
@@ -80,7 +82,7 @@ impl IdOffsets {
         }
     }
 
-    /// Looks up an id that has no record after the file's end. `records` must have pinned its segments.
+    /// Looks up an id that has no record after the file's end. `records` must have its segments pinned (held open).
     pub(in crate::replay) fn get(
         &self,
         id: &[u8],
@@ -142,8 +144,8 @@ fn entry_at(
     cursor: &mut ReadCursor,
 ) -> Result<Option<TransactionEntry>, Mismatch> {
     let segments = records.pinned();
-    let number = segments.partition_point(|segment| segment.base_offset() <= offset).checked_sub(1);
-    let number = number.ok_or(NO_RECORD)?;
+    let segments_up_to_offset = segments.partition_point(|segment| segment.base_offset() <= offset);
+    let number = segments_up_to_offset.checked_sub(1).ok_or(NO_RECORD)?;
     let position = position_of(offset, &segments[number])?;
 
     let mut found = Err(NO_RECORD);

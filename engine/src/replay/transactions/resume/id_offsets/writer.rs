@@ -41,8 +41,16 @@ pub(crate) struct IdOffsetsWriter {
     header: IdOffsetsHeader,
     /// A version of the log that has all covered records.
     version: LogVersion,
-    /// The file on disk, and the anchor that ties it to the log. It is `None` until a file is opened or written.
-    stored: Option<(Updatable, Anchor)>,
+    /// `None` until a file is opened or written.
+    stored: Option<StoredIdOffsets>,
+}
+
+/// The file on disk.
+#[derive(Debug)]
+struct StoredIdOffsets {
+    /// The lengths that tell the next step where to append.
+    file: Updatable,
+    anchor: Anchor,
 }
 
 impl IdOffsetsWriter {
@@ -57,7 +65,7 @@ impl IdOffsetsWriter {
         });
         Ok(match opened {
             Ok((Opened { key, header, file, .. }, anchor)) => {
-                Self { key, header, version, stored: Some((file, anchor)) }
+                Self { key, header, version, stored: Some(StoredIdOffsets { file, anchor }) }
             }
             Err(reason) => {
                 tracing::debug!(partition = %log.topic_partition(), %reason, "starting new id offsets");
@@ -81,11 +89,11 @@ impl IdOffsetsWriter {
     }
 
     pub(crate) fn anchor(&self) -> Option<&Anchor> {
-        self.stored.as_ref().map(|(_, anchor)| anchor)
+        self.stored.as_ref().map(|stored| &stored.anchor)
     }
 
     /// The number of entries in the oldest run, which is a lower bound for the ids in the file. It includes deleted
-    /// ids, because merging keeps them. They are dropped only when the file is built from the log again.
+    /// ids, because merging keeps their entries. Those are dropped only when the file is built from the log again.
     pub(crate) fn oldest_run_entries(&self) -> u64 {
         self.header.runs.first().map_or(0, |run| run.entries)
     }
@@ -116,12 +124,18 @@ impl IdOffsetsWriter {
             return Ok(Some(self));
         }
 
-        let anchor = Anchor::new(log, self.header.end_offset, self.anchor(), pace)?;
+        let Some(anchor) = Anchor::new(log, self.header.end_offset, self.anchor(), pace)? else {
+            return Ok(None);
+        };
         // Check the log only after reading the anchor. A truncation since the entries were read could have put other
         // records at their offsets, and the anchor would then describe those.
-        let Some(anchor) = anchor.filter(|_| self.is_valid(log)) else { return Ok(None) };
+        if !self.is_valid(log) {
+            return Ok(None);
+        }
+
         self.header.anchor = anchor.covered;
-        Ok(self.write(log, entries, pace)?.map(|file| Self { stored: Some((file, anchor)), ..self }))
+        let Some(file) = self.write(log, entries, pace)? else { return Ok(None) };
+        Ok(Some(Self { stored: Some(StoredIdOffsets { file, anchor }), ..self }))
     }
 
     /// Reads whole batches, starting at the file's end offset, and advances the header past them. Returns `None` if a
@@ -142,8 +156,9 @@ impl IdOffsetsWriter {
 
         for segment in &view.pinned_segments()[view.segment_number(from)..] {
             segment.visit_from(from, |found| {
+                // A step may exceed its size until it has an entry, because a step without entries makes no progress.
                 is_done = found.frame.last_offset() >= until
-                    || bytes >= STEP_BYTES_MAX.get() && !entries.is_empty();
+                    || (bytes >= STEP_BYTES_MAX.get() && !entries.is_empty());
                 if !is_done {
                     is_intact =
                         self.add_batch(&found.frame, &mut decompressor, &view.limits, &mut entries).is_some();
@@ -162,7 +177,8 @@ impl IdOffsetsWriter {
         Ok(is_intact.then_some(entries))
     }
 
-    /// Adds an entry for each record of a batch, and updates the header's end and its unfinished ids.
+    /// Adds an entry for each record of a batch, and updates the header's end and its unfinished ids. Returns `None` if
+    /// the batch is damaged or of an old format, or if it overlaps what the file covers.
     fn add_batch(
         &mut self,
         frame: &Frame<'_>,
@@ -172,9 +188,10 @@ impl IdOffsetsWriter {
     ) -> Option<()> {
         let IdOffsetsHeader { log_start_offset, end_offset, unfinished, .. } = &mut self.header;
         let Frame::Batch(batch) = frame else { return None };
-        // A batch must not overlap what the file covers. The exception is the first batch, which may begin below the
-        // log start offset. A replay applies that whole batch too.
-        if batch.base_offset() < *end_offset && *end_offset > *log_start_offset {
+        // Only the file's first batch may begin below the end offset, which is then the log start offset. A replay
+        // applies that whole batch too.
+        let is_first_batch = *end_offset <= *log_start_offset;
+        if batch.base_offset() < *end_offset && !is_first_batch {
             return None;
         }
 
@@ -184,7 +201,11 @@ impl IdOffsetsWriter {
             let id = canonical(id_of(&record)?);
             entries.push(IdOffset { hash: self.key.hash(&id), offset: record.offset });
             // A tombstone or a final state ends the id's transaction.
-            if record.value.and_then(state_of).is_none_or(is_final) {
+            let is_finished = match record.value.and_then(state_of) {
+                Some(state) => is_final(state),
+                None => true,
+            };
+            if is_finished {
                 unfinished.remove(&*id);
             } else if let Some(offset) = unfinished.get_mut(&*id) {
                 *offset = record.offset;
@@ -207,9 +228,12 @@ impl IdOffsetsWriter {
         let storage = log.storage();
         let path = Checkpoint::IdOffsets.path_in(&log.directory());
         let failed = |error| Error::io("write", &path)(error);
-        let Some((mut file, _)) = self.stored else { return self.replace(log, &entries, pace).map(Some) };
+        let Some(StoredIdOffsets { mut file, .. }) = self.stored else {
+            return self.replace(log, &entries, pace).map(Some);
+        };
         let Some(open) = file.open(&*storage, &path).map_err(failed)? else { return Ok(None) };
 
+        // Decide how many of the oldest runs are kept as they are. The others are merged into the new run.
         let stored_entries: u64 = self.header.runs.iter().map(|run| run.entries).sum();
         let live_bytes = stored_entries * ENTRY_BYTES as u64;
         let is_mostly_dead = file.len > 2 * live_bytes + DEAD_BYTES_MIN.get();
@@ -218,9 +242,9 @@ impl IdOffsetsWriter {
         if !merged.is_empty() {
             let source = storage.open(&path).and_then(|read| BlockSource::of_file(read, file.start));
             let source = source.map_err(failed)?;
-            if let Err(reason) =
-                merged.iter().try_for_each(|run| collect(run.blocks()?, &source, &mut entries, pace))
-            {
+            let collected =
+                merged.iter().try_for_each(|run| collect_entries(run.blocks()?, &source, &mut entries, pace));
+            if let Err(reason) = collected {
                 if matches!(reason, Mismatch::Log(Error::Cancelled)) {
                     return Err(Error::Cancelled);
                 }
@@ -231,6 +255,7 @@ impl IdOffsetsWriter {
             tracing::debug!(partition = %log.topic_partition(), kept, "merged runs of the id offsets");
         }
 
+        // If no old run is kept, all of the old file is dead bytes.
         if kept == 0 {
             return self.replace(log, &entries, pace).map(Some);
         }
@@ -265,14 +290,17 @@ pub(crate) fn remove_id_offsets(log: &Log) -> Result<(), Error> {
     Checkpoint::IdOffsets.discard(&*log.storage(), &log.directory())
 }
 
-/// The number of runs that stay as they are when one with `new_entries` is added.
+/// The number of runs that stay as they are when one with `new_entries` is added. The first run that is too small next
+/// to the entries after it is merged, and so are all later runs.
 fn unmerged_runs(runs: &[IdOffsetRun], new_entries: u64) -> usize {
     let mut later_entries = new_entries + runs.iter().map(|run| run.entries).sum::<u64>();
-    let is_large_enough = |run: &&IdOffsetRun| {
+    for (number, run) in runs.iter().enumerate() {
         later_entries -= run.entries;
-        run.entries.saturating_mul(MERGE_FACTOR.get()) > later_entries
-    };
-    runs.iter().take_while(is_large_enough).count()
+        if run.entries.saturating_mul(MERGE_FACTOR.get()) <= later_entries {
+            return number;
+        }
+    }
+    runs.len()
 }
 
 /// Sorts entries, and keeps the last one of each hash.
@@ -289,7 +317,7 @@ fn keep_newest(entries: &mut Vec<IdOffset>) {
 }
 
 /// Appends all entries of the subtrees `blocks` to `entries`, and frees each block once it is read.
-fn collect(
+fn collect_entries(
     blocks: Blocks<IdOffsetLeaf>,
     source: &BlockSource,
     entries: &mut Vec<IdOffset>,
@@ -302,7 +330,7 @@ fn collect(
             Content::Inner(children) => {
                 let children = children.clone();
                 drop(block);
-                collect(children, source, entries, pace)?;
+                collect_entries(children, source, entries, pace)?;
             }
         }
     }
