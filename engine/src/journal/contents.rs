@@ -2,7 +2,8 @@
 //!
 //! A file is a sequence of checksummed *frames*, each with the entries of one flush. Its first frame lists all logs,
 //! each under a number called its *slot*. A log's *facts* are values that have no checksum elsewhere, such as its start
-//! offset. A file's *identity* is its inode number and birth time, which a copy does not share.
+//! offset. A file's *identity* is its inode number and birth time, which a copy does not share. Each frame starts with
+//! its file's random *salt*, which tells it from the old frames in a reused file.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -16,6 +17,8 @@ use crate::types::{Offset, ProducerId};
 
 /// The largest file that is read. It is more than twice the largest `redrive.journal.file.bytes`.
 const FILE_BYTES_MAX: usize = 1 << 30;
+/// A limit on the entries of a frame that leaves none out.
+const ALL_ENTRIES: usize = usize::MAX;
 
 /// The journal that a directory has.
 #[derive(Debug)]
@@ -58,7 +61,7 @@ pub(crate) struct Contents {
     pub(crate) next_producer_id: i64,
     /// Whether the store was closed, with all logs synced.
     pub(crate) is_closed: bool,
-    /// Whether it has version 1, whose writer let large runs of markers bypass it.
+    /// Whether the journal has version 1, whose writer appended large runs of markers to a log without journaling them.
     pub(crate) markers_may_bypass: bool,
     /// Why the journal may not describe the logs: frames are missing after those that were read, or the directory has
     /// journal files of another copy of the store.
@@ -90,10 +93,15 @@ impl StoredJournal {
             }
             Err(reason) => return Ok(Self::Unreadable { path, reason }),
         };
+
         // The older file is needed only after a rotation. An open and a close sync the logs before they start a new
         // file, but a rotation syncs them afterwards.
-        let older = number.checked_sub(1).filter(|older| files.numbers.contains(older));
-        let older = older.filter(|_| header.origin == Origin::Rotation).map(read).transpose()?;
+        let older = match number.checked_sub(1) {
+            Some(older) if header.origin == Origin::Rotation && files.numbers.contains(&older) => {
+                Some(read(older)?)
+            }
+            _ => None,
+        };
         Ok(match Contents::parse(older.as_deref(), &newest) {
             Ok(contents) => {
                 let damage = contents.damage.or_else(|| files.foreign_files());
@@ -105,6 +113,8 @@ impl StoredJournal {
 }
 
 impl Contents {
+    /// Applies the frames of the `older` file, and then those of the `newest`. Fails with the reason why the newest
+    /// file cannot be used at all.
     pub(super) fn parse(older: Option<&[u8]>, newest: &[u8]) -> Result<Self, String> {
         let header = FileHeader::parse(newest)?;
         let mut contents = Self {
@@ -113,60 +123,70 @@ impl Contents {
             ..Self::default()
         };
 
-        // The previous file may have writes that no segment has yet. Only its intact frames count.
-        if let Some(older) = older
-            && let Ok(FileHeader { number, salt, .. }) = FileHeader::parse(older)
-            && number.checked_add(1) == Some(header.number)
-        {
-            let _ = frames(older, salt).try_for_each(|frame| contents.apply(&frame, usize::MAX));
-            // The older file ends with `Continued`, which counts as damage only in the newest file.
-            contents.damage = None;
+        if let Some(older) = older {
+            contents.apply_older_file(older, header.number);
         }
 
         let mut frames: Vec<_> = frames(newest, header.salt).collect();
-        let (first, last) =
-            frames.first().copied().zip(frames.last().copied()).ok_or("its first frame is damaged")?;
-        // A bad frame with nothing after it is a torn write. Its sync never returned, so nothing in it was
-        // acknowledged. A bad frame with another frame after it is damage.
-        if Frame::follows(newest, last.end(), header.salt) {
-            contents.damage =
-                Some(format!("the frame at byte {} is damaged, and it is not the last", last.end()));
-        } else if last.file_bytes > newest.len() as u64 {
-            contents.damage =
-                Some(format!("it was truncated from {} to {} bytes", last.file_bytes, newest.len()));
-        }
+        let (Some(&first), Some(&last)) = (frames.first(), frames.last()) else {
+            return Err("its first frame is damaged".to_owned());
+        };
+        contents.damage = damage_after(newest, &last, header.salt);
 
         contents.last_frame =
             (last.position as u64, newest[last.position..last.end().min(newest.len())].to_vec());
-        // A last frame that starts with `Abandoned` says how many entries of the frame before it count.
-        let mut last_entries = usize::MAX;
-        if let Some(Some(FrameEntry::Abandoned(count))) = last.entries().next() {
+
+        // If a write to a segment has failed, the journal ends with an extra frame that has an `Abandoned` entry. It
+        // says how many entries of the frame before it have reached their logs, and only those count.
+        let mut entries_of_last = ALL_ENTRIES;
+        if let Some(FrameEntry::Abandoned(count)) = last.entries().next().flatten() {
             frames.pop();
-            last_entries = count as usize;
+            entries_of_last = count as usize;
         }
 
-        // The first frame lists all logs, so the logs of the previous file that it does not list are gone.
-        let listed = first.entries().filter_map(|entry| match entry? {
-            FrameEntry::Log(slot, _) => contents.logs.remove_entry(&slot),
-            _ => None,
-        });
-        contents.logs = listed.collect();
-        contents.logs.values_mut().for_each(|log| log.facts = Facts::default());
+        contents.keep_listed_logs(&first);
 
         for (index, frame) in frames.iter().enumerate() {
             let is_last = index + 1 == frames.len();
             if is_last {
                 contents.logs.values_mut().for_each(|log| log.confirmed = log.entry.end);
             }
-            contents.apply(frame, if is_last { last_entries } else { usize::MAX })?;
+            contents.apply(frame, if is_last { entries_of_last } else { ALL_ENTRIES })?;
         }
 
+        // A closed journal has its identity and facts in one more frame, the appendix, which has a salt of its own.
         if contents.is_closed
             && let Some(appendix) = Frame::at(newest, first.end(), header.salt.of_appendix())
         {
-            contents.apply(&appendix, usize::MAX)?;
+            contents.apply(&appendix, ALL_ENTRIES)?;
         }
         Ok(contents)
+    }
+
+    /// Applies the file before the one with `newest_number`, because it may have writes that no segment has yet. Only
+    /// its intact frames count, and a file with any other number is ignored.
+    fn apply_older_file(&mut self, file: &[u8], newest_number: u64) {
+        let Ok(header) = FileHeader::parse(file) else { return };
+        if header.number.checked_add(1) != Some(newest_number) {
+            return;
+        }
+        let _ = frames(file, header.salt).try_for_each(|frame| self.apply(&frame, ALL_ENTRIES));
+        // The older file ends with `Continued`, which counts as damage only in the newest file.
+        self.damage = None;
+    }
+
+    /// Forgets the logs of the older file that the newest file's `first` frame does not list, because they are gone.
+    /// It also clears the facts of the other logs, because the newest file repeats all facts.
+    fn keep_listed_logs(&mut self, first: &Frame<'_>) {
+        let mut older_logs = std::mem::take(&mut self.logs);
+        for entry in first.entries().flatten() {
+            if let FrameEntry::Log(slot, _) = entry
+                && let Some(mut log) = older_logs.remove(&slot)
+            {
+                log.facts = Facts::default();
+                self.logs.insert(slot, log);
+            }
+        }
     }
 
     /// Whether the newest file is the original and not a copy, because it has the identity that it was written with. On
@@ -225,6 +245,20 @@ impl Contents {
             }
         }
         Ok(())
+    }
+}
+
+/// Describes the damage after the `last` intact frame of a file, if there is any.
+///
+/// A bad frame with nothing after it is only a torn write. Its sync never returned, so nothing in it was acknowledged.
+/// A bad frame with another frame after it is damage. So is a file that is shorter than its last frame has recorded.
+fn damage_after(file: &[u8], last: &Frame<'_>, salt: Salt) -> Option<String> {
+    if Frame::follows(file, last.end(), salt) {
+        Some(format!("the frame at byte {} is damaged, and it is not the last", last.end()))
+    } else if last.file_bytes > file.len() as u64 {
+        Some(format!("it was truncated from {} to {} bytes", last.file_bytes, file.len()))
+    } else {
+        None
     }
 }
 

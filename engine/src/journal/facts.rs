@@ -35,7 +35,8 @@ pub(crate) struct Facts {
     pub(crate) cleaner_offset: Option<Offset>,
     /// The leader epochs, each with its start offset.
     pub(crate) epochs: Vec<(i32, Offset)>,
-    /// The partitions and end offsets in `redrive-partitions-added`.
+    /// In the first of the partitions that were added to a topic together: that topic's partitions, with their end
+    /// offsets at that time. They are stored in `redrive-partitions-added`.
     pub(crate) addition: Vec<(i32, Offset)>,
     /// The digests of the transaction indexes that have entries, by base offset.
     pub(crate) aborts: BTreeMap<Offset, AbortDigest>,
@@ -87,7 +88,10 @@ impl Facts {
             Fact::Epochs(epochs) => replace(&mut self.epochs, epochs),
             Fact::Addition(ends) => replace(&mut self.addition, ends),
             Fact::Aborts(segment, AbortDigest { count: 0, .. }) => self.aborts.remove(&segment).is_some(),
-            Fact::Aborts(segment, digest) => self.aborts.insert(segment, digest) != Some(digest),
+            Fact::Aborts(segment, digest) => {
+                let previous = self.aborts.insert(segment, digest);
+                previous != Some(digest)
+            }
             Fact::Policy(checksum) => replace(&mut self.policy, checksum),
             Fact::Expirations(times) => replace(&mut self.expirations, Some(times)),
         }
@@ -110,6 +114,7 @@ impl Facts {
     }
 }
 
+/// Sets a field, and returns whether it has changed.
 fn replace<T: PartialEq>(field: &mut T, value: T) -> bool {
     let is_new = *field != value;
     *field = value;

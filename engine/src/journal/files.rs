@@ -1,8 +1,8 @@
 //! Names, grows and reuses the journal's files.
 //!
-//! The journal alternates between two files, and renames each to the next number when it reuses it. So if a backup is
-//! copied over the directory, its files have older names. They do not replace the newest file, and their presence
-//! reveals the copy.
+//! The journal alternates between two files, and renames each to the next number when it reuses it. The numbers guard
+//! against a backup that is copied over the directory. The backup's files have lower numbers, so they do not overwrite
+//! the newest file, and the extra files reveal the copy.
 //!
 //! A file has a header and then *frames*, each with the entries of one flush. Every frame starts with the file's random
 //! *salt*, which tells it from the old frames that a reused file still has.
@@ -20,12 +20,13 @@ use crate::threshold::Threshold;
 use crate::types::ProducerId;
 
 const PREFIX: &str = "redrive-journal-";
+/// The name of a new file, until it is first used and gets a number.
 const SPARE: &str = "redrive-journal-spare";
 /// The witness file, which shows that no other program has opened a partition. It is empty, and named like the leftover
 /// of a deleted segment, so Kafka and every redrive release delete it when they open that log.
 ///
-/// A store keeps one in a partition of `__transaction_state`: while that exists, the journal knows every write. A topic
-/// that is being deleted has one in each partition.
+/// A store keeps one in a partition of `__transaction_state`. While it exists, no other program has written to the
+/// logs, so the journal is up to date. A topic that is being deleted has one in each partition.
 pub(crate) const WITNESS: &str = "09223372036854775807.index.deleted";
 
 /// A file number above every partition number, so that a journal file's name cannot be that of a partition directory.
@@ -35,6 +36,7 @@ const ABOVE_PARTITIONS: u64 = 1 << 31;
 const BYTES_MIN: Threshold<u64> = Threshold::new(64 << 10, &[4096]);
 /// The space that is always left for the frame that ends a file.
 const LAST_FRAME_BYTES: u64 = 64;
+/// A file grows by half its length at a time, but by at most half of this, besides what the next frame needs.
 const GROWTH_MAX: u64 = 1 << 20;
 /// The zeros with which a file is grown, one write at a time. Larger writes would make larger folios in the page cache,
 /// and a sync visits every block of a dirty folio.
@@ -51,7 +53,8 @@ pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<
     }
 }
 
-/// The identity of a journal file as it is recorded: zeros if the storage knows none.
+/// The *identity* of a journal file: its inode number and birth time, which a copy of the file does not share. It is
+/// zeros if the storage knows neither.
 pub(super) fn identity(id: Option<FileId>) -> [u64; 2] {
     id.and_then(|id| id.of_original()).unwrap_or_default()
 }
@@ -70,7 +73,8 @@ pub(crate) struct JournalFiles {
 impl JournalFiles {
     pub(crate) fn list(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Self, Error> {
         let entries = list_names(&**storage, directory).map_err(Error::io("list", directory))?;
-        let number = |name: &str| {
+        // A name counts only if it has the number as `path` writes it, without a sign or leading zeros.
+        let parse_number = |name: &str| {
             let digits = name.strip_prefix(PREFIX)?;
             let number: i64 = digits.parse().ok()?;
             u64::try_from(number).ok().filter(|number| number.to_string() == digits)
@@ -78,7 +82,7 @@ impl JournalFiles {
         let mut numbers = Vec::new();
         let mut number_min = 0;
         for entry in &entries {
-            match entry.name.to_str().and_then(number) {
+            match entry.name.to_str().and_then(parse_number) {
                 // A partition of a topic named `redrive-journal`, which an earlier release allowed.
                 Some(_) if entry.kind == EntryKind::Directory => number_min = ABOVE_PARTITIONS,
                 Some(number) => numbers.push(number),
@@ -138,16 +142,22 @@ impl JournalFiles {
     /// Opens a file for use. The first call takes the newest file and the second the one before it. If none is left, it
     /// opens or creates the spare. Any files older than the newest two are removed.
     pub(super) fn take(&mut self) -> Result<JournalFile, Error> {
-        for number in self.numbers.drain(..self.numbers.len().saturating_sub(2)).collect::<Vec<_>>() {
+        let surplus = self.numbers.len().saturating_sub(2);
+        for number in self.numbers.drain(..surplus).collect::<Vec<_>>() {
             let path = self.path(number);
             self.storage.remove_file(&path).map_err(Error::io("remove", path))?;
         }
-        let path = self.numbers.pop().map_or_else(|| self.directory.join(SPARE), |number| self.path(number));
+
+        let path = match self.numbers.pop() {
+            Some(number) => self.path(number),
+            None => self.directory.join(SPARE),
+        };
         let file = match self.storage.open_writable(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => self.storage.create_file(&path),
             opened => opened,
         };
         let file = file.map_err(Error::io("open", &path))?;
+
         let mut file = JournalFile { len: file.written(), file, path, position: 0, salt: Salt::default() };
         file.rewrite_last_byte()?;
         file.grow(BYTES_MIN.get())?;
@@ -166,13 +176,16 @@ impl JournalFiles {
         // A closed journal is written as version 1, whose checksums ignore the salt, so that release 0.2.0 can read it.
         // That is safe because no frame is added once the file has its name, so none can be torn.
         let is_checksummed = origin != Origin::Close;
-        let salt = Salt { value: RandomState::new().hash_one(number) | 1 << 63, is_checksummed };
+        // The top bit keeps the salt from being zero, which is what the unused space of a file has.
+        let salt = Salt { value: RandomState::new().hash_one(number) | (1 << 63), is_checksummed };
         let header = FileHeader { origin, number, salt };
         file.salt = header.salt;
         file.position = HEADER_BYTES as u64;
         file.write(0, &header.encode())?;
+
         let mut frame = table.logs;
-        // In a closed journal, the identity and the facts go in a second frame, which older releases ignore.
+        // The file's identity and the facts, which are the journal's copies of small files, follow the list of logs. In
+        // a closed journal they go in a second frame, the appendix, whose different salt makes older releases skip it.
         if origin == Origin::Close {
             file.append(&mut frame, next_producer_id)?;
             frame.clear();
@@ -182,6 +195,7 @@ impl JournalFiles {
         table.facts.iter().for_each(|fact| frame.push(fact));
         file.append(&mut frame, next_producer_id)?;
         file.sync()?;
+
         let path = self.path(number);
         self.storage.rename(&file.path, &path).map_err(Error::io("rename", &file.path))?;
         file.path = path;
@@ -208,11 +222,13 @@ impl JournalFile {
         next_producer_id: ProducerId,
     ) -> Result<(), Error> {
         let end = self.position + frame.bytes().len() as u64;
-        // Each frame records the file's length, so that a truncation can be detected. Grow the file early, so that some
-        // frame has recorded the new length before any frame is stored in the new space.
+        // Each frame records the file's length, so that recovery can detect a truncated file. Grow the file while there
+        // is still some space left. A frame in the old space then records the new length before the new space is used,
+        // so even a truncation to the old length is detected.
         let headroom = BYTES_MIN.get() / 2;
         if end + headroom > self.len {
-            let len = (end + headroom + self.len.min(GROWTH_MAX) / 2).next_multiple_of(BYTES_MIN.get());
+            let growth = self.len.min(GROWTH_MAX) / 2;
+            let len = (end + headroom + growth).next_multiple_of(BYTES_MIN.get());
             match self.grow(len) {
                 // On a full disk, use up the headroom instead. That lets a topic still be deleted.
                 Err(error) if error.is_disk_full() && end + LAST_FRAME_BYTES <= self.len => {}

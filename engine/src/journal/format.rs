@@ -1,7 +1,8 @@
 //! The bytes of a journal file, versions 1 to 3. `docs/design/file-formats.md` has the layout.
 //!
 //! A file has a header and then *frames*. A frame has one checksum, and holds the *entries* of one flush. An entry
-//! names its log by a number, the log's *slot*. The first frame lists all logs.
+//! names its log by a number, the log's *slot*. The first frame lists all logs. A *fact* is the journal's copy of a
+//! value that has no checksum elsewhere, such as a log start offset.
 
 use bytes::{Buf, BufMut};
 
@@ -12,6 +13,10 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 const MAGIC: &[u8; 8] = b"redriveJ";
 pub(super) const HEADER_BYTES: usize = 40;
 pub(super) const FRAME_HEADER_BYTES: usize = 32;
+/// The position of the checksum in a frame. It follows the salt.
+const FRAME_CRC_AT: usize = 8;
+/// The checksum covers the frame from this position on.
+const FRAME_CHECKED_FROM: usize = FRAME_CRC_AT + 4;
 /// Frames start at multiples of this, which shortens the search for one.
 const ALIGN: usize = 8;
 /// Each entry starts with its tag and a number, which is a slot in most entries.
@@ -51,8 +56,9 @@ pub(super) struct FileHeader {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Salt {
     pub(super) value: u64,
-    /// Whether the checksums of frames depend on the salt, as they do from version 2 on. Files are reused, and a write
-    /// can be torn right after the salt. Without this, such a write would make the old frame at its position valid.
+    /// Whether the checksums of frames depend on the salt, as they do from version 2 on. That matters in a reused file,
+    /// where a new frame overwrites an old one. If the write is torn right after the salt, the old frame gets the new
+    /// salt, and only its checksum still shows that it is old.
     pub(super) is_checksummed: bool,
 }
 
@@ -73,7 +79,8 @@ impl Salt {
 impl FileHeader {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
-        bytes.put_u32(if self.salt.is_checksummed { 3 } else { 1 });
+        let version = if self.salt.is_checksummed { 3 } else { 1 };
+        bytes.put_u32(version);
         bytes.put_u32(self.origin as u32);
         bytes.put_u64(self.number);
         bytes.put_u64(self.salt.value);
@@ -87,18 +94,20 @@ impl FileHeader {
         let mut rest =
             bytes.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or_else(damaged)?;
         let version = rest.get_u32();
-        let origin = rest.get_u32();
+        let origin_code = rest.get_u32();
         let number = rest.get_u64();
         let salt = Salt { value: rest.get_u64(), is_checksummed: version >= 2 };
-        if rest[4..] != crc32c(&bytes[..HEADER_BYTES - 4]).to_be_bytes() {
+        let _reserved = rest.get_u32();
+        let crc = rest.get_u32();
+        if crc != crc32c(&bytes[..HEADER_BYTES - size_of::<u32>()]) {
             return Err(damaged());
         }
         if !(1..=3).contains(&version) {
             return Err(format!("it has version {version}, which needs a newer release"));
         }
-        let origin =
-            [Origin::Open, Origin::Rotation, Origin::Close].into_iter().find(|o| *o as u32 == origin);
-        Ok(Self { origin: origin.ok_or_else(damaged)?, number, salt })
+        let origins = [Origin::Open, Origin::Rotation, Origin::Close];
+        let origin = origins.into_iter().find(|origin| *origin as u32 == origin_code).ok_or_else(damaged)?;
+        Ok(Self { origin, number, salt })
     }
 }
 
@@ -139,7 +148,8 @@ pub(super) enum FrameEntry<'a> {
     /// A newer file exists.
     Continued,
     Fact(u32, Fact),
-    /// The inode number and birth time of this file, which a copy does not share. The facts of all logs are in the same frame.
+    /// The inode number and birth time of this file, which a copy does not share. The facts of all logs are in the same
+    /// frame.
     Identity([u64; 2]),
 }
 
@@ -261,11 +271,13 @@ impl FrameBuilder {
                 bytes.put_slice(partition.topic.as_bytes());
             }
             FrameEntry::Write(_, end, batches) => {
-                let data = start + WRITE_HEADER_BYTES;
-                bytes.resize(bytes.len().max(data), 0);
+                // A new entry first needs space for its header. The header's fields are written last, because they
+                // also change when an entry is extended.
+                let batches_start = start + WRITE_HEADER_BYTES;
+                bytes.resize(bytes.len().max(batches_start), 0);
                 bytes.extend_from_slice(batches);
-                let len = (bytes.len() - data) as u32;
-                let mut fields = &mut bytes[start + ENTRY_HEADER_BYTES..data];
+                let len = (bytes.len() - batches_start) as u32;
+                let mut fields = &mut bytes[start + ENTRY_HEADER_BYTES..batches_start];
                 fields.put_i64(end.0);
                 fields.put_u32(len);
                 self.last_write = Some((number, start));
@@ -281,12 +293,13 @@ impl FrameBuilder {
         let len = self.bytes.len();
         let mut header = &mut self.bytes[..];
         header.put_u64(salt.value);
+        // The checksum is filled in below.
         header.put_u32(0);
         header.put_u32((len - FRAME_HEADER_BYTES) as u32);
         header.put_u64(file_bytes);
         header.put_i64(next_producer_id.0);
-        let crc = salt.checksum(&self.bytes[12..]);
-        self.bytes[8..12].copy_from_slice(&crc.to_be_bytes());
+        let crc = salt.checksum(&self.bytes[FRAME_CHECKED_FROM..]);
+        self.bytes[FRAME_CRC_AT..FRAME_CHECKED_FROM].copy_from_slice(&crc.to_be_bytes());
         self.bytes.resize(len.next_multiple_of(ALIGN), 0);
         &self.bytes
     }
@@ -313,7 +326,7 @@ impl<'a> Frame<'a> {
         let payload = rest.get(..header.get_u32() as usize)?;
         let file_bytes = header.get_u64();
         let next_producer_id = ProducerId(header.get_i64());
-        let is_intact = crc == salt.checksum(&bytes[12..FRAME_HEADER_BYTES + payload.len()]);
+        let is_intact = crc == salt.checksum(&bytes[FRAME_CHECKED_FROM..FRAME_HEADER_BYTES + payload.len()]);
         is_intact.then_some(Self { position, file_bytes, next_producer_id, payload })
     }
 
@@ -321,7 +334,8 @@ impl<'a> Frame<'a> {
     /// only after the frame at `position` was synced, so that one must have been intact.
     pub(super) fn follows(file: &[u8], position: usize, salt: Salt) -> bool {
         let later = file.get(position + ALIGN..).unwrap_or_default();
-        later.as_chunks().0.contains(&salt.value.to_be_bytes())
+        let (words, _rest) = later.as_chunks::<ALIGN>();
+        words.contains(&salt.value.to_be_bytes())
     }
 
     /// The position of the next frame.
@@ -333,11 +347,14 @@ impl<'a> Frame<'a> {
     pub(super) fn entries(&self) -> impl Iterator<Item = Option<FrameEntry<'a>>> + use<'a> {
         let mut rest = self.payload;
         std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| {
-                let entry = FrameEntry::parse(&mut rest);
-                rest = if entry.is_some() { rest } else { &[] };
-                entry
-            })
+            if rest.is_empty() {
+                return None;
+            }
+            let entry = FrameEntry::parse(&mut rest);
+            if entry.is_none() {
+                rest = &[];
+            }
+            Some(entry)
         })
     }
 }

@@ -4,6 +4,8 @@
 //! the file is full, a *checkpoint* switches to the other file, the *spare*, and syncs the logs so that the full file
 //! can be reused. Each file starts with a *table* of all logs, in which each log has a numbered *slot*.
 //!
+//! A large append may *bypass* the journal and go straight to its segment. The journal then records only the new end.
+//!
 //! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
 //! under any of them.
 
@@ -53,8 +55,9 @@ pub(crate) struct Journal {
     writer: Mutex<Writer>,
     /// The other file. Held during a checkpoint.
     spare: Mutex<Option<JournalFile>>,
-    /// The bytes in the current file. A checkpoint is due when they reach `limit`.
+    /// The bytes in the current file.
     used: AtomicU64,
+    /// The value of `used` at which the file is full, and a checkpoint is due.
     limit: AtomicU64,
     next_producer_id: AtomicI64,
     failure: OnceLock<Error>,
@@ -73,7 +76,7 @@ impl Debug for OnDue {
 #[derive(Debug, Default)]
 struct Queue {
     pending: Pending,
-    /// The number of frames that were taken. Queued entries belong to the next.
+    /// The number of frames that the writer has taken from the queue. The queued entries belong to the next frame.
     taken: u64,
     /// The logs by slot, with the queued entries applied. The map is ordered, so that the same history causes the same
     /// I/O.
@@ -81,6 +84,7 @@ struct Queue {
     next_slot: u32,
 }
 
+/// A frame that is not written yet, and the writes to segments that must follow it.
 #[derive(Debug, Default)]
 struct Pending {
     frame: FrameBuilder,
@@ -92,8 +96,9 @@ struct Pending {
 #[derive(Debug)]
 struct Write {
     segment: Arc<dyn SegmentSink>,
-    /// The index of its entry, and its bytes in the frame.
+    /// The index of its entry in the frame.
     entry: u32,
+    /// The position of its batches in the frame.
     bytes: Range<usize>,
 }
 
@@ -112,10 +117,11 @@ struct Writer {
     /// `None` before the start and after the close.
     file: Option<JournalFile>,
     is_started: bool,
+    /// The number in the name of the next file.
     next_number: u64,
     /// The number of frames whose appends are in their segments.
     flushed: u64,
-    /// Swapped with the queue's, to keep the capacity of both.
+    /// The frame that was taken last. It is swapped with the queue's, so that both keep their capacity.
     pending: Pending,
 }
 
@@ -164,16 +170,24 @@ impl Journal {
     pub(crate) fn start(&self) -> Result<(), Error> {
         let mut spare = self.spare.lock();
         let mut writer = self.writer.lock();
-        self.guard(|| {
-            let previous = (!writer.files.numbers.is_empty()).then(|| writer.files.take()).transpose()?;
+        self.unless_failed(|| {
+            // The newest file of the previous run must stay intact until the new one is durable. So set it aside first,
+            // and start the new journal in the other file.
+            let previous = if writer.files.exist() { Some(writer.files.take()?) } else { None };
             let mut file = writer.files.take()?;
-            let (table, _) = self.take(&mut writer, Queue::table);
+
+            let (table, _dirty) = self.take_queued(&mut writer, Queue::table_and_dirty_logs);
             // The table replaces the queued entries, which must therefore have no bytes for a segment.
             debug_assert!(writer.pending.writes.is_empty());
             writer.pending.frame.clear();
             writer.flushed += 1;
             self.start_file(&mut writer, &mut file, Origin::Open, table)?;
-            let previous = previous.map_or_else(|| writer.files.take(), Ok)?;
+
+            // That newest file becomes the spare. A new store has none, and creates one.
+            let previous = match previous {
+                Some(previous) => previous,
+                None => writer.files.take()?,
+            };
             previous.invalidate()?;
             writer.file = Some(file);
             writer.is_started = true;
@@ -189,7 +203,7 @@ impl Journal {
 
     /// Returns the journal's first failure, after which it writes nothing.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        self.guard(|| Ok(()))
+        self.unless_failed(|| Ok(()))
     }
 
     /// Makes the queued appends durable with one sync, and writes them to their segments. Callers that arrive during a
@@ -199,7 +213,8 @@ impl Journal {
         // last one taken if not. Another thread may be writing that frame.
         let wanted = {
             let queue = self.queue.lock();
-            queue.taken + u64::from(queue.pending.frame.entries() > 0)
+            let has_entries = queue.pending.frame.entries() > 0;
+            queue.taken + u64::from(has_entries)
         };
         let mut writer = self.writer.lock();
         // Before `start` there is nothing to write. Only the lists of segments can change then, and the first frame
@@ -207,8 +222,8 @@ impl Journal {
         if writer.flushed >= wanted || !writer.is_started {
             return Ok(());
         }
-        self.guard(|| {
-            self.take(&mut writer, |_| ());
+        self.unless_failed(|| {
+            self.take_queued(&mut writer, |_| ());
             self.write(&mut writer)
         })?;
         debug_assert!(writer.flushed >= wanted);
@@ -222,7 +237,7 @@ impl Journal {
             return Ok(());
         }
         let writer = self.writer.lock();
-        self.guard(|| writer.file.as_ref().map_or(Ok(()), JournalFile::sync))
+        self.unless_failed(|| writer.file.as_ref().map_or(Ok(()), JournalFile::sync))
     }
 
     /// Whether the current file is full.
@@ -233,27 +248,28 @@ impl Journal {
     /// Makes space for an append. It flushes a long queue. If checkpoints lag so far that the file has twice its size
     /// limit, it also waits for one. The caller must hold no log's lock.
     pub(crate) fn admit(&self) -> Result<(), Error> {
-        // Thresholds for group commit may postpone the flush for long.
+        // Group commit may postpone the next flush for a long time, so bound the queue here.
         if self.queue.lock().pending.frame.bytes().len() > QUEUE_BYTES_MAX.get() {
             self.flush()?;
         }
-        match self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed) {
-            true => self.checkpoint(false),
-            false => Ok(()),
-        }
+        let is_overdue = self.used.load(Ordering::Relaxed) / 2 >= self.limit.load(Ordering::Relaxed);
+        let is_forced = false;
+        if is_overdue { self.checkpoint(is_forced) } else { Ok(()) }
     }
 
     /// Switches files, if that is due or `is_forced`, and syncs the logs that the previous file has appends for.
     /// Appends continue during those syncs. The caller must hold no log's lock.
     pub(crate) fn checkpoint(&self, is_forced: bool) -> Result<(), Error> {
-        let mut spare = self.spare.lock();
-        match &mut *spare {
-            Some(spare) if self.is_due() || is_forced && self.is_dirty() => self.guard(|| {
-                spare.shrink(2 * self.limit.load(Ordering::Relaxed))?;
-                self.rotate(spare, Origin::Rotation)
-            }),
-            _ => Ok(()),
+        let mut held = self.spare.lock();
+        let Some(spare) = &mut *held else { return Ok(()) };
+        let is_needed = self.is_due() || (is_forced && self.is_dirty());
+        if !is_needed {
+            return Ok(());
         }
+        self.unless_failed(|| {
+            spare.shrink(2 * self.limit.load(Ordering::Relaxed))?;
+            self.rotate(spare, Origin::Rotation)
+        })
     }
 
     /// Syncs the logs on `threads` threads, before a close. No append may follow.
@@ -262,7 +278,7 @@ impl Journal {
         if spare.is_none() {
             return Ok(());
         }
-        self.guard(|| {
+        self.unless_failed(|| {
             self.flush()?;
             let dirty = self.queue.lock().take_dirty();
             sync_logs(&dirty, threads.get())
@@ -274,7 +290,8 @@ impl Journal {
     pub(crate) fn close(&self) -> Result<(), Error> {
         let mut held = self.spare.lock();
         let Some(mut spare) = held.take() else { return Ok(()) };
-        let closed = self.guard(|| {
+        // Shrink both files to the minimum. `rotate` swaps them, so the second `shrink` gets the other file.
+        let closed = self.unless_failed(|| {
             spare.shrink(0)?;
             self.rotate(&mut spare, Origin::Close)?;
             spare.shrink(0)
@@ -301,18 +318,19 @@ impl Journal {
         self.queue.lock().logs.values().any(|slot| slot.is_dirty)
     }
 
-    /// Makes `spare` the current file, and the current one the spare. The old file must not be reused until its logs
-    /// are synced at the end of this method, which the caller's lock on `spare` ensures. After a failure it is never
-    /// reused.
+    /// Makes `spare` the current file, and the current one the spare. It then syncs the logs that the old file has
+    /// appends for. The old file must not be reused before that, so the caller holds the lock on `spare` throughout. If
+    /// this fails, the old file is never reused.
     fn rotate(&self, spare: &mut JournalFile, origin: Origin) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         // Record any failure while the writer is still locked, so that no frame is written after it.
-        let dirty = self.guard(|| {
-            let (table, dirty) = self.take(&mut writer, Queue::table);
+        let dirty = self.unless_failed(|| {
+            let (table, dirty) = self.take_queued(&mut writer, Queue::table_and_dirty_logs);
             self.write(&mut writer)?;
             self.start_file(&mut writer, spare, origin, table)?;
-            std::mem::swap(writer.file.as_mut().ok_or_else(closed)?, spare);
-            // Both branches mark the old file, so that it cannot pass for the newest if the new one is lost.
+            std::mem::swap(writer.file.as_mut().ok_or_else(closed_error)?, spare);
+            // From here on, `spare` is the old file. Both branches mark it, so that it cannot pass for the newest file
+            // if the new one is lost.
             if origin == Origin::Rotation {
                 spare.append_last(&mut FrameBuilder::of(&FrameEntry::Continued), self.next_producer_id())?;
                 if self.is_synced {
@@ -329,7 +347,8 @@ impl Journal {
             // appends need not wait.
             spare.sync()?;
         }
-        sync_logs(&dirty, 1)
+        let threads = 1;
+        sync_logs(&dirty, threads)
     }
 
     fn start_file(
@@ -347,8 +366,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Takes the queued entries, and calls `also` at the same instant.
-    fn take<T>(&self, writer: &mut Writer, also: impl FnOnce(&mut Queue) -> T) -> T {
+    /// Moves the queued entries to the writer. It calls `also` while the queue is still locked, so that `also` sees the
+    /// logs with exactly those entries applied.
+    fn take_queued<T>(&self, writer: &mut Writer, also: impl FnOnce(&mut Queue) -> T) -> T {
         let mut queue = self.queue.lock();
         std::mem::swap(&mut queue.pending, &mut writer.pending);
         queue.taken += 1;
@@ -360,21 +380,23 @@ impl Journal {
         let Writer { file, pending: Pending { frame, writes, needs_sync }, flushed, .. } = writer;
         let writes = writes.drain(..);
         if frame.entries() > 0 {
-            let file = file.as_mut().ok_or_else(closed)?;
+            let file = file.as_mut().ok_or_else(closed_error)?;
             file.append(frame, self.next_producer_id())?;
-            if std::mem::take(needs_sync) || self.is_synced {
+            let changes_files = std::mem::take(needs_sync);
+            if changes_files || self.is_synced {
                 file.sync()?;
             }
             // Write to the segments only now. The kernel may write a segment's pages to disk at any moment, and no log
             // may get ahead of the journal.
             for Write { segment, entry, bytes } in writes {
-                segment.write(&frame.bytes()[bytes]).inspect_err(|_| {
+                if let Err(error) = segment.write(&frame.bytes()[bytes]) {
                     // Record that this write and the later ones failed. Without that, recovery would repeat them, and
                     // could not open the store on a full disk.
                     let mut abandoned = FrameBuilder::of(&FrameEntry::Abandoned(entry));
                     let _ =
                         file.append_last(&mut abandoned, self.next_producer_id()).and_then(|()| file.sync());
-                })?;
+                    return Err(error);
+                }
             }
             frame.clear();
             self.used.store(file.position, Ordering::Relaxed);
@@ -388,18 +410,18 @@ impl Journal {
         Ok(())
     }
 
-    /// Runs `work` unless the journal has failed, and keeps its error.
-    fn guard<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    /// Runs `work` unless the journal has failed. An error from `work` becomes the journal's permanent failure.
+    fn unless_failed<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         match self.failure.get() {
-            Some(failure) => Err(copy(failure)),
-            None => work().map_err(|error| copy(self.failure.get_or_init(|| error))),
+            Some(failure) => Err(copy_error(failure)),
+            None => work().map_err(|error| copy_error(self.failure.get_or_init(|| error))),
         }
     }
 }
 
 impl Queue {
-    /// Lists every log, and takes those that are dirty.
-    fn table(&mut self) -> (LogTable, Vec<Weak<dyn SyncedLog>>) {
+    /// Returns the table of all logs for a new file. It also returns the dirty logs, and marks them as clean.
+    fn table_and_dirty_logs(&mut self) -> (LogTable, Vec<Weak<dyn SyncedLog>>) {
         let mut table = LogTable::default();
         for (number, slot) in &self.logs {
             table.logs.push(&FrameEntry::Log(*number, slot.entry.clone()));
@@ -409,8 +431,12 @@ impl Queue {
     }
 
     fn take_dirty(&mut self) -> Vec<Weak<dyn SyncedLog>> {
-        let take = |slot: &mut Slot| std::mem::take(&mut slot.is_dirty).then(|| Weak::clone(&slot.log));
-        self.logs.values_mut().filter_map(take).collect()
+        let mut dirty = Vec::new();
+        for slot in self.logs.values_mut().filter(|slot| slot.is_dirty) {
+            slot.is_dirty = false;
+            dirty.push(Weak::clone(&slot.log));
+        }
+        dirty
     }
 }
 
@@ -420,7 +446,7 @@ fn sync_logs(logs: &[Weak<dyn SyncedLog>], threads: usize) -> Result<(), Error> 
     map_on_threads(logs, threads, sync).into_iter().collect()
 }
 
-fn closed() -> Error {
+fn closed_error() -> Error {
     Error::Io {
         operation: "write to",
         path: "the journal".into(),
@@ -428,7 +454,7 @@ fn closed() -> Error {
     }
 }
 
-fn copy(error: &Error) -> Error {
+fn copy_error(error: &Error) -> Error {
     match error {
         Error::Io { operation, path, source } => {
             Error::Io { operation, path: path.clone(), source: clone_error(source) }
@@ -461,6 +487,7 @@ impl JournaledLog {
         frame.push(&FrameEntry::Write(self.slot, end_offset, batches));
         let entry = frame.entries() - 1;
         let end = frame.bytes().len();
+        // If the frame has merged these batches into its last entry, extend that entry's write.
         match writes.last_mut().filter(|last| last.entry == entry) {
             Some(last) => last.bytes.end = end,
             None => writes.push(Write { segment, entry, bytes: end - batches.len()..end }),
@@ -483,7 +510,8 @@ impl JournaledLog {
     /// whether it was queued.
     pub(crate) fn vouch(&self, fact: Fact) -> bool {
         let queue = &mut *self.journal.queue.lock();
-        let is_new = queue.logs.get_mut(&self.slot).is_some_and(|slot| slot.facts.set(fact.clone()));
+        let Some(slot) = queue.logs.get_mut(&self.slot) else { return false };
+        let is_new = slot.facts.set(fact.clone());
         if is_new {
             queue.pending.frame.push(&FrameEntry::Fact(self.slot, fact));
         }
@@ -559,11 +587,19 @@ impl JournaledLog {
         let mut unsynced = self.unsynced.lock();
         // Record the new end only after the sync, because recovery requires every byte up to the recorded end. If the
         // log has rolled since, this end is obsolete and is not recorded.
-        self.change(|entry| entry.end = if entry.end.segment == end.segment { end } else { entry.end });
-        unsynced.take_if(|latest| *latest == end);
+        self.change(|entry| {
+            if entry.end.segment == end.segment {
+                entry.end = end;
+            }
+        });
+        // If another append has bypassed the journal during the sync, its end stays unsynced.
+        if *unsynced == Some(end) {
+            *unsynced = None;
+        }
         Ok(())
     }
 
+    /// Applies `change` to the log's entry, and queues the entry if it has changed.
     fn change(&self, change: impl FnOnce(&mut LogEntry)) {
         let queue = &mut *self.journal.queue.lock();
         let Some(Slot { entry, is_dirty, .. }) = queue.logs.get_mut(&self.slot) else { return };
