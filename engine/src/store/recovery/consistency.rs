@@ -40,6 +40,13 @@ struct Stray {
     coordinator_epoch: i32,
 }
 
+/// The highest epochs that any log has for a stray producer. A log would refuse a marker with a lower one.
+#[derive(Default)]
+struct HighestEpochs {
+    producer: i16,
+    coordinator: i32,
+}
+
 /// The data that [`repair`] has given up.
 #[derive(Debug, Default)]
 pub(crate) struct StrayLosses {
@@ -68,7 +75,7 @@ pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<Produce
 }
 
 /// Aborts the open transactions of stray producers, and deletes their transactional ids, which then get new producer
-/// ids. Adds both to `losses`, and returns a producer id above all that are in use.
+/// ids. Records what was given up in `losses`, and returns a producer id above all that are in use.
 pub(crate) fn repair(
     storage: &Arc<dyn Storage>,
     root: &LogManager,
@@ -82,33 +89,26 @@ pub(crate) fn repair(
         found.extend(strays(log, &known)?);
     }
 
-    // The highest producer epoch and coordinator epoch of each stray producer, which its markers must reach.
-    let mut latest = BTreeMap::<_, (i16, i32)>::new();
-    for Stray { producer_id, epoch, coordinator_epoch } in found {
-        let entry = latest.entry(producer_id).or_default();
-        *entry = (entry.0.max(epoch), entry.1.max(coordinator_epoch));
+    let mut stray_epochs = BTreeMap::<ProducerId, HighestEpochs>::new();
+    for stray in found {
+        let highest = stray_epochs.entry(stray.producer_id).or_default();
+        highest.producer = highest.producer.max(stray.epoch);
+        highest.coordinator = highest.coordinator.max(stray.coordinator_epoch);
     }
 
-    let mut highest = known.keys().copied().max();
+    let mut highest_id = known.keys().copied().max();
     let leader_epoch = |log: &Log| log.leader_epochs().latest_epoch().unwrap_or(0);
     for log in &logs {
-        highest =
-            highest.max(log.try_producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max());
-        let markers = log.ongoing_transactions().into_iter().filter_map(|open| {
-            let (epoch, coordinator_epoch) = *latest.get(&open.producer_id)?;
-            let end = EndTransactionMarker { committed: false, coordinator_epoch: coordinator_epoch.max(open.coordinator_epoch) };
-            let producer_epoch = epoch.max(open.producer_epoch).saturating_add(1);
-            let marker = TransactionMarker { producer_id: open.producer_id, producer_epoch, end };
-            tracing::warn!(partition = %log.topic_partition(), offset = %open.first_offset, "aborting a transaction that the coordinator has lost");
-            losses.aborted.push((log.topic_partition().clone(), open.first_offset.0..log.log_end_offset().0));
-            Some(MarkerRequest { marker, transaction_version: 2 })
-        });
-        log.append_markers(&markers.collect::<Vec<_>>(), leader_epoch(log), now_ms)?;
+        let highest_id_in_log =
+            log.try_producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max();
+        highest_id = highest_id.max(highest_id_in_log);
+        let markers = abort_markers(log, &stray_epochs, losses);
+        log.append_markers(&markers, leader_epoch(log), now_ms)?;
         log.sync()?;
     }
 
     // A tombstone deletes the transactional id of each stray producer.
-    for Known { transactional_id, partition, .. } in latest.keys().filter_map(|id| known.get(id)) {
+    for Known { transactional_id, partition, .. } in stray_epochs.keys().filter_map(|id| known.get(id)) {
         let mut key = Vec::new();
         if let Some(log) = root.log(partition)
             && encode_key(transactional_id, &mut key).is_ok()
@@ -120,7 +120,28 @@ pub(crate) fn repair(
     }
 
     logs.iter().try_for_each(|log| log.sync())?;
-    Ok(ProducerId(highest.map_or(0, |highest| highest.0.saturating_add(1))))
+    Ok(ProducerId(highest_id.map_or(0, |highest| highest.0.saturating_add(1))))
+}
+
+/// Returns an abort marker for each open transaction of a stray producer in `log`, and adds its offsets to `losses`.
+fn abort_markers(
+    log: &Log,
+    stray_epochs: &BTreeMap<ProducerId, HighestEpochs>,
+    losses: &mut StrayLosses,
+) -> Vec<MarkerRequest> {
+    let mut markers = Vec::new();
+    for open in log.ongoing_transactions() {
+        let Some(highest) = stray_epochs.get(&open.producer_id) else { continue };
+        let coordinator_epoch = highest.coordinator.max(open.coordinator_epoch);
+        let end = EndTransactionMarker { committed: false, coordinator_epoch };
+        let producer_epoch = highest.producer.max(open.producer_epoch).saturating_add(1);
+        let marker = TransactionMarker { producer_id: open.producer_id, producer_epoch, end };
+
+        tracing::warn!(partition = %log.topic_partition(), offset = %open.first_offset, "aborting a transaction that the coordinator has lost");
+        losses.aborted.push((log.topic_partition().clone(), open.first_offset.0..log.log_end_offset().0));
+        markers.push(MarkerRequest { marker, transaction_version: 2 });
+    }
+    markers
 }
 
 /// The stray producers in one log. Only the store's own producer ids count, because a lower id may belong to the
@@ -128,26 +149,9 @@ pub(crate) fn repair(
 fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Result<Vec<Stray>, Error> {
     let producers = log.try_producer_state()?;
     let strays = producers.snapshot_entries().filter(|entry| {
-        let known = known.get(&entry.producer_id);
-        let epoch = i32::from(entry.producer_epoch);
-        // `open` is the first offset of the producer's open transaction in this log, if it has one.
-        let is_stray = match (known, entry.current_txn_first_offset) {
-            // A producer that the coordinator does not know must have no open transaction.
-            (None, open) => open.is_some(),
-            // In an ongoing transaction, the log must not have a later epoch. But if the transaction has ended in this
-            // log, one epoch more is allowed, because `redrive abort` may have ended it with the next epoch.
-            (Some(known), open) if known.state == Ongoing => {
-                epoch > i32::from(known.epoch) + i32::from(open.is_none())
-            }
-            // The transaction is decided. If the decision has raised the epoch, records that are still open must have a
-            // lower epoch than the coordinator.
-            (Some(known), open) if known.state.is_pending_completion() => {
-                epoch + i32::from(open.is_some() && known.is_bumped) > i32::from(known.epoch)
-            }
-            // The coordinator has no transaction, so the log must have neither an open one nor a later epoch.
-            (Some(known), open) => open.is_some() || epoch > i32::from(known.epoch),
-        };
-        is_stray && entry.producer_id.0 >= OWN_IDS_FROM
+        let is_open = entry.current_txn_first_offset.is_some();
+        is_ahead_of_coordinator(entry.producer_epoch, is_open, known.get(&entry.producer_id))
+            && entry.producer_id.0 >= OWN_IDS_FROM
     });
     let strays = strays.map(|entry| Stray {
         producer_id: entry.producer_id,
@@ -157,11 +161,35 @@ fn strays(log: &Log, known: &HashMap<ProducerId, Known>) -> Result<Vec<Stray>, E
     Ok(strays.collect())
 }
 
+/// Whether the coordinator cannot account for a producer's state in one log. `log_epoch` is the producer's epoch in
+/// that log, and `is_open` says whether it has an open transaction there.
+fn is_ahead_of_coordinator(log_epoch: i16, is_open: bool, known: Option<&Known>) -> bool {
+    // A producer that the coordinator does not know must have no open transaction.
+    let Some(known) = known else { return is_open };
+    let log_epoch = i32::from(log_epoch);
+    let known_epoch = i32::from(known.epoch);
+
+    if known.state == Ongoing {
+        // If the transaction has ended in this log, `redrive abort` may have ended it with the next epoch.
+        let epoch_max = if is_open { known_epoch } else { known_epoch + 1 };
+        log_epoch > epoch_max
+    } else if known.state.is_pending_completion() {
+        // The transaction is decided. If the decision has raised the epoch, its open records have the epoch before.
+        let epoch_max = if is_open && known.is_bumped { known_epoch - 1 } else { known_epoch };
+        log_epoch > epoch_max
+    } else {
+        // The coordinator has no transaction, so the log must have neither an open one nor a later epoch.
+        is_open || log_epoch > known_epoch
+    }
+}
+
+/// Loads `__transaction_state`, and returns the coordinator's view of each producer.
 fn known_producers(storage: &Arc<dyn Storage>, root: &Path) -> Result<HashMap<ProducerId, Known>, Error> {
     let loaded = Replay::open(Arc::clone(storage), [root])?.run()?;
     let mut known = HashMap::new();
     for partition in &loaded.partitions {
-        for entry in partition.loaded()?.0.iter() {
+        let (transactions, _stats) = partition.loaded()?;
+        for entry in transactions.iter() {
             let entry = entry?;
             let metadata = entry.decode(root)?;
             let value = Known {

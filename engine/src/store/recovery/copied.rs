@@ -31,7 +31,8 @@ fn sync_contents(storage: &dyn Storage, directory: &Path) -> Result<(), Error> {
     for entry in list_names(storage, directory).map_err(Error::io("list", directory))? {
         // Skip files that are not the store's. Some must not be opened for writing, such as a running binary.
         let Some(kind) = entry.name.to_str().and_then(StoreFile::of) else { continue };
-        // Closing any descriptor of the lock file can release its lock, and the reserve's bytes do not matter.
+        // Skip the lock file, because closing any of its descriptors can release the lock. Skip the reserve file,
+        // because it only occupies disk space.
         if matches!(kind, StoreFile::Lock | StoreFile::Reserve)
             || !matches!(entry.kind, EntryKind::File { .. })
         {

@@ -10,12 +10,12 @@
 //! | an id for existing partitions | has the id | keeps it |
 //! | | lacks it | removes it |
 //! | deletion | has the topic | keeps it; nothing was deleted yet |
-//! | | lacks it | removes its partitions, and later its positions |
+//! | | lacks it | removes its partitions, and later the consumers' positions in it |
 //!
 //! A broker or an older release may have used the directory since, and ignored the change. Its records must not be
-//! lost. So a new partition is kept if it has records. A deleted topic is kept if it now has another id, or if it has
-//! records but no *witness file*. A deletion puts that file in each partition, and any other program deletes it when it
-//! opens the partition.
+//! lost. So a new partition is kept if it has records. A deleted topic is kept if it now has another id, or if another
+//! program has opened it since the deletion began. The *witness file* shows that: a deletion puts this file in each
+//! partition, and any other program deletes the file when it opens the partition.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -34,6 +34,7 @@ use crate::log_dir::{DirectoryName, LogDir, NoticeKind, PartitionDir, discard_pa
 use crate::store::config::file::ConfigFile;
 use crate::types::TopicPartition;
 
+/// The remains of the interrupted topic changes in a directory.
 #[derive(Debug, Default)]
 pub(crate) struct Interrupted {
     /// Whether the directory has a file of changes.
@@ -42,10 +43,10 @@ pub(crate) struct Interrupted {
     pub(crate) partitions: Vec<TopicPartition>,
     /// The deletions that were decided.
     pub(crate) deletions: Vec<Change>,
-    /// Their `-delete` directories.
+    /// The directories that those deletions have already renamed to `-delete`.
     renamed: Vec<PathBuf>,
     /// The partitions that may have been given a topic id which the settings file never got. Their ids are removed.
-    identified: Vec<PathBuf>,
+    undecided_ids: Vec<PathBuf>,
 }
 
 impl Interrupted {
@@ -60,18 +61,27 @@ impl Interrupted {
             partitions.retain(|partition| partition.topic_partition.topic == change.topic);
             match &change.action {
                 Action::Create(numbers) => {
+                    // Undo only the new partitions that the settings file does not count yet.
                     let count = stored.map_or(0, |stored| stored.partitions);
-                    let unused: HashSet<_> = numbers.iter().filter(|number| **number >= count).collect();
-                    partitions.retain(|partition| unused.contains(&partition.topic_partition.partition));
+                    let undecided: HashSet<_> = numbers.iter().filter(|number| **number >= count).collect();
+                    partitions.retain(|partition| undecided.contains(&partition.topic_partition.partition));
                     found.undo_creation(storage, partitions)?;
                 }
-                Action::AssignId if stored.is_none_or(|stored| stored.id != change.id) => {
-                    found.undo_assignment(storage, change.id, partitions)?;
+                Action::AssignId => {
+                    let is_decided = stored.is_some_and(|stored| stored.id == change.id);
+                    if !is_decided {
+                        found.undo_assignment(storage, change.id, partitions)?;
+                    }
                 }
-                Action::Delete if stored.is_none() => found.complete_deletion(dir, change, partitions)?,
-                Action::AssignId | Action::Delete => {}
+                Action::Delete => {
+                    let is_decided = stored.is_none();
+                    if is_decided {
+                        found.complete_deletion(dir, change, partitions)?;
+                    }
+                }
             }
         }
+
         // A partition can be listed twice: its creation may have failed on a full disk, and its topic then been
         // deleted.
         found.partitions.cold_sort();
@@ -98,7 +108,8 @@ impl Interrupted {
         let sync = |directory: &Path| storage.sync_directory(directory).map_err(Error::sync(directory));
         // The settings file that decided this may not be durable yet.
         sync(dir.root())?;
-        for directory in &self.identified {
+
+        for directory in &self.undecided_ids {
             let path = directory.join(PARTITION_METADATA);
             remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
             sync(directory)?;
@@ -127,6 +138,7 @@ impl Interrupted {
         Ok(())
     }
 
+    /// Marks the topic id `id` for removal from the partitions. A partition with another id keeps it.
     fn undo_assignment(
         &mut self,
         storage: &dyn Storage,
@@ -136,7 +148,7 @@ impl Interrupted {
         for PartitionDir { path, .. } in partitions {
             // Include a partition without an id. An earlier recovery may have removed the id, but failed to sync that.
             if topic_id(storage, &path)?.is_none_or(|found| Some(found) == id) {
-                self.identified.push(path);
+                self.undecided_ids.push(path);
             }
         }
         Ok(())
@@ -151,12 +163,13 @@ impl Interrupted {
         partitions: Vec<PartitionDir>,
     ) -> Result<(), Error> {
         for partition in &partitions {
-            if topic_id(&**dir.storage(), &partition.path)?.is_some_and(|found| Some(found) != change.id)
-                || has_been_opened(&**dir.storage(), &partition.path)?
-            {
+            let found_id = topic_id(&**dir.storage(), &partition.path)?;
+            let has_other_id = found_id.is_some() && found_id != change.id;
+            if has_other_id || has_been_opened(&**dir.storage(), &partition.path)? {
                 return Ok(());
             }
         }
+
         self.partitions.extend(partitions.into_iter().map(|partition| partition.topic_partition));
         for notice in dir.notices().iter().filter(|notice| notice.kind == NoticeKind::DeleteMarked) {
             let name = notice.path.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));

@@ -3,9 +3,9 @@
 //! That offset is stored in a checkpoint file of the log directory, not in the partition. So a copy of the partition
 //! alone would show deleted records again.
 //!
-//! The partition does have one sign of a deletion: the start offset of its first leader epoch has been moved up. But
-//! the file of leader epochs has no checksum. So that sign is reason enough to refuse the partition, but not to delete
-//! records.
+//! A deletion of records does leave one sign in the partition: it raises the start offset of the first leader epoch.
+//! The file of leader epochs has no checksum, so this sign may be wrong. The store therefore only refuses such a
+//! partition, and does not delete the records below that offset by itself.
 
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;

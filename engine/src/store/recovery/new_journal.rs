@@ -1,8 +1,10 @@
 //! Starts the journal that takes over from the one of the previous run.
 //!
 //! Besides records, the journal stores *facts*: copies or checksums of small files, with which recovery checks those
-//! files. To *vouch* for a file is to queue its fact. The *witness* is a file that any other program deletes when it
-//! opens the log, so while it exists, the journal knows every write.
+//! files. The `vouch` functions queue such facts for the journal.
+//!
+//! The *witness* is an empty file that any other program deletes when it opens the log. If the next open still finds
+//! the witness, no other program has written to the logs, so the journal is up to date.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -15,6 +17,9 @@ use crate::log_dir::{LogManager, restore_witness};
 use crate::store::config::file::ConfigFile;
 use crate::store::topic::additions;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+
+/// The topic id that the journal records for a topic that has none.
+const NO_TOPIC_ID: [u8; 16] = [0; 16];
 
 /// Queues the facts, starts the journal, and puts the witness file in place. All logs must already be attached to the
 /// journal.
@@ -40,12 +45,16 @@ pub(crate) fn write_closed(
 ) -> Result<(), Error> {
     let journal = Arc::new(journal);
     for log in root.logs() {
-        log.attach(&journal, topic_id(&log.topic_partition().topic).map_or([0; 16], |id| id.0))?;
+        let id = topic_id(&log.topic_partition().topic).map_or(NO_TOPIC_ID, |id| id.0);
+        log.attach(&journal, id)?;
+        // The first partition that was added to an existing topic has a small file that records when.
         additions::vouch(&log);
     }
     start(&journal, root, settings)?;
 
     // Close the journal even after a failed sync, to release its files.
-    let synced = journal.sync_logs(NonZero::<usize>::MIN);
-    synced.and(journal.close())
+    let one_thread = NonZero::<usize>::MIN;
+    let synced = journal.sync_logs(one_thread);
+    let closed = journal.close();
+    synced.and(closed)
 }

@@ -1,7 +1,7 @@
 //! Recovers a store's directory as an open does, and then closes it cleanly at once. `redrive recover` uses this.
 //!
-//! No coordinator and no background job runs in between. So nothing is compacted, deleted or expired, and every transaction
-//! stays as it is, for the next store or broker to end.
+//! No coordinator and no background job runs in between. So nothing is compacted, deleted or expired, and every
+//! transaction stays as it is, for the next store or broker to end.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -87,7 +87,11 @@ fn close(Recovered { file, root, topics, journal, mut work, .. }: Recovered) -> 
     }
 
     let journal = journal.expect("the options are neither replicated nor read-only");
-    new_journal::write_closed(journal, &root, &file, &|topic| topics.logs.get(topic)?.0.id)?;
+    let topic_id = |topic: &str| {
+        let (config, _logs) = topics.logs.get(topic)?;
+        config.id
+    };
+    new_journal::write_closed(journal, &root, &file, &topic_id)?;
     let notices = root.notices().to_vec();
     root.close(NO_BROKER_EPOCH)?;
     Ok(StoreRecovery { logs, repairs: work.repairs, notices, stray_losses: work.stray_losses })

@@ -105,12 +105,10 @@ pub(crate) enum Purpose<'a> {
 
 /// Creates a directory and its parents durably.
 pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
-    match (storage.resolve(path), path.parent()) {
-        (Err(error), Some(parent)) if error.kind() == ErrorKind::NotFound => {
-            create_directory(storage, parent)?
-        }
-        (_, None) => return Ok(()),
-        _ => {}
+    let resolved = storage.resolve(path);
+    let Some(parent) = path.parent() else { return Ok(()) };
+    if resolved.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        create_directory(storage, parent)?;
     }
     log_dir::create_directory(storage, path)
 }
@@ -121,6 +119,7 @@ pub(crate) struct Recovered {
     pub(crate) file: ConfigFile,
     /// The store properties of that file, overridden by those of the options.
     pub(crate) settings: Settings,
+    /// The log directory, with its lock and its open logs.
     pub(crate) root: LogManager,
     pub(crate) topics: FoundTopics,
     /// The storage of the logs.
@@ -129,8 +128,9 @@ pub(crate) struct Recovered {
     pub(crate) journal: Option<Journal>,
     /// The lowest producer id that is safe to assign. Any lower one may be in use.
     pub(crate) next_producer_id: ProducerId,
-    /// The interrupted deletions of topics. Their partitions are removed, but not yet their positions.
+    /// The interrupted deletions of topics. Their partitions are removed, but not yet the consumers' positions in them.
     pub(crate) deletions: Vec<Change>,
+    /// Deleted files that are held open, so that the kernel frees them only once the store is serving.
     pub(crate) leftovers: Leftovers,
     pub(super) work: RecoveryWork,
 }
@@ -186,13 +186,7 @@ fn attempt(
     phases: &mut Phases,
 ) -> Result<Attempt> {
     let mut file = ConfigFile::read(&*options.storage, path)?;
-    let mut properties = file.properties.clone();
-    properties.extend(options.properties.clone());
-    if options.is_read_only {
-        // This is not among the store's properties, which a backup of it would inherit.
-        properties.insert("log.cleaner.threads".to_owned(), "0".to_owned());
-    }
-    let mut settings = Settings::parse(&properties)?;
+    let mut settings = parse_settings(&file, options)?;
 
     // List the directory before locking it. With our own lock on it, it would look like a running broker's, which is
     // checked less strictly.
@@ -208,7 +202,8 @@ fn attempt(
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        prepared = prepare(dir, unlocked.as_ref().unwrap_or(dir), options, &settings, &file, phases)?;
+        let unlocked = unlocked.as_ref().unwrap_or(dir);
+        prepared = prepare(dir, unlocked, options, &settings, &file, phases)?;
         has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
         if has_repaired_settings {
             // The error only stops this attempt, and no caller sees it.
@@ -218,15 +213,13 @@ fn attempt(
         leftovers = leftovers::hold(dir);
         Ok(prepared.acknowledged.clone())
     };
-    let config = |TopicPartition { topic, .. }: &TopicPartition| {
-        let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, &settings).ok());
-        stored.unwrap_or_else(|| settings.unmanaged(topic))
-    };
+    let config = |partition: &TopicPartition| log_config(&partition.topic, &file, &settings);
     let files = FileCache::new(Arc::clone(&options.storage), settings.open_files_max);
     let opened = LogManager::open_with(
         Arc::new(files.clone()),
         path,
         &open_options(options, &settings, purpose, &config),
+        // `before_recovery` has all the checks, so none is needed for a single partition.
         &|_| Ok(()),
         Opener::Store { resumes: settings.has_checkpoints(), acknowledged: None },
         &mut before_recovery,
@@ -248,18 +241,11 @@ fn attempt(
     let mut next_producer_id = ProducerId(0);
     let mut stray_losses = StrayLosses::default();
     if let Some(plan) = &plan {
-        next_producer_id =
-            reconcile(&root, plan, options, &mut stray_losses)?.max(unused_from.unwrap_or(ProducerId(0)));
+        let above_used_ids = reconcile(&root, plan, options, &mut stray_losses)?;
+        next_producer_id = above_used_ids.max(unused_from.unwrap_or(ProducerId(0)));
     }
-    let journal = plan.filter(|_| !options.is_read_only).map(|plan| {
-        Journal::new(
-            plan.files,
-            options.durability.is_synced(),
-            settings.journal_file_bytes,
-            next_producer_id,
-        )
-    });
-    let topics = topics::settle(&root, options, &mut settings, &mut file, &interrupted)?;
+    let journal = next_journal(plan, options, &settings, next_producer_id);
+    let topics = topics::adopt_logs(&root, options, &mut settings, &mut file, &interrupted)?;
     Ok(Attempt::Recovered(Box::new(Recovered {
         file,
         settings,
@@ -272,6 +258,38 @@ fn attempt(
         leftovers,
         work: RecoveryWork { repairs, logs: recovery.partitions, acknowledged, stray_losses },
     })))
+}
+
+/// Parses the store properties of the settings file, overridden by those of the options.
+fn parse_settings(file: &ConfigFile, options: &StoreOptions) -> Result<Settings> {
+    let mut properties = file.properties.clone();
+    properties.extend(options.properties.clone());
+    if options.is_read_only {
+        // Turn the cleaner off in this copy only. A backup inherits the store's properties, and must not inherit this.
+        properties.insert("log.cleaner.threads".to_owned(), "0".to_owned());
+    }
+    Settings::parse(&properties)
+}
+
+/// The configuration of a topic's logs. If the settings file has no valid one, the logs keep all their records.
+fn log_config(topic: &str, file: &ConfigFile, settings: &Settings) -> LogConfig {
+    let stored = file.topics.get(topic).and_then(|config| config.log_config(topic, settings).ok());
+    stored.unwrap_or_else(|| settings.unmanaged(topic))
+}
+
+/// Creates the journal of this run, which reuses the old journal's files. A replicated store has no `plan`, and gets
+/// no journal. Neither does a read-only store.
+fn next_journal(
+    plan: Option<JournalRecovery>,
+    options: &StoreOptions,
+    settings: &Settings,
+    next_producer_id: ProducerId,
+) -> Option<Journal> {
+    if options.is_read_only {
+        return None;
+    }
+    let is_synced = options.durability.is_synced();
+    Some(Journal::new(plan?.files, is_synced, settings.journal_file_bytes, next_producer_id))
 }
 
 /// Grows the process's table of file descriptors now, while none of the store's threads exists. In a process with
@@ -297,8 +315,8 @@ fn open_options<'a>(
         now_ms: options.clock.now_ms(),
         progress: None,
     };
-    // Keep all producers, by recovering at a time when none has expired. The consistency check sees expired producers
-    // too, so the repair after an accepted loss must not miss them.
+    // After an accepted loss, keep all producers. `consistency::check` also sees expired producers, so
+    // `consistency::repair` must see them too.
     if options.accepts_data_loss && !options.is_replicated {
         open.now_ms = BEFORE_ANY_EXPIRATION_MS;
     }
@@ -312,8 +330,8 @@ fn open_options<'a>(
     open
 }
 
-/// Checks the recovered logs against the old journal, or after an accepted loss makes them agree with the coordinator. Returns
-/// a producer id above all that are in use.
+/// Checks the recovered logs against the old journal. If a loss is accepted, it makes the logs agree with the
+/// coordinator instead. Returns a producer id above all that are in use.
 fn reconcile(
     root: &LogManager,
     plan: &JournalRecovery,
@@ -324,7 +342,7 @@ fn reconcile(
         plan.check_recovered(|partition| root.log(partition).map(|log| log.log_end_offset()))?;
         return Ok(plan.next_producer_id());
     }
-    let has_coordinator = root.logs().iter().any(|log| is_state(log.topic_partition()));
+    let has_coordinator = root.logs().iter().any(|log| is_transaction_state(log.topic_partition()));
     if !has_coordinator || !coordinates_alone(options) {
         return Ok(plan.next_producer_id());
     }
@@ -403,7 +421,7 @@ fn prepare(
     Ok(Prepared { interrupted, plan: Some(plan), unused_from, repairs, acknowledged })
 }
 
-fn is_state(partition: &TopicPartition) -> bool {
+fn is_transaction_state(partition: &TopicPartition) -> bool {
     partition.topic == TRANSACTION_STATE_TOPIC
 }
 
@@ -422,8 +440,11 @@ fn check_directory(
     threads: usize,
 ) -> Result<ProducerId, Error> {
     if let Some(partition) = topics::missing_partitions(dir, file)?.first() {
-        let error = if plan.lists(partition) { topics::lost_partition } else { topics::missing_partition };
-        return Err(error(dir.root(), partition));
+        return Err(if plan.lists(partition) {
+            topics::lost_partition_error(dir.root(), partition)
+        } else {
+            topics::missing_partition_error(dir.root(), partition)
+        });
     }
 
     let partitions = interrupted.remaining(dir);
@@ -440,17 +461,7 @@ fn check_directory(
         return Err(refusal);
     }
 
-    // Check the partitions that may have been copied in: those that no file of this directory knows. Skip that after a
-    // broker's crash, because its checkpoints may lack some of its partitions.
-    let is_brokers_crash =
-        !dir.is_clean_shutdown() && dir.recovery_points.is_readable() && !plan.has_witness();
-    for partition in partitions.iter().filter(|one| !file.topics.contains_key(&one.topic_partition.topic)) {
-        let is_known = dir.recovery_points.get(&partition.topic_partition).is_some()
-            || plan.lists(&partition.topic_partition);
-        if !is_brokers_crash && !is_known {
-            log_start::check_copied_in(dir, partition)?;
-        }
-    }
+    check_copied_partitions(dir, file, plan, &partitions)?;
 
     if options.producer_ids.is_none() {
         // A malformed file is refused now, before anything has changed.
@@ -460,11 +471,40 @@ fn check_directory(
     let has_own_ids = exists(&**dir.storage(), &ids).map_err(Error::io("read", &ids))?;
     // Compare the data logs with `__transaction_state`, unless the journal already shows that they agree. That works
     // only if the logs have all of the journal's records, and if this store is their only coordinator.
-    if !plan.is_vouched() && plan.is_applied() && has_own_ids && coordinates_alone(options) {
+    let logs_are_known_to_agree = plan.is_vouched();
+    if !logs_are_known_to_agree && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir, &partitions)
     } else {
         Ok(ProducerId(0))
     }
+}
+
+/// Checks the log start offsets of the partitions that may have been copied in. Those are the partitions that neither
+/// the settings file, the recovery points nor the journal know.
+fn check_copied_partitions(
+    dir: &LogDir,
+    file: &ConfigFile,
+    plan: &JournalRecovery,
+    partitions: &[PartitionDir],
+) -> Result<(), Error> {
+    // The checkpoints of a crashed broker may lack some of its own partitions, which would look as if copied in.
+    let was_opened_by_store = plan.has_witness();
+    let is_brokers_crash =
+        !dir.is_clean_shutdown() && dir.recovery_points.is_readable() && !was_opened_by_store;
+    if is_brokers_crash {
+        return Ok(());
+    }
+
+    for partition in partitions {
+        let name = &partition.topic_partition;
+        let is_known = file.topics.contains_key(&name.topic)
+            || dir.recovery_points.get(name).is_some()
+            || plan.lists(name);
+        if !is_known {
+            log_start::check_copied_in(dir, partition)?;
+        }
+    }
+    Ok(())
 }
 
 /// Syncs the recovered logs in parallel. After a process crash, their last records may be only in the page cache.

@@ -46,10 +46,12 @@ pub(crate) fn retry<T>(
     directory: &Path,
     mut operation: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    match operation() {
-        Err(StoreError::DiskFull(_)) if storage.remove_file(&directory.join(NAME)).is_ok() => operation(),
-        result => result,
+    let result = operation();
+    if !matches!(result, Err(StoreError::DiskFull(_))) {
+        return result;
     }
+    let is_released = storage.remove_file(&directory.join(NAME)).is_ok();
+    if is_released { operation() } else { result }
 }
 
 /// Returns bytes that a file system can neither compress nor deduplicate.

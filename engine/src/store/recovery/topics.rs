@@ -1,4 +1,5 @@
-//! Compares the partitions in a directory with the topics in its settings file, before and after the logs are recovered.
+//! Compares the partitions in a directory with the topics in its settings file, before and after the logs are
+//! recovered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZero;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use super::interrupted::{Interrupted, topic_id};
 use crate::error::Error;
 use crate::log::Log;
-use crate::log_dir::files::change_file;
+use crate::log_dir::files::{Uuid, change_file};
 use crate::log_dir::{LogDir, LogManager, NoticeKind, create_directory};
 use crate::store::config::file::{self as config_file, ConfigFile};
 use crate::store::config::options::StoreOptions;
@@ -30,6 +31,13 @@ pub(crate) struct FoundTopics {
     pub(crate) new_state_partitions: Option<i32>,
 }
 
+/// What recovery has determined about `__transaction_state`.
+struct StateTopic {
+    partition_count: i32,
+    /// Whether the store has yet to create the topic.
+    is_new: bool,
+}
+
 /// The partitions that the settings file has, but that have no directory. It leaves out a topic that another program
 /// has recreated, because the settings of the old topic do not apply to that.
 pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<TopicPartition>, Error> {
@@ -46,12 +54,17 @@ pub(crate) fn missing_partitions(dir: &LogDir, file: &ConfigFile) -> Result<Vec<
             Some(partition) => topic_id(&**dir.storage(), found[partition])?,
             None => None,
         };
-        // The topic was recreated only if both ids are known and they differ.
-        if id.zip(stored.id).is_none_or(|(found, stored)| found == stored) {
+        if !is_recreated(id, stored.id) {
             missing.extend(absent);
         }
     }
     Ok(missing)
+}
+
+/// Whether another program has deleted a topic and created it again. That is certain only if the id in its partitions
+/// and the id in the settings file are both known, and they differ.
+fn is_recreated(found_id: Option<Uuid>, stored_id: Option<Uuid>) -> bool {
+    found_id.is_some() && stored_id.is_some() && found_id != stored_id
 }
 
 /// Fails if a broker has renamed a missing partition to `-stray`. This applies even with `accept_data_loss`, because
@@ -70,7 +83,7 @@ pub(crate) fn refuse_strays(dir: &LogDir, file: &ConfigFile) -> Result<(), Error
 
 /// The error for a missing partition that only the settings file requires. It need not be a loss: that file may be
 /// wrong, or another program may have deleted the topic.
-pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Error {
+pub(super) fn missing_partition_error(root: &Path, partition: &TopicPartition) -> Error {
     let topic = &partition.topic;
     let file = root.join(config_file::NAME);
     let reason = format!(
@@ -82,7 +95,7 @@ pub(super) fn missing_partition(root: &Path, partition: &TopicPartition) -> Erro
 }
 
 /// The error for a missing partition that the journal lists, and that has therefore been lost.
-pub(super) fn lost_partition(root: &Path, partition: &TopicPartition) -> Error {
+pub(super) fn lost_partition_error(root: &Path, partition: &TopicPartition) -> Error {
     let reason = format!("partition {partition} is missing");
     Error::Inconsistent { path: root.join(partition.to_string()), reason }
 }
@@ -97,7 +110,7 @@ pub(super) fn create_missing(dir: &LogDir, file: &ConfigFile) -> Result<(), Erro
 
 /// The last step of recovery: groups the recovered logs by topic, and updates the settings file and the file of topic
 /// changes to match. `root` is the manager of the log directory, and has the open logs.
-pub(super) fn settle(
+pub(super) fn adopt_logs(
     root: &LogManager,
     options: &StoreOptions,
     settings: &mut Settings,
@@ -108,8 +121,9 @@ pub(super) fn settle(
     wanted.properties.extend(options.properties.clone());
     let mut logs = find_topics(root, settings, &mut wanted)?;
     forget_deleted(root, &logs, &wanted, interrupted)?;
-    let (count, is_new) = state_partitions(&mut logs, settings, &wanted)?;
-    settings.coordinator.partition_count = NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
+    let StateTopic { partition_count, is_new } = state_topic(&mut logs, settings, &wanted)?;
+    settings.coordinator.partition_count =
+        NonZero::new(partition_count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
 
     file.update(&*options.storage, root.path(), |file| *file = wanted)?;
     if interrupted.is_recorded {
@@ -117,10 +131,11 @@ pub(super) fn settle(
         // still be deleted. That needs a running store, so the deletions stay recorded.
         change_file::write(&*options.storage, root.path(), &interrupted.deletions)?;
     }
-    Ok(FoundTopics { logs, new_state_partitions: is_new.then_some(count) })
+    Ok(FoundTopics { logs, new_state_partitions: is_new.then_some(partition_count) })
 }
 
-/// Matches the logs with the stored configuration, and drops the entries of topics that no longer exist.
+/// Groups the logs by topic, and gives each topic its stored properties. It removes from `file` the topics that another
+/// program has recreated.
 fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) -> Result<TopicLogs> {
     let mut topics = TopicLogs::new();
     for log in root.logs() {
@@ -135,15 +150,18 @@ fn find_topics(root: &LogManager, settings: &Settings, file: &mut ConfigFile) ->
 
     for (name, stored) in std::mem::take(&mut file.topics) {
         if let Some((config, logs)) = topics.get(&name)
-            && config.id.zip(stored.id).is_some_and(|(found, stored)| found != stored)
+            && is_recreated(config.id, stored.id)
         {
             tracing::warn!(topic = name, "the topic was recreated elsewhere; ignoring its stored policy");
-            logs.iter().for_each(|log| _ = log.set_config(settings.unmanaged(&name)));
+            // These logs were opened with the old topic's policy. Replace it with one that keeps all records.
+            for log in logs {
+                _ = log.set_config(settings.unmanaged(&name));
+            }
             continue;
         }
         let mut expected = (0..stored.partitions).map(|number| TopicPartition::new(&*name, number));
         if let Some(missing) = expected.find(|partition| root.log(partition).is_none()) {
-            return Err(missing_partition(root.path(), &missing).into());
+            return Err(missing_partition_error(root.path(), &missing).into());
         }
         topics.entry(name.clone()).and_modify(|(config, _)| config.properties = stored.properties.clone());
         file.topics.insert(name, stored);
@@ -162,29 +180,35 @@ fn forget_deleted(
     // deletion. If not, a broker may have used the directory, and such an entry may be the only sign of a lost topic.
     let has_all_settings = !topics.is_empty() && file.topics.len() == topics.len();
     let is_deleted = |partition: &TopicPartition| {
-        interrupted.has(partition)
-            || interrupted.deletions.iter().any(|deletion| deletion.topic == partition.topic)
-            || has_all_settings && !topics.contains_key(&partition.topic)
+        let is_interrupted_deletion =
+            interrupted.deletions.iter().any(|deletion| deletion.topic == partition.topic);
+        let is_earlier_deletion = has_all_settings && !topics.contains_key(&partition.topic);
+        interrupted.has(partition) || is_interrupted_deletion || is_earlier_deletion
     };
     Ok(root.forget_deleted(is_deleted)?)
 }
 
-/// Determines the partition count of `__transaction_state`. Returns it, and whether the topic must still be created.
-fn state_partitions(topics: &mut TopicLogs, settings: &Settings, file: &ConfigFile) -> Result<(i32, bool)> {
+/// Determines the partition count of `__transaction_state`, and sets it in `topics`.
+fn state_topic(topics: &mut TopicLogs, settings: &Settings, file: &ConfigFile) -> Result<StateTopic> {
     let Some((config, logs)) = topics.get_mut(TRANSACTION_STATE_TOPIC) else {
-        return Ok((settings.state_partitions.unwrap_or(1), true));
+        return Ok(StateTopic { partition_count: settings.state_partitions.unwrap_or(1), is_new: true });
     };
+
     let found = config.partitions;
     let is_stored = file.topics.contains_key(TRANSACTION_STATE_TOPIC);
     // If partition numbers are missing, this is one broker's share of a cluster, which probably has Kafka's default.
     let inferred = if logs.len() == found as usize { found } else { found.max(KAFKA_STATE_PARTITIONS) };
     let count = settings.state_partitions.unwrap_or(inferred);
+
     // The count can never be lower than what is there. It can be higher only if the store has not yet stored one.
-    if count < found || count > found && is_stored {
+    let is_allowed = if is_stored { count == found } else { count >= found };
+    if !is_allowed {
         return Err(StoreError::InvalidConfig(format!(
             "transaction.state.log.num.partitions is {count}, but the log directory has {found}; the count cannot change"
         )));
     }
+
     config.partitions = count;
-    Ok((count, !is_stored && logs.iter().all(|log| log.log_end_offset().0 == 0)))
+    let is_new = !is_stored && logs.iter().all(|log| log.log_end_offset().0 == 0);
+    Ok(StateTopic { partition_count: count, is_new })
 }

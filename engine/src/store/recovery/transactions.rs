@@ -1,4 +1,5 @@
-//! Ends the transactions that a crash left unfinished. This needs the running coordinator, so it is the last step of an open.
+//! Ends the transactions that a crash left unfinished. This needs the running coordinator, so it is the last step of an
+//! open.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,14 +45,19 @@ pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
             )));
         }
         for (shard, id) in std::mem::take(&mut left) {
-            match finish(requests, &shard, &id)? {
-                true => progressed = Instant::now(),
-                false => left.push((shard, id)),
+            let is_finished = try_finish(requests, &shard, &id)?;
+            if is_finished {
+                progressed = Instant::now();
+            } else {
+                left.push((shard, id));
             }
         }
         // If a log has refused a marker for its coordinator epoch, raise that epoch and start again.
-        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 && raise_epochs(requests)? {
-            return finish_transactions(requests);
+        if requests.coordinator.marker_channels().stats().coordinator_fenced > 0 {
+            let has_raised = raise_epochs(requests)?;
+            if has_raised {
+                return finish_transactions(requests);
+            }
         }
         std::thread::sleep(POLL);
     }
@@ -59,23 +65,20 @@ pub(crate) fn finish_transactions(requests: &Requests) -> Result<()> {
 }
 
 /// Aborts a transaction if it is undecided, and returns whether nothing is left to wait for.
-fn finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
+fn try_finish(requests: &Requests, shard: &Shard, id: &[u8]) -> Result<bool> {
     let found = shard.describe(id).map_err(|error| requests.explain(shard.partition(), error))?;
     let Some(found) = found else { return Ok(true) };
     // A two-phase commit has no timeout, and only its transaction manager may decide it.
-    if found.state() != Ongoing || found.transaction_timeout_ms() == i32::MAX {
+    let is_two_phase = found.transaction_timeout_ms() == i32::MAX;
+    if found.state() != Ongoing || is_two_phase {
         return Ok(!found.state().is_pending_completion());
     }
+
     let version = shard.leadership().transaction_version;
-    // Abort it: `false` is for `committed`. The reply is ignored, because the caller polls the state.
-    shard.end_transaction(
-        id,
-        found.producer(),
-        false,
-        version,
-        requests.catalog.context.now_ms(),
-        Box::new(|_| {}),
-    );
+    let committed = false;
+    let now_ms = requests.catalog.context.now_ms();
+    // The reply is ignored, because the caller polls the state.
+    shard.end_transaction(id, found.producer(), committed, version, now_ms, Box::new(|_| {}));
     Ok(false)
 }
 
