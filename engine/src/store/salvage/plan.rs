@@ -25,7 +25,7 @@ pub(super) struct LogPlan {
     pub(super) partition: PartitionDir,
     /// In order, and at least one.
     pub(super) segments: Vec<SegmentPlan>,
-    /// The new markers by offset. Each is in a gap or replaces another marker.
+    /// The new transaction markers by offset. Each is in a gap or replaces another marker.
     pub(super) markers: BTreeMap<i64, TransactionMarker>,
     /// The end of the offsets that compaction may have removed, if the log was ever compacted.
     pub(super) compacted_below: Option<Offset>,
@@ -77,14 +77,15 @@ impl LogPlan {
         self.segments.last().map_or(0, |last| last.offsets.end)
     }
 
-    /// The offset of the first batch whose bytes are damaged. Zeros or a torn write after a segment's last batch do not count.
+    /// The offset of the first batch whose bytes are damaged. Zeros or a torn write after a segment's last batch do not
+    /// count.
     pub(super) fn first_damaged(&self) -> Option<Offset> {
         let mut edits = self.segments.iter().flat_map(|segment| &segment.edits);
         let replaces_batch = |edit: &Edit| !edit.gap.is_empty() || !edit.batches.is_empty();
         edits.find(|edit| !edit.removed.is_empty() && replaces_batch(edit)).map(|edit| Offset(edit.gap.start))
     }
 
-    /// Adds a gap after the segment with index `number`, up to the offset `end`.
+    /// Adds a gap after the segment with index `number`, up to the offset `end` or as far as a segment can span.
     pub(super) fn extend(&mut self, mut number: usize, end: i64) {
         let segment = &self.segments[number];
         let stamp = segment.stamp;
@@ -105,8 +106,12 @@ impl LogPlan {
         });
     }
 
+    /// Visits the batches and gaps that the log is going to have.
     pub(super) fn visit(&self, storage: &dyn Storage, visitor: &mut Visitor<'_>) -> Result<(), Error> {
-        self.segments.iter().try_for_each(|segment| segment.visit(&segment.map(storage)?, 0, visitor))
+        self.segments.iter().try_for_each(|segment| {
+            let start_position = 0;
+            segment.visit(&segment.map(storage)?, start_position, visitor)
+        })
     }
 }
 
@@ -126,6 +131,7 @@ impl SegmentPlan {
         }
     }
 
+    /// Maps the segment's current file into memory. Fails if its size has changed since the plan was made.
     pub(super) fn map(&self, storage: &dyn Storage) -> Result<Region, Error> {
         if self.len == 0 {
             return Ok(Region::from(Vec::new()));

@@ -1,17 +1,19 @@
 //! `redrive recover` for a store's directory, and the steps of a salvage.
 //!
-//! If the user has not accepted a loss, the logs are searched for damage, and if there is none, the store's own
-//! recovery follows. If the user has, a *salvage* first replaces the damaged parts. It has these steps:
+//! Unless the user accepts a loss, the logs are only searched for damage. If there is none, the store's own recovery
+//! follows. If the user accepts a loss, a *salvage* first replaces the damaged parts. It has these steps:
 //!
-//! 1. The small files are repaired, every log is read, and the new segments are *staged*: written under temporary
-//!    names. No log has changed yet.
+//! 1. The small files, such as settings and checkpoints, are repaired. Every log is read, and the new segments are
+//!    *staged*: written under temporary names. No log has changed yet.
 //! 2. The empty file `redrive-salvaging` is created. From here on no store opens, and another salvage starts at step 3.
-//! 3. The staged files are renamed, and the journal and all derived files are removed.
-//! 4. The store's own recovery rebuilds the indexes, brings the coordinator's log into line with the others, and writes a journal.
+//! 3. The staged files are renamed. The journal and all derived files, such as indexes, are removed.
+//! 4. The store's own recovery rebuilds the indexes, makes the coordinator's log agree with the others, and writes a
+//!    new journal.
 //! 5. `redrive-salvaging` is removed.
 //!
-//! The *witness* is a file that a store keeps in `__transaction_state`, and that any other program deletes when it
-//! opens that log. While it exists, the store's journal knows every write.
+//! The *journal* is the store's write-ahead log. The *witness* is a file that a store keeps in `__transaction_state`,
+//! and that any other program deletes when it opens that log. While the witness exists, no other program has written
+//! to the logs, so the journal is up to date.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -42,12 +44,13 @@ use crate::store::recovery::{
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
-fn marker_path(root: &Path) -> PathBuf {
+/// The path of `redrive-salvaging`.
+fn salvaging_path(root: &Path) -> PathBuf {
     root.join(StoreFile::Salvaging.facts().name)
 }
 
 fn is_unfinished(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
-    let path = marker_path(root);
+    let path = salvaging_path(root);
     file_exists(storage, &path).map_err(Error::io("read", path))
 }
 
@@ -63,7 +66,8 @@ pub(crate) fn refuse_unfinished(storage: &dyn Storage, root: &Path) -> Result<()
     Err(Error::Config { reason })
 }
 
-/// Whether a directory belongs to a store without replicas. A replica must be truncated instead, so that it fetches the rest.
+/// Whether a directory belongs to a store without replicas. A replica must be truncated instead, so that it fetches the
+/// rest.
 ///
 /// # Errors
 /// [`Error::Io`]
@@ -74,13 +78,14 @@ pub fn can_salvage(dir: &LogDir) -> Result<bool, Error> {
     let has_journal = JournalFiles::list(dir.storage(), dir.root())?.exist();
     // A journal alone does not prove that this is a store's directory. A broker that has taken it over leaves the
     // journal, but has a `meta.properties` there and deletes the witness.
-    Ok(has_journal && !dir.has_file(META_PROPERTIES)?
-        || has_witness(dir)?
-        || is_unfinished(&**dir.storage(), dir.root())?)
+    if has_journal && !dir.has_file(META_PROPERTIES)? {
+        return Ok(true);
+    }
+    Ok(has_witness(dir)? || is_unfinished(&**dir.storage(), dir.root())?)
 }
 
-/// Checks that a store's directory has the partitions of its settings file. Kafka's recovery, which a store without a journal
-/// gets, does not read that file.
+/// Checks that a store's directory has the partitions of its settings file. A store without a journal is recovered by
+/// Kafka's rules, which do not read that file, so it needs this check.
 ///
 /// # Errors
 /// [`Error::Config`] for a missing partition, or an I/O error.
@@ -120,8 +125,9 @@ fn state_files(dir: &LogDir) -> Result<Vec<StoreFile>, Error> {
     Ok(names_in(&**dir.storage(), &first.path)?.iter().filter_map(|name| StoreFile::of(name)).collect())
 }
 
-/// Recovers the directory of a store [without replicas](can_salvage) as an open would, and closes it cleanly. It reads every log.
-/// Unless a loss is accepted, it refuses a damaged store, and the salvage report is empty. After an error or a crash, call it again.
+/// Recovers the directory of a store [without replicas](can_salvage) as an open would, and closes it cleanly. It reads
+/// every log. Unless a loss is accepted, it refuses a damaged store, and the salvage report is empty. After an error or
+/// a crash, call it again.
 ///
 /// # Errors
 /// Those of [`Store::open`](crate::Store::open), [`refuse_damaged`] and [`salvage`].
@@ -137,11 +143,12 @@ pub fn recover_store(
 
     let (mut report, repairs) = replace_damaged(storage, root)?;
     let mut recovery = recover_and_close(storage, root, options)?;
-    let marker = marker_path(root);
-    storage.remove_file(&marker).map_err(Error::io("remove", &marker))?;
+    let salvaging = salvaging_path(root);
+    storage.remove_file(&salvaging).map_err(Error::io("remove", &salvaging))?;
     sync_directory(&**storage, root)?;
 
-    // Intact batches can still be from different moments. What the recovery has given up for that is a loss too.
+    // Even without a damaged batch, a data log can be ahead of `__transaction_state`. The recovery has then aborted
+    // transactions and deleted their ids, which the report must show as losses too.
     let losses = std::mem::take(&mut recovery.stray_losses);
     for (partition, offsets) in losses.aborted {
         report.logs.entry(partition).or_default().aborted_offsets.push(offsets);
@@ -149,6 +156,7 @@ pub fn recover_store(
     for (partition, end) in losses.outdated {
         let log = report.logs.entry(partition).or_default();
         if !log.has_loss() {
+            // An empty range stands for an unknown number of offsets at the end of the log.
             log.lost_offsets.push(end..end);
         }
     }
@@ -168,7 +176,8 @@ pub fn recover_store(
 /// The directory is locked, is an unfinished backup or needs a newer release; any I/O error.
 pub fn salvage(storage: &Arc<dyn Storage>, root: &Path) -> Result<SalvageReport> {
     let options = RecoverOptions { accepts_loss: true, ..RecoverOptions::default() };
-    Ok(recover_store(storage, root, &options)?.1)
+    let (_recovery, report) = recover_store(storage, root, &options)?;
+    Ok(report)
 }
 
 /// Fails if an acknowledged batch is damaged, and the journal cannot replace it. It reads the logs whole, whereas an
@@ -194,7 +203,9 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
             is_journal_whole: journal.damage.is_none(),
             keeps_all_keys: false,
         };
-        if let Some(offset) = survey.run()?.first_damaged().filter(|offset| *offset < expected.tail_offset())
+        // The journal has the batches from its tail offset on, so only damage below that offset is a loss.
+        if let Some(offset) = survey.run()?.first_damaged()
+            && offset < expected.tail_offset()
         {
             let reason = format!("the batch at offset {offset} is damaged");
             return Err(Error::Inconsistent { path: partition.path.clone(), reason });
@@ -203,7 +214,7 @@ pub fn refuse_damaged(dir: &LogDir) -> Result<(), Error> {
     Ok(())
 }
 
-/// Steps 1 to 3. It holds the directory's lock only until it returns, because the recovery takes that lock itself.
+/// Runs steps 1 to 3. It holds the directory's lock only until it returns, because step 4 takes that lock itself.
 fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageReport, RepairReasons)> {
     let _lock = lock_root(&**storage, root)?;
     let dir = LogDir::open_root_for_store(Arc::clone(storage), root)?;
@@ -213,14 +224,15 @@ fn replace_damaged(storage: &Arc<dyn Storage>, root: &Path) -> Result<(SalvageRe
     let mut repairs = RepairReasons::new();
     if !is_unfinished(&**storage, root)? {
         (report, repairs) = stage(&dir)?;
-        let marker = marker_path(root);
-        storage.create_file(&marker).map_err(Error::io("create", &marker))?;
+        let salvaging = salvaging_path(root);
+        storage.create_file(&salvaging).map_err(Error::io("create", &salvaging))?;
     }
     sync_directory(&**storage, root)?;
 
     for partition in reopen(&dir)?.partitions() {
         staging::install(&**storage, &partition.path)?;
         if report.was_resumed {
+            // The first attempt's report is gone, but the names of the files that it saved show the lost offsets.
             let lost_offsets = staging::lost_offsets(&**storage, &partition.path)?;
             report.logs.insert(
                 partition.topic_partition.clone(),
@@ -252,26 +264,33 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
         }
         StoredJournal::Unreadable { .. } | StoredJournal::Absent => return Ok(None),
     };
-    // The journal is current if the witness exists. If `__transaction_state` has lost its segments, the witness was
-    // lost with them, so its absence proves nothing. Failing both, the journal must match the logs.
+    // If the witness exists, no other program has changed the logs. If `__transaction_state` has lost its segments, the
+    // witness was lost with them, so its absence proves nothing.
     let has_state = state_files(dir)?.contains(&StoreFile::Segment);
-    let is_current = has_witness(dir)? || !has_state || JournalRecovery::plan(dir, false)?.is_vouched();
-    Ok(is_current.then_some(contents))
+    if has_witness(dir)? || !has_state {
+        return Ok(Some(contents));
+    }
+
+    // Another program has opened the logs, so use the journal only if they still match it.
+    let resumes_at_checkpoints = false;
+    let matches_logs = JournalRecovery::plan(dir, resumes_at_checkpoints)?.is_vouched();
+    Ok(matches_logs.then_some(contents))
 }
 
-/// Step 1.
+/// Runs step 1: repairs the small files, plans the repair of each log, and stages the new segments.
 fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     let storage = &**dir.storage();
     let journal = read_journal(dir)?;
     let journal = journal.as_ref();
-    let whole_journal = journal.filter(|journal| journal.damage.is_none());
-    let has_lost_journal = whole_journal.is_none() && !dir.is_clean_shutdown();
+    let undamaged_journal = journal.filter(|journal| journal.damage.is_none());
+    let has_lost_journal = undamaged_journal.is_none() && !dir.is_clean_shutdown();
 
-    // Ignore an error in the settings file here, because the next step repairs that file.
+    // Refuse a partition that a broker has renamed to `-stray`, because its records still exist. An error in the
+    // settings file is ignored here, because that file is repaired below.
     refuse_strays(dir, &ConfigFile::read(storage, dir.root()).unwrap_or_default())?;
 
     let files = SmallFiles { storage, root: dir.root() };
-    let settings = files.repair_settings(dir, whole_journal)?;
+    let settings = files.repair_settings(dir, undamaged_journal)?;
     let repairs = files.restore_from_journal(dir)?;
     files.repair_topic_changes()?;
     files.repair_producer_ids(journal)?;
@@ -287,6 +306,7 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
 
     let mut logs = survey(&reopen(dir)?, journal, &settings)?;
     files.repair_log_starts(&logs)?;
+    // Plan a marker for each transaction whose outcome may have been lost.
     end_doubtful(storage, &mut logs, has_lost_journal)?;
     logs.iter().try_for_each(|log| staging::stage(storage, log))?;
 
@@ -298,11 +318,13 @@ fn stage(dir: &LogDir) -> Result<(SalvageReport, RepairReasons)> {
     Ok((SalvageReport { was_resumed: false, has_lost_journal, removed_files, logs }, repairs))
 }
 
+/// What the journal expects of each partition that it lists.
 fn logs_by_name(journal: Option<&Contents>) -> HashMap<&TopicPartition, &Expected> {
     let logs = journal.into_iter().flat_map(|journal| journal.logs.values());
     logs.map(|log| (&log.entry.partition, log)).collect()
 }
 
+/// Reads every log, and returns the plans for their repair.
 fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Result<Vec<LogPlan>, Error> {
     let journaled = logs_by_name(journal);
     let is_journal_whole = journal.is_some_and(|journal| journal.damage.is_none());
@@ -311,7 +333,9 @@ fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Re
         let name = &partition.topic_partition;
         // A topic without settings may have been compacted by another program.
         let keeps_all_keys = settings.topics.get(&name.topic).is_some_and(|topic| {
-            topic.properties.get("cleanup.policy").is_none_or(|policy| !policy.contains("compact"))
+            let is_compacted =
+                topic.properties.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"));
+            !is_compacted
         });
         let journal = journaled.get(name).copied();
         logs.push(Survey { dir, partition, journal, is_journal_whole, keeps_all_keys }.run()?);
@@ -323,7 +347,9 @@ fn survey(dir: &LogDir, journal: Option<&Contents>, settings: &ConfigFile) -> Re
 /// records that could not be restored to any log.
 fn remove_journal(storage: &Arc<dyn Storage>, root: &Path) -> Result<(), Error> {
     let files = JournalFiles::list(storage, root)?;
-    if !matches!(StoredJournal::read(&files)?, StoredJournal::Readable(Contents { is_closed: true, .. })) {
+    let was_closed =
+        matches!(StoredJournal::read(&files)?, StoredJournal::Readable(Contents { is_closed: true, .. }));
+    if !was_closed {
         for name in names_in(&**storage, root)? {
             if StoreFile::of(&name) == Some(StoreFile::Journal) {
                 let path = root.join(name);

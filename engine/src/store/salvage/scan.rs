@@ -24,8 +24,10 @@ use crate::batch::{CRC_START, HEADER_LEN, LOG_OVERHEAD};
 use crate::machine::crc::crc32c;
 
 const MAGIC: u8 = 2;
+/// The leader epoch of a batch that was written without one. No valid epoch is lower.
+const NO_LEADER_EPOCH: i32 = -1;
 
-/// The facts about a segment that come from other files.
+/// What other files show about a segment.
 pub(super) struct Surroundings<'a> {
     /// The base offset of the next segment.
     pub(super) next_base: Option<i64>,
@@ -35,7 +37,7 @@ pub(super) struct Surroundings<'a> {
     pub(super) log_end: i64,
     /// Whether the log was never compacted, so that every missing offset is a loss.
     pub(super) is_dense: bool,
-    /// Whether the journal names the segment as the active one, which compaction never reaches.
+    /// Whether the store's journal names the segment as the active one, which compaction never reaches.
     pub(super) is_active: bool,
     /// The positions in the segment's offset index, in order.
     pub(super) indexed: &'a [usize],
@@ -101,7 +103,7 @@ struct Scan<'a> {
     offset_limit: i64,
     /// The position after the last batch that was kept.
     kept_end: usize,
-    /// The position that the last search for a run of intact batches has found.
+    /// The position at which the last search has found a run. While it is still ahead, no new search is needed.
     run_start: usize,
 }
 
@@ -114,6 +116,7 @@ pub(super) fn scan(segment: &mut SegmentPlan, bytes: &[u8], surroundings: &Surro
     while position < surroundings.data_end {
         position = scan.step(position);
     }
+    // Drop the bytes after the last kept batch. They stand for the offsets up to the next segment or the log's end.
     if scan.kept_end < bytes.len() {
         let end = surroundings.next_base.unwrap_or(surroundings.log_end);
         scan.drop_up_to(bytes.len(), end.min(offset_limit).max(scan.next_offset()));
@@ -136,7 +139,8 @@ impl Scan<'_> {
             return self.keep(position, header);
         }
         // A message in an old format is kept only if it directly follows the last kept one, and needs no repair.
-        if let Ok(legacy @ Frame::Legacy(_)) = Frame::parse(&self.bytes[position..], true)
+        let checks_fields = true;
+        if let Ok(legacy @ Frame::Legacy(_)) = Frame::parse(&self.bytes[position..], checks_fields)
             && legacy.verify().is_ok()
             && position == self.kept_end
             && self.free_offsets().contains(&legacy.last_offset().0)
@@ -145,6 +149,7 @@ impl Scan<'_> {
             self.kept_end += legacy.size() as usize;
             return self.kept_end;
         }
+
         let Some(header) = UncheckedHeader::at(self.bytes, position) else { return self.bytes.len() };
         // The batch is damaged, so search for the next run, unless an earlier search has found one that is still ahead.
         // Reusing that result keeps the scan linear.
@@ -157,14 +162,15 @@ impl Scan<'_> {
             }
         }
 
-        // If the base offset and magic are plausible, trust the length and skip the batch. A run inside it is then
-        // record data, unless the offset index points into that run. In any other case, continue at the run.
+        // If the base offset and magic are plausible, trust the length and skip the whole batch. A run inside it is
+        // then part of a record's value. But the offset index points only at batches of the log. So if it points
+        // between the start of the run and the end of this batch, the length is wrong.
+        let batch_end = header.end.min(self.bytes.len());
         let indexed = self.surroundings.indexed;
         let next_indexed = indexed.get(indexed.partition_point(|start| *start < self.run_start));
-        if self.is_plausible(position, &header)
-            && next_indexed.is_none_or(|start| *start >= header.end.min(self.bytes.len()))
-        {
-            return header.end.min(self.bytes.len());
+        let covers_indexed_batch = next_indexed.is_some_and(|start| *start < batch_end);
+        if self.is_plausible(position, &header) && !covers_indexed_batch {
+            return batch_end;
         }
         self.run_start
     }
@@ -215,11 +221,13 @@ impl Scan<'_> {
     /// of that record instead.
     fn ends_like_a_log(&self, last: &UncheckedHeader) -> bool {
         let rest = &self.bytes[last.end..];
+        // The test for zeros leaves out the base offset, which is the header's first field.
         let is_zeroed =
             rest.get(size_of::<i64>()..HEADER_LEN).is_some_and(|header| header.iter().all(|byte| *byte == 0));
+        let has_next_base_offset = rest.starts_with(&last.end_offset().to_be_bytes());
         rest.is_empty()
             || is_zeroed
-            || rest.starts_with(&last.end_offset().to_be_bytes())
+            || has_next_base_offset
             || UncheckedHeader::at(self.bytes, last.end)
                 .is_some_and(|next| self.is_plausible(last.end, &next))
     }
@@ -228,29 +236,33 @@ impl Scan<'_> {
     /// it is skipped instead. Returns the position after it.
     fn keep(&mut self, position: usize, found: UncheckedHeader) -> usize {
         let Some(base_offset) = self.base_offset(position, &found) else { return found.end };
-        if position > self.kept_end || self.surroundings.is_dense && base_offset > self.next_offset() {
+        let has_skipped_bytes = position > self.kept_end;
+        let has_lost_offsets = self.surroundings.is_dense && base_offset > self.next_offset();
+        if has_skipped_bytes || has_lost_offsets {
             self.drop_up_to(position, base_offset);
         }
-        let right =
+
+        let correct =
             UncheckedHeader { base_offset, leader_epoch: self.leader_epoch(&found), magic: MAGIC, ..found };
-        if UncheckedHeader::at(self.bytes, position) != Some(right) {
-            let mut batches = self.bytes[position..right.end].to_vec();
-            right.repair(&mut batches);
+        if UncheckedHeader::at(self.bytes, position) != Some(correct) {
+            let mut batches = self.bytes[position..correct.end].to_vec();
+            correct.repair(&mut batches);
             self.segment.edits.push(Edit {
-                removed: position..right.end,
+                removed: position..correct.end,
                 gap: base_offset..base_offset,
                 batches,
                 ..Edit::default()
             });
         }
-        self.segment.offsets.end = right.end_offset();
-        self.segment.stamp = Stamp { leader_epoch: right.leader_epoch, timestamp: right.max_timestamp };
-        self.kept_end = right.end;
-        right.end
+
+        self.segment.offsets.end = correct.end_offset();
+        self.segment.stamp = Stamp { leader_epoch: correct.leader_epoch, timestamp: correct.max_timestamp };
+        self.kept_end = correct.end;
+        correct.end
     }
 
-    /// Plans to drop the bytes from the last kept batch up to `position`, and to fill the offsets up to `offset` with a
-    /// gap.
+    /// Plans to drop the bytes from the last kept batch up to `position`. The offsets up to `offset` become a *gap*,
+    /// which the new segment fills with an empty batch.
     fn drop_up_to(&mut self, position: usize, offset: i64) {
         let removed = self.kept_end..position;
         let is_one_batch =
@@ -285,28 +297,34 @@ impl Scan<'_> {
         if batch.base_offset == lowest {
             return Some(lowest);
         }
-        let stored = (batch.base_offset > lowest && batch.end_offset() <= self.offset_limit)
-            .then_some(batch.base_offset);
+        let stored_fits = batch.base_offset > lowest && batch.end_offset() <= self.offset_limit;
+        let stored = stored_fits.then_some(batch.base_offset);
+
+        // Keep the stored offset if the log continues, two batches later, where that offset predicts. If the next batch
+        // then overlaps this one, it is the next batch whose base offset is damaged.
         let next = self.intact_at(batch.end);
-        // If the batch after the next one agrees with this batch's stored offset, keep that. Any overlap with the next
-        // batch is then due to damage in that one.
-        if next.is_some_and(|next| {
-            self.offset_after(&next) == Some(batch.end_offset().saturating_add(next.offset_count))
-        }) {
-            return stored;
+        if let Some(next) = &next {
+            let predicted = batch.end_offset().saturating_add(next.offset_count);
+            if self.offset_after(next) == Some(predicted) {
+                return stored;
+            }
         }
-        // Take `lowest` if no bytes were dropped before this batch, and either the offset after it confirms `lowest`,
-        // or the log has no gaps here and nothing confirms the stored offset.
+
+        // `lowest` is possible only if no bytes were dropped before this batch. Take it if the following offset
+        // confirms it. Also take it if compaction cannot have left a gap, and nothing supports the stored offset.
         let after = self.offset_after(batch);
+        let follows_kept_batch = position == self.kept_end;
+        let is_lowest_confirmed = after == Some(lowest_end);
         let has_no_gaps = self.surroundings.is_dense || self.surroundings.is_active;
-        let is_unconfirmed = has_no_gaps && next.is_none() && after != Some(batch.end_offset());
-        if position == self.kept_end && (after == Some(lowest_end) || is_unconfirmed) {
+        let is_stored_unsupported = next.is_none() && after != Some(batch.end_offset());
+        if follows_kept_batch && (is_lowest_confirmed || (has_no_gaps && is_stored_unsupported)) {
             return Some(lowest);
         }
+
         // In the remaining cases, keep the stored offset unless it overlaps the next batch.
         let overlaps_next =
             next.is_some_and(|next| (lowest_end..batch.end_offset()).contains(&next.base_offset));
-        stored.filter(|_| !overlaps_next)
+        if overlaps_next { None } else { stored }
     }
 
     /// The leader epoch to keep for a batch. Epochs never fall, so one outside the range of its neighbours is wrong,
@@ -316,11 +334,13 @@ impl Scan<'_> {
         if batch.leader_epoch == previous {
             return previous;
         }
-        let is_wrong =
-            match self.intact_at(batch.end).map(|next| next.leader_epoch).or(self.surroundings.next_epoch) {
-                Some(next) => previous <= next && !(previous..=next).contains(&batch.leader_epoch),
-                None => batch.leader_epoch < previous,
-            };
-        if is_wrong || batch.leader_epoch < -1 { previous } else { batch.leader_epoch }
+        let next = self.intact_at(batch.end).map(|next| next.leader_epoch).or(self.surroundings.next_epoch);
+        let is_wrong = match next {
+            // The neighbours contradict each other, so they show nothing about this batch.
+            Some(next) if next < previous => false,
+            Some(next) => !(previous..=next).contains(&batch.leader_epoch),
+            None => batch.leader_epoch < previous,
+        };
+        if is_wrong || batch.leader_epoch < NO_LEADER_EPOCH { previous } else { batch.leader_epoch }
     }
 }

@@ -1,5 +1,6 @@
-//! The part of a salvage that repairs a store's small files, such as its settings and checkpoints. It handles those
-//! whose damage would make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic.
+//! Repairs a damaged store's small files, such as its settings and checkpoints, as part of a *salvage*. It handles
+//! those whose damage would make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic.
+//! The *journal* is the store's write-ahead log, which also has copies or checksums of some of these files.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -37,20 +38,27 @@ impl SmallFiles<'_> {
         replace_file(self.storage, path, bytes).map_err(Error::replace(path))
     }
 
-    /// Saves a copy of a file under another name, and then replaces it, or removes it if there is no `replacement`.
-    fn set_aside(&self, path: &Path, replacement: Option<&str>) -> Result<(), Error> {
+    /// Saves a copy of a file's damaged contents under another name.
+    fn save_copy(&self, path: &Path) -> Result<(), Error> {
         // The copy keeps a temporary, *staged* name until the salvage completes. If this attempt is interrupted, the
         // next one recognizes the copy by that name, and still reports the file.
-        self.write(&staged_path(&removed_path(self.storage, path)?), &self.read(path)?.unwrap_or_default())?;
-        if let Some(text) = replacement {
-            return self.write(path, text.as_bytes());
-        }
+        let copy = staged_path(&removed_path(self.storage, path)?);
+        self.write(&copy, &self.read(path)?.unwrap_or_default())
+    }
+
+    fn save_and_replace(&self, path: &Path, text: &str) -> Result<(), Error> {
+        self.save_copy(path)?;
+        self.write(path, text.as_bytes())
+    }
+
+    fn save_and_remove(&self, path: &Path) -> Result<(), Error> {
+        self.save_copy(path)?;
         self.storage.remove_file(path).map_err(Error::io("remove", path))?;
         sync_directory(self.storage, path.parent().unwrap_or(self.root))
     }
 
     /// Repairs the settings file, and returns its new contents. It keeps the intact sections. If there is a journal, it
-    /// also drops the last partitions of a topic if neither the directory nor the journal has them.
+    /// also drops what contradicts the journal.
     pub(super) fn repair_settings(&self, dir: &LogDir, journal: Option<&Contents>) -> Result<ConfigFile> {
         let path = self.root.join(config_file::NAME);
         let stored = ConfigFile::read(self.storage, self.root);
@@ -64,49 +72,36 @@ impl SmallFiles<'_> {
         };
 
         if let Some(journal) = journal {
-            let listed = journal.logs.values().map(|log| &log.entry.partition);
-            let existing =
-                Vec::from_iter(listed.chain(dir.partitions().iter().map(|one| &one.topic_partition)));
-            for (topic, config) in &mut file.topics {
-                let last = existing.iter().filter(|one| one.topic == *topic).map(|one| one.partition).max();
-                config.partitions = config.partitions.min(last.map_or(0, |last| last.saturating_add(1)));
-            }
-            file.topics.retain(|_, config| config.partitions > 0);
-
-            // Drop a topic's settings if they do not match the checksum in the journal. A damaged policy could delete
-            // records, whereas a topic without settings keeps them all.
-            for log in journal.logs.values() {
-                let topic = &log.entry.partition.topic;
-                if log.facts.policy.is_some()
-                    && file.topics.get(topic).map(policies::checksum) != log.facts.policy
-                {
-                    file.topics.remove(topic);
-                }
-            }
+            drop_unknown_partitions(&mut file, dir, journal);
+            drop_damaged_policies(&mut file, journal);
         }
 
-        if !stored.is_ok_and(|stored| stored == file) {
-            self.set_aside(&path, Some(&file.encode()))?;
+        let is_unchanged = stored.is_ok_and(|stored| stored == file);
+        if !is_unchanged {
+            self.save_and_replace(&path, &file.encode())?;
         }
         Ok(file)
     }
 
     /// Repairs the files of which the journal has a copy, and returns the reasons.
     pub(super) fn restore_from_journal(&self, dir: &LogDir) -> Result<RepairReasons, Error> {
-        let mut recovery = JournalRecovery::plan(dir, false)?;
+        let resumes_at_checkpoints = false;
+        let mut recovery = JournalRecovery::plan(dir, resumes_at_checkpoints)?;
+        // This check fails if the file of log start offsets is malformed, and the journal has no copy of it.
         if recovery.check_repairable().is_err() {
-            self.set_aside(&self.root.join(LOG_STARTS), None)?;
+            self.save_and_remove(&self.root.join(LOG_STARTS))?;
         }
         let reasons = recovery.repair_reasons();
         recovery.repair_files()?;
         Ok(reasons)
     }
 
+    /// Removes the record of unfinished topic changes if it is malformed.
     pub(super) fn repair_topic_changes(&self) -> Result<(), Error> {
         match change_file::read(self.storage, self.root) {
             Ok(_) => Ok(()),
             Err(error @ Error::Io { .. }) => Err(error),
-            Err(_) => self.set_aside(&self.root.join(StoreFile::TopicChanges.facts().name), None),
+            Err(_) => self.save_and_remove(&self.root.join(StoreFile::TopicChanges.facts().name)),
         }
     }
 
@@ -114,18 +109,22 @@ impl SmallFiles<'_> {
     /// the journal is going to be removed.
     pub(super) fn repair_producer_ids(&self, journal: Option<&Contents>) -> Result<(), Error> {
         let path = self.root.join(PRODUCER_IDS);
-        let bytes = self.read(&path)?;
-        let parse = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).trim_end().parse::<i64>().ok();
-        let stored = bytes.as_ref().and_then(parse).filter(|next| *next >= 0);
-        let next = journal.map_or(0, |journal| journal.next_producer_id);
-        match stored {
-            Some(stored) if stored < next => self.write(&path, format!("{next}\n").as_bytes()),
+        let Some(bytes) = self.read(&path)? else { return Ok(()) };
+        let parsed = String::from_utf8_lossy(&bytes).trim_end().parse::<i64>().ok();
+        let Some(stored) = parsed.filter(|next| *next >= 0) else {
             // The file is malformed, so remove it. The next ids are then derived from the clock.
-            None if bytes.is_some() => self.set_aside(&path, None),
-            _ => Ok(()),
+            return self.save_and_remove(&path);
+        };
+
+        let next = journal.map_or(0, |journal| journal.next_producer_id);
+        if stored < next {
+            self.write(&path, format!("{next}\n").as_bytes())?;
         }
+        Ok(())
     }
 
+    /// Repairs a partition's two small files: the one with its topic id, and the one that records when it was added to
+    /// its topic.
     pub(super) fn repair_partition(
         &self,
         partition: &PartitionDir,
@@ -133,17 +132,19 @@ impl SmallFiles<'_> {
     ) -> Result<(), Error> {
         let path = partition.path.join(PARTITION_METADATA);
         let topic_id = settings.topics.get(&partition.topic_partition.topic).and_then(|topic| topic.id);
-        let text = topic_id.map(|topic_id| PartitionMetadata { version: 0, topic_id }.encode());
-        match (self.read(&path)?, text) {
-            (Some(bytes), text) if PartitionMetadata::parse(&bytes).is_err() => {
-                self.set_aside(&path, text.as_deref())?
-            }
-            (None, Some(text)) => self.write(&path, text.as_bytes())?,
+        let correct_text = topic_id.map(|topic_id| PartitionMetadata { version: 0, topic_id }.encode());
+        let stored = self.read(&path)?;
+        let is_malformed = stored.as_ref().is_some_and(|bytes| PartitionMetadata::parse(bytes).is_err());
+        match correct_text {
+            Some(text) if is_malformed => self.save_and_replace(&path, &text)?,
+            Some(text) if stored.is_none() => self.write(&path, text.as_bytes())?,
+            None if is_malformed => self.save_and_remove(&path)?,
             _ => {}
         }
+
         let path = partition.path.join(additions::FILE);
         if self.read(&path)?.is_some_and(|bytes| OffsetCheckpoint::parse(&bytes).is_err()) {
-            self.set_aside(&path, Some(""))?;
+            self.save_and_replace(&path, "")?;
         }
         Ok(())
     }
@@ -153,16 +154,41 @@ impl SmallFiles<'_> {
     pub(super) fn repair_log_starts(&self, logs: &[LogPlan]) -> Result<(), Error> {
         let path = self.root.join(LOG_STARTS);
         let Some(bytes) = self.read(&path)? else { return Ok(()) };
-        let Ok(mut starts) = OffsetCheckpoint::parse(&bytes) else { return self.set_aside(&path, None) };
+        let Ok(mut starts) = OffsetCheckpoint::parse(&bytes) else { return self.save_and_remove(&path) };
         let count = starts.entries.len();
         for log in logs {
             starts.entries.retain(|(name, start)| {
-                *name != log.partition.topic_partition || start.0 <= log.end_offset()
+                let is_after_end = *name == log.partition.topic_partition && start.0 > log.end_offset();
+                !is_after_end
             });
         }
         if starts.entries.len() < count {
-            self.set_aside(&path, Some(&starts.encode()))?;
+            self.save_and_replace(&path, &starts.encode())?;
         }
         Ok(())
+    }
+}
+
+/// Drops the last partitions of each topic if neither the directory nor the journal has them. A topic that is left
+/// without partitions is dropped too.
+fn drop_unknown_partitions(file: &mut ConfigFile, dir: &LogDir, journal: &Contents) {
+    let listed = journal.logs.values().map(|log| &log.entry.partition);
+    let existing = Vec::from_iter(listed.chain(dir.partitions().iter().map(|one| &one.topic_partition)));
+    for (topic, config) in &mut file.topics {
+        let last = existing.iter().filter(|one| one.topic == *topic).map(|one| one.partition).max();
+        config.partitions = config.partitions.min(last.map_or(0, |last| last.saturating_add(1)));
+    }
+    file.topics.retain(|_, config| config.partitions > 0);
+}
+
+/// Drops a topic's settings if they do not match the checksum in the journal. A damaged policy could delete records,
+/// whereas a topic without settings keeps them all.
+fn drop_damaged_policies(file: &mut ConfigFile, journal: &Contents) {
+    for log in journal.logs.values() {
+        let Some(expected) = log.facts.policy else { continue };
+        let topic = &log.entry.partition.topic;
+        if file.topics.get(topic).is_some_and(|config| policies::checksum(config) != expected) {
+            file.topics.remove(topic);
+        }
     }
 }

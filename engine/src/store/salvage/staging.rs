@@ -1,5 +1,6 @@
-//! Writes the new files of a salvage, and later moves them into place. Until then they are *staged*: they have names
-//! that no store or broker reads. The bytes that a salvage drops are saved in files too.
+//! Writes the new files of a *salvage*, the repair of a damaged store, and later moves them into place. Until then
+//! they are *staged*: they have names that no store or broker reads. The bytes that a salvage drops are saved in files
+//! too. A *gap* is a range of lost offsets, which the new segment fills with an empty batch and any new markers.
 //!
 //! | file | contents |
 //! |---|---|
@@ -54,14 +55,14 @@ fn target_of(name: &str) -> Option<&str> {
     name.strip_prefix(STAGED)?.strip_suffix(STAGED_SUFFIX)
 }
 
-/// If `name` is the staged copy of a small file that was set aside, returns the name of that small file.
+/// If `name` is the staged copy of a damaged small file, such as the settings, returns the name of that small file.
 fn original_of(name: &str) -> Option<&str> {
-    let original =
-        target_of(name)?.strip_prefix(REMOVED)?.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let numbered = target_of(name)?.strip_prefix(REMOVED)?;
+    let original = numbered.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
     StoreFile::of(original).map(|_| original)
 }
 
-/// The small files of a directory that have been set aside since the last complete salvage.
+/// The small files of a directory that have been replaced or removed since the last complete salvage.
 pub(super) fn saved_files(storage: &dyn Storage, directory: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut names = names_in(storage, directory)?;
     names.cold_sort();
@@ -99,7 +100,8 @@ pub(super) fn stage(storage: &dyn Storage, log: &LogPlan) -> Result<(), Error> {
     let directory = &log.partition.path;
     remove_files(storage, directory, &|name| name.starts_with(STAGED) && original_of(name).is_none())?;
     for segment in &log.segments {
-        if !segment.edits.is_empty() || log.markers.range(segment.offsets.clone()).next().is_some() {
+        let has_new_markers = || log.markers.range(segment.offsets.clone()).next().is_some();
+        if !segment.edits.is_empty() || has_new_markers() {
             stage_segment(storage, log, segment)?;
         }
     }
@@ -122,6 +124,7 @@ fn stage_file(storage: &dyn Storage, target: &Path, bytes: &[u8]) -> Result<(), 
     file.sync_data().map_err(Error::sync(path))
 }
 
+/// Stages the new version of a segment, and copies of the bytes that it drops or replaces.
 fn stage_segment(storage: &dyn Storage, log: &LogPlan, segment: &SegmentPlan) -> Result<(), Error> {
     let bytes = segment.map(storage)?;
     let save = |name: String, removed: &[u8]| {
@@ -137,15 +140,13 @@ fn stage_segment(storage: &dyn Storage, log: &LogPlan, segment: &SegmentPlan) ->
     }
 
     let path = staged_path(&segment.path);
-    // The bytes before the first edit are copied as they are, unless a new marker comes before that edit.
-    let is_first_change =
-        |edit: &&Edit| log.markers.range(segment.offsets.start..edit.gap.start).next().is_none();
-    let unchanged_bytes = segment.edits.first().filter(is_first_change).map_or(0, |edit| edit.removed.start);
+    let unchanged_bytes = unchanged_prefix_len(log, segment);
     let file = match unchanged_bytes {
         0 => storage.create_file(&path),
         len => storage.copy_start(&segment.path, &path, len as u64),
     };
     let file = file.map_err(Error::io("create", &path))?;
+
     let write = |buffer: &[u8]| file.write_at(file.written(), buffer).map_err(Error::io("write", &path));
     let mut buffer = Vec::new();
     segment.visit(&bytes, unchanged_bytes, &mut |part| {
@@ -170,6 +171,14 @@ fn stage_segment(storage: &dyn Storage, log: &LogPlan, segment: &SegmentPlan) ->
     })?;
     write(&buffer)?;
     file.sync_data().map_err(Error::sync(&path))
+}
+
+/// The number of bytes at the start of a segment that can be copied without parsing them. Those are the bytes before
+/// the first edit. It is 0 if a marker must be replaced before that edit, because the marker's position is not known.
+fn unchanged_prefix_len(log: &LogPlan, segment: &SegmentPlan) -> usize {
+    let Some(first_edit) = segment.edits.first() else { return 0 };
+    let has_earlier_marker = log.markers.range(segment.offsets.start..first_edit.gap.start).next().is_some();
+    if has_earlier_marker { 0 } else { first_edit.removed.start }
 }
 
 /// Encodes an empty batch, and the markers that take the last offsets of the gap.
@@ -203,16 +212,19 @@ pub(super) fn install(storage: &dyn Storage, directory: &Path) -> Result<(), Err
     let targets = Vec::from_iter(names.iter().filter_map(|name| target_of(name)));
     let offset_of = |name: &str| SegmentFileName::parse(name).map(|name| name.offset);
     let first_changed = targets.iter().copied().filter_map(offset_of).min();
-    remove_files(storage, directory, &|name| match StoreFile::of(name) {
+    let is_obsolete = |name: &str| match StoreFile::of(name) {
         // Keep the snapshots up to the first changed segment, because only they know the producers of deleted segments.
         Some(StoreFile::ProducerSnapshot) => first_changed.is_some() && offset_of(name) > first_changed,
+        // These files would tell recovery that the logs are as the store left them.
         Some(StoreFile::Witness | StoreFile::CleanShutdown) => true,
-        // Keep `.cleaned` files. Recovery needs them to decide whether to complete or undo compaction's interrupted
-        // replacement of segments.
+        // Remove what recovery can rebuild, except for `.cleaned` files. Recovery needs those to decide whether to
+        // complete or undo compaction's interrupted replacement of segments.
         Some(kind) => kind.facts().after_damage == AfterDamage::Rebuilt && !name.ends_with(".cleaned"),
         None => false,
-    })?;
+    };
+    remove_files(storage, directory, &is_obsolete)?;
     sync_directory(storage, directory)?;
+
     for target in targets {
         let target = directory.join(target);
         storage.rename(&staged_path(&target), &target).map_err(Error::io("replace", target))?;

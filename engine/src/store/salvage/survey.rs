@@ -1,5 +1,4 @@
-//! The first look at a log in a salvage: finds the offsets that it has lost, and returns the plan for its repair. It
-//! only reads.
+//! Finds the offsets that a log of a damaged store has lost, and returns the plan for its repair. It only reads.
 //!
 //! Damaged bytes are evidence of a loss in themselves. A truncated or missing segment leaves only a *gap* in the
 //! offsets. In a *dense* log, which was never compacted, every gap is a loss. But compaction leaves gaps too, so in a
@@ -31,11 +30,30 @@ const INDEX_BYTES_MAX: usize = 1 << 30;
 pub(super) struct Survey<'a> {
     pub(super) dir: &'a LogDir,
     pub(super) partition: &'a PartitionDir,
+    /// What the store's write-ahead log, the *journal*, says that this log must contain.
     pub(super) journal: Option<&'a Expected>,
     /// Whether the journal is undamaged, so that no acknowledged record is after its end.
     pub(super) is_journal_whole: bool,
     /// Whether the topic's settings rule out compaction.
     pub(super) keeps_all_keys: bool,
+}
+
+/// The offsets that a log is known to have had, according to files other than its segments.
+struct KnownOffsets {
+    /// The log began at or before this offset.
+    start: Option<Offset>,
+    /// The log had reached this offset.
+    end: Offset,
+    /// Single offsets at which the log had a batch.
+    existed: Vec<i64>,
+}
+
+/// Which of the gaps between a log's segments are losses, and not the work of compaction.
+enum LostGaps<'a> {
+    All,
+    None,
+    /// Those that contain one of these offsets, at which the log had a batch.
+    Containing(&'a [i64]),
 }
 
 impl Survey<'_> {
@@ -44,72 +62,96 @@ impl Survey<'_> {
         let (listing, ..) = self.dir.list_segments(self.partition, Lengths::OfLogs)?;
         let files = self.dir.list_names(&self.partition.path)?;
         let last_base = listing.segments.last().map(|last| last.base_offset);
+
         // Use the journal's entry for this log only if it reaches the last segment. An older one does not describe it.
         let entry = self.journal.map(|log| &log.entry).filter(|entry| Some(entry.end.offset) >= last_base);
-        let whole_entry = entry.filter(|_| self.is_journal_whole);
-        // `shown` collects offsets that other files show to have existed. `start..end` is the range that the log is
-        // known to have had.
-        let mut shown = Vec::new();
-        let mut start = entry.map(|entry| entry.first);
-        let mut end = entry.map_or(Offset(0), |entry| entry.end.offset);
-        // Kafka's files have no checksums, so they count only if there is no undamaged journal entry.
-        if whole_entry.is_none() {
-            end = end.max(listing.recovery.recovery_point.as_broker());
-            match self.dir.missing_records(self.partition) {
-                Ok(Some(missing)) => {
-                    shown.push(missing.offsets.start.0);
-                    start = Some(missing.offsets.start);
-                    end = end.max(missing.offsets.end);
-                }
-                Err(error @ Error::Io { .. }) => return Err(error),
-                Ok(None) | Err(_) => {}
-            }
-        }
+        let undamaged_entry = if self.is_journal_whole { entry } else { None };
+        let KnownOffsets { start, end, mut existed } = self.known_offsets(&listing, entry)?;
 
-        let cleaned = self.dir.cleaner_offsets.get(&listing.topic_partition).max(compacting_below(&files));
-        let is_dense = self.keeps_all_keys && cleaned.is_none();
+        // The cleaner's checkpoint, or a file that compaction has left in the partition, shows how far it has come.
+        let compacted_below =
+            self.dir.cleaner_offsets.get(&listing.topic_partition).max(compacting_below(&files));
+        let is_dense = self.keeps_all_keys && compacted_below.is_none();
         let mut log = LogPlan {
             partition: self.partition.clone(),
-            segments: self.scan_segments(&listing, end.0, is_dense, &mut shown)?,
+            segments: self.scan_segments(&listing, end.0, is_dense, &mut existed)?,
             markers: BTreeMap::new(),
-            compacted_below: cleaned.min(last_base),
+            compacted_below: compacted_below.min(last_base),
             report: SalvagedLog::default(),
         };
         log.report.repaired_batches = edits(&log).filter(|edit| !edit.batches.is_empty()).count();
+
         // An offset index without its segment shows that the segment existed.
         let is_orphan = |base: &i64| {
             listing.segments.binary_search_by_key(base, |segment| segment.base_offset.0).is_err()
         };
-        shown.extend(files.iter().filter_map(index_base).filter(is_orphan));
-        let lacks_bytes = whole_entry.map(|entry| lacks_sealed_bytes(&listing, entry));
+        existed.extend(files.iter().filter_map(index_base).filter(is_orphan));
+        let lost_gaps = if is_dense {
+            LostGaps::All
+        } else if let Some(entry) = undamaged_entry {
+            // The journal shows whether bytes are missing, but not where. So if any are missing, every gap counts.
+            if lacks_sealed_bytes(&listing, entry) { LostGaps::All } else { LostGaps::None }
+        } else {
+            LostGaps::Containing(&existed)
+        };
+
         // Add gaps for what is missing at the start, between segments, and at the end.
-        add_lost_start(
-            &mut log,
-            start.map(|start| start.max(listing.log_start_checkpoint.unwrap_or_default())),
-        );
-        add_lost_segment_ends(&mut log, is_dense, lacks_bytes, &shown);
+        let log_start_offset = listing.log_start_checkpoint.unwrap_or_default();
+        add_lost_start(&mut log, start.map(|start| start.max(log_start_offset)));
+        add_lost_segment_ends(&mut log, &lost_gaps);
         if log.end_offset() < end.0 {
             log.extend(log.segments.len() - 1, end.0);
         }
         if let Some(journal) = self.journal {
             log.segments.iter_mut().for_each(|segment| restore_from_journal(segment, &journal.tail));
         }
-        // The journal's end is the acknowledged end, unless the log is longer although the journal expects no further
-        // appends. Another program may then have appended to it.
-        let last_entry =
-            whole_entry.filter(|entry| entry.is_open_ended || log.end_offset() <= entry.end.offset.0);
-        self.report_losses(&mut log, last_entry.map(|entry| entry.end.offset.0))?;
+
+        // The journal normally shows where the acknowledged records end. But if the log is longer, although the journal
+        // expects no appends that bypass it, another program may have appended to the log. That end is then unknown.
+        let acknowledged_end = match undamaged_entry {
+            Some(entry) if entry.is_open_ended || log.end_offset() <= entry.end.offset.0 => {
+                Some(entry.end.offset.0)
+            }
+            _ => None,
+        };
+        self.report_losses(&mut log, acknowledged_end)?;
         Ok(log)
     }
 
-    /// Scans each segment for damage, and returns their plans. It also adds to `shown` the last offset in each
+    /// Collects the offsets that the journal's `entry` and Kafka's own files show the log to have had.
+    fn known_offsets(&self, listing: &LogListing, entry: Option<&LogEntry>) -> Result<KnownOffsets, Error> {
+        let mut known = KnownOffsets {
+            start: entry.map(|entry| entry.first),
+            end: entry.map_or(Offset(0), |entry| entry.end.offset),
+            existed: Vec::new(),
+        };
+        // Kafka's files have no checksums, so they count only if there is no undamaged journal entry.
+        if entry.is_some() && self.is_journal_whole {
+            return Ok(known);
+        }
+
+        // A broker had flushed the log up to the offset from which it would recover.
+        known.end = known.end.max(listing.recovery.recovery_point.as_broker());
+        match self.dir.missing_records(self.partition) {
+            Ok(Some(missing)) => {
+                known.existed.push(missing.offsets.start.0);
+                known.start = Some(missing.offsets.start);
+                known.end = known.end.max(missing.offsets.end);
+            }
+            Err(error @ Error::Io { .. }) => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+        Ok(known)
+    }
+
+    /// Scans each segment for damage, and returns their plans. It also adds to `existed` the last offset in each
     /// segment's offset index and transaction index.
     fn scan_segments(
         &self,
         listing: &LogListing,
         log_end: i64,
         is_dense: bool,
-        shown: &mut Vec<i64>,
+        existed: &mut Vec<i64>,
     ) -> Result<Vec<SegmentPlan>, Error> {
         let storage = &**self.dir.storage();
         let mut segments = Vec::new();
@@ -120,18 +162,21 @@ impl Survey<'_> {
             let entries = Vec::from_iter(OffsetIndex::new(base_offset, &index).entries_used(u64::MAX));
             let mut indexed = Vec::from_iter(entries.iter().map(|entry| entry.position as usize));
             indexed.cold_sort();
-            shown.extend(entries.last().map(|last| last.offset.0));
-            shown.extend(
-                indexed_aborts(storage, &listing.directory, base_offset)?
-                    .last()
-                    .map(|last| last.last_offset.0),
-            );
+            if let Some(last) = entries.last() {
+                existed.push(last.offset.0);
+            }
+            if let Some(last) = indexed_aborts(storage, &listing.directory, base_offset)?.last() {
+                existed.push(last.last_offset.0);
+            }
 
             let empty = SegmentPlan::empty(&listing.directory, base_offset.0, stamp);
             let mut segment = SegmentPlan { path: info.path.clone(), len: info.len as usize, ..empty };
             let bytes = segment.map(storage)?;
             let next = listing.segments.get(number + 1);
-            let next_epoch = next.map(|next| first_leader_epoch(storage, &next.path)).transpose()?.flatten();
+            let next_epoch = match next {
+                Some(next) => first_leader_epoch(storage, &next.path)?,
+                None => None,
+            };
             let is_active =
                 next.is_none() && self.journal.is_some_and(|log| log.entry.end.segment == base_offset);
             let next_base = next.map(|next| next.base_offset.0);
@@ -187,7 +232,8 @@ fn data_end(storage: &dyn Storage, segment: &SegmentInfo) -> Result<usize, Error
 fn first_leader_epoch(storage: &dyn Storage, segment: &Path) -> Result<Option<i32>, Error> {
     let mut epoch = [0; size_of::<i32>()];
     let read = storage.open(segment).and_then(|file| read_full_at(&*file, LOG_OVERHEAD as u64, &mut epoch));
-    Ok((read.map_err(Error::io("read", segment))? == epoch.len()).then_some(i32::from_be_bytes(epoch)))
+    let is_complete = read.map_err(Error::io("read", segment))? == epoch.len();
+    Ok(is_complete.then_some(i32::from_be_bytes(epoch)))
 }
 
 /// Reads one of a segment's indexes. A missing or oversized index counts as empty.
@@ -237,24 +283,24 @@ fn add_lost_start(log: &mut LogPlan, start: Option<Offset>) {
     }
 }
 
-/// Adds to the plan those gaps between segments that are losses. In a dense log, all are. In a compacted log, the
-/// journal decides if it knows whether bytes are missing (`lacks_bytes`). If it does not know, a gap is a loss if it
-/// contains one of the offsets in `shown`.
-fn add_lost_segment_ends(log: &mut LogPlan, is_dense: bool, lacks_bytes: Option<bool>, shown: &[i64]) {
+/// Adds to the plan those gaps between segments that are losses.
+fn add_lost_segment_ends(log: &mut LogPlan, lost_gaps: &LostGaps<'_>) {
     let between = log.segments.windows(2).map(|pair| pair[0].offsets.end..pair[1].offsets.start);
     let mut gaps = Vec::from_iter(between.enumerate().filter(|(_, gap)| !gap.is_empty()));
-    if !is_dense {
-        // The journal does not show where the missing bytes were, so if any are missing, every gap counts.
-        gaps.retain(|(_, gap)| {
-            lacks_bytes.unwrap_or_else(|| shown.iter().any(|offset| gap.contains(offset)))
-        });
-    }
+    gaps.retain(|(_, gap)| match lost_gaps {
+        LostGaps::All => true,
+        LostGaps::None => false,
+        LostGaps::Containing(existed) => existed.iter().any(|offset| gap.contains(offset)),
+    });
+
+    // Go backwards, because `extend` may insert a segment, which changes the numbers of the later ones.
     for (number, gap) in gaps.into_iter().rev() {
         log.extend(number, gap.end);
     }
 }
 
-/// Fills the gaps of a segment with the consecutive batches that the journal has.
+/// Fills the gaps of a segment with the batches in `tail`, the last bytes of the log as the journal has them. They may
+/// cover only the middle of a gap. The edit then keeps the part before them, and a new edit gets the part after them.
 fn restore_from_journal(segment: &mut SegmentPlan, tail: &[u8]) {
     for mut edit in std::mem::take(&mut segment.edits) {
         let gap = edit.gap.clone();
@@ -269,6 +315,7 @@ fn restore_from_journal(segment: &mut SegmentPlan, tail: &[u8]) {
                 restored_end = found.frame.last_offset().next().0;
             }
         }
+
         let rest = Edit {
             removed: edit.removed.end..edit.removed.end,
             gap: restored_end..gap.end,
@@ -276,6 +323,8 @@ fn restore_from_journal(segment: &mut SegmentPlan, tail: &[u8]) {
             ..Edit::default()
         };
         segment.edits.push(edit);
-        segment.edits.extend(Some(rest).filter(|rest| !rest.gap.is_empty()));
+        if !rest.gap.is_empty() {
+            segment.edits.push(rest);
+        }
     }
 }

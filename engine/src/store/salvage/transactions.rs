@@ -1,14 +1,17 @@
-//! The part of a salvage that ends the transactions which a loss has left in doubt, by planning new markers.
+//! Plans new markers for the transactions of a damaged store whose outcome a loss has left in doubt.
 //!
 //! If a transaction has lost its marker, it would share the outcome of its producer's next one. If an open transaction
 //! has lost its coordinator's records, it could get the markers of the previous one. Either could commit aborted
 //! records. A *gap* is a range of lost offsets, and a *run* is a producer's transactional records with no marker or gap
 //! between them.
 //!
-//! Under transaction version 2, each transaction has its *own* producer epoch. Its markers, and the coordinator's
-//! record of its decision, have the next epoch. So any of those that is intact, in any log, gives the outcome. Under
-//! earlier versions, an epoch is *shared* by several transactions and identifies none. A transaction in doubt whose
-//! outcome is not known is aborted.
+//! The true outcome can be found only if the producer epoch identifies the transaction:
+//!
+//! - Under transaction version 2, each transaction has an *exclusive* epoch. Its markers, and the coordinator's record
+//!   of its decision, have the next epoch. So any of those that is intact, in any log, gives the outcome.
+//! - Under earlier versions, an epoch is *shared* by several transactions and identifies none.
+//!
+//! A transaction in doubt whose outcome is not known is aborted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -29,15 +32,15 @@ use crate::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
 use crate::types::{Offset, ProducerId};
 
 /// A run of records whose marker is in doubt, because a gap or the end of the log comes before any marker.
-struct Doubt {
+struct Run {
     producer_id: ProducerId,
     epoch: i16,
     /// From the first record to the end of the last.
     offsets: Range<i64>,
     /// The gaps between the records and the producer's next batch, as indexes into `LogDoubts::gaps`.
     gaps: Range<usize>,
-    /// The epoch of the producer's next batch. For a marker it is one less, which under version 2 is the epoch of the
-    /// records that the marker ends.
+    /// The epoch of the producer's next batch, if there is one. If that batch is a marker, this is the marker's epoch
+    /// minus one, which under version 2 is the epoch of the records that the marker ends.
     next_epoch: Option<i16>,
     /// The producer's next marker, with its offset.
     next_marker: Option<(i64, TransactionMarker)>,
@@ -45,21 +48,28 @@ struct Doubt {
     coordinator_epoch: i32,
 }
 
+/// The runs in doubt in one log, and that log's gaps.
 #[derive(Default)]
 struct LogDoubts {
-    doubts: Vec<Doubt>,
+    runs: Vec<Run>,
     /// The gaps that may have had a marker. Each shrinks as new markers take its offsets.
     gaps: Vec<Range<i64>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TransactionOutcome {
+    Commit,
+    Abort,
 }
 
 /// The intact records about a producer, from all logs.
 #[derive(Default)]
 struct Evidence {
-    /// Whether the transaction was committed, by the epoch of its markers or its decision.
-    outcomes: HashMap<i16, bool>,
-    /// The last epoch that was seen to have a transaction of version 2.
-    last_own_epoch: Option<i16>,
-    /// The last epoch that was seen to serve several transactions.
+    /// The outcomes, by the epoch of the transaction's markers or of the coordinator's decision.
+    outcomes: HashMap<i16, TransactionOutcome>,
+    /// The highest epoch that was seen to be exclusive.
+    last_exclusive_epoch: Option<i16>,
+    /// The highest epoch that was seen to be shared.
     last_shared_epoch: Option<i16>,
     /// The state and epoch of the coordinator's last record, unless a later one may be lost.
     current: Option<(TransactionState, i16)>,
@@ -77,13 +87,15 @@ pub(super) fn end_doubtful(
     if !has_lost_ends && logs.iter().all(|log| log.report.lost_offsets.is_empty()) {
         return Ok(());
     }
+
     let mut producers = Producers::new();
     let mut all_doubts = Vec::new();
     for log in &*logs {
         let found = find_doubts(storage, log)?;
-        producers.extend(found.doubts.iter().map(|doubt| (doubt.producer_id, Evidence::default())));
+        producers.extend(found.runs.iter().map(|run| (run.producer_id, Evidence::default())));
         all_doubts.push(found);
     }
+
     for log in &*logs {
         if log.partition.topic_partition.topic == TRANSACTION_STATE_TOPIC {
             read_decisions(storage, log, has_lost_ends, &mut producers)?;
@@ -91,8 +103,9 @@ pub(super) fn end_doubtful(
             read_markers(storage, log, &mut producers)?;
         }
     }
+
     for (log, found) in logs.iter_mut().zip(all_doubts) {
-        if !found.doubts.is_empty() {
+        if !found.runs.is_empty() {
             add_markers(storage, log, found, &producers)?;
         }
     }
@@ -116,7 +129,7 @@ fn marker_of(batch: &BatchFrame<'_>) -> Option<TransactionMarker> {
 fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error> {
     let mut found = LogDoubts::default();
     // Each producer's records since its last marker, split at the gaps.
-    let mut open = BTreeMap::<ProducerId, Vec<Doubt>>::new();
+    let mut open = BTreeMap::<ProducerId, Vec<Run>>::new();
     let mut coordinator_epochs = HashMap::new();
     log.visit(storage, &mut |part| {
         if let Part::Gap(edit) = part
@@ -134,17 +147,18 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
         let runs = open.entry(producer_id).or_default();
         if let Some(last) = runs.last_mut() {
             // Records continue the last run if no gap has come since it began.
-            if !batch.is_control() && last.gaps.start == gap_count {
+            let has_gap_since_last = last.gaps.start != gap_count;
+            if !batch.is_control() && !has_gap_since_last {
                 last.offsets.end = offsets.end;
                 return Ok(());
             }
             last.gaps.end = gap_count;
-            last.next_epoch = Some(epoch.saturating_sub(batch.is_control().into()));
+            last.next_epoch = Some(if batch.is_control() { epoch.saturating_sub(1) } else { epoch });
         }
 
         if !batch.is_control() {
             let coordinator_epoch = coordinator_epochs.get(&producer_id).copied().unwrap_or(0);
-            runs.push(Doubt {
+            runs.push(Run {
                 producer_id,
                 epoch,
                 offsets,
@@ -155,11 +169,12 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
             });
         } else if let Some(marker) = marker_of(&batch) {
             coordinator_epochs.insert(producer_id, marker.end.coordinator_epoch);
-            let before_gaps =
-                open.remove(&producer_id).into_iter().flatten().filter(|run| !run.gaps.is_empty());
-            found
-                .doubts
-                .extend(before_gaps.map(|run| Doubt { next_marker: Some((offsets.start, marker)), ..run }));
+            // A run with no gap before this marker has its true outcome. The others are in doubt.
+            for run in open.remove(&producer_id).unwrap_or_default() {
+                if !run.gaps.is_empty() {
+                    found.runs.push(Run { next_marker: Some((offsets.start, marker)), ..run });
+                }
+            }
         }
         Ok(())
     })?;
@@ -169,7 +184,7 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
         if run.next_epoch.is_none() {
             run.gaps.end = found.gaps.len();
         }
-        found.doubts.push(run);
+        found.runs.push(run);
     }
     Ok(found)
 }
@@ -188,12 +203,16 @@ fn read_markers(storage: &dyn Storage, log: &LogPlan, producers: &mut Producers)
         if !batch.is_control() {
             open.insert(batch.producer_id(), epoch);
         } else if let Some(TransactionMarker { producer_id, end, .. }) = marker_of(&batch) {
-            evidence.add_outcome(epoch, end.committed);
+            if end.committed {
+                evidence.add_commit(epoch);
+            } else {
+                evidence.add_abort(epoch);
+            }
             // A marker with the epoch of its records shows a shared epoch. A commit with another epoch shows version 2.
             match open.remove(&producer_id) {
                 Some(records_epoch) if records_epoch == epoch => evidence.add_shared_epoch(epoch),
                 // An abort proves nothing, because earlier versions also raise the epoch when an abort fences.
-                Some(records_epoch) if end.committed => evidence.add_own_epoch(records_epoch),
+                Some(records_epoch) if end.committed => evidence.add_exclusive_epoch(records_epoch),
                 _ => {}
             }
         }
@@ -208,12 +227,13 @@ fn read_decisions(
     has_lost_end: bool,
     producers: &mut Producers,
 ) -> Result<(), Error> {
-    let whole_from = log.report.lost_offsets.last().map_or(0, |lost| lost.end);
+    // No record is lost from this offset on.
+    let complete_from = log.report.lost_offsets.last().map_or(0, |lost| lost.end);
     let mut decompressor = Decompressor::new();
     let limits = Limits::default();
     log.visit(storage, &mut |part| {
         let Part::Batch(Frame::Batch(batch), _) = part else { return Ok(()) };
-        // The load of the partition reports the records that are malformed in spite of their CRC.
+        // Skip records that are malformed in spite of their CRC. The coordinator reports them when it loads this log.
         let Ok(records) = batch.without_crc_check().records(&mut decompressor, &limits) else {
             return Ok(());
         };
@@ -223,19 +243,24 @@ fn read_decisions(
             let Some(state) = value.state() else { continue };
 
             let epoch = value.producer_epoch;
-            evidence.current = (!has_lost_end && record.offset.0 >= whole_from).then_some((state, epoch));
-            let is_commit = matches!(state, PrepareCommit | CompleteCommit);
+            let may_have_lost_later_record = has_lost_end || record.offset.0 < complete_from;
+            evidence.current = if may_have_lost_later_record { None } else { Some((state, epoch)) };
+
             let is_version_2 = value.client_transaction_version >= 2;
-            if is_commit || matches!(state, PrepareAbort | CompleteAbort) {
-                evidence.add_outcome(epoch, is_commit);
-            }
-            // Trust the version only in a commit or an ongoing transaction. In an abort, it may be the coordinator's
-            // version instead of the client's. A commit has the epoch after that of its records.
-            if is_version_2 && (is_commit || state == Ongoing) {
-                evidence.add_own_epoch(epoch.saturating_sub(is_commit.into()));
-            }
-            if is_commit && !is_version_2 {
-                evidence.add_shared_epoch(epoch);
+            match state {
+                Ongoing if is_version_2 => evidence.add_exclusive_epoch(epoch),
+                PrepareCommit | CompleteCommit => {
+                    evidence.add_commit(epoch);
+                    if is_version_2 {
+                        // The commit has the epoch after that of its records.
+                        evidence.add_exclusive_epoch(epoch.saturating_sub(1));
+                    } else {
+                        evidence.add_shared_epoch(epoch);
+                    }
+                }
+                // The version in an abort proves nothing, because it may be the coordinator's instead of the client's.
+                PrepareAbort | CompleteAbort => evidence.add_abort(epoch),
+                _ => {}
             }
         }
         Ok(())
@@ -243,13 +268,17 @@ fn read_decisions(
 }
 
 impl Evidence {
-    /// Notes an outcome for an epoch. If the evidence disagrees, the abort wins.
-    fn add_outcome(&mut self, epoch: i16, is_commit: bool) {
-        *self.outcomes.entry(epoch).or_insert(true) &= is_commit;
+    /// Notes a commit, unless other evidence shows an abort for this epoch. If the evidence disagrees, the abort wins.
+    fn add_commit(&mut self, epoch: i16) {
+        self.outcomes.entry(epoch).or_insert(TransactionOutcome::Commit);
     }
 
-    fn add_own_epoch(&mut self, epoch: i16) {
-        self.last_own_epoch = self.last_own_epoch.max(Some(epoch));
+    fn add_abort(&mut self, epoch: i16) {
+        self.outcomes.insert(epoch, TransactionOutcome::Abort);
+    }
+
+    fn add_exclusive_epoch(&mut self, epoch: i16) {
+        self.last_exclusive_epoch = self.last_exclusive_epoch.max(Some(epoch));
     }
 
     fn add_shared_epoch(&mut self, epoch: i16) {
@@ -257,20 +286,25 @@ impl Evidence {
     }
 
     /// Whether all records of an epoch are of one transaction.
-    fn is_own_epoch(&self, epoch: i16) -> bool {
-        self.last_shared_epoch < Some(epoch) && Some(epoch) <= self.last_own_epoch
+    fn is_exclusive(&self, epoch: i16) -> bool {
+        self.last_shared_epoch < Some(epoch) && Some(epoch) <= self.last_exclusive_epoch
     }
 
-    /// Whether the records need no new marker, because the producer's next batch, or else the coordinator's current
-    /// transaction, belongs to the same transaction. With its own epoch, equal epochs show that. With a shared epoch,
-    /// it is certain only if no gap is in between.
-    fn is_continued(&self, doubt: &Doubt) -> bool {
-        let continuing_epoch = match (doubt.next_epoch, self.current) {
+    /// Whether a run's transaction continues after it, so that the run needs no new marker. It may continue in the
+    /// producer's next batch or, if there is none, as the coordinator's current transaction.
+    fn is_continued(&self, run: &Run) -> bool {
+        let following_epoch = match (run.next_epoch, self.current) {
             (Some(epoch), _) | (None, Some((Ongoing, epoch))) => epoch,
+            // Under version 2, a decision has the epoch after that of its records.
             (None, Some((PrepareCommit | PrepareAbort, epoch))) => epoch.saturating_sub(1),
             (None, _) => return false,
         };
-        if self.is_own_epoch(doubt.epoch) { continuing_epoch == doubt.epoch } else { doubt.gaps.is_empty() }
+        if self.is_exclusive(run.epoch) {
+            following_epoch == run.epoch
+        } else {
+            // A shared epoch proves nothing, so the transaction is certain to continue only if no marker can be lost.
+            run.gaps.is_empty()
+        }
     }
 }
 
@@ -281,7 +315,7 @@ fn add_markers(
     found: LogDoubts,
     producers: &Producers,
 ) -> Result<(), Error> {
-    let LogDoubts { mut doubts, mut gaps } = found;
+    let LogDoubts { mut runs, mut gaps } = found;
     // The transaction indexes may still list aborts whose markers were in the gaps.
     let mut aborts = Vec::new();
     for segment in &log.segments {
@@ -289,56 +323,41 @@ fn add_markers(
         aborts.retain(|abort| gaps.iter().any(|gap| gap.contains(&abort.last_offset.0)));
     }
 
-    // The gaps may have too few offsets for all new markers. Serve the transactions with their own epoch first: each
+    // The gaps may have too few offsets for all new markers. Serve the transactions with an exclusive epoch first: each
     // has certainly lost a marker, so the gaps have an offset for it.
-    doubts
-        .cold_sort_by_key(|doubt| (!producers[&doubt.producer_id].is_own_epoch(doubt.epoch), doubt.gaps.end));
+    runs.cold_sort_by_key(|run| {
+        let rank: u8 = if producers[&run.producer_id].is_exclusive(run.epoch) { 0 } else { 1 };
+        (rank, run.gaps.end)
+    });
 
+    // The markers that go after the end of the log, at most one for each producer.
     let mut at_end = BTreeMap::new();
-    for doubt in doubts {
-        let producer_id = doubt.producer_id;
+    for run in runs {
+        let producer_id = run.producer_id;
         let evidence = &producers[&producer_id];
-        let own_gaps = &mut gaps[doubt.gaps.clone()];
         let is_indexed_abort = aborts.iter().any(|abort| {
             abort.producer_id == producer_id
-                && (abort.first_offset.0..abort.last_offset.0).contains(&doubt.offsets.start)
+                && (abort.first_offset.0..abort.last_offset.0).contains(&run.offsets.start)
         });
-        if evidence.is_continued(&doubt) && !is_indexed_abort {
+        if evidence.is_continued(&run) && !is_indexed_abort {
             continue;
         }
 
         // The transaction commits only if its epoch identifies it, and the evidence for that epoch is a commit.
-        let is_own_epoch = evidence.is_own_epoch(doubt.epoch);
-        let producer_epoch = doubt.epoch.saturating_add(is_own_epoch.into());
-        let outcome = evidence.outcomes.get(&producer_epoch).copied().filter(|_| is_own_epoch);
+        let is_exclusive = evidence.is_exclusive(run.epoch);
+        let producer_epoch = if is_exclusive { run.epoch.saturating_add(1) } else { run.epoch };
+        let outcome = if is_exclusive { evidence.outcomes.get(&producer_epoch).copied() } else { None };
         let end = EndTransactionMarker {
-            committed: outcome == Some(true) && !is_indexed_abort,
-            coordinator_epoch: doubt.coordinator_epoch,
+            committed: outcome == Some(TransactionOutcome::Commit) && !is_indexed_abort,
+            coordinator_epoch: run.coordinator_epoch,
         };
-        let mut marker = TransactionMarker { producer_id, producer_epoch, end };
+        let wanted = TransactionMarker { producer_id, producer_epoch, end };
+        let placed = place_marker(log, &run, wanted, &mut gaps[run.gaps.clone()], &mut at_end);
 
-        // The marker goes to the end of the log if no later batch of the producer follows, and otherwise into a gap.
-        let mut ended = doubt.offsets.clone();
-        if doubt.next_epoch.is_none() {
-            marker = *at_end.entry(producer_id).or_insert(marker);
-        } else if let Some(offset) = own_gaps.iter_mut().find_map(Range::next_back) {
-            log.markers.insert(offset, marker);
-        } else if let Some((offset, next)) = doubt.next_marker {
-            // The gaps have no offset left. So this run must share the outcome of the records up to the producer's next
-            // marker, and that marker is replaced by an abort.
-            marker = TransactionMarker { end: EndTransactionMarker { committed: false, ..next.end }, ..next };
-            ended.end = offset;
-            log.markers.insert(offset, marker);
-        } else {
-            // There is neither an offset nor a later marker, so abort all the producer's records at the end of the log.
-            marker.end.committed = false;
-            ended.end = log.end_offset();
-            at_end.insert(producer_id, marker);
-        }
-
-        let is_known_abort = outcome == Some(false) && ended == doubt.offsets;
-        if !marker.end.committed && !is_known_abort {
-            log.report.aborted_offsets.push(ended);
+        // Report an abort as a loss, unless it affects only this run, and the evidence shows that the run was aborted.
+        let is_known_abort = outcome == Some(TransactionOutcome::Abort) && placed.offsets == run.offsets;
+        if !placed.is_commit && !is_known_abort {
+            log.report.aborted_offsets.push(placed.offsets);
         }
     }
 
@@ -349,4 +368,48 @@ fn add_markers(
         log.markers.extend((end..log.end_offset()).zip(at_end.into_values()));
     }
     Ok(())
+}
+
+/// The effect of the marker that was planned for a run.
+struct PlacedMarker {
+    is_commit: bool,
+    /// The offsets of the run. They extend further if the producer's later records had to be aborted with it.
+    offsets: Range<i64>,
+}
+
+/// Finds an offset for the marker that ends `run`, in the `gaps` after the run or at the end of the log. If there is no
+/// such offset before the producer's next batch, the later records are aborted together with the run.
+fn place_marker(
+    log: &mut LogPlan,
+    run: &Run,
+    mut marker: TransactionMarker,
+    gaps: &mut [Range<i64>],
+    at_end: &mut BTreeMap<ProducerId, TransactionMarker>,
+) -> PlacedMarker {
+    // If no later batch of the producer follows, the marker goes to the end of the log. If the producer already has a
+    // marker there, that one applies to this run too.
+    if run.next_epoch.is_none() {
+        let marker = at_end.entry(run.producer_id).or_insert(marker);
+        return PlacedMarker { is_commit: marker.end.committed, offsets: run.offsets.clone() };
+    }
+
+    // Take the last offset of the first gap that has one left.
+    if let Some(gap) = gaps.iter_mut().find(|gap| gap.start < gap.end) {
+        gap.end -= 1;
+        log.markers.insert(gap.end, marker);
+        return PlacedMarker { is_commit: marker.end.committed, offsets: run.offsets.clone() };
+    }
+
+    // The gaps have no offset left. So this run must share the outcome of the records up to the producer's next
+    // marker, and that marker is replaced by an abort.
+    if let Some((offset, mut next)) = run.next_marker {
+        next.end.committed = false;
+        log.markers.insert(offset, next);
+        return PlacedMarker { is_commit: false, offsets: run.offsets.start..offset };
+    }
+
+    // There is neither an offset nor a later marker, so abort all the producer's records at the end of the log.
+    marker.end.committed = false;
+    at_end.insert(run.producer_id, marker);
+    PlacedMarker { is_commit: false, offsets: run.offsets.start..log.end_offset() }
 }
