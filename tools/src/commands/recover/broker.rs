@@ -45,9 +45,12 @@ pub(super) fn recover(
 
     // Recovery overwrites the checkpoints that prove a loss, and the clean shutdown marker with its broker epoch, so
     // both are read first. An unreadable partition is skipped here, and reported when it is opened.
-    let find = |one: &PartitionDir| Some((one.topic_partition.clone(), found.missing_records(one).ok()??));
+    let find_loss = |one: &PartitionDir| match found.missing_records(one) {
+        Ok(Some(missing)) => Some((one.topic_partition.clone(), missing)),
+        Ok(None) | Err(_) => None,
+    };
     let losses: Losses =
-        parallel_map(found.partitions(), settings.threads, find)?.into_iter().flatten().collect();
+        parallel_map(found.partitions(), settings.threads, find_loss)?.into_iter().flatten().collect();
     let broker_epoch = read_small(&**storage, &found.root().join(CLEAN_SHUTDOWN), CLEAN_SHUTDOWN_BYTES_MAX)
         .ok()
         .and_then(|bytes| CleanShutdown::parse(&bytes).broker_epoch);
@@ -84,7 +87,8 @@ pub(super) fn recover(
     // A broker epoch in the marker tells the controller that the broker has lost no data. It is kept only if that is
     // true.
     let keeps_epoch = report.was_clean && report.partitions.iter().all(PartitionReport::is_fine);
-    let closed = root.close(broker_epoch.filter(|_| keeps_epoch).unwrap_or(UNKNOWN_BROKER_EPOCH));
+    let broker_epoch = if keeps_epoch { broker_epoch } else { None };
+    let closed = root.close(broker_epoch.unwrap_or(UNKNOWN_BROKER_EPOCH));
     Ok((report, closed))
 }
 

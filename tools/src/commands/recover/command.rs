@@ -155,17 +155,20 @@ fn recover(
 ) -> Result<(Report, Result<(), Error>), Failure> {
     // The directory is opened read-only first, so that a mistyped path creates nothing.
     let found = open_root(Arc::new(FileSystem), directory)?;
-    let futures =
+    let future_replicas =
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
-    let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(futures).collect();
+    let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(future_replicas).collect();
+    // `preflight` returns the storage to write through. In a dry run, that keeps all changes in memory.
     let tracker = ChangeTracker::new(preflight(&found, &paths, settings.is_dry_run)?);
     let storage: Arc<dyn Storage> = Arc::new(tracker.clone());
 
     let bar = Bar::new("recovering", shows_progress);
     let progress = |done, total| bar.partitions(done, total);
-    let (mut report, closed) = if can_salvage(&found)? {
+    let is_store_without_replicas = can_salvage(&found)?;
+    let (mut report, closed) = if is_store_without_replicas {
         (store::recover(&found, &storage, settings, &progress)?, Ok(()))
     } else {
+        // A store without a journal gets Kafka's recovery, which would not notice that a partition is missing.
         let missing = check_stored_partitions(&found).err();
         if !settings.accepts_loss
             && let Some(error) = missing

@@ -20,6 +20,7 @@ pub(super) fn check(log: &LogListing) -> Result<(), Error> {
         return Ok(());
     }
 
+    // Recovery replays the segment that contains the recovery point, and all later ones.
     let recovery_point = log.recovery.recovery_point.as_broker();
     let first =
         log.segments.partition_point(|segment| segment.base_offset <= recovery_point).saturating_sub(1);

@@ -129,7 +129,7 @@ impl SegmentJson {
         let SegmentRecovery { base_offset, why, batches, cut, leaves_gap } = segment;
         Self {
             base_offset: base_offset.0,
-            why: word(why),
+            why: reason_name(why),
             reason: why.to_string(),
             batches: *batches,
             cut: cut.as_ref().map(|cut| TruncationJson {
@@ -144,7 +144,7 @@ impl SegmentJson {
 }
 
 /// The stable name of a reason.
-fn word(why: &RecoveryReason) -> &'static str {
+fn reason_name(why: &RecoveryReason) -> &'static str {
     match why {
         RecoveryReason::Unclean => "unclean",
         RecoveryReason::Files(_) | RecoveryReason::NoTimeIndex => "index-files",

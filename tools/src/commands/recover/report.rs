@@ -37,7 +37,7 @@ pub(super) struct Report {
     pub(super) partitions: Vec<PartitionReport>,
     /// Files and directories that were not opened as partitions.
     pub(super) notices: Vec<Notice>,
-    /// Empty unless the directory is a store's.
+    /// What `--accept-data-loss` has given up in a damaged store. It is empty for a broker's directory.
     pub(super) salvage: SalvageReport,
     /// The small files that were damaged or outdated, each with the reason for its repair.
     pub(super) repairs: BTreeMap<PathBuf, String>,
@@ -66,10 +66,13 @@ pub(super) struct Recovered {
     pub(super) log_start_offset: Offset,
     pub(super) log_end_offset: Offset,
     pub(super) recovery: LogRecovery,
-    /// Whether a store's journal shows that a truncation has removed no acknowledged record, and it began with zeros.
+    /// Whether truncations of this log are known to be harmless. That needs a store's journal, which must show that
+    /// the log still has every acknowledged record. Also, each truncation must have begun at zeros, not at a torn
+    /// batch.
     pub(super) is_complete: bool,
     /// Records that were already lost before recovery.
     pub(super) missing: Option<MissingRecords>,
+    /// What `--accept-data-loss` has dropped or repaired in this log of a store.
     pub(super) salvaged: Option<SalvagedLog>,
     /// The first removed offset of each truncated segment, by base offset.
     pub(super) truncated_at: BTreeMap<Offset, Offset>,
@@ -91,17 +94,20 @@ impl PartitionReport {
 
 impl Recovered {
     pub(super) fn lost_records(&self) -> bool {
-        self.recovery.lost_records() && !self.is_complete
+        let has_lossy_recovery = self.recovery.lost_records() && !self.is_complete;
+        has_lossy_recovery
             || self.missing.is_some()
             || self.salvaged.as_ref().is_some_and(SalvagedLog::has_loss)
     }
 
-    /// Whether there is more to say about the partition than which files have changed. Leader epochs do not count, because every
-    /// startup trims them to the log.
+    /// Whether there is more to say about the partition than which files have changed. Leader epochs do not count,
+    /// because every startup trims them to the log.
     pub(super) fn has_findings(&self) -> bool {
         let LogRecovery { tidied, segments, producers, sync_had_failed, .. } = &self.recovery;
         self.lost_records()
-            || !(tidied.is_empty() && segments.is_empty() && producers.unusable.is_empty())
+            || !tidied.is_empty()
+            || !segments.is_empty()
+            || !producers.unusable.is_empty()
             || self.salvaged.is_some()
             || *sync_had_failed
     }

@@ -30,7 +30,7 @@ pub(super) fn recover(
         threads: Some(settings.threads),
         progress: Some(progress),
     };
-    let (store, salvage) = match recover_store(storage, found.root(), &options).map_err(failure) {
+    let (store, salvage) = match recover_store(storage, found.root(), &options).map_err(to_failure) {
         Ok(recovered) => recovered,
         Err(Failure::Engine(error)) => return refusal(found, settings, error),
         Err(failure) => return Err(failure),
@@ -66,7 +66,8 @@ pub(super) fn recover(
     })
 }
 
-/// Reports an error about one partition in the same form as for a broker's directory. Any other error fails the command.
+/// Reports an error about one partition in the same form as for a broker's directory. Any other error fails the
+/// command.
 fn refusal(found: &LogDir, settings: &Settings, error: Error) -> Result<Report, Failure> {
     let refused = match &error {
         Error::EndsBelowLogStart { partition, .. } => Some(partition.clone()),
@@ -93,13 +94,14 @@ fn refusal(found: &LogDir, settings: &Settings, error: Error) -> Result<Report, 
     })
 }
 
-/// Whether a truncation has removed the start of a batch, which was written although never acknowledged. Zeros are no batch.
+/// Whether a truncation has removed the start of a batch. Such a batch was partly written, but never acknowledged. A
+/// length of 0 means that the truncation began at zeros, which are not a batch.
 fn has_torn_write(recovery: &LogRecovery) -> bool {
     let mut cuts = recovery.segments.iter().filter_map(|segment| segment.cut.as_ref());
     cuts.any(|cut| !matches!(cut.reason, TruncationReason::Frame(FrameError::Length { length: 0, .. })))
 }
 
-fn failure(error: StoreError) -> Failure {
+fn to_failure(error: StoreError) -> Failure {
     let sentence = Failure::Input(sanitize(&error.to_string()));
     match error {
         StoreError::Locked(path) => Error::HeldByBroker { path }.into(),

@@ -17,15 +17,14 @@ use crate::output::wrap::Wrap;
 /// Maximum number of names shown in a list.
 const NAMES_MAX: usize = 6;
 
-/// A paragraph for each partition with findings, then the repairs and the changed files, and then the totals.
+/// Writes a paragraph for each partition with findings, then the repairs and the changed files, and then the totals.
 pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
-    // The functions below put `be` before each verb, as in "would be truncated".
-    let be = if report.is_dry_run { "would be " } else { "" };
+    let be = verb_prefix(report);
     for partition in &report.partitions {
         write_partition(out, partition, be, paint, wrap)?;
     }
     for (path, reason) in &report.repairs {
-        let text = format!("{}: {}", shown_path(below(&report.root, path)), sanitize(reason));
+        let text = format!("{}: {}", shown_path(relative_to(&report.root, path)), sanitize(reason));
         wrap.write(out, &format!("{be}repaired: "), 4, &text)?;
     }
     write_files(out, report, be, wrap)?;
@@ -38,19 +37,27 @@ pub(super) fn write(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wr
     for warning in &warnings {
         wrap.write(out, "warning: ", 9, warning)?;
     }
-    if report.changed() + report.refused() + report.files.len() + report.notices.len() + warnings.len() > 0 {
+    let items_written =
+        report.changed() + report.refused() + report.files.len() + report.notices.len() + warnings.len();
+    if items_written > 0 {
         writeln!(out)?;
     }
 
-    let before = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
+    let shutdown = if report.was_clean { "was cleanly shut down" } else { "was not cleanly shut down" };
     let totals = format!(
-        "{} {before} · {} · {} scanned",
+        "{} {shutdown} · {} · {} scanned",
         shown_path(&report.root),
         counted(report.partitions.len() as u64, "partition"),
         counted(report.segments() as u64, "segment"),
     );
     wrap.write(out, "  ", 4, &totals)?;
     wrap.write(out, "  ", 4, &verdict(report, be, paint))
+}
+
+/// The words before each verb, which the functions in this file call `be`. They turn "2 segments truncated" into
+/// "2 segments would be truncated" in a dry run.
+fn verb_prefix(report: &Report) -> &'static str {
+    if report.is_dry_run { "would be " } else { "" }
 }
 
 /// The last line: the losses and refusals, or that there are none.
@@ -94,7 +101,7 @@ fn verdict(report: &Report, be: &str, paint: Paint) -> String {
 fn write_files(out: &mut dyn Write, report: &Report, be: &str, wrap: Wrap) -> io::Result<()> {
     let mut lines: BTreeMap<(&Path, FileChange), Vec<String>> = BTreeMap::new();
     for (path, change) in &report.files {
-        let directory = below(&report.root, path.parent().unwrap_or(path));
+        let directory = relative_to(&report.root, path.parent().unwrap_or(path));
         let name = sanitize(&path.file_name().unwrap_or_default().to_string_lossy());
         lines.entry((directory, *change)).or_default().push(name);
     }
@@ -105,6 +112,7 @@ fn write_files(out: &mut dyn Write, report: &Report, be: &str, wrap: Wrap) -> io
     for ((directory, change), names) in lines {
         let place =
             if directory == Path::new("") { String::new() } else { format!(" in {}", shown_path(directory)) };
+        // For example: "would be removed in orders-0: a.index, b.index".
         wrap.write(out, "    ", 6, &format!("{be}{}{place}: {}", participle(change), names.join(", ")))?;
     }
     Ok(())
@@ -112,7 +120,7 @@ fn write_files(out: &mut dyn Write, report: &Report, be: &str, wrap: Wrap) -> io
 
 /// A sentence for each changed file that belongs to none of the reported partitions, and so to no line of ndjson.
 pub(super) fn changes_outside_partitions(report: &Report) -> Vec<String> {
-    let be = if report.is_dry_run { "would be " } else { "" };
+    let be = verb_prefix(report);
     let partitions: BTreeSet<_> =
         report.partitions.iter().map(|one| report.root.join(one.topic_partition.to_string())).collect();
 
@@ -121,14 +129,14 @@ pub(super) fn changes_outside_partitions(report: &Report) -> Vec<String> {
         if path.ancestors().any(|directory| partitions.contains(directory)) {
             continue;
         }
-        let name = shown_path(below(&report.root, path));
+        let name = shown_path(relative_to(&report.root, path));
         let reason = report.repairs.get(path).map(|reason| format!(": {reason}")).unwrap_or_default();
         sentences.push(format!("{be}{}: {name}{reason}", participle(*change)));
     }
     sentences
 }
 
-fn below<'p>(root: &Path, path: &'p Path) -> &'p Path {
+fn relative_to<'p>(root: &Path, path: &'p Path) -> &'p Path {
     path.strip_prefix(root).unwrap_or(path)
 }
 
@@ -213,7 +221,7 @@ fn changes(recovered: &Recovered, be: &str, paint: Paint) -> Vec<String> {
     changes
 }
 
-/// Describes a truncation.
+/// Describes a segment's truncation, if it has one: "NAME.log at offset 7, byte 512, 90 bytes: REASON".
 fn describe_truncation(recovered: &Recovered, segment: &SegmentRecovery) -> Option<String> {
     let cut = segment.cut.as_ref()?;
     let offset = match recovered.truncated_at.get(&segment.base_offset) {
