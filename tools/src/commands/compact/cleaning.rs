@@ -30,7 +30,7 @@ pub(super) struct Cleaning {
     pub(super) dedupe_buffer_bytes: usize,
     pub(super) now_ms: i64,
     pub(super) limits: Limits,
-    /// The expired tombstones to keep, by partition.
+    /// The expired tombstones to keep, by partition, because they may hide a key's old value in another partition.
     pub(super) tombstones: BTreeMap<i32, Kept>,
 }
 
@@ -40,6 +40,13 @@ pub(super) enum Kept {
     /// Only the tombstones that are marked as needed.
     Needed(ExpiredTombstones),
     All,
+}
+
+/// Whether a compaction pass changes the log.
+#[derive(Clone, Copy)]
+enum PassMode {
+    Predict,
+    Compact,
 }
 
 /// The actual or predicted result of a compaction pass.
@@ -87,11 +94,12 @@ impl Cleaning {
         &self,
         dir: &LogDir,
         partition: &PartitionDir,
-        step: &CompactionPhase<'_>,
+        phase: &CompactionPhase<'_>,
     ) -> Result<(Cleaned, Vec<String>), Error> {
+        // This recovers a copy of the log in memory. A torn tail is tolerated, but any other truncation means damage.
         let copy = dir.open_log_as_left(partition)?;
-        let cuts = cuts(&copy);
-        if let Some(damage) = cuts.iter().find(|cut| !cut.is_torn) {
+        let truncations = cuts(&copy);
+        if let Some(damage) = truncations.iter().find(|truncation| !truncation.is_torn) {
             let path = partition.path.clone();
             let reason = damage.sentence.clone();
             return Err(Error::NeedsRecovery { path, reason });
@@ -100,7 +108,7 @@ impl Cleaning {
 
         let configured = copy.log.set_config(self.config.clone());
         configured.map_err(|fault| Error::Config { reason: fault.to_string() })?;
-        let cleaned = self.run(&copy.log, copy.log.high_watermark(), true, step)?;
+        let cleaned = self.run(&copy.log, copy.log.high_watermark(), PassMode::Predict, phase)?;
 
         if cleaned.report.invalid_records > 0 {
             // The cleaner only counts the records without a key, which it would drop. `check_keys` searches for the
@@ -110,7 +118,7 @@ impl Cleaning {
             let reason = "a record without a key is gone".to_owned();
             return Err(Error::Changed { path: partition.path.clone(), position: 0, reason });
         }
-        Ok((cleaned, cuts.into_iter().map(|cut| cut.sentence).collect()))
+        Ok((cleaned, truncations.into_iter().map(|truncation| truncation.sentence).collect()))
     }
 
     /// Compacts a log according to its plan.
@@ -118,21 +126,20 @@ impl Cleaning {
         &self,
         log: &Log,
         plan: &Cleaned,
-        step: &CompactionPhase<'_>,
+        phase: &CompactionPhase<'_>,
     ) -> Result<Cleaned, Error> {
-        let cleaned = self.run(log, plan.high_watermark, false, step)?;
+        let cleaned = self.run(log, plan.high_watermark, PassMode::Compact, phase)?;
         log.remove_deleted(self.now_ms)?;
         Ok(cleaned)
     }
 
-    /// Compacts from the log start offset to the last stable offset, after starting a new segment at that offset. With
-    /// `is_plan`, it only predicts the result.
+    /// Compacts from the log start offset to the last stable offset, after starting a new segment at that offset.
     fn run(
         &self,
         log: &Log,
         high_watermark: Offset,
-        is_plan: bool,
-        step: &CompactionPhase<'_>,
+        mode: PassMode,
+        phase: &CompactionPhase<'_>,
     ) -> Result<Cleaned, Error> {
         log.set_limits(self.limits.clone());
         match self.tombstones.get(&log.topic_partition().partition) {
@@ -149,6 +156,7 @@ impl Cleaning {
         let stable = log.last_stable_offset();
         split_at(log, stable, self.now_ms)?;
         log.roll(self.now_ms)?;
+        // The split is not always possible, so stop at the last segment boundary that is not above the stable offset.
         let bases = log.segment_base_offsets();
         let end = bases.into_iter().rfind(|base| *base <= stable).unwrap_or_default();
         let range =
@@ -157,13 +165,17 @@ impl Cleaning {
         let config =
             CleanerConfig { dedupe_buffer_bytes: self.dedupe_buffer_bytes, ..CleanerConfig::default() };
         let mut cleaner = Cleaner::new(&config)?;
-        let pace = |bytes| step.spend(bytes);
-        let report = match is_plan {
-            _ if end <= range.first_dirty_offset => CleaningReport::default(),
-            true => cleaner.plan(log, range, self.now_ms, &pace)?,
-            false => cleaner.clean(log, range, self.now_ms, &pace)?,
+        let pace = |bytes| phase.advance(bytes);
+        let report = if end <= range.first_dirty_offset {
+            CleaningReport::default()
+        } else {
+            match mode {
+                PassMode::Predict => cleaner.plan(log, range, self.now_ms, &pace)?,
+                PassMode::Compact => cleaner.clean(log, range, self.now_ms, &pace)?,
+            }
         };
 
+        // The cleaner stops early when its map of keys is full.
         let partition = log.topic_partition();
         if report.segments > 0 && report.end_offset < end {
             let reason = format!(

@@ -107,7 +107,11 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let dir = open_root(Arc::new(FileSystem), &args.directory)?;
-    let target = args.out.as_deref().map(|out| find_target(out, &dir)).transpose()?;
+    let target = match &args.out {
+        Some(out) => Some(find_target(out, &dir)?),
+        None => None,
+    };
+    // A running broker may truncate a file that this process has mapped. Exit with a message if it does.
     if dir.is_held() {
         end_on_lost_pages(console)?;
     }
@@ -119,7 +123,7 @@ pub(crate) fn run_with(
         dir: &dir,
         partitions,
         cleaning: Cleaning::new(&args.topic, args.delete_retention_ms, dedupe_buffer_bytes, flags.limits()),
-        work: CompactionPhases {
+        phases: CompactionPhases {
             threads,
             cancel: if target.is_some() { clean_up_on_interrupt()? } else { cancel_on_interrupt()? },
             shows_progress: console.shows_progress,
@@ -127,10 +131,13 @@ pub(crate) fn run_with(
     };
 
     let used_at = last_use(&dir);
-    let search = TombstoneSearch { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, work: &run.work };
+    let search =
+        TombstoneSearch { dir: &dir, topic: &args.topic, cleaning: &run.cleaning, phases: &run.phases };
     run.cleaning.tombstones = search.run(&run.partitions, console)?;
     let mut report = run.plan(console)?;
-    if let Some(target) = target.filter(|_| report.refused() == 0) {
+    if let Some(target) = target
+        && report.refused() == 0
+    {
         run.copy(&mut report, target, used_at)?;
     }
 
@@ -143,23 +150,26 @@ pub(crate) fn run_with(
     };
     let status = console.finish(written, status)?;
 
-    if let Some(foreign) = report.out.iter().map(|out| out.join("lost+found")).find(|path| path.exists()) {
-        let advice = "a broker does not start on a log directory that has it, so move the partitions into the broker's own";
-        console.say(Style::Warning, format!("{} exists: {advice}", foreign.display()));
-    }
-    match report.out {
-        None if args.out.is_some() => {
-            console.say(
-                Style::Bad,
-                "no copy was made: repair the refused partitions, or select others with --partition",
-            );
-        }
-        None if args.format == Format::Text => {
-            console.say(Style::Dim, "this was a dry run: nothing was changed");
-        }
-        _ => {}
-    }
+    write_advice(args, &report, console);
     Ok(status)
+}
+
+/// Tells the user what to do with the copy, or why there is none.
+fn write_advice(args: &CompactArgs, report: &CompactionReport, console: &mut Console) {
+    if let Some(out) = &report.out {
+        let foreign = out.join("lost+found");
+        if foreign.exists() {
+            let advice = "a broker does not start on a log directory that has it, so move the partitions into the broker's own";
+            console.say(Style::Warning, format!("{} exists: {advice}", foreign.display()));
+        }
+    } else if args.out.is_some() {
+        console.say(
+            Style::Bad,
+            "no copy was made: repair the refused partitions, or select others with --partition",
+        );
+    } else if args.format == Format::Text {
+        console.say(Style::Dim, "this was a dry run: nothing was changed");
+    }
 }
 
 /// Validates the output path.
@@ -200,18 +210,23 @@ impl CompactArgs {
     /// Warns about the topic's settings under which a broker would keep more records than this command does.
     fn warn_about_settings(&self, dir: &LogDir, console: &mut Console) {
         let settings = Directories::new(vec![dir.clone()]).settings(&self.topic);
-        let mut clauses = settings.compaction_delays();
-        clauses.iter_mut().for_each(|clause| *clause += "; this command does not wait");
+        // Each warning is the topic's name and a clause about one setting, which ends with the consequence.
+        let mut warn = |clause: String| {
+            console.say(Style::Warning, format!("{} {clause}", self.topic));
+        };
         if let Some(clause) = settings.lack_of_compaction() {
-            clauses
-                .insert(0, format!("{clause}; a compacted copy lacks records that its consumers may need"));
+            warn(format!("{clause}; a compacted copy lacks records that its consumers may need"));
         }
-        if let Some(ms) =
-            settings.topic_max("delete.retention.ms").filter(|ms| *ms > self.delete_retention_ms as f64)
+        for clause in settings.compaction_delays() {
+            warn(format!("{clause}; this command does not wait"));
+        }
+        if let Some(ms) = settings.topic_max("delete.retention.ms")
+            && ms > self.delete_retention_ms as f64
         {
-            clauses.push(format!("has delete.retention.ms={ms}; pass that to --delete-retention-ms, or new tombstones expire sooner"));
+            warn(format!(
+                "has delete.retention.ms={ms}; pass that to --delete-retention-ms, or new tombstones expire sooner"
+            ));
         }
-        clauses.iter().for_each(|clause| console.say(Style::Warning, format!("{} {clause}", self.topic)));
     }
 
     /// The selected partitions.
@@ -236,19 +251,19 @@ struct CompactionRun<'a> {
     dir: &'a LogDir,
     partitions: Vec<PartitionDir>,
     cleaning: Cleaning,
-    work: CompactionPhases,
+    phases: CompactionPhases,
 }
 
 impl CompactionRun<'_> {
     /// Plans the compaction of each partition.
     fn plan(&self, console: &mut Console) -> Result<CompactionReport, Failure> {
-        let sizes = self.partitions.iter().filter_map(|one| Some(self.dir.listing(one).ok()?.0.bytes()));
-        let step = self.work.step("planning", sizes.sum());
-        let plans = parallel_map(&self.partitions, self.work.threads, |one| {
-            self.cleaning.plan(self.dir, one, &step)
+        let listings = self.partitions.iter().filter_map(|one| self.dir.listing(one).ok());
+        let phase = self.phases.start("planning", listings.map(|(log, _)| log.bytes()).sum());
+        let plans = parallel_map(&self.partitions, self.phases.threads, |one| {
+            self.cleaning.plan(self.dir, one, &phase)
         })?;
-        drop(step);
-        if self.work.cancel.is_cancelled() {
+        drop(phase);
+        if self.phases.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
         // Time the load after planning, so that the page cache is as warm as it will be for the copy.
@@ -262,12 +277,15 @@ impl CompactionRun<'_> {
             after: None,
         };
         for (dir, plan) in self.partitions.iter().zip(plans) {
-            let cleaned = plan.map(|(cleaned, torn)| {
-                // Under a running broker, a torn tail is an append in flight.
-                let torn = torn.iter().filter(|_| !self.dir.is_held());
-                torn.for_each(|sentence| console.say(Style::Warning, sentence));
-                cleaned
-            });
+            if let Ok((_, torn_tails)) = &plan {
+                for sentence in torn_tails {
+                    // Under a running broker, a torn tail is an append in flight.
+                    if !self.dir.is_held() {
+                        console.say(Style::Warning, sentence);
+                    }
+                }
+            }
+            let cleaned = plan.map(|(cleaned, _)| cleaned);
             let before = outcome_of(&report.before, dir);
             report.partitions.push(CompactedPartition { dir: dir.clone(), cleaned, before, after: None });
         }
@@ -289,7 +307,7 @@ impl CompactionRun<'_> {
             from: self.dir.root(),
             to: staging.directory(),
             partitions: &plans,
-            work: &self.work,
+            phases: &self.phases,
         };
         copy.fill().map_err(Failure::of_log)?;
 
@@ -316,31 +334,31 @@ impl CompactionRun<'_> {
             }
         }
 
-        if self.work.cancel.is_cancelled() {
+        if self.phases.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
         // An `--out` that is a mount point is filled, not replaced, so it needs the input's owner and mode too.
         let out = staging.publish()?;
-        super::copy::adopt(&out, root)?;
+        super::copy::copy_owner_and_sync(&out, root)?;
         report.out = Some(out);
         Ok(())
     }
 
     /// Replays the selected partitions in `root`. Returns `None` unless the topic is the transaction log.
     fn load(&self, root: &Path) -> Result<Option<Loaded>, Failure> {
-        let of_log = self.partitions.iter().map(|one| &one.topic_partition);
-        let of_log = of_log.filter(|name| name.topic == TRANSACTION_STATE_TOPIC);
-        let numbers: Vec<i32> = of_log.map(|name| name.partition).collect();
+        let names = self.partitions.iter().map(|one| &one.topic_partition);
+        let numbers: Vec<i32> =
+            names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).map(|name| name.partition).collect();
         if numbers.is_empty() {
             return Ok(None);
         }
         let replay = redrive::replay(root)?
             .partitions(numbers)
             .limits(self.cleaning.limits.clone())
-            .threads(self.work.threads)
-            .memory_budget(memory::map_budget(None, self.work.threads));
-        let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.work.shows_progress);
-        Ok(Some(replay.run_with(&mut bar, &self.work.cancel)?))
+            .threads(self.phases.threads)
+            .memory_budget(memory::map_budget(None, self.phases.threads));
+        let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.phases.shows_progress);
+        Ok(Some(replay.run_with(&mut bar, &self.phases.cancel)?))
     }
 }
 

@@ -23,11 +23,12 @@ use crate::input::preflight::within_file_limit;
 use crate::parallel::parallel_map;
 
 /// Files that are copied unchanged.
-const WHOLE: [&str; 2] = [META_PROPERTIES, CLEAN_SHUTDOWN];
+const UNCHANGED_FILES: [&str; 2] = [META_PROPERTIES, CLEAN_SHUTDOWN];
 /// Checkpoints from which the selected partitions' entries are copied.
 const CHECKPOINTS: [&str; 3] = [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS];
 /// Bytes copied between cancellation checks.
-const PIECE: u64 = 64 << 20;
+const CHUNK_BYTES: u64 = 64 << 20;
+const UNKNOWN_BROKER_EPOCH: i64 = -1;
 
 /// The source and destination of a copy.
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub(super) struct PartitionsCopy<'a> {
     pub(super) to: &'a Path,
     /// The partitions with their plans.
     pub(super) partitions: &'a [(PartitionDir, Cleaned)],
-    pub(super) work: &'a CompactionPhases,
+    pub(super) phases: &'a CompactionPhases,
 }
 
 impl PartitionsCopy<'_> {
@@ -47,10 +48,10 @@ impl PartitionsCopy<'_> {
     /// # Errors
     /// [`Error::NotRead`] for a link; [`Error::Checkpoint`]; [`Error::Io`]; [`Error::Cancelled`]
     pub(super) fn fill(&self) -> Result<(), Error> {
-        let step = self.work.step("copying", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
-        let spend = |bytes| if step.spend(bytes).is_break() { Err(Error::Cancelled) } else { Ok(()) };
-        for name in WHOLE {
-            self.copy_file(Path::new(name), &spend)?;
+        let phase = self.phases.start("copying", self.source_bytes());
+        let advance = |bytes| if phase.advance(bytes).is_break() { Err(Error::Cancelled) } else { Ok(()) };
+        for name in UNCHANGED_FILES {
+            self.copy_file(Path::new(name), &advance)?;
         }
         for name in CHECKPOINTS {
             self.copy_checkpoint(name)?;
@@ -63,11 +64,15 @@ impl PartitionsCopy<'_> {
             for entry in fs::read_dir(&partition.path).map_err(io("list", &partition.path))? {
                 let name = entry.map_err(io("list", &partition.path))?.file_name();
                 if name.to_str().is_some_and(belongs_to_log) {
-                    self.copy_file(&directory.join(name), &spend)?;
+                    self.copy_file(&directory.join(name), &advance)?;
                 }
             }
         }
         Ok(())
+    }
+
+    fn source_bytes(&self) -> u64 {
+        self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum()
     }
 
     /// The path of a file in the source, if the file exists. Links are refused, as they are for segments.
@@ -81,15 +86,17 @@ impl PartitionsCopy<'_> {
         }
     }
 
-    fn copy_file(&self, name: &Path, spend: &dyn Fn(u64) -> Result<(), Error>) -> Result<(), Error> {
+    /// Copies a file if it exists. It reports the bytes of each chunk to `advance`, which fails after Ctrl-C.
+    fn copy_file(&self, name: &Path, advance: &dyn Fn(u64) -> Result<(), Error>) -> Result<(), Error> {
         let Some(from) = self.find(name)? else { return Ok(()) };
         let to = self.to.join(name);
         let mut source = File::open(&from).map_err(io("open", &from))?;
         let mut copy = File::create_new(&to).map_err(io("create", &to))?;
         loop {
-            let copied = io::copy(&mut (&mut source).take(PIECE), &mut copy).map_err(io("copy", &from))?;
-            spend(copied)?;
-            if copied < PIECE {
+            let copied =
+                io::copy(&mut (&mut source).take(CHUNK_BYTES), &mut copy).map_err(io("copy", &from))?;
+            advance(copied)?;
+            if copied < CHUNK_BYTES {
                 break;
             }
         }
@@ -118,31 +125,33 @@ impl PartitionsCopy<'_> {
 
     /// Compacts the copy, closes it cleanly and syncs it.
     pub(super) fn clean(&self, cleaning: &Cleaning) -> Result<Vec<Cleaned>, Error> {
-        let epoch = fs::read(self.to.join(CLEAN_SHUTDOWN)).ok();
-        let epoch = epoch.and_then(|bytes| CleanShutdown::parse(&bytes).broker_epoch);
+        // Opening the copy removes its clean shutdown marker. Read the broker epoch first, to write it again at the
+        // end.
+        let marker = fs::read(self.to.join(CLEAN_SHUTDOWN)).ok();
+        let broker_epoch = marker.and_then(|bytes| CleanShutdown::parse(&bytes).broker_epoch);
         let options = OpenOptions {
-            threads: self.work.threads,
+            threads: self.phases.threads,
             config: &|_| cleaning.config.clone(),
             may_reset: false,
+            // At time 0, no producer has expired.
             now_ms: 0,
             progress: None,
         };
         let (root, _) = LogManager::open(within_file_limit(FileSystem), self.to, &options)?;
 
-        let step =
-            self.work.step("compacting", self.partitions.iter().map(|(_, plan)| plan.bytes_before).sum());
-        let cleaned = parallel_map(self.partitions, self.work.threads, |(partition, plan)| {
+        let phase = self.phases.start("compacting", self.source_bytes());
+        let cleaned = parallel_map(self.partitions, self.phases.threads, |(partition, plan)| {
             let name = &partition.topic_partition;
             let log = root.log(name).ok_or_else(|| {
                 let reason = root.failed().get(name).map(ToString::to_string).unwrap_or_default();
                 Error::NotRead { path: self.to.join(name.to_string()), reason }
             })?;
-            cleaning.clean(&log, plan, &step)
+            cleaning.clean(&log, plan, &phase)
         })?;
-        drop(step);
+        drop(phase);
         let cleaned = cleaned.into_iter().collect::<Result<Vec<_>, Error>>()?;
 
-        root.close(epoch.unwrap_or(-1))?;
+        root.close(broker_epoch.unwrap_or(UNKNOWN_BROKER_EPOCH))?;
         let ends = self.partitions.iter().zip(&cleaned);
         let ends = ends.map(|((one, _), cleaned)| (one.topic_partition.clone(), cleaned.end_offset));
         self.write_checkpoint(
@@ -151,7 +160,7 @@ impl PartitionsCopy<'_> {
         )?;
 
         // Sync only now, when compaction has deleted most of the copied bytes.
-        finish(self.to, self.from)?;
+        copy_owners_and_sync_tree(self.to, self.from)?;
         Ok(cleaned)
     }
 }
@@ -159,29 +168,32 @@ impl PartitionsCopy<'_> {
 /// Whether a starting broker or store uses this file of a partition. A `.cleaned` file counts, because its presence
 /// invalidates `.swap` files.
 fn belongs_to_log(name: &str) -> bool {
-    SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted)
-        || matches!(name, PARTITION_METADATA | LEADER_EPOCHS)
-        || name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.")
+    let is_segment_file =
+        SegmentFileName::parse(name).is_some_and(|name| name.state != SegmentFileState::Deleted);
+    let is_store_file =
+        name.starts_with("redrive-") && !name.ends_with(".tmp") && !name.starts_with("redrive-backup.");
+    is_segment_file || matches!(name, PARTITION_METADATA | LEADER_EPOCHS) || is_store_file
 }
 
 /// Syncs a directory tree, and gives each file the owner and mode of its counterpart in `original`. A new file takes
 /// those of its directory. The broker can then use the copy even if the user root has made it.
-fn finish(path: &Path, original: &Path) -> Result<(), Error> {
+fn copy_owners_and_sync_tree(path: &Path, original: &Path) -> Result<(), Error> {
     if path.is_dir() {
         for entry in fs::read_dir(path).map_err(io("list", path))? {
             let name = entry.map_err(io("list", path))?.file_name();
-            let counterpart = Some(original.join(&name)).filter(|counterpart| counterpart.exists());
-            finish(&path.join(name), counterpart.as_deref().unwrap_or(original))?;
+            let counterpart = original.join(&name);
+            let model = if counterpart.exists() { counterpart.as_path() } else { original };
+            copy_owners_and_sync_tree(&path.join(name), model)?;
         }
     }
-    adopt(path, original)
+    copy_owner_and_sync(path, original)
 }
 
 /// Gives one file or directory the owner and mode of the `original`, and syncs it.
-pub(super) fn adopt(path: &Path, original: &Path) -> Result<(), Error> {
+pub(super) fn copy_owner_and_sync(path: &Path, original: &Path) -> Result<(), Error> {
     let model = fs::metadata(original).map_err(io("stat", original))?;
     // The owner always gets access, and a file is never executable.
-    let mode = if path.is_dir() { model.mode() | 0o700 } else { model.mode() & 0o666 | 0o600 };
+    let mode = if path.is_dir() { model.mode() | 0o700 } else { (model.mode() & 0o666) | 0o600 };
 
     let file = File::open(path).map_err(io("open", path))?;
     // Best effort, as in `cp -p`: only root can give files away, and not every file system has modes.

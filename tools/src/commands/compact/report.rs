@@ -36,8 +36,10 @@ impl CompactedPartition {
     /// The result of the compaction, or why the partition is refused. A transaction log that does not load is refused
     /// too.
     pub(super) fn outcome(&self) -> Result<&Cleaned, &Error> {
-        let unreadable = self.before.as_ref().and_then(|before| before.error());
-        unreadable.map_or(self.cleaned.as_ref(), Err)
+        match self.before.as_ref().and_then(|before| before.error()) {
+            Some(load_error) => Err(load_error),
+            None => self.cleaned.as_ref(),
+        }
     }
 
     /// The size of each id's newest record, in total. It is known only if the partition was loaded.
@@ -76,7 +78,10 @@ impl CompactionReport {
 
     /// Total load time before and after compaction, or `None` if nothing is compacted.
     pub(super) fn load_times(&self) -> Option<[Duration; 2]> {
-        self.cleaned().next()?;
+        let has_cleaned_partition = self.cleaned().next().is_some();
+        if !has_cleaned_partition {
+            return None;
+        }
         let before = self.before.as_ref()?.elapsed;
         let bytes_before = self.sum(|one| one.bytes_before);
         let bytes_after = self.sum(|one| one.bytes_after);

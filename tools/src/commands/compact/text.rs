@@ -20,9 +20,11 @@ pub(super) fn write(
     paint: Paint,
     wrap: Wrap,
 ) -> io::Result<()> {
-    let row = |one: &CompactedPartition| one.outcome().ok().map(|cleaned| row(one, cleaned));
+    let row_unless_refused = |one: &CompactedPartition| one.outcome().ok().map(|cleaned| row(one, cleaned));
     if report.cleaned().next().is_some() {
-        writeln!(out, "{}\n", aligned(&COLUMNS, &COLUMNS[..1], report.partitions.iter().filter_map(row)))?;
+        let rows = report.partitions.iter().filter_map(row_unless_refused);
+        let left_aligned = &COLUMNS[..1];
+        writeln!(out, "{}\n", aligned(&COLUMNS, left_aligned, rows))?;
     }
     for partition in &report.partitions {
         write_remark(out, partition, paint, wrap)?;
@@ -33,15 +35,15 @@ pub(super) fn write(
 fn row(partition: &CompactedPartition, cleaned: &Cleaned) -> [String; COLUMNS.len()] {
     let Cleaned { bytes_before, bytes_after, segments, report, .. } = *cleaned;
     let live = partition.live_bytes();
-    let known = |figure: Option<String>| figure.unwrap_or_else(|| "–".to_owned());
+    let or_dash = |figure: Option<String>| figure.unwrap_or_else(|| "–".to_owned());
     [
         cut(&partition.dir.topic_partition.to_string(), NAME_CHARS_MAX),
         size(bytes_before),
-        known(live.map(size)),
-        known(live.map(|live| size(bytes_before.saturating_sub(live)))),
+        or_dash(live.map(size)),
+        or_dash(live.map(|live| size(bytes_before.saturating_sub(live)))),
         size(bytes_after),
         format!("{} of {segments} → {}", report.replaced, report.written),
-        known(
+        or_dash(
             partition
                 .load_times()
                 .map(|[before, after]| format!("{} → {}", duration(before), duration(after))),
@@ -88,15 +90,16 @@ fn write_sum(out: &mut dyn Write, report: &CompactionReport, paint: Paint, wrap:
         writeln!(out, "  {}", paint.style(Style::Good, left))?;
     }
 
-    if let (Some(load), Some([before, after])) = (&report.before, report.load_times()) {
+    if let (Some(input_load), Some([time_before, time_after])) = (&report.before, report.load_times()) {
         let how = match &report.after {
-            Some(load) => format!("measured, page cache: {}", load.cache.name()),
+            Some(copy_load) => format!("measured, page cache: {}", copy_load.cache.name()),
             None => "estimated from the remaining size".to_owned(),
         };
-        let before = duration(before);
-        let after = duration(after);
-        let cache = load.cache.name();
-        let times = format!("{before} before (measured, page cache: {cache}), {after} after ({how})");
+        let time_before = duration(time_before);
+        let time_after = duration(time_after);
+        let cache = input_load.cache.name();
+        let times =
+            format!("{time_before} before (measured, page cache: {cache}), {time_after} after ({how})");
         wrap.write(out, "  redrive's load: ", 4, &times)?;
     }
 

@@ -29,17 +29,25 @@ pub(super) struct TombstoneSearch<'s> {
     pub(super) dir: &'s LogDir,
     pub(super) topic: &'s str,
     pub(super) cleaning: &'s Cleaning,
-    pub(super) work: &'s CompactionPhases,
+    pub(super) phases: &'s CompactionPhases,
+}
+
+/// A partition's latest record for each key.
+struct KeyedPartition {
+    table: TableSnapshot,
+    /// Whether the table has every record. It lacks the records after an open transaction or a corrupt batch.
+    is_whole: bool,
 }
 
 impl TombstoneSearch<'_> {
     /// Returns which tombstones each chosen partition must keep. The result is empty if no key can be in two
-    /// partitions. Only one partition's index is in memory at a time.
+    /// partitions. Only one partition's index of keys is in memory at a time.
     pub(super) fn run(
         &self,
         chosen: &[PartitionDir],
         console: &mut Console,
     ) -> Result<BTreeMap<i32, Kept>, Failure> {
+        // The partition count of a coordinator's topic never changes, so its keys never move.
         if Coordinator::of_topic(self.topic).is_some() {
             return Ok(BTreeMap::new());
         }
@@ -51,7 +59,7 @@ impl TombstoneSearch<'_> {
         let mut found = BTreeMap::new();
         let mut too_large = BTreeSet::new();
         // The tombstones get a quarter of the memory, and the indexes get the rest.
-        let mut budget = memory::share(self.work.threads) / 4;
+        let mut budget = memory::share(self.phases.threads) / 4;
         for partition in chosen {
             let number = partition.topic_partition.partition;
             // A failed scan is ignored here. The load below meets the same error, and handles it.
@@ -64,10 +72,10 @@ impl TombstoneSearch<'_> {
                 continue;
             };
             budget = rest;
-            match self
+            let expired = self
                 .load(partition)
-                .and_then(|(table, _)| ExpiredTombstones::find(&table, self.cleaning.now_ms))
-            {
+                .and_then(|loaded| ExpiredTombstones::find(&loaded.table, self.cleaning.now_ms));
+            match expired {
                 Ok(expired) => _ = found.insert(number, expired),
                 Err(Error::Memory { .. } | Error::Threads { .. }) => _ = too_large.insert(number),
                 // These errors may be transient. The planning that follows could then succeed, and would drop a
@@ -96,7 +104,7 @@ impl TombstoneSearch<'_> {
         let log = self.dir.pin(partition)?;
         let records = IdHistory::new(&*log.storage, &log.snapshot).limits(self.cleaning.limits.clone());
         let mut bytes = 0;
-        records.cancel(self.work.cancel.clone()).each_record_of::<Error>(
+        records.cancel(self.phases.cancel.clone()).each_record_of::<Error>(
             |batch| batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.cleaning.now_ms),
             |_, record, _, _| {
                 if record.value.is_none() {
@@ -118,13 +126,17 @@ impl TombstoneSearch<'_> {
     ) -> Result<(), Failure> {
         for other in self.dir.partitions().iter().filter(|other| other.topic_partition.topic == self.topic) {
             let number = other.topic_partition.partition;
-            match self.check_against(other, found) {
-                Ok(true) => {}
+            let is_searched = match self.check_against(other, found) {
+                Ok(has_seen_all) => has_seen_all,
                 Err(Error::Cancelled) => return Err(Failure::Interrupted),
-                Ok(false) | Err(_) => _ = unsearched.insert(number),
+                Err(_) => false,
+            };
+            if !is_searched {
+                unsearched.insert(number);
             }
         }
 
+        // A tombstone might hide a value in any unsearched partition other than its own.
         for (number, expired) in found.iter_mut() {
             if unsearched.iter().any(|other| other != number) {
                 expired.assume_needed();
@@ -155,7 +167,7 @@ impl TombstoneSearch<'_> {
         found: &mut BTreeMap<i32, ExpiredTombstones>,
     ) -> Result<bool, Error> {
         self.dir.check_complete(other)?;
-        let (table, is_whole) = self.load(other)?;
+        let KeyedPartition { table, is_whole } = self.load(other)?;
         for (_, expired) in found.iter_mut().filter(|(number, _)| **number != other.topic_partition.partition)
         {
             expired.check_against(&table)?;
@@ -163,23 +175,23 @@ impl TombstoneSearch<'_> {
         Ok(is_whole)
     }
 
-    /// Indexes a partition by key, and also returns whether the index has every record. It lacks the records after an
-    /// open transaction or a corrupt batch.
-    fn load(&self, partition: &PartitionDir) -> Result<(TableSnapshot, bool), Error> {
-        if self.work.cancel.is_cancelled() {
+    /// Indexes a partition by key.
+    fn load(&self, partition: &PartitionDir) -> Result<KeyedPartition, Error> {
+        if self.phases.cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
         let copy = self.dir.open_log_as_left(partition)?;
         copy.log.set_limits(self.cleaning.limits.clone());
         let mut settings = TableSettings::default();
-        settings.threads = self.work.threads;
+        settings.threads = self.phases.threads;
         settings.memory_budget = memory::map_budget(None, settings.threads);
+        // A running broker may truncate a segment, which is not safe while the segment is mapped.
         if self.dir.is_held() {
             settings.io = IoChoice::Pread;
         }
         let table = TableSnapshot::load(&copy.log, &settings)?;
         let is_whole =
             table.offset() == copy.log.log_end_offset() && cuts(&copy).iter().all(|cut| cut.is_torn);
-        Ok((table, is_whole))
+        Ok(KeyedPartition { table, is_whole })
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct CompactionPhases {
 
 impl CompactionPhases {
     /// Starts a phase that processes `bytes`.
-    pub(super) fn step(&self, name: &'static str, bytes: u64) -> CompactionPhase<'_> {
+    pub(super) fn start(&self, name: &'static str, bytes: u64) -> CompactionPhase<'_> {
         let bar = Bar::new(name, self.shows_progress);
         bar.bytes(0, bytes);
         CompactionPhase { bar, cancel: &self.cancel }
@@ -32,7 +32,7 @@ pub(super) struct CompactionPhase<'a> {
 
 impl CompactionPhase<'_> {
     /// Records progress and checks for cancellation.
-    pub(super) fn spend(&self, bytes: u64) -> ControlFlow<()> {
+    pub(super) fn advance(&self, bytes: u64) -> ControlFlow<()> {
         self.bar.add_bytes(bytes);
         if self.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
