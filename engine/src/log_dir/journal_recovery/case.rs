@@ -1,5 +1,6 @@
 //! What has happened to a directory since a store last wrote its journal, and what its logs must then contain.
 //!
+//! The *journal* is a store's write-ahead log for all its partitions. It is written in *frames*, one for each write.
 //! A store acknowledges a record only once the journal has either the record, or a log end offset after it. So a
 //! directory is safe to open if each log reaches the end that the journal has recorded, by itself or after the
 //! journal's bytes are added.
@@ -7,6 +8,8 @@
 //! The cases differ in whether another program may have changed the logs. The [witness file](crate::journal::WITNESS)
 //! tells that: it is named like a deleted segment, so any other program that opens its partition removes it. One case
 //! cannot be checked completely: see [`Findings::crashed_then_written`].
+//!
+//! A log's *sealed* segments are those before the active one. In a *swap*, compaction replaces some of them.
 //!
 //! `docs/design/crash-recovery.md` lists the refusals for users.
 
@@ -38,8 +41,8 @@ enum Case<'a> {
     JournalMissing,
     /// The newest journal file cannot be read. Acknowledged records may have been only there.
     JournalUnreadable { path: &'a Path, reason: &'a str },
-    /// The store crashed, and the witness file exists. The journal knows every write, even if a store's open has been
-    /// interrupted since.
+    /// The store crashed, and the witness file exists, so no other program has written to the logs. The store itself
+    /// may have begun to open the directory since, and been interrupted.
     Crashed(Logs<'a>),
     /// The store crashed and the witness file is gone, but no log has a batch that the journal does not account for.
     /// Another program has opened the directory without appending.
@@ -60,7 +63,7 @@ struct Logs<'a> {
     missing: Vec<&'a LogEntry>,
     /// Whether any listed log was replaced by a partition of a new topic, about which the journal says nothing.
     has_recreated: bool,
-    /// See [`Contents::markers_may_bypass`].
+    /// Whether the journal has the old format, whose writer could append markers without copying them to the journal.
     markers_may_bypass: bool,
 }
 
@@ -75,10 +78,10 @@ pub(super) struct Findings {
     /// The bytes to copy from the journal to the logs.
     pub(super) patches: Vec<Patch>,
     pub(super) ends: AcknowledgedEnds,
-    /// Whether the journal knows all that is in the logs, and so shows that they agree with each other.
-    pub(super) is_vouched: bool,
-    /// The size of each log's sealed segments once recovery has completed an interrupted compaction swap. These sizes
-    /// go into the witness file, and include those that it has already.
+    /// Whether the journal accounts for all that is in the logs, and so shows that they agree with each other.
+    pub(super) logs_agree: bool,
+    /// The size of each log's sealed segments once recovery has completed an interrupted swap. These sizes go into the
+    /// witness file. They include the sizes that an earlier, interrupted open has put there.
     pub(super) swapped: SwappedSizes,
 }
 
@@ -155,21 +158,8 @@ impl Findings {
         scan: Scan,
         threads: usize,
     ) -> Result<(), Error> {
-        // A partition that the journal lists must exist, because a store records a deletion in the journal before it
-        // touches the partition. The exception is a deletion after the journal had failed, which is in the file of
-        // topic changes instead.
-        let changes = change_file::read_unless_damaged(&**dir.storage(), dir.root())?;
-        for LogEntry { partition, end, .. } in &logs.missing {
-            let deletes =
-                |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
-            // An interrupted open may have undone the creation of an empty partition. If the partition was lost
-            // instead, the check against the settings file notices that.
-            let may_be_undone = witness.is_opening && end.offset == Offset(0);
-            if !changes.iter().any(deletes) && !may_be_undone {
-                self.refuse_missing(dir, partition);
-            }
-        }
-        self.is_vouched = logs.are_all_found();
+        self.refuse_unexplained_missing(dir, logs, witness)?;
+        self.logs_agree = logs.are_all_found();
 
         // An interrupted open may have written the journal's bytes to the logs, and failed to sync them.
         let existing = if witness.is_opening { ExistingBytes::Rewrite } else { ExistingBytes::Trust };
@@ -189,7 +179,7 @@ impl Findings {
             } else if let Some(reason) = self.check_sealed_bytes(log)? {
                 self.refuse(&log.listing.directory, reason);
             }
-            self.complete(log, existing)?;
+            self.plan_completion(log, existing)?;
         }
         Ok(())
     }
@@ -199,24 +189,24 @@ impl Findings {
     /// compacted or deleted since, so their size is not checked.
     fn crashed_then_opened(&mut self, dir: &LogDir, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
         self.refuse_missing_state(dir, logs);
-        self.is_vouched = logs.are_all_found();
+        self.logs_agree = logs.are_all_found();
         for log in &logs.found {
             match log.check_batches(scan)? {
                 Some(reason) => self.refuse(&log.listing.directory, reason),
                 // An interrupted open may have written the journal's bytes, and failed to sync them.
-                None => self.complete(log, ExistingBytes::Rewrite)?,
+                None => self.plan_completion(log, ExistingBytes::Rewrite)?,
             }
         }
         Ok(())
     }
 
-    /// Checks a crashed store to which another program has appended. The journal's bytes would overwrite that program's
-    /// records, or join a history that went on without them. So no bytes are added, and each log must have its
-    /// acknowledged records by itself, as it does after a process crash.
+    /// Checks a crashed store to which another program has appended. No bytes are added from the journal: they would
+    /// overwrite that program's records, or appear in a log that the program has used without them. So each log must
+    /// already have its acknowledged records, as it does if only the store's process has crashed.
     ///
-    /// The journal's last frame (its last write) is not required, because a process crash may leave only a part of it
+    /// The records of the journal's last frame are not required, because a process crash may leave only some of them
     /// in the logs. After a power loss, however, that frame's commits may have been acknowledged. They are then lost,
-    /// or in only some partitions, and this check cannot tell.
+    /// or are in only some partitions, and this check cannot detect that.
     fn crashed_then_written(&mut self, dir: &LogDir, logs: &Logs<'_>) -> Result<(), Error> {
         self.refuse_missing_state(dir, logs);
         for log in &logs.found {
@@ -231,29 +221,32 @@ impl Findings {
     /// changed single partitions without opening the one with the witness file, so a log may be longer, compacted,
     /// trimmed by retention, or deleted.
     fn closed(&mut self, logs: &Logs<'_>, scan: Scan) -> Result<(), Error> {
-        let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_more()?))?;
-        self.is_vouched = logs.are_all_found() && !is_any_ahead;
+        let is_any_ahead = logs.any(|log| Ok(log.has_later_segment() || log.has_batch_after_end()?))?;
+        self.logs_agree = logs.are_all_found() && !is_any_ahead;
 
         for log in &logs.found {
             if is_any_ahead && let Some(reason) = log.check_no_later_run()? {
                 self.refuse(&log.listing.directory, reason);
             }
+
             // A segment at or after the recorded end shows that the log did reach that end. The earlier segments may
             // have been compacted or trimmed since, so they are not checked.
-            if log.is_rolled_at_end() || log.starts_after_end() && log.is_trimmed() {
+            if log.is_rolled_at_end() || (log.starts_after_end() && log.is_trimmed()) {
                 continue;
             }
             if let Some(reason) = log.check_batches(scan)? {
                 self.refuse(&log.listing.directory, reason);
                 continue;
             }
+
+            // Retention or compaction by another program explains a different size.
             if let Some(reason) = self.check_sealed_bytes(log)?
                 && !log.is_trimmed()
                 && !log.is_compacted_into_one()?
             {
                 self.refuse(&log.listing.directory, reason);
             }
-            self.complete(log, ExistingBytes::Trust)?;
+            self.plan_completion(log, ExistingBytes::Trust)?;
         }
         Ok(())
     }
@@ -270,9 +263,33 @@ impl Findings {
     }
 
     /// Plans to add what the log lacks, and to check its end after crash recovery.
-    fn complete(&mut self, log: &Comparison<'_>, existing: ExistingBytes) -> Result<(), Error> {
+    fn plan_completion(&mut self, log: &Comparison<'_>, existing: ExistingBytes) -> Result<(), Error> {
         self.patches.extend(log.patch(existing)?);
         self.ends.insert(log.listing.topic_partition.clone(), log.end());
+        Ok(())
+    }
+
+    /// Refuses a directory that lacks a partition which the journal lists, unless the store itself has removed it.
+    fn refuse_unexplained_missing(
+        &mut self,
+        dir: &LogDir,
+        logs: &Logs<'_>,
+        witness: &Witness,
+    ) -> Result<(), Error> {
+        // A store records a deletion in the journal before it touches the partition, so a deleted partition is normally
+        // not listed. But if the journal had failed by then, only the file of topic changes records the deletion.
+        let changes = change_file::read_unless_damaged(&**dir.storage(), dir.root())?;
+        for LogEntry { partition, end, .. } in &logs.missing {
+            let deletes =
+                |change: &Change| change.action == Action::Delete && change.topic == partition.topic;
+            let is_deleted = changes.iter().any(deletes);
+            // An interrupted open may have undone the creation of an empty partition. If the partition was lost
+            // instead, the check against the settings file notices that.
+            let may_be_undone = witness.is_opening && end.offset == Offset(0);
+            if !is_deleted && !may_be_undone {
+                self.refuse_missing(dir, partition);
+            }
+        }
         Ok(())
     }
 
@@ -307,6 +324,7 @@ impl<'a> Logs<'a> {
             dir.partitions().iter().map(|one| (&one.topic_partition, one)).collect();
         let mut listed = Vec::from_iter(contents.logs.values());
         listed.cold_sort_by_key(|expected| &expected.entry.partition);
+
         let mut logs = Self { markers_may_bypass: contents.markers_may_bypass, ..Self::default() };
         let mut present = Vec::new();
         for expected in listed {
@@ -315,9 +333,12 @@ impl<'a> Logs<'a> {
                 None => logs.missing.push(&expected.entry),
             }
         }
+
         let compared = map_on_threads(&present, threads, |&(partition, expected)| {
-            let is_same = by == Match::Name || !is_recreated(dir, partition, expected);
-            is_same.then(|| Comparison::new(dir, partition, expected))
+            if by == Match::NameAndTopicId && is_recreated(dir, partition, expected) {
+                return None;
+            }
+            Some(Comparison::new(dir, partition, expected))
         });
         for log in compared {
             match log {

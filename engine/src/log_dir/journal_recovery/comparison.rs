@@ -1,9 +1,14 @@
 //! Compares one log with what the journal says that it contains. It only reads.
 //!
-//! For each log, the journal has the log's end, the total size of its sealed segments, and its *tail*: the last bytes
-//! before that end. The journal is written in *frames*. A large append *bypasses* it and goes straight to the segment,
-//! so a log whose entry is *open-ended* may have batches after the recorded end. A *swap* is the replacement of
-//! segments by their compacted versions.
+//! A store's *journal* is its write-ahead log, and is written in *frames*. For each log, the journal has:
+//!
+//! - the log's *end*: a segment, a byte position in it, and an offset
+//! - the *tail*, or "the journal's bytes": a copy of the last bytes before that end
+//! - the total size of the *sealed* segments, which are those before the active one
+//!
+//! A large append *bypasses* the journal and goes straight to the segment. The journal then marks the log as
+//! *open-ended*, which means that batches may follow the recorded end. A *swap* is the replacement of segments by their
+//! compacted versions.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,8 +31,8 @@ use crate::types::{Offset, TopicPartition};
 
 /// A walk over at most this many bytes prefetches exactly its pages. A longer walk gains from the kernel's read-ahead.
 const SHORT_WALK_BYTES: usize = 1 << 20;
-/// How much of an offset index's end is read. It has more entries than the batches after a closed log's newest
-/// snapshot can have.
+/// The number of bytes that are read from the end of an offset index. They are enough to cover all batches after a
+/// closed log's newest producer snapshot.
 const INDEX_TAIL_BYTES: usize = 512 * OffsetIndexEntry::BYTES;
 
 /// Which of a log's batches are checked.
@@ -43,7 +48,8 @@ pub(super) enum Scan {
 /// What to do with those of the journal's bytes that a segment has already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExistingBytes {
-    /// Leave them. They are durable or in dirty pages, unless the partition has the marker of a failed sync.
+    /// Leave them, because they are durable or the next sync writes them. A partition that has the marker of a failed
+    /// sync is treated as with `Rewrite`.
     Trust,
     /// Write them again. A failed sync may have left them in pages that look written, and which later syncs skip.
     Rewrite,
@@ -92,8 +98,8 @@ pub(super) struct Comparison<'a> {
     storage: &'a dyn Storage,
     expected: &'a Expected,
     pub(super) listing: LogListing,
-    /// The index of the journal's active segment, or of the first later one.
-    active: usize,
+    /// The number of sealed segments, which is also the index of the journal's active segment if that exists.
+    sealed_count: usize,
     /// The offset of the newest producer snapshot.
     newest_snapshot: Option<Offset>,
 }
@@ -106,9 +112,9 @@ impl<'a> Comparison<'a> {
     ) -> Result<Self, Error> {
         let (listing, _, files) = dir.list_segments(partition, Lengths::OfLogs)?;
         let newest_snapshot = list_snapshots(&files, &partition.path)?.pop();
-        let active =
+        let sealed_count =
             listing.segments.partition_point(|segment| segment.base_offset < expected.entry.end.segment);
-        Ok(Self { storage: &**dir.storage(), expected, listing, active, newest_snapshot })
+        Ok(Self { storage: &**dir.storage(), expected, listing, sealed_count, newest_snapshot })
     }
 
     pub(super) fn end(&self) -> LogEnd {
@@ -122,20 +128,24 @@ impl<'a> Comparison<'a> {
 
     /// The segment that is active according to the journal, if it exists.
     fn active(&self) -> Option<&SegmentInfo> {
-        self.listing.segments.get(self.active).filter(|segment| segment.base_offset == self.end().segment)
+        self.listing
+            .segments
+            .get(self.sealed_count)
+            .filter(|segment| segment.base_offset == self.end().segment)
     }
 
     /// The segments after the journal's active segment.
     fn later(&self) -> &[SegmentInfo] {
-        &self.listing.segments[self.active + usize::from(self.active().is_some())..]
+        let first_later = if self.active().is_some() { self.sealed_count + 1 } else { self.sealed_count };
+        &self.listing.segments[first_later..]
     }
 
     pub(super) fn has_later_segment(&self) -> bool {
         !self.later().is_empty()
     }
 
-    /// Whether a segment starts exactly where the journal says that the log ends. `redrive compact` may also have split the active
-    /// segment before that, at an open transaction.
+    /// Whether a segment starts exactly where the journal says that the log ends. That need not be the next segment,
+    /// because `redrive compact` may have split the active one at an open transaction.
     pub(super) fn is_rolled_at_end(&self) -> bool {
         self.later().iter().any(|later| later.base_offset == self.end().offset)
     }
@@ -144,41 +154,32 @@ impl<'a> Comparison<'a> {
     /// was empty: compacting such a log needs no roll, so no new segment shows it.
     pub(super) fn is_compacted_into_one(&self) -> Result<bool, Error> {
         let Expected { entry, facts, .. } = self.expected;
-        let [sealed] = &self.listing.segments[..self.active] else { return Ok(false) };
+        let [sealed] = &self.listing.segments[..self.sealed_count] else { return Ok(false) };
         if entry.end.position > 0 || sealed.base_offset != entry.first {
             return Ok(false);
         }
-        // The first pass over a segment can add bytes, for the delete horizons. But if the log was already compacted, a
-        // larger segment must be an older copy.
-        let was_clean = facts.cleaner_offset >= Some(entry.end.segment);
-        if was_clean && sealed.len > entry.sealed_bytes {
+
+        // The first compaction pass over a segment can add bytes, for the delete horizons. But if the log was already
+        // compacted, a larger segment must be an older copy.
+        let was_compacted = facts.cleaner_offset >= Some(entry.end.segment);
+        if was_compacted && sealed.len > entry.sealed_bytes {
             return Ok(false);
         }
 
         // A pass keeps its last batch, so only a loss leaves a gap before the active segment.
-        let (position, next) = walk(&self.bytes(Some(sealed))?, 0, sealed.base_offset);
-        Ok(position == sealed.len && next == Some(entry.end.segment))
+        let intact = walk(&self.bytes(Some(sealed))?, 0, sealed.base_offset);
+        Ok(intact.position == sealed.len && intact.next_offset == Some(entry.end.segment))
     }
 
+    /// Maps a segment into memory. A missing segment has no bytes.
     fn bytes(&self, segment: Option<&SegmentInfo>) -> Result<Region, Error> {
         let Some(SegmentInfo { path, .. }) = segment else { return Ok(Region::from(Vec::new())) };
         self.storage.open(path).and_then(|file| file.map()).map_err(Error::io("read", path))
     }
 
-    /// Checks that the batches before the journal's bytes are intact and lead up to those bytes. Returns the reason if they
-    /// do not.
+    /// Checks that the batches before the journal's bytes are intact and lead up to those bytes. Returns the reason if
+    /// they do not.
     pub(super) fn check_batches(&self, scan: Scan) -> Result<Option<String>, Error> {
-        let checkpoint = match scan {
-            Scan::FromCheckpoint if self.listing.recovery.clean_shutdown => None,
-            Scan::FromCheckpoint => resume_point(self.storage, &self.listing.directory),
-            Scan::Whole | Scan::FromRecoveryPoint => None,
-        };
-        // The position in a segment at which recovery resumes.
-        let start_in = |segment: Offset| {
-            let checkpoint = checkpoint.filter(|point| point.base_offset == segment);
-            checkpoint.map_or(0, |point| u64::from(point.last_indexed))
-        };
-
         if self.listing.recovery.clean_shutdown {
             // Recovery scans nothing, so only the end is checked. Retention may have deleted that segment since.
             if self.starts_after_end() {
@@ -187,8 +188,19 @@ impl<'a> Comparison<'a> {
             return self.check_active(self.active().map_or(0, |active| self.replay_position(active)));
         }
 
-        let flushed = self.listing.recovery.recovery_point.as_broker();
-        let flushed = flushed.max(checkpoint.map_or(Offset(0), |point| point.next_offset));
+        let checkpoint = match scan {
+            Scan::FromCheckpoint => resume_point(self.storage, &self.listing.directory),
+            Scan::Whole | Scan::FromRecoveryPoint => None,
+        };
+        // The position at which recovery starts to scan the segment with this base offset.
+        let start_in = |segment: Offset| {
+            let checkpoint = checkpoint.filter(|point| point.base_offset == segment);
+            checkpoint.map_or(0, |point| u64::from(point.last_indexed))
+        };
+
+        // Like a broker, count a missing or unreadable recovery point as 0.
+        let recovery_point = self.listing.recovery.recovery_point.as_broker();
+        let flushed = recovery_point.max(checkpoint.map_or(Offset(0), |point| point.next_offset));
         let first = match scan {
             Scan::Whole => 0,
             Scan::FromRecoveryPoint | Scan::FromCheckpoint => self
@@ -198,10 +210,9 @@ impl<'a> Comparison<'a> {
                 .saturating_sub(1),
         };
 
-        for index in first..self.active {
-            if let Some(reason) =
-                self.check_sealed(index, start_in(self.listing.segments[index].base_offset))?
-            {
+        for index in first..self.sealed_count {
+            let from = start_in(self.listing.segments[index].base_offset);
+            if let Some(reason) = self.check_sealed(index, from)? {
                 return Ok(Some(reason));
             }
         }
@@ -211,25 +222,30 @@ impl<'a> Comparison<'a> {
     /// A sealed segment must be intact from byte `from` to its end, and must not overlap the next.
     fn check_sealed(&self, index: usize, from: u64) -> Result<Option<String>, Error> {
         let segment = &self.listing.segments[index];
-        let next = self.listing.segments.get(index + 1).map_or(self.end().segment, |next| next.base_offset);
+        let next_base =
+            self.listing.segments.get(index + 1).map_or(self.end().segment, |next| next.base_offset);
         let bytes = self.bytes(Some(segment))?;
-        let (position, offset) = walk_from(&bytes, from.min(segment.len), segment.base_offset);
-        let is_intact = position >= segment.len && offset.is_none_or(|offset| offset <= next);
+        let IntactEnd { position, next_offset } =
+            walk_from(&bytes, from.min(segment.len), segment.base_offset);
+        let overlaps_next = next_offset.is_some_and(|offset| offset > next_base);
+        let is_intact = position >= segment.len && !overlaps_next;
         Ok((!is_intact).then(|| format!("{} is damaged at byte {position}", segment.path.display())))
     }
 
     /// The active segment must be intact from byte `from` up to the journal's bytes, which must have the next offset.
     fn check_active(&self, from: u64) -> Result<Option<String>, Error> {
         let end = self.end();
-        let wanted = self.tail_position();
+        let tail_position = self.tail_position();
         let bytes = self.bytes(self.active())?;
-        let before_tail = &bytes[..bytes.len().min(wanted as usize)];
-        let (position, offset) = walk_from(before_tail, from.min(wanted), end.segment);
-        let next = self.expected.tail_offset();
+        let before_tail = &bytes[..bytes.len().min(tail_position as usize)];
+        let IntactEnd { position, next_offset } =
+            walk_from(before_tail, from.min(tail_position), end.segment);
+        let tail_offset = self.expected.tail_offset();
 
-        // A segment's name is synced before its first append.
-        let is_there = self.active().is_some() || end.position == 0;
-        let is_intact = is_there && position >= wanted && offset.is_none_or(|offset| offset == next);
+        // A segment's name is synced before its first append, so only an empty segment can vanish in a crash.
+        let is_lost = self.active().is_none() && end.position > 0;
+        let leads_to_tail = next_offset.is_none_or(|offset| offset == tail_offset);
+        let is_intact = !is_lost && position >= tail_position && leads_to_tail;
         Ok((!is_intact).then(|| {
             format!(
                 "records up to offset {} were acknowledged, but segment {} is intact only up to byte {position} of {}",
@@ -244,13 +260,13 @@ impl<'a> Comparison<'a> {
     /// Opening the log replays the batches after that snapshot without checking their CRCs. They are checked here,
     /// because a flipped producer id would leave a transaction open for good.
     fn replay_position(&self, segment: &SegmentInfo) -> u64 {
-        let mut tail = [0; INDEX_TAIL_BYTES];
+        let mut buffer = [0; INDEX_TAIL_BYTES];
         let file = self.storage.open(&segment.path.with_extension("index"));
         let read = file.and_then(|file| {
-            read_full_at(&*file, file.size()?.saturating_sub(INDEX_TAIL_BYTES as u64), &mut tail)
+            read_full_at(&*file, file.size()?.saturating_sub(INDEX_TAIL_BYTES as u64), &mut buffer)
         });
         let from = self.newest_snapshot.unwrap_or_default().max(self.listing.log_start_offset());
-        let index = OffsetIndex::new(segment.base_offset, &tail[..read.unwrap_or(0)]);
+        let index = OffsetIndex::new(segment.base_offset, &buffer[..read.unwrap_or(0)]);
         let entry = index.entries_used(segment.len).take_while(|entry| entry.offset <= from).last();
         entry.map_or(0, |entry| entry.position.cast_unsigned().into())
     }
@@ -271,12 +287,13 @@ impl<'a> Comparison<'a> {
     /// Checks that the log is not ahead of the journal, as it would be with an older journal or a newer segment.
     pub(super) fn check_nothing_follows(&self, markers_may_bypass: bool) -> Result<Option<String>, Error> {
         let entry = &self.expected.entry;
-        // Batches that bypassed the journal may follow an open end, but markers do not bypass it. A marker there shows
-        // that the journal has lost the marker's frame, which can happen if it was not synced. The other partitions may
-        // then lack that commit.
-        let is_ahead = match entry.is_open_ended {
-            true => !markers_may_bypass && self.has_later_batch(&|batch| batch.is_control())?,
-            false => self.has_more()?,
+        let is_ahead = if entry.is_open_ended {
+            // Batches that bypassed the journal may follow the end. But a transaction marker does not bypass it, except
+            // in the old format. So a marker there shows that the journal has lost an unsynced frame, and the other
+            // partitions may lack that commit.
+            !markers_may_bypass && self.any_batch_after_end(&|batch| batch.is_control())?
+        } else {
+            self.has_batch_after_end()?
         };
         Ok(is_ahead
             .then(|| format!("it has records from offset {} on, which the journal lacks", entry.end.offset)))
@@ -286,15 +303,19 @@ impl<'a> Comparison<'a> {
     /// left a newer journal. So the directory mixes files from before and after the run, and the run's transactions may
     /// be in only some of their partitions.
     pub(super) fn check_no_later_run(&self) -> Result<Option<String>, Error> {
-        let is_state = self.listing.topic_partition.topic == TRANSACTION_STATE_TOPIC;
-        let is_stores = |batch: &BatchFrame<'_>| {
-            // `redrive abort` may end one of the store's transactions.
+        let is_transaction_log = self.listing.topic_partition.topic == TRANSACTION_STATE_TOPIC;
+        let is_from_store = |batch: &BatchFrame<'_>| {
+            // A store's producer ids are above Kafka's.
+            let has_store_producer = batch.is_transactional() && batch.producer_id().0 >= OWN_IDS_FROM;
+            // An abort marker proves nothing, because `redrive abort` may end one of the store's transactions.
             let is_abort =
                 batch.is_control() && marker_of(batch).is_some_and(|found| !found.marker.end.committed);
-            is_state || batch.is_transactional() && batch.producer_id().0 >= OWN_IDS_FROM && !is_abort
+            is_transaction_log || (has_store_producer && !is_abort)
         };
+
         let end = self.end().offset;
-        let has_later_run = self.has_later_batch(&|batch| batch.base_offset() >= end && is_stores(batch))?;
+        let has_later_run =
+            self.any_batch_after_end(&|batch| batch.base_offset() >= end && is_from_store(batch))?;
         Ok(has_later_run.then(|| {
             format!("its records from offset {end} on are from a later run of the store than the journal")
         }))
@@ -308,17 +329,21 @@ impl<'a> Comparison<'a> {
         if found == entry.sealed_bytes || Some(found) == swapped {
             return Ok(None);
         }
-        Ok((!self.sizes_during_swap()?.contains(&entry.sealed_bytes)).then(|| {
-            let first = entry.first;
-            let last = entry.end.segment;
-            let bytes = entry.sealed_bytes;
-            format!("the segments from offset {first} up to {last} have {found} bytes instead of {bytes}")
-        }))
+        if self.sizes_during_swap()?.contains(&entry.sealed_bytes) {
+            return Ok(None);
+        }
+
+        let first = entry.first;
+        let last = entry.end.segment;
+        let bytes = entry.sealed_bytes;
+        Ok(Some(format!(
+            "the segments from offset {first} up to {last} have {found} bytes instead of {bytes}"
+        )))
     }
 
     /// The total size of the segments before the active one, once recovery has completed or undone any swap.
     pub(super) fn sealed_bytes(&self) -> u64 {
-        let sealed = &self.listing.segments[..self.active];
+        let sealed = &self.listing.segments[..self.sealed_count];
         // Retention tells the journal before it deletes a segment, so segments below the journal's first may be left.
         sealed.iter().filter(|one| one.base_offset >= self.expected.entry.first).map(|one| one.len).sum()
     }
@@ -352,14 +377,16 @@ impl<'a> Comparison<'a> {
             }
         }
 
-        let Some((&first_swap, &last_swap)) = swaps.keys().next().zip(swaps.keys().last()) else {
+        let (Some(&first_swap), Some(&last_swap)) = (swaps.keys().next(), swaps.keys().next_back()) else {
             return Ok(Vec::new());
         };
 
         // If the journal still has the size from before the swap, no old segment is renamed yet, so all are live.
         let before = live.values().sum::<u64>();
-        // Once the journal has the new size, replaced segments may be left: the live segments among the swaps, and any
-        // number of the segments that follow.
+
+        // If the journal has the size from after the swap, the old segments may still be live, and must not be counted.
+        // Those between the first and the last `.swap` file are certainly replaced. The last `.swap` file may also
+        // replace any number of the segments that follow it, and each such number gives another possible size.
         let replaced = live.range(first_swap..=last_swap).map(|(_, len)| len).sum::<u64>();
         let mut after = before - replaced + swaps.values().sum::<u64>();
         let mut sizes = vec![before, after];
@@ -376,8 +403,9 @@ impl<'a> Comparison<'a> {
         let Some(first) = self.listing.segments.first().map(|first| first.base_offset) else { return false };
         // A malformed file is rebuilt or refused elsewhere.
         let epochs = read_epochs(self.storage, &self.listing.directory).unwrap_or_default();
-        first > self.expected.entry.first
-            && epochs.entries().first().is_none_or(|epoch| epoch.start_offset >= first)
+        let is_first_gone = first > self.expected.entry.first;
+        let has_earlier_epoch = epochs.entries().first().is_some_and(|epoch| epoch.start_offset < first);
+        is_first_gone && !has_earlier_epoch
     }
 
     /// The segments that may have bytes after the journal's end, each with the position of those bytes.
@@ -388,7 +416,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether an intact batch follows the journal's end.
-    pub(super) fn has_more(&self) -> Result<bool, Error> {
+    pub(super) fn has_batch_after_end(&self) -> Result<bool, Error> {
         for (segment, position) in self.after_end() {
             let bytes = self.bytes(Some(segment))?;
             if let Ok(Some(next)) = BatchCursor::new(&bytes, position).next()
@@ -401,7 +429,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether any of the intact batches after the journal's end passes a test.
-    fn has_later_batch(&self, test: &dyn Fn(&BatchFrame<'_>) -> bool) -> Result<bool, Error> {
+    fn any_batch_after_end(&self, test: &dyn Fn(&BatchFrame<'_>) -> bool) -> Result<bool, Error> {
         for (segment, position) in self.after_end() {
             let bytes = self.bytes(Some(segment))?;
             let mut cursor = BatchCursor::new(&bytes, position);
@@ -418,36 +446,50 @@ impl<'a> Comparison<'a> {
 
     /// Whether another writer has appended, after the journal's bytes or in their place.
     pub(super) fn has_other_batches(&self) -> Result<bool, Error> {
+        let end = self.end();
+        let is_open_ended = self.expected.entry.is_open_ended;
         let bytes = self.bytes(self.active())?;
-        let from = self.tail_position();
-        let (to, _) = walk(&bytes, self.tail_position(), self.end().segment);
-        let found = bytes.get(from as usize..to as usize).unwrap_or_default();
-        // The store itself rolls after batches that bypassed the journal, and records that only afterwards.
-        let ends_with_bypass = self.expected.entry.is_open_ended && to > self.end().position;
-        let is_own_roll = |next: &SegmentInfo| {
-            next.base_offset == self.end().offset || ends_with_bypass && next.base_offset > self.end().offset
-        };
-        let is_rolled =
-            self.later().first().is_some_and(|next| !is_own_roll(next) || self.active().is_none());
+        let tail_position = self.tail_position();
+        let intact_end = walk(&bytes, tail_position, end.segment).position;
+
+        if let Some(next) = self.later().first() {
+            // The store records a roll only afterwards, so the next segment may be its own. That segment starts at the
+            // recorded end, or later if batches have bypassed the journal.
+            let ends_with_bypass = is_open_ended && intact_end > end.position;
+            let is_own_roll =
+                next.base_offset == end.offset || (ends_with_bypass && next.base_offset > end.offset);
+            if !is_own_roll || self.active().is_none() {
+                return Ok(true);
+            }
+        }
+
+        // The intact batches in the place of the journal's bytes must equal those bytes.
         let tail = &self.expected.tail;
-        let is_replaced = !tail.starts_with(&found[..found.len().min(tail.len())]);
-        Ok(is_rolled || is_replaced || !self.expected.entry.is_open_ended && self.has_more()?)
+        let found = bytes.get(tail_position as usize..intact_end as usize).unwrap_or_default();
+        if !tail.starts_with(&found[..found.len().min(tail.len())]) {
+            return Ok(true);
+        }
+
+        // If the log is open-ended, the batches after the end may be the store's own.
+        Ok(!is_open_ended && self.has_batch_after_end()?)
     }
 
     /// Checks that the log has, by itself, the records of all the journal's frames but the last. A store copies each
     /// frame to the segments before it acknowledges the frame, so a process crash can interrupt only the last copy.
     pub(super) fn check_confirmed(&self) -> Result<Option<String>, Error> {
+        // The log's end before the last frame.
         let confirmed = self.expected.confirmed;
-        let is_complete = match (self.later().first(), self.active()) {
-            // The segment may have been compacted or deleted since.
-            (Some(next), _) => next.base_offset >= confirmed.offset,
-            (None, _) if confirmed.segment != self.end().segment => true,
-            (None, active) => {
-                let bytes = self.bytes(active)?;
-                let from = self.tail_position().min(confirmed.position);
-                let found = bytes.get(from as usize..confirmed.position as usize);
-                found.is_some_and(|found| self.expected.tail.starts_with(found))
-            }
+        let is_complete = if let Some(next) = self.later().first() {
+            // The active segment may have been compacted or deleted since, so only the next base offset is checked.
+            next.base_offset >= confirmed.offset
+        } else if confirmed.segment != self.end().segment {
+            // The last frame started the active segment, so none of its bytes are required.
+            true
+        } else {
+            let bytes = self.bytes(self.active())?;
+            let from = self.tail_position().min(confirmed.position);
+            let found = bytes.get(from as usize..confirmed.position as usize);
+            found.is_some_and(|found| self.expected.tail.starts_with(found))
         };
         Ok((!is_complete).then(|| {
             let end = confirmed.offset;
@@ -460,47 +502,61 @@ impl<'a> Comparison<'a> {
     pub(super) fn patch(&self, existing: ExistingBytes) -> Result<Option<Patch>, Error> {
         let tail = &self.expected.tail;
         let start = self.tail_position();
-        let Some(active) = self.active().filter(|_| !tail.is_empty()) else { return Ok(None) };
+        if tail.is_empty() {
+            return Ok(None);
+        }
+        let Some(active) = self.active() else { return Ok(None) };
+
         let bytes = self.bytes(Some(active))?;
         let found = bytes.get(start as usize..).unwrap_or_default();
-        let shared = found.len().min(tail.len());
-        prefetch_pages(&found[..shared]);
-        let same = if found[..shared] == tail[..shared] {
-            shared
+        let compared_len = found.len().min(tail.len());
+        prefetch_pages(&found[..compared_len]);
+        // The length of the tail's prefix that the segment has already. Comparing whole slices is the fast path.
+        let matching_len = if found[..compared_len] == tail[..compared_len] {
+            compared_len
         } else {
             found.iter().zip(tail).take_while(|(a, b)| a == b).count()
         };
+
         let directory = self.listing.directory.clone();
         let marker = directory.join(SYNC_FAILED);
         let has_failed_sync = file_exists(self.storage, &marker).map_err(Error::io("read", &marker))?;
-        let trusted = if existing == ExistingBytes::Trust && !has_failed_sync { same } else { 0 };
+        let trusted_len = if existing == ExistingBytes::Trust && !has_failed_sync { matching_len } else { 0 };
         Ok(Some(Patch {
             partition: self.listing.topic_partition.clone(),
             directory,
             path: active.path.clone(),
-            position: start + trusted as u64,
-            suspect: tail[trusted..same].to_vec(),
-            missing: tail[same..].to_vec(),
+            position: start + trusted_len as u64,
+            suspect: tail[trusted_len..matching_len].to_vec(),
+            missing: tail[matching_len..].to_vec(),
             has_failed_sync,
         }))
     }
 }
 
-/// Like [`walk`], but starts over at 0 if `hint` does not lead to the end, because the hint may be what is damaged.
-fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> (u64, Option<Offset>) {
-    // A page fault would read megabytes around the few batches at the end.
-    if let Some(end) = bytes.get(hint as usize..).filter(|end| hint > 0 && end.len() <= SHORT_WALK_BYTES) {
-        prefetch_pages(end);
-    }
-    match walk(bytes, hint, base) {
-        (position, _) if position != bytes.len() as u64 && hint > 0 => walk(bytes, 0, base),
-        walked => walked,
-    }
+/// The end of a run of intact batches in a segment.
+struct IntactEnd {
+    position: u64,
+    /// The offset after the last batch, or `None` if the run is empty.
+    next_offset: Option<Offset>,
 }
 
-/// Returns the end of the intact batches from `position` on, in a segment that starts at `base`, and the offset
-/// after the last of them.
-fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) {
+/// Like [`walk`], but starts over at 0 if `hint` does not lead to the end, because the hint may be what is damaged.
+fn walk_from(bytes: &[u8], hint: u64, base: Offset) -> IntactEnd {
+    // A page fault would read megabytes around the few batches at the end.
+    if hint > 0
+        && let Some(rest) = bytes.get(hint as usize..)
+        && rest.len() <= SHORT_WALK_BYTES
+    {
+        prefetch_pages(rest);
+    }
+
+    let intact = walk(bytes, hint, base);
+    if hint > 0 && intact.position != bytes.len() as u64 { walk(bytes, 0, base) } else { intact }
+}
+
+/// Checks the batches from `position` on, up to the first bad one. `base` is the segment's base offset.
+fn walk(bytes: &[u8], mut position: u64, base: Offset) -> IntactEnd {
     let mut cursor = BatchCursor::new(bytes, position.min(bytes.len() as u64));
     let mut next = None;
     while let Ok(Some(found)) = cursor.next()
@@ -510,5 +566,5 @@ fn walk(bytes: &[u8], mut position: u64, base: Offset) -> (u64, Option<Offset>) 
         position = found.position + found.size;
         next = Some(found.frame.last_offset().next());
     }
-    (position, next)
+    IntactEnd { position, next_offset: next }
 }

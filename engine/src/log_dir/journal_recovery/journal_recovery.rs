@@ -1,8 +1,9 @@
 //! Plans and applies the recovery of a directory from a store's journal. The plan is a reason to refuse the directory,
 //! or the bytes to add to its logs and the small files to repair.
 //!
-//! The *witness file* shows that no other program has opened the directory since the store. While it exists, the
-//! journal knows every write, and its *facts* (copies of the small files' values) are current.
+//! The *journal* is a store's write-ahead log. It also has *facts*: copies of the values in the checkpoints and other
+//! small files. The *witness file* is a sentinel that any other program removes when it opens the directory. So while
+//! that file exists, only the store has written to the logs, and the journal's facts are current.
 //!
 //! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
 //! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
@@ -60,6 +61,7 @@ pub(crate) struct JournalRecovery {
 /// The program that examines a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
+    /// A program that changes nothing.
     Reader,
     /// A `LogManager`, which repairs files only where the witness file shows that they are a store's.
     Manager,
@@ -83,7 +85,8 @@ impl LogDir {
             return Ok(None);
         }
         let whole = Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?;
-        JournalRecovery::plan(&whole, true).map(Some)
+        let resumes = true;
+        JournalRecovery::plan(&whole, resumes).map(Some)
     }
 
     /// Adds what the journal of a crashed [`Store`](crate::Store) still can to the logs, and removes it, even if
@@ -93,9 +96,10 @@ impl LogDir {
     /// [`Error::HeldByBroker`]; [`Error::Config`] for a damaged topic policy; [`Error::Io`]
     pub fn discard_journal(&self) -> Result<(), Error> {
         let _lock = lock_root(&**self.storage(), self.root())?;
+        let accepts_loss = true;
         JournalRecovery::take_over(
             &Self::open_root_for_writing(Arc::clone(self.storage()), self.root())?,
-            true,
+            accepts_loss,
         )
     }
 }
@@ -104,7 +108,8 @@ impl JournalRecovery {
     /// Compares a directory with its journal, and changes nothing. `resumes` says that crash recovery is going to start
     /// at the recovery checkpoints.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
-        Self::plan_as(Caller::Reader, dir, resumes, &[], 1)
+        let threads = 1;
+        Self::plan_as(Caller::Reader, dir, resumes, &[], threads)
     }
 
     /// Like [`plan`](Self::plan), for a store. It expects nothing of the `ignored` partitions, which are being
@@ -135,14 +140,14 @@ impl JournalRecovery {
         }
 
         let scan = if resumes { Scan::FromCheckpoint } else { Scan::FromRecoveryPoint };
-        let current = match &journal {
+        let current_journal = match &journal {
             StoredJournal::Readable(contents) if is_current(contents, &witness) => Some(contents),
             _ => None,
         };
         let repairs = match caller {
             Caller::Reader if !witness.exists() => Repairs::default(),
-            Caller::Manager if !witness.exists() => Repairs::none(dir)?,
-            _ => Repairs::find(dir, current, ignored, threads)?,
+            Caller::Manager if !witness.exists() => Repairs::check_only(dir)?,
+            _ => Repairs::find(dir, current_journal, ignored, threads)?,
         };
 
         let repaired = repairs.preview(dir)?;
@@ -176,7 +181,8 @@ impl JournalRecovery {
         self.repairs.refusal.take().map_or(Ok(()), Err)
     }
 
-    /// Replaces the damaged small files. It must precede the removal of the witness file, which voids the journal's facts.
+    /// Replaces the damaged small files. Call it before the witness file is removed, because the journal's facts count
+    /// as outdated without that file.
     pub(crate) fn repair_files(&mut self) -> Result<(), Error> {
         std::mem::take(&mut self.repairs).apply(&*self.storage, &self.root)
     }
@@ -199,7 +205,7 @@ impl JournalRecovery {
     }
 
     pub(crate) fn into_status(self) -> JournalStatus {
-        let mut unapplied: Vec<_> = self.missing().map(|patch| patch.partition.clone()).collect();
+        let mut unapplied: Vec<_> = self.unapplied_patches().map(|patch| patch.partition.clone()).collect();
         unapplied.cold_sort();
         match self.findings.refusal {
             Some(error) => JournalStatus::Inconsistent(error),
@@ -235,7 +241,7 @@ impl JournalRecovery {
 
     /// Whether the journal shows that the logs agree with each other.
     pub(crate) fn is_vouched(&self) -> bool {
-        self.findings.is_vouched
+        self.findings.logs_agree
     }
 
     /// Completes the logs of a crashed store and removes its journal. Any writer other than a store does this first.
@@ -263,7 +269,9 @@ impl JournalRecovery {
             return Err(Error::Inconsistent { path: dir.root().to_owned(), reason });
         }
 
-        let mut plan = Self::plan_as(caller, dir, false, ignored, 1)?;
+        let resumes = false;
+        let threads = 1;
+        let mut plan = Self::plan_as(caller, dir, resumes, ignored, threads)?;
         plan.check_policies()?;
         if !accepts_loss {
             plan.check_repairable()?;
@@ -271,8 +279,11 @@ impl JournalRecovery {
         plan.keeps_witness = false;
 
         // With a closed journal or none there is nothing to apply, and the directory is checked as a broker's would be.
-        let is_plain = plan.contents.as_ref().map_or(!plan.files.exist(), |contents| contents.is_closed);
-        if is_plain {
+        let is_closed_or_absent = match &plan.contents {
+            Some(contents) => contents.is_closed,
+            None => !plan.files.exist(),
+        };
+        if is_closed_or_absent {
             plan.repair_files()?;
             return plan.update_witness();
         }
@@ -287,17 +298,23 @@ impl JournalRecovery {
         plan.apply()?;
         // A store keeps its journal until crash recovery has synced the logs. Here the journal is removed before crash
         // recovery, so its bytes must be durable in the logs first.
-        for patch in &plan.findings.patches {
+        plan.sync_remaining_patches()?;
+        plan.files.remove()
+    }
+
+    /// Makes those of the journal's bytes durable that `apply` has left for crash recovery to sync.
+    fn sync_remaining_patches(&self) -> Result<(), Error> {
+        for patch in &self.findings.patches {
             if patch.has_failed_sync {
-                // `apply` skips bytes that a reader holds.
-                plan.write(patch, patch.position, &patch.suspect)?;
-            }
-            if patch.has_failed_sync || !patch.is_written() {
-                plan.sync(patch)?;
+                // `apply` may have skipped these bytes, because a reader held them.
+                self.write(patch, patch.position, &patch.suspect)?;
+                self.sync(patch)?;
+            } else if !patch.is_written() {
+                // The segment had all the bytes already, but perhaps only in the page cache.
+                self.sync(patch)?;
             }
         }
-
-        plan.files.remove()
+        Ok(())
     }
 
     /// Fails if crash recovery has truncated a log below its acknowledged end. The plan has already checked the logs,
@@ -323,8 +340,8 @@ impl JournalRecovery {
         ProducerId(self.contents.as_ref().map_or(0, |contents| contents.next_producer_id))
     }
 
-    /// Writes the batches that the logs lack. The call is safe to interrupt and repeat. Crash recovery must follow, to index
-    /// those batches.
+    /// Writes the batches that the logs lack. The call is safe to interrupt and repeat. Crash recovery must follow, to
+    /// index those batches.
     pub(crate) fn apply(&mut self) -> Result<(), Error> {
         assert!(
             self.findings.refusal.is_none() || !self.keeps_witness,
@@ -332,7 +349,9 @@ impl JournalRecovery {
         );
 
         self.repair_files()?;
-        if let Some(contents) = self.contents.as_ref().filter(|_| !self.is_applied()) {
+        if let Some(contents) = &self.contents
+            && !self.is_applied()
+        {
             // A segment must never be ahead of the durable journal.
             contents.sync(&self.files)?;
             // Crash recovery must run, or the new batches would stay out of the indexes and the producer state.
@@ -341,24 +360,23 @@ impl JournalRecovery {
 
         for patch in &self.findings.patches {
             match self.write(patch, patch.position, &patch.suspect) {
-                // A reader in this process still holds those bytes. If their sync has failed, the partition has a marker,
-                // and crash recovery copies the file.
+                // A reader in this process still holds those bytes, so they cannot be overwritten. Skipping them is
+                // safe: if their sync has failed, the partition has a marker that makes crash recovery copy the whole
+                // file.
                 Err(Error::Io { source, .. }) if source.kind() == ErrorKind::InvalidInput => {}
                 written => written?,
             }
             self.write(patch, patch.position + patch.suspect.len() as u64, &patch.missing)?;
         }
 
-        // The witness is updated before any sync of a segment, because crash recovery then changes the segments without
-        // telling the journal.
+        // Update the witness file before any segment is synced. From here on, a sync may fail and crash recovery may
+        // change the segments, and the journal records neither.
         self.update_witness()?;
-        self.findings
-            .patches
-            .iter()
-            .filter(|patch| patch.is_written())
-            .try_for_each(|patch| self.sync(patch))?;
+        for patch in self.findings.patches.iter().filter(|patch| patch.is_written()) {
+            self.sync(patch)?;
+        }
 
-        for Patch { partition, missing, .. } in self.missing() {
+        for Patch { partition, missing, .. } in self.unapplied_patches() {
             tracing::info!(%partition, bytes = missing.len(), "completed a log from the journal");
         }
         Ok(())
@@ -375,7 +393,8 @@ impl JournalRecovery {
 
     fn sync(&self, Patch { directory, path, .. }: &Patch) -> Result<(), Error> {
         let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
-        // The file may also have batches that bypassed the journal, which only crash recovery can rewrite.
+        // The file may also have batches that bypassed the journal. If the sync fails, the journal cannot restore
+        // those, so a marker in the partition tells crash recovery to rewrite them.
         file.sync_data()
             .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
     }
@@ -385,26 +404,30 @@ impl JournalRecovery {
     pub(crate) fn distrust_logs(&mut self, dir: &LogDir) -> Result<(), Error> {
         self.repair_files()?;
         self.keeps_witness = false;
-        let checkpoints = dir
-            .partitions()
-            .iter()
-            .flat_map(|one| [RECOVERY_CHECKPOINT, LEADER_EPOCHS].map(|name| one.path.join(name)));
-        checkpoints
-            .chain([CLEAN_SHUTDOWN, RECOVERY_POINTS, CLEANER_OFFSETS].map(|name| self.root.join(name)))
-            .try_for_each(|path| remove_durably(&*self.storage, &path))
+
+        for partition in dir.partitions() {
+            for name in [RECOVERY_CHECKPOINT, LEADER_EPOCHS] {
+                remove_durably(&*self.storage, &partition.path.join(name))?;
+            }
+        }
+        for name in [CLEAN_SHUTDOWN, RECOVERY_POINTS, CLEANER_OFFSETS] {
+            remove_durably(&*self.storage, &self.root.join(name))?;
+        }
+        Ok(())
     }
 
     /// Whether the logs already have all the journal's bytes.
     pub(crate) fn is_applied(&self) -> bool {
-        self.missing().next().is_none()
+        self.unapplied_patches().next().is_none()
     }
 
-    fn missing(&self) -> impl Iterator<Item = &Patch> {
+    /// The patches with bytes that their segment lacks.
+    fn unapplied_patches(&self) -> impl Iterator<Item = &Patch> {
         self.findings.patches.iter().filter(|patch| !patch.missing.is_empty())
     }
 
     /// Whether a store has closed the directory, and recovery has nothing to complete in it.
-    fn is_as_closed(&self) -> bool {
+    fn is_cleanly_closed(&self) -> bool {
         let is_closed = self.contents.as_ref().is_some_and(|contents| contents.is_closed);
         let has_work = !self.findings.patches.is_empty() || !self.findings.swapped.is_empty();
         self.was_clean && is_closed && !has_work && self.witness.is_in_place()
@@ -413,7 +436,7 @@ impl JournalRecovery {
     /// Renames the witness file to mark an open in progress, or removes it if the journal no longer describes the logs.
     /// A cleanly closed directory keeps the file as it is.
     fn update_witness(&self) -> Result<(), Error> {
-        if self.keeps_witness && self.is_as_closed() {
+        if self.keeps_witness && self.is_cleanly_closed() {
             Ok(())
         } else if self.keeps_witness {
             self.witness.mark_opening(&*self.storage, &self.findings.swapped)
@@ -425,7 +448,7 @@ impl JournalRecovery {
     }
 }
 
-/// Whether a journal knows the latest values of the small files.
+/// Whether a journal has the latest values of the small files.
 fn is_current(contents: &Contents, witness: &Witness) -> bool {
     witness.exists() && contents.damage.is_none()
 }

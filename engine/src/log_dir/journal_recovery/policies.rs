@@ -1,9 +1,9 @@
 //! Checks the settings that delete records against the journal.
 //!
 //! A topic's *policy* is its cleanup and retention settings. The settings file has no checksum, and one wrong digit of
-//! `retention.ms` or one lost line could delete most of a topic. So the journal has a checksum of each policy. Every
-//! program that opens the directory for writing checks it, not only a store: after another program has opened the
-//! directory, the journal's checksums count as outdated.
+//! `retention.ms` or one lost line could delete most of a topic. So the store's journal, its write-ahead log, has a
+//! checksum of each policy. Every program that opens the directory for writing must check it, not only a store. That is
+//! the last chance, because the checksums count as outdated once another program has opened the directory.
 //!
 //! For the two expiration times of the whole store, the journal has a copy instead of a checksum. A damaged policy can
 //! be made harmless by removing the topic's section. Removing an expiration time would bring back its default, which
@@ -40,21 +40,25 @@ pub(super) fn describe_expirations(times: Expirations) -> String {
 }
 
 /// Returns the text of the settings file with the `recorded` expiration times. Returns `None` if the file has them
-/// already, or is malformed as a whole. Such a file is left for the store to refuse.
+/// already. It also returns `None` if the file lacks its header or is truncated, which is left for the store to refuse.
 pub(super) fn with_expirations(text: &str, recorded: Expirations) -> Option<String> {
     let (store, topics) = text.split_at(store_section_len(text));
     let is_whole = text.lines().next() == Some(SETTINGS_HEADER) && text.ends_with('\n');
     if !is_whole || expirations(&properties(store)) == recorded {
         return None;
     }
+
     let mut restored = String::new();
     for line in store.lines() {
-        if !line.split_once('=').is_some_and(|(name, _)| EXPIRATIONS.contains(&name)) {
+        let is_expiration = line.split_once('=').is_some_and(|(name, _)| EXPIRATIONS.contains(&name));
+        if !is_expiration {
             restored += &format!("{line}\n");
         }
     }
     for (name, time) in EXPIRATIONS.into_iter().zip(recorded) {
-        restored.extend(time.map(|time| format!("{name}={time}\n")));
+        if let Some(time) = time {
+            restored += &format!("{name}={time}\n");
+        }
     }
     Some(restored + topics)
 }

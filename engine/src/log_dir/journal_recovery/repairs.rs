@@ -1,5 +1,5 @@
-//! Finds and replaces damaged small files, which have no checksums of their own. A store's journal has *facts* about
-//! them: copies or digests of their values.
+//! Finds and replaces damaged small files, which have no checksums of their own. A store's *journal*, its write-ahead
+//! log, has *facts* about them: copies or digests of their values. The journal is written in *frames*.
 //!
 //! | file | with the journal's [facts](Facts) | without them, if it is malformed |
 //! |---|---|---|
@@ -12,12 +12,12 @@
 //! | the expiration times in `redrive-store.conf` | restored | left |
 //! | `.txnindex` | removed with its offset index, so that any recovery rebuilds both | left to the log's recovery |
 //!
-//! A partition that was created just before a crash is only in the settings file. Its entries in the four checkpoints are dropped if
-//! its segments do not reach them.
+//! A partition that was created just before a crash is only in the settings file. Its entries in the four checkpoints
+//! are dropped if its segments do not reach them.
 //!
-//! The facts count only while the witness file exists, which any other program removes when it opens that file's
-//! partition. Even then a program may have changed other partitions of a closed store. So the files of a partition are
-//! replaced only if it has the segments that the journal knows.
+//! The facts count only while the *witness file* exists. That is a sentinel in one partition, which any other program
+//! removes when it opens the partition. Even with the witness file, a program may have changed other partitions of a
+//! closed store. So the files of a partition are replaced only if it has the segments that the journal has recorded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -40,7 +40,7 @@ use crate::log_dir::files::layout::{
     PARTITIONS_ADDED, RECOVERY_POINTS,
 };
 use crate::log_dir::files::settings_file::{self, stored_topic};
-use crate::log_dir::files::{CheckpointError, OffsetCheckpoint, PartitionMetadata, Uuid};
+use crate::log_dir::files::{OffsetCheckpoint, PartitionMetadata, Uuid};
 use crate::log_dir::view::{Lengths, LogDir, PartitionDir, end_of, refuse_symlink};
 use crate::pool::map_on_threads;
 use crate::segment::index::TransactionIndex;
@@ -86,11 +86,11 @@ pub(super) struct Repairs {
     pub(super) refusal: Option<Error>,
 }
 
-/// A partition, and the journal's record of it.
+/// A partition, and the journal's record of it if there is one.
 type Listed<'a> = (&'a PartitionDir, Option<&'a Expected>);
 
 impl Repairs {
-    /// Examines a store's directory, and only reads. `journal` is `None` unless it knows every write.
+    /// Examines a store's directory, and only reads. `journal` is `None` if it is missing, damaged or outdated.
     pub(super) fn find(
         dir: &LogDir,
         journal: Option<&Contents>,
@@ -103,29 +103,33 @@ impl Repairs {
         for partition in dir.partitions().iter().filter(|one| !ignored.contains(&one.topic_partition)) {
             partitions.push((partition, logs.get(&partition.topic_partition).copied()));
         }
+        let settings = match journal {
+            Some(_) => Some(settings_file::read(&**dir.storage(), dir.root())?),
+            None => None,
+        };
         let search = Search {
             dir,
-            settings: journal.map(|_| settings_file::read(&**dir.storage(), dir.root())).transpose()?,
+            settings,
             storage: &**dir.storage(),
             has_facts: journal.is_some_and(|journal| journal.identity.is_some()),
             is_closed: journal.is_some_and(|journal| journal.is_closed),
         };
 
-        // `known` collects the partitions whose checkpoint entries can be checked: those that the journal describes,
-        // and those that were created just before a crash.
         let mut repairs = Self::default();
-        let found = map_on_threads(&partitions, threads, |listed| search.partition(*listed));
-        let mut known = Vec::new();
-        for (found, (partition, listed)) in found.into_iter().zip(partitions) {
-            let (list, expected) = found?;
+        // The partitions whose checkpoint entries can be checked.
+        let mut checkable = Vec::new();
+        let results = map_on_threads(&partitions, threads, |listed| search.check_partition(*listed));
+        for (result, (partition, record)) in results.into_iter().zip(partitions) {
+            let (list, current_record) = result?;
             repairs.list.extend(list);
-            if expected.is_some() || listed.is_none() && search.is_just_created(partition) {
-                known.push((partition, expected));
+            let is_just_created = record.is_none() && search.is_just_created(partition);
+            if current_record.is_some() || is_just_created {
+                checkable.push((partition, current_record));
             }
         }
 
         for name in CHECKPOINTS {
-            let Some(repair) = search.checkpoint(name, &known)? else { continue };
+            let Some(repair) = search.check_checkpoint(name, &checkable)? else { continue };
             if name == LOG_STARTS && !search.has_facts {
                 let reason = format!(
                     "{}; restore the file, or remove it and then repeat any delete_records, because deleted records may return",
@@ -137,16 +141,16 @@ impl Repairs {
         }
 
         if let Some(recorded) = logs.values().find_map(|log| log.facts.expirations) {
-            repairs.list.extend(search.expirations(recorded));
+            repairs.list.extend(search.check_expirations(recorded));
         }
         Ok(repairs)
     }
 
     /// The result for a broker's directory, in which nothing is repaired. Any malformed checkpoint is a refusal.
-    pub(super) fn none(dir: &LogDir) -> Result<Self, Error> {
+    pub(super) fn check_only(dir: &LogDir) -> Result<Self, Error> {
         for name in CHECKPOINTS {
             let path = dir.root().join(name);
-            if let Err(fault) = read_offsets(&**dir.storage(), &path)? {
+            if let Err(fault) = OffsetCheckpoint::parse(&read_or_empty(&**dir.storage(), &path)?) {
                 let refusal = Some(Error::Checkpoint { path, reason: fault.to_string() });
                 return Ok(Self { list: Vec::new(), refusal });
             }
@@ -203,27 +207,35 @@ enum TopicId {
     OfAnotherTopic,
 }
 
-/// The search for the files that need a repair.
+/// The content of a partition's `leader-epoch-checkpoint`.
+enum StoredEpochs {
+    Parsed(LeaderEpochFileCache),
+    /// Has the reason why the file does not parse.
+    Malformed(String),
+}
+
+/// The search for the files that need a repair. Each `check_` method returns the repairs that it finds necessary.
 struct Search<'a> {
     dir: &'a LogDir,
     storage: &'a dyn Storage,
-    /// The text of the settings file, if there is a journal that knows every write.
+    /// The text of the settings file, or `None` if the journal is missing, damaged or outdated.
     settings: Option<String>,
     /// Whether the journal has facts. A journal of a release up to 0.5.0 has only topic ids and the ends of the logs.
     has_facts: bool,
+    /// Whether the store was closed, and did not crash.
     is_closed: bool,
 }
 
 impl Search<'_> {
     /// Returns the repairs of a partition's files, and the journal's record of the partition. The record is `None` if
     /// it describes an earlier topic with the same name.
-    fn partition<'e>(
+    fn check_partition<'e>(
         &self,
         (partition, mut expected): Listed<'e>,
     ) -> Result<(Vec<Repair>, Option<&'e Expected>), Error> {
         let mut repairs = Vec::new();
         match expected {
-            None => repairs.extend(self.unjournaled_topic_id(partition)?),
+            None => repairs.extend(self.check_unjournaled_topic_id(partition)?),
             Some(known) => match self.compare_topic_id(partition, known)? {
                 TopicId::Same => {}
                 TopicId::Damaged(repair) => repairs.push(repair),
@@ -231,28 +243,30 @@ impl Search<'_> {
             },
         }
 
-        let vouched = expected.filter(|_| self.has_facts);
-        repairs.extend(self.epochs(partition, vouched)?);
-        if let Some(Expected { facts, .. }) = vouched {
-            repairs.extend(self.addition(partition, facts)?);
+        let with_facts = if self.has_facts { expected } else { None };
+        repairs.extend(self.check_epochs(partition, with_facts)?);
+        if let Some(Expected { facts, .. }) = with_facts {
+            repairs.extend(self.check_partitions_added(partition, facts)?);
             for (segment, digest) in &facts.aborts {
-                repairs.extend(self.transaction_index(partition, *segment, *digest)?);
+                repairs.extend(self.check_transaction_index(partition, *segment, *digest)?);
             }
         }
         Ok((repairs, expected))
     }
 
-    /// Whether no program has written to a log since the journal's last frame. It lists the partition, so it is called only
-    /// after a difference was found.
+    /// Whether no program has written to a log since the journal's last frame. It lists the partition, so it is called
+    /// only after a difference was found.
     fn is_as_recorded(&self, partition: &PartitionDir, expected: &Expected) -> Result<bool, Error> {
         let log = Comparison::new(self.dir, partition, expected)?;
         if self.is_closed {
             return Ok(log.has_recorded_sizes());
         }
-        Ok(expected.entry.is_open_ended || !log.has_more()?)
+        // In an open-ended log, the store itself may have appended batches that bypassed the journal.
+        Ok(expected.entry.is_open_ended || !log.has_batch_after_end()?)
     }
 
-    /// The settings file of a crashed store. A new partition is durable there at once, but in the journal only with the next frame.
+    /// The text of the settings file, if the store has crashed. A new partition is durable in that file at once, but in
+    /// the journal only with the next frame.
     fn settings_after_crash(&self) -> Option<&str> {
         self.settings.as_deref().filter(|_| !self.is_closed)
     }
@@ -263,9 +277,9 @@ impl Search<'_> {
             .is_some_and(|text| stored_topic(text, &partition.topic_partition).is_some())
     }
 
-    /// Restores the topic id of a partition that the journal does not list yet, from the settings file. Either file
-    /// could be the damaged one, so only a missing or malformed `partition.metadata` is replaced.
-    fn unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
+    /// Restores the topic id of a partition that the journal does not list yet, from the settings file. If the two ids
+    /// merely differ, either could be the damaged one. So only a missing or malformed `partition.metadata` is replaced.
+    fn check_unjournaled_topic_id(&self, partition: &PartitionDir) -> Result<Option<Repair>, Error> {
         let Some(settings) = self.settings_after_crash() else { return Ok(None) };
         let Some(topic_id) = stored_topic_id(settings, &partition.topic_partition) else { return Ok(None) };
         let path = partition.path.join(PARTITION_METADATA);
@@ -278,9 +292,11 @@ impl Search<'_> {
 
     fn compare_topic_id(&self, partition: &PartitionDir, expected: &Expected) -> Result<TopicId, Error> {
         let topic_id = Uuid(expected.entry.topic_id);
-        if topic_id.0 == [0; 16] {
+        let topic_has_no_id = topic_id == Uuid([0; 16]);
+        if topic_has_no_id {
             return Ok(TopicId::Same);
         }
+
         let right = PartitionMetadata { version: 0, topic_id };
         let path = partition.path.join(PARTITION_METADATA);
         let found = PartitionMetadata::parse(&read_or_empty(self.storage, &path)?).ok();
@@ -305,41 +321,58 @@ impl Search<'_> {
         Ok(TopicId::Damaged(Repair { path, fault: FileFault::Wrong(reason), action }))
     }
 
-    fn epochs(&self, partition: &PartitionDir, vouched: Option<&Expected>) -> Result<Option<Repair>, Error> {
+    /// Checks a partition's leader epochs. `expected` is the journal's record of the partition, if it has facts.
+    fn check_epochs(
+        &self,
+        partition: &PartitionDir,
+        expected: Option<&Expected>,
+    ) -> Result<Option<Repair>, Error> {
         let path = partition.path.join(LEADER_EPOCHS);
-        let found = self.stored_epochs(partition)?;
-        if let Some(expected) = vouched {
-            let mut epochs = LeaderEpochFileCache::default();
-            for (epoch, start_offset) in &expected.facts.epochs {
-                // The journal's epochs come from such a cache, so none is refused.
-                let _ = epochs.assign(*epoch, *start_offset);
-            }
-            if let Some(start) = self.later_log_start(partition, expected)? {
-                epochs.truncate_from_start(start);
-            }
-            let is_right = found.as_ref().is_ok_and(|found| found.entries() == epochs.entries());
+        let stored = self.stored_epochs(partition)?;
+        if let Some(expected) = expected {
+            let epochs = self.epochs_of_journal(partition, expected)?;
+            let is_right =
+                matches!(&stored, StoredEpochs::Parsed(found) if found.entries() == epochs.entries());
             if !is_right && self.is_as_recorded(partition, expected)? {
                 let reason = "its leader epochs differ from those in the store's journal".to_owned();
-                let fault = match found {
-                    Err(fault) => fault,
-                    Ok(_) if self.dir.is_clean_shutdown() => FileFault::Wrong(reason),
-                    Ok(_) => FileFault::Outdated(reason),
+                let fault = match stored {
+                    StoredEpochs::Malformed(problem) => FileFault::Malformed(problem),
+                    StoredEpochs::Parsed(_) if self.dir.is_clean_shutdown() => FileFault::Wrong(reason),
+                    StoredEpochs::Parsed(_) => FileFault::Outdated(reason),
                 };
                 return Ok(Some(Repair { path, fault, action: Action::Write(epochs.encode()) }));
             }
         }
-        let Err(fault) = found else { return Ok(None) };
-        Ok(Some(Repair { path, fault, action: Action::Write(self.epochs_of_batches(partition)?.encode()) }))
+
+        // The journal is of no help, so only a malformed file is repaired.
+        let StoredEpochs::Malformed(problem) = stored else { return Ok(None) };
+        let action = Action::Write(self.epochs_of_batches(partition)?.encode());
+        Ok(Some(Repair { path, fault: FileFault::Malformed(problem), action }))
     }
 
-    fn stored_epochs(
+    fn stored_epochs(&self, partition: &PartitionDir) -> Result<StoredEpochs, Error> {
+        match read_epochs(self.storage, &partition.path) {
+            Ok(epochs) => Ok(StoredEpochs::Parsed(epochs)),
+            Err(Error::Checkpoint { reason, .. }) => Ok(StoredEpochs::Malformed(reason)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The epochs that the partition must have according to the journal.
+    fn epochs_of_journal(
         &self,
         partition: &PartitionDir,
-    ) -> Result<Result<LeaderEpochFileCache, FileFault>, Error> {
-        match read_epochs(self.storage, &partition.path) {
-            Err(Error::Checkpoint { reason, .. }) => Ok(Err(FileFault::Malformed(reason))),
-            read => read.map(Ok),
+        expected: &Expected,
+    ) -> Result<LeaderEpochFileCache, Error> {
+        let mut epochs = LeaderEpochFileCache::default();
+        for (epoch, start_offset) in &expected.facts.epochs {
+            // This cannot fail, because the journal copied the epochs from another `LeaderEpochFileCache`.
+            let _ = epochs.assign(*epoch, *start_offset);
         }
+        if let Some(start) = self.later_log_start(partition, expected)? {
+            epochs.truncate_from_start(start);
+        }
+        Ok(epochs)
     }
 
     /// The epochs that a new follower would derive from the log. Cost: reads every batch.
@@ -356,7 +389,7 @@ impl Search<'_> {
                 if let Frame::Batch(batch) = found.frame
                     && epochs.latest_epoch() < Some(batch.partition_leader_epoch())
                 {
-                    // A batch without an epoch has -1, which is refused.
+                    // A batch without an epoch has -1. `assign` refuses that, and the batch is skipped.
                     let _ = epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
                 }
             }
@@ -376,13 +409,18 @@ impl Search<'_> {
         if start <= expected.facts.log_start {
             return Ok(None);
         }
-        let epochs = self.stored_epochs(partition)?.unwrap_or_default();
-        let first = epochs.entries().first().map(|first| first.start_offset);
-        Ok(start.filter(|_| first == start))
+        let StoredEpochs::Parsed(epochs) = self.stored_epochs(partition)? else { return Ok(None) };
+        let first_epoch_start = epochs.entries().first().map(|first| first.start_offset);
+        Ok(if first_epoch_start == start { start } else { None })
     }
 
-    /// Checks `redrive-partitions-added` against the journal.
-    fn addition(&self, partition: &PartitionDir, facts: &Facts) -> Result<Option<Repair>, Error> {
+    /// Checks `redrive-partitions-added` against the journal. That file has the end offsets of a topic's partitions at
+    /// the time when more partitions were added.
+    fn check_partitions_added(
+        &self,
+        partition: &PartitionDir,
+        facts: &Facts,
+    ) -> Result<Option<Repair>, Error> {
         if facts.addition.is_empty() {
             return Ok(None);
         }
@@ -391,15 +429,17 @@ impl Search<'_> {
             ends.entries.push((TopicPartition::new(&*partition.topic_partition.topic, *number), *end));
         }
         let path = partition.path.join(PARTITIONS_ADDED);
-        if read_offsets(self.storage, &path)?.is_ok_and(|found| found == ends) {
+        let stored = OffsetCheckpoint::parse(&read_or_empty(self.storage, &path)?);
+        if stored.is_ok_and(|stored| stored == ends) {
             return Ok(None);
         }
         let fault = FileFault::Wrong("its offsets differ from those in the store's journal".to_owned());
         Ok(Some(Repair { path, fault, action: Action::Write(ends.encode()) }))
     }
 
-    /// Checks the entries that the digest covers. Crash recovery rebuilds any later ones.
-    fn transaction_index(
+    /// Checks a segment's `.txnindex` against the journal's digest of its first entries. Crash recovery rebuilds any
+    /// later entries.
+    fn check_transaction_index(
         &self,
         partition: &PartitionDir,
         segment: Offset,
@@ -414,7 +454,8 @@ impl Search<'_> {
         };
 
         let entries = TransactionIndex::new(segment, &bytes).entries().map_while(Result::ok);
-        if entries.take(digest.count as usize).fold(AbortDigest::default(), AbortDigest::with) == digest {
+        let found = entries.take(digest.count as usize).fold(AbortDigest::default(), AbortDigest::with);
+        if found == digest {
             return Ok(None);
         }
 
@@ -430,15 +471,15 @@ impl Search<'_> {
             return Ok(None);
         }
 
-        // The mismatch need not be damage. If another program has rebuilt the index of a compacted segment, it has
-        // fewer entries, and is right too.
+        // The mismatch need not be damage. Another program may have rebuilt the index of a compacted segment. That
+        // index has fewer entries, but is correct.
         let fault = FileFault::Outdated("it does not match its checksum in the store's journal".to_owned());
         Ok(Some(Repair { path, fault, action: Action::RemoveIndexes }))
     }
 
-    fn expirations(&self, recorded: Expirations) -> Option<Repair> {
+    fn check_expirations(&self, recorded: Expirations) -> Option<Repair> {
         let restored = with_expirations(self.settings.as_ref()?, recorded)?;
-        // An open writes new times before its journal, and may have failed in between.
+        // An open writes new times to the settings file before it writes them to the journal, and may fail in between.
         let fault = FileFault::Outdated(format!(
             "its expiration times differ from those in the store's journal, which has {}",
             describe_expirations(recorded)
@@ -448,9 +489,9 @@ impl Search<'_> {
 
     /// Checks one of the four checkpoints of the log directory. Those `logs` that have no record in the journal were
     /// just created.
-    fn checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
+    fn check_checkpoint(&self, name: &str, logs: &[Listed<'_>]) -> Result<Option<Repair>, Error> {
         let path = self.dir.root().join(name);
-        let parsed = read_offsets(self.storage, &path)?;
+        let parsed = OffsetCheckpoint::parse(&read_or_empty(self.storage, &path)?);
         let mut fault = parsed.as_ref().err().map(|fault| FileFault::Malformed(fault.to_string()));
         let mut entries: BTreeMap<_, _> = parsed.unwrap_or_default().entries.into_iter().cold_collect();
 
@@ -468,13 +509,15 @@ impl Search<'_> {
                 Some(offset) => entries.insert(log.clone(), offset),
                 None => entries.remove(log),
             };
+            // Only one fault is reported. The first that shows damage takes precedence over an outdated entry.
             if matches!(fault, None | Some(FileFault::Outdated(_))) {
                 fault = Some(self.entry_fault(name, log, found, right));
             }
         }
         let Some(fault) = fault else { return Ok(None) };
 
-        // An empty file of cleaner offsets would say that no gap is from compaction.
+        // An empty file of cleaner offsets would claim that no log was ever compacted, and the offset gaps from
+        // compaction would look like lost segments. So the file is removed instead.
         let action = if entries.is_empty() && name == CLEANER_OFFSETS {
             Action::Remove
         } else {
@@ -493,7 +536,8 @@ impl Search<'_> {
         expected: &Expected,
     ) -> Result<Option<Offset>, Error> {
         let Expected { entry, facts, .. } = expected;
-        // After a power loss, the journal's records may be in no segment, and then were never flushed.
+        // The highest offset that is valid without a look at the segments. For a recovery point, that is where the
+        // journal's records start: after a power loss they may be in no segment, and then they were never flushed.
         let trusted_end = if name == RECOVERY_POINTS { expected.tail_offset() } else { entry.end.offset };
         match name {
             LOG_STARTS if self.has_facts => {
@@ -510,16 +554,17 @@ impl Search<'_> {
                 if found <= Comparison::new(self.dir, partition, expected)?.stored_end()? {
                     return Ok(found);
                 }
-                // Without a recovery point, no segment counts as flushed.
-                Ok((name == HIGH_WATERMARKS).then_some(entry.end.offset))
+                // The entry is after the end of the log. A high watermark is lowered to that end. A recovery point is
+                // dropped, so that no segment counts as flushed.
+                Ok(if name == HIGH_WATERMARKS { Some(entry.end.offset) } else { None })
             }
             _ => Ok(found),
         }
     }
 
     /// The entry that a checkpoint must have for a log that is newer than the journal's last frame. An entry that the
-    /// segments do not reach is dropped. It shows no loss, because such a log has no acknowledged record. It can be
-    /// left from a deleted topic with the same name.
+    /// segments do not reach is dropped. Such an entry shows no loss, because the log has no acknowledged record yet.
+    /// It may be left from a deleted topic with the same name.
     fn right_entry_of_new_log(
         &self,
         found: Option<Offset>,
@@ -534,6 +579,7 @@ impl Search<'_> {
         Ok(found.filter(|found| *found <= end))
     }
 
+    /// Describes and classifies a checkpoint entry that is `found` and must be `right`.
     fn entry_fault(
         &self,
         name: &str,
@@ -550,22 +596,13 @@ impl Search<'_> {
                 text(found)
             ));
         }
+
         let reason = format!("it has {} for {log}, but the store's journal has {}", text(found), text(right));
         // The journal is written first, so a crash can leave the file with a lower value, but not a higher one. After a
         // clean shutdown the log start offsets must match, because a close brings them up to date.
-        if found > right || name == LOG_STARTS && self.dir.is_clean_shutdown() {
-            FileFault::Wrong(reason)
-        } else {
-            FileFault::Outdated(reason)
-        }
+        let must_match = name == LOG_STARTS && self.dir.is_clean_shutdown();
+        if found > right || must_match { FileFault::Wrong(reason) } else { FileFault::Outdated(reason) }
     }
-}
-
-fn read_offsets(
-    storage: &dyn Storage,
-    path: &Path,
-) -> Result<Result<OffsetCheckpoint, CheckpointError>, Error> {
-    Ok(OffsetCheckpoint::parse(&read_or_empty(storage, path)?))
 }
 
 fn read_or_empty(storage: &dyn Storage, path: &Path) -> Result<Vec<u8>, Error> {

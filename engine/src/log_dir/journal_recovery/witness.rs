@@ -1,16 +1,22 @@
 //! The [witness file](WITNESS) during a store's open.
 //!
-//! The witness file is named like a deleted segment, so any other program that opens its partition removes it. While it
-//! exists, the store's journal knows every write.
+//! The witness file is a sentinel that is named like a deleted segment, so any other program that opens its partition
+//! removes it. Its state tells the next open whether the store's *journal*, its write-ahead log, describes the logs:
 //!
-//! Recovery changes the logs without telling the journal, and its syncs can fail. So the next open must know whether a
-//! recovery was interrupted. Removing the witness would show that, but would look like the work of another program,
-//! which may have compacted any log. Instead, a store renames the file to [`OPENING_WITNESS`], and back once its new
-//! journal has started. After a clean shutdown the logs need nothing from the journal, so the file keeps its name.
+//! | file | meaning |
+//! |---|---|
+//! | named `WITNESS` | only the store has written to the logs |
+//! | named [`OPENING_WITNESS`] | only the store has written to the logs, but its last recovery was interrupted |
+//! | absent | another program may have changed any log, for example by compacting it |
 //!
-//! Recovery changes the size of a log's sealed segments when it completes an interrupted *swap*, in which compaction
-//! replaces segments. The renamed file lists the resulting sizes in the format of an offset checkpoint, and is empty if
-//! there are none.
+//! An interrupted recovery matters, because recovery changes the logs without recording that in the journal, and its
+//! syncs can fail. So a store renames the file before recovery, and renames it back once its new journal has started.
+//! After a clean shutdown the logs need nothing from the journal, so the file is not renamed.
+//!
+//! The renamed file also has content. Recovery may complete an interrupted *swap*, in which compaction replaces
+//! segments. The log's *sealed* segments, those before the active one, then no longer have the total size that the
+//! journal has recorded, and the next open would take that for a lost segment. So the renamed file lists the new sizes,
+//! in the format of an offset checkpoint. It is empty if there are none.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -33,8 +39,9 @@ pub(super) type SwappedSizes = BTreeMap<TopicPartition, u64>;
 /// The witness files of a directory. There is at most one, unless files were copied into it.
 #[derive(Debug, Default)]
 pub(super) struct Witness {
+    /// The files that were found, under either name.
     paths: Vec<PathBuf>,
-    /// The partition directory in which a store creates the file.
+    /// The directory in which a store creates the file: that of the first partition of `__transaction_state`.
     directory: Option<PathBuf>,
     /// Whether a store's open was interrupted.
     pub(super) is_opening: bool,
@@ -45,11 +52,11 @@ pub(super) struct Witness {
 impl Witness {
     pub(super) fn find(dir: &LogDir) -> Result<Self, Error> {
         let storage = &**dir.storage();
-        let state =
+        let partitions =
             dir.partitions().iter().filter(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC);
-        let first = state.clone().min_by_key(|one| one.topic_partition.partition);
+        let first = partitions.clone().min_by_key(|one| one.topic_partition.partition);
         let mut found = Self { directory: first.map(|one| one.path.clone()), ..Self::default() };
-        for path in state.flat_map(|one| [OPENING_WITNESS, WITNESS].map(|name| one.path.join(name))) {
+        for path in partitions.flat_map(|one| [OPENING_WITNESS, WITNESS].map(|name| one.path.join(name))) {
             if !file_exists(storage, &path).map_err(Error::io("read", &path))? {
                 continue;
             }
@@ -72,19 +79,24 @@ impl Witness {
         self.paths == [directory.join(WITNESS)]
     }
 
-    /// Durably records that a store is opening. A directory without a witness gets none.
+    /// Durably records that a store is opening, by renaming the witness file and writing the `swapped` sizes to it.
+    /// Any witness files in other partitions are removed. No file is created if the right partition has none.
     pub(super) fn mark_opening(&self, storage: &dyn Storage, swapped: &SwappedSizes) -> Result<(), Error> {
         let Some(directory) = &self.directory else { return Ok(()) };
         let Some(kept) = self.paths.iter().find(|path| path.starts_with(directory)) else {
             return self.remove(storage);
         };
-        self.paths.iter().filter(|path| *path != kept).try_for_each(|path| remove_durably(storage, path))?;
+        for other in self.paths.iter().filter(|path| *path != kept) {
+            remove_durably(storage, other)?;
+        }
+
         let opening = directory.join(OPENING_WITNESS);
         if *kept != opening {
             storage.rename(kept, &opening).map_err(Error::io("rename", kept))?;
         }
         // Sync even without a rename, because an earlier attempt may have renamed the file and failed to sync.
         storage.sync_directory(directory).map_err(Error::sync(directory))?;
+
         if *swapped == self.swapped {
             return Ok(());
         }
@@ -94,7 +106,7 @@ impl Witness {
         replace_file(storage, &opening, sizes.encode().as_bytes()).map_err(Error::replace(opening))
     }
 
-    /// Durably records that the journal no longer knows every write.
+    /// Durably removes the witness files, to record that the journal may no longer describe the logs.
     pub(super) fn remove(&self, storage: &dyn Storage) -> Result<(), Error> {
         match &self.directory {
             // An earlier attempt may have failed to sync the removal.
@@ -109,14 +121,16 @@ impl Witness {
 /// Durably gives a partition of `__transaction_state` the ordinary witness file, once the new journal has started.
 pub(crate) fn restore_witness(storage: &dyn Storage, partition: &Path) -> Result<(), Error> {
     let ordinary = partition.join(WITNESS);
-    // The file keeps this name through recovery only after a clean shutdown, so the name is already durable.
+    // If the file has this name already, the last shutdown was clean and recovery has not renamed it. There is nothing
+    // to sync then.
     if file_exists(storage, &ordinary).map_err(Error::io("read", &ordinary))? {
         return Ok(());
     }
+
     let opening = partition.join(OPENING_WITNESS);
     match storage.open(&opening).and_then(|file| file.size()) {
         Ok(0) => {}
-        // The next open must not find these sizes.
+        // Empty the file, because the new journal has the current sizes.
         Ok(_) => replace_file(storage, &opening, &[]).map_err(Error::replace(&opening))?,
         Err(error) if error.kind() == ErrorKind::NotFound => return create_witness(storage, partition),
         Err(error) => return Err(Error::io("read", opening)(error)),
