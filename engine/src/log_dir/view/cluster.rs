@@ -46,6 +46,7 @@ impl<'a> Cluster<'a> {
             let directories = [(first.into(), first_id.clone()), (second.into(), second_id.clone())];
             return Err(Error::ClusterMismatch { directories: Box::new(directories) });
         }
+
         let mut replicas: BTreeMap<_, Vec<(&LogDir, &PartitionDir)>> = BTreeMap::new();
         for dir in dirs {
             for partition in dir.partitions() {
@@ -75,9 +76,9 @@ impl<'a> Cluster<'a> {
     /// epochs, end offset and last batch, not record by record.
     ///
     /// # Errors
-    /// [`Error::NoPartitions`]; [`Error::DuplicatePartition`] unless `meta.properties` shows that the replicas belong to
-    /// different brokers; [`Error::InconsistentTopicId`]; as [`LogDir::listing`] if a replica is unreadable, since it
-    /// may be the newest.
+    /// [`Error::NoPartitions`]; [`Error::DuplicatePartition`] unless `meta.properties` shows that the replicas belong
+    /// to different brokers; [`Error::InconsistentTopicId`]; as [`LogDir::listing`] if a replica is unreadable, since
+    /// it may be the newest.
     pub fn authoritative(&self, partition: &TopicPartition) -> Result<Replica<'a>, Error> {
         let replicas = self.replicas(partition);
         if let [(dir, partition)] = *replicas {
@@ -86,7 +87,7 @@ impl<'a> Cluster<'a> {
         check_identities(replicas)?;
 
         let states = replicas.iter().map(|&(dir, partition)| {
-            // A running broker may rename a segment between the listing and the read.
+            // A running broker may rename a segment between the listing and the read, so try up to three times.
             let read = || crate::log::retry_if_changed(|| ReplicaState::read(dir, partition));
             read().or_else(|_| read()).or_else(|_| read())
         });
@@ -101,13 +102,16 @@ impl<'a> Cluster<'a> {
             partitions: vec![partition.partition],
             paths: self.dirs.iter().map(|dir| dir.root().to_path_buf()).collect(),
         })?;
-        // A replica can take the newest one's place if it is undamaged, reaches as far, and has not diverged.
-        let intact = states.iter().find(|state| {
+        // A damaged replica is replaced by one that is undamaged, reaches as far, and has not diverged from it.
+        let can_replace_newest = |state: &&ReplicaState<'a>| {
             state.damage.is_none()
                 && state.end.offset >= newest.known_end
                 && state.divergence(newest).is_none()
-        });
-        let chosen = intact.filter(|_| newest.damage.is_some()).unwrap_or(newest);
+        };
+        let chosen = match newest.damage {
+            Some(_) => states.iter().find(can_replace_newest).unwrap_or(newest),
+            None => newest,
+        };
 
         let others = states.iter().filter(|state| state.partition != chosen.partition);
         let notices = others.filter_map(|state| state.notice(chosen)).collect();
@@ -132,6 +136,7 @@ fn check_identities(replicas: &[(&LogDir, &PartitionDir)]) -> Result<(), Error> 
                 second: partition.path.clone(),
             });
         }
+
         let metadata = dir.read_optional(&partition.path.join(PARTITION_METADATA), PartitionMetadata::parse);
         let Some(found) = metadata.map(|metadata| metadata.topic_id) else { continue };
         let expected = *topic_id.get_or_insert(found);
@@ -144,16 +149,18 @@ fn check_identities(replicas: &[(&LogDir, &PartitionDir)]) -> Result<(), Error> 
     Ok(())
 }
 
+/// What is read of a replica to compare it with the others.
 struct ReplicaState<'a> {
     dir: &'a LogDir,
     partition: &'a PartitionDir,
     epochs: Vec<LeaderEpochEntry>,
     /// The end of the active segment, which is never compacted.
     end: SegmentEnd,
-    /// The end offset before any loss.
+    /// The end offset that the replica is known to have reached. It is above `end` if records were lost there.
     known_end: Offset,
     /// The leader epoch of the last batch.
     batch_epoch: Option<i32>,
+    /// A description of the records that the replica has lost, if any.
     damage: Option<String>,
 }
 
@@ -161,13 +168,18 @@ impl<'a> ReplicaState<'a> {
     fn read(dir: &'a LogDir, partition: &'a PartitionDir) -> Result<Self, Error> {
         let crate::log_dir::PinnedLog { snapshot: log, storage, .. } = dir.pin(partition)?;
         let mut ends = log.segments.iter().rev().map(|segment| segments::end_of(&*storage, segment));
-        let end = ends.next().transpose()?.unwrap_or_default();
+        let end = match ends.next() {
+            Some(end) => end?,
+            None => SegmentEnd::default(),
+        };
+        // If the active segment is empty, the last batch is in an earlier one.
         let mut last = end.last_batch;
         while last.is_none()
             && let Some(earlier) = ends.next()
         {
             last = earlier?.last_batch;
         }
+
         let flushed = log.recovery.recovery_point.as_broker();
         let (known_end, damage) = match dir.missing_records(partition)? {
             Some(missing) => (
@@ -193,6 +205,7 @@ impl<'a> ReplicaState<'a> {
     /// The offset to which this replica would truncate as a follower of `leader` (KIP-101, KIP-279).
     fn divergence(&self, leader: &Self) -> Option<Offset> {
         let epoch = self.batch_epoch?;
+        // An epoch ends where the next one starts, or else at the end of the log.
         let end_of = |state: &Self, epoch: i32| {
             state
                 .epochs
@@ -200,13 +213,17 @@ impl<'a> ReplicaState<'a> {
                 .find(|entry| entry.epoch > epoch)
                 .map_or(state.known_end, |next| next.start_offset)
         };
-        let common =
+
+        // The logs agree up to the end of the leader's latest epoch that is not above this replica's.
+        let common_epoch =
             leader.epochs.iter().rfind(|entry| entry.epoch <= epoch).map_or(epoch, |entry| entry.epoch);
-        let agreed = end_of(leader, common).min(end_of(self, common));
-        // Running brokers are read at different times, so a follower may appear to be ahead.
-        if agreed < self.end.offset && !(leader.dir.is_held() && agreed == leader.known_end) {
-            return Some(agreed);
+        let agreed_end = end_of(leader, common_epoch).min(end_of(self, common_epoch));
+        // A running leader may have appended since it was read, so a follower that is merely longer has not diverged.
+        let may_have_grown = leader.dir.is_held() && agreed_end == leader.known_end;
+        if agreed_end < self.end.offset && !may_have_grown {
+            return Some(agreed_end);
         }
+
         // The epochs agree. Two logs with the same end have still diverged if their last batches differ.
         let (own, theirs) = self.end.last_batch.zip(leader.end.last_batch)?;
         (self.end.offset == leader.end.offset && own != theirs).then_some(own.base_offset)

@@ -1,4 +1,6 @@
 //! Finds which partitions already have the markers of a prepared transaction.
+//!
+//! The log's producer state usually tells whether a marker exists. The log itself is searched to find its offset.
 
 use std::ops::ControlFlow;
 
@@ -56,25 +58,29 @@ impl Completions {
         if let Some(first_offset) = producer.current_txn_first_offset() {
             return Ok(Completion::Open(first_offset));
         }
+
         let has_marker = producer.coordinator_epoch() >= 0;
         if !has_marker || producer.producer_epoch() < transaction.producer_epoch {
             return Ok(Completion::Missing);
         }
+
         // The producer's last marker belongs to this transaction if epochs identify transactions, or if it is recent
         // enough.
         let is_its_own = transaction.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION
             || producer.last_timestamp() >= transaction.start_timestamp_ms;
         if is_its_own {
-            return Ok(Completion::Written(self.find(&producer)?));
+            return Ok(Completion::Written(self.last_marker_of(&producer)?));
         }
+
         let TransactionMetadata { producer_id, producer_epoch, start_timestamp_ms, .. } = *transaction;
         let marker = self.marker_since(producer_id, producer_epoch, start_timestamp_ms)?;
         Ok(marker.map_or(Completion::Missing, |marker| Completion::Written(Some(marker))))
     }
 
-    /// Searches the log for a marker of at least this epoch and time. An older timestamp in the producer state does not
-    /// rule such a marker out: a snapshot of Kafka 2.3 or older has the time of the last data batch, which the client
-    /// set.
+    /// Searches the log for a marker of at least this epoch and time.
+    ///
+    /// Such a marker can exist even if the producer state has an older timestamp. A snapshot of Kafka 2.3 or older does
+    /// not have the time of the marker, but that of the last data batch, which the client set.
     pub(crate) fn marker_since(
         &self,
         producer_id: ProducerId,
@@ -95,14 +101,15 @@ impl Completions {
     /// # Errors
     /// [`Error::Io`], [`Error::Corrupt`] or [`Error::Unsupported`] if a scanned batch is unreadable.
     pub fn newest_marker(&self, producer_id: ProducerId) -> Result<Option<WrittenMarker>, Error> {
-        let ended = self.producers.entry(producer_id);
-        let ended = ended.filter(|producer| producer.current_txn_first_offset().is_none());
-        ended.map_or(Ok(None), |producer| self.find(&producer))
+        match self.producers.entry(producer_id) {
+            Some(producer) if producer.current_txn_first_offset().is_none() => self.last_marker_of(&producer),
+            _ => Ok(None),
+        }
     }
 
     /// Finds the marker of a producer that has no open transaction. The marker is the producer's last batch, so it has
     /// the producer's last timestamp.
-    fn find(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
+    fn last_marker_of(&self, producer: &ProducerStateEntry<'_>) -> Result<Option<WrittenMarker>, Error> {
         let timestamp = producer.last_timestamp();
         self.search(timestamp, |frame| {
             frame.producer_id() == producer.producer_id() && frame.max_timestamp() == timestamp
@@ -118,9 +125,11 @@ impl Completions {
         let first = self.log.find_by_timestamp(timestamp, ReadUpTo::LogEnd, &self.log.limits)?;
         let Some(first) = first else { return Ok(None) };
         let segments = self.log.pinned_segments();
-        let holds_first = segments.partition_point(|segment| segment.base_offset() <= first.offset);
+        let first_segment =
+            segments.partition_point(|segment| segment.base_offset() <= first.offset).saturating_sub(1);
+
         let mut found = None;
-        for segment in &segments[holds_first.saturating_sub(1)..] {
+        for segment in &segments[first_segment..] {
             segment.visit_from(first.offset, |at| {
                 segment.check_crc(at)?;
                 let Frame::Batch(frame) = &at.frame else { return Ok(ControlFlow::Continue(())) };

@@ -1,7 +1,8 @@
 //! Tells a store's partitions from other directories that are named like one, such as `exports-2026`.
 //!
-//! A broker takes every such name for a partition. A store shares its directory with an application, and knows which partitions it
-//! has created. So a directory is a partition only if it has the files of a log, or one of the store's own files names it.
+//! A broker takes every such name for a partition. A store shares its directory with an application, and knows which
+//! partitions it has created. So a directory is a partition only if it has the files of a log, or one of the store's
+//! own files names it.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -26,7 +27,9 @@ pub(super) fn find_foreign(
     let settings = settings_file::read(storage, root)?;
     let counts = settings_file::partition_counts(&settings);
     // A partition that the settings file lists is the store's, so only the others need a look.
-    candidates.retain(|name| counts.get(&*name.topic).is_none_or(|count| name.partition >= *count));
+    let is_listed =
+        |name: &TopicPartition| counts.get(&*name.topic).is_some_and(|count| name.partition < *count);
+    candidates.retain(|name| !is_listed(name));
 
     let mut foreign = Vec::new();
     for name in candidates {

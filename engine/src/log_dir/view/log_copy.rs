@@ -70,9 +70,13 @@ impl LogDir {
         changes: &Overlay,
         partition: &PartitionDir,
     ) -> Result<LogCopy, Error> {
-        self.open_log_at(changes, partition, &self.listing(partition)?.0, None)
+        let (listing, _) = self.listing(partition)?;
+        let high_watermark = None;
+        self.open_log_at(changes, partition, &listing, high_watermark)
     }
 
+    /// Opens the log with its writes going to `changes`. Without a `high_watermark`, the whole log counts as
+    /// replicated.
     fn open_log_at(
         &self,
         changes: &Overlay,
@@ -80,11 +84,11 @@ impl LogDir {
         listing: &LogListing,
         high_watermark: Option<Offset>,
     ) -> Result<LogCopy, Error> {
-        let last = listing.segments.last().map_or(Offset(0), |segment| segment.base_offset);
+        let last_base_offset = listing.segments.last().map_or(Offset(0), |segment| segment.base_offset);
         let state = LogState {
             clean_shutdown: listing.recovery.clean_shutdown,
             recovery_point: match listing.recovery.recovery_point {
-                RecoveryPoint::Absent => last,
+                RecoveryPoint::Absent => last_base_offset,
                 point => point.as_broker(),
             },
             log_start_offset: listing.log_start_checkpoint,

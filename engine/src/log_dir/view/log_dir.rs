@@ -1,4 +1,7 @@
 //! A read-only view of a log directory: its partitions, its checkpoints, and the segments of each partition.
+//!
+//! The log directory is also called the *root*. It belongs to a Kafka broker or to a *store*, which is this crate's
+//! embedded database. It is *held* while one of them runs and has its lock.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -20,7 +23,7 @@ use crate::log_dir::files::layout::{
     META_PROPERTIES, RECOVERY_POINTS, ROOT_FILES,
 };
 use crate::log_dir::files::{
-    CheckpointError, LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
+    LeaderEpochCheckpoint, LeaderEpochEntry, MetaProperties, OffsetCheckpoint, layout,
 };
 use crate::segment::{Listing, SegmentFileName};
 use crate::types::{Offset, TopicPartition};
@@ -179,17 +182,10 @@ impl LogDir {
         let resolved = storage.resolve(path).map_err(Error::io("open", path))?;
         let entries = list_names(&*storage, &resolved).map_err(Error::io("list", path))?;
         if layout::is_partition(&entries) {
-            // Prefer the path as given if its parent has a log directory's files, because a symlinked partition belongs
-            // to the log directory that contains the link. The resolved path is the fallback.
-            let in_root = path.parent().zip(path.file_name()).and_then(|(parent, name)| {
-                let root =
-                    storage.resolve(if parent == Path::new("") { Path::new(".") } else { parent }).ok()?;
-                ROOT_FILES
-                    .iter()
-                    .any(|file| storage.resolve(&root.join(file)).is_ok())
-                    .then(|| root.join(name))
-            });
-            for path in in_root.iter().chain([&resolved]) {
+            // Prefer the path as given, because a symlinked partition belongs to the log directory that contains the
+            // link. The resolved path is the fallback.
+            let as_given = path_in_log_directory(&*storage, path);
+            for path in as_given.iter().chain([&resolved]) {
                 if let Some(name) = path.file_name().and_then(OsStr::to_str).and_then(DirectoryName::parse) {
                     return Self::open_partition(storage, path, name);
                 }
@@ -203,15 +199,16 @@ impl LogDir {
     pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
         let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
-        dir.take_entries_as_last_writer(entries);
+        dir.add_entries_by_owner(entries);
         Ok(dir)
     }
 
-    /// As [`open_root_for_writing`](Self::open_root_for_writing), for a store, which may not have written its settings yet.
+    /// As [`open_root_for_writing`](Self::open_root_for_writing), for a store, which may not have written its settings
+    /// yet.
     pub(crate) fn open_root_for_store(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
         let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
-        dir.take_entries(entries);
+        dir.add_entries(entries);
         dir.skip_foreign_directories()?;
         Ok(dir)
     }
@@ -223,7 +220,9 @@ impl LogDir {
         dir.partitions =
             vec![PartitionDir { topic_partition: name.topic_partition, path: path.to_path_buf() }];
         // An inactive replica is read when it is named explicitly, with a notice.
-        dir.notices.extend(NoticeKind::of(name.state).map(|kind| Notice { path: path.to_path_buf(), kind }));
+        if let Some(kind) = NoticeKind::of(name.state) {
+            dir.notices.push(Notice { path: path.to_path_buf(), kind });
+        }
         Ok(dir)
     }
 
@@ -234,7 +233,8 @@ impl LogDir {
         entries: Vec<Entry>,
     ) -> Result<Self, Error> {
         let mut dir = Self::with_root_files(storage, root)?;
-        if !dir.take_entries_as_last_writer(entries) {
+        let is_log_directory = dir.add_entries_by_owner(entries);
+        if !is_log_directory {
             return Err(Error::NotALogDirectory {
                 path: given.to_path_buf(),
                 reason: "it has no partition directories (topic-N), no checkpoint files and no meta.properties",
@@ -243,14 +243,15 @@ impl LogDir {
         Ok(dir)
     }
 
-    /// Like [`take_entries`](Self::take_entries), but follows a store's rules if the directory has a store's settings
-    /// and no broker's `meta.properties`. Subdirectories that are only named like partitions are then skipped.
-    fn take_entries_as_last_writer(&mut self, entries: Vec<Entry>) -> bool {
+    /// Like [`add_entries`](Self::add_entries), but applies the rules of the directory's owner. A store skips
+    /// subdirectories that are only named like partitions, and a broker does not.
+    fn add_entries_by_owner(&mut self, entries: Vec<Entry>) -> bool {
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-        let is_stores = has(StoreFile::Settings.facts().name) && !has(META_PROPERTIES);
-        let is_root = self.take_entries(entries);
-        if is_stores {
-            // After an error, none is skipped. An unreadable one is reported later, when it is read as a partition.
+        let settings_name = StoreFile::Settings.facts().name;
+        let belongs_to_store = has(settings_name) && !has(META_PROPERTIES);
+        let is_root = self.add_entries(entries);
+        if belongs_to_store {
+            // After an error, no subdirectory is skipped. An unreadable one is reported when it is read as a partition.
             let _ = self.skip_foreign_directories();
         }
         is_root
@@ -259,8 +260,7 @@ impl LogDir {
     /// Moves the subdirectories that are only named like partitions to the notices. After an error, nothing has
     /// changed.
     fn skip_foreign_directories(&mut self) -> Result<(), Error> {
-        // A directory with a recovery point is a partition, even if it has lost all its files, so it need not be
-        // listed.
+        // A directory with a recovery point is a partition even if it has lost all its files, so it is no candidate.
         let names = self.partitions.iter().map(|one| &one.topic_partition);
         let candidates = names.filter(|name| self.recovery_points.get(name).is_none()).cloned().collect();
         for name in find_foreign(&*self.storage, &self.root, candidates)? {
@@ -272,36 +272,41 @@ impl LogDir {
     }
 
     /// Collects partitions and notices. Returns whether the entries identify a log directory.
-    fn take_entries(&mut self, entries: Vec<Entry>) -> bool {
-        let dir = self;
+    fn add_entries(&mut self, entries: Vec<Entry>) -> bool {
         let mut is_root = layout::has_root_files(&entries);
         for entry in entries {
-            let path = dir.root.join(&entry.name);
+            if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) {
+                is_root |= entry.kind == EntryKind::Directory;
+                continue;
+            }
+
+            let path = self.root.join(&entry.name);
             let partition = entry.name.to_str().and_then(DirectoryName::parse);
-            let kind = match (partition, entry.kind) {
-                _ if OTHER_DIRECTORIES.iter().any(|name| entry.name == *name) => {
-                    is_root |= entry.kind == EntryKind::Directory;
-                    continue;
-                }
+            match (partition, entry.kind) {
                 (Some(name), EntryKind::Directory | EntryKind::Link) => {
                     is_root = true;
-                    let Some(kind) = NoticeKind::of(name.state) else {
-                        dir.partitions.push(PartitionDir { topic_partition: name.topic_partition, path });
-                        continue;
-                    };
-                    kind
+                    match NoticeKind::of(name.state) {
+                        Some(kind) => self.notices.push(Notice { path, kind }),
+                        None => {
+                            self.partitions.push(PartitionDir { topic_partition: name.topic_partition, path })
+                        }
+                    }
                 }
-                (None, EntryKind::Directory) => NoticeKind::Foreign,
-                // Kafka ignores unknown files. Symlinked checkpoints were reported when they were read.
-                (None, EntryKind::Link) if ROOT_FILES.iter().any(|name| entry.name == *name) => continue,
-                (None, EntryKind::Link) if !is_within(&*dir.storage, &dir.root, &path) => NoticeKind::Link,
-                _ => continue,
-            };
-            dir.notices.push(Notice { path, kind });
+                (None, EntryKind::Directory) => self.notices.push(Notice { path, kind: NoticeKind::Foreign }),
+                (None, EntryKind::Link) => {
+                    // Symlinked checkpoints were reported when they were read.
+                    let is_root_file = ROOT_FILES.iter().any(|name| entry.name == *name);
+                    if !is_root_file && !is_within(&*self.storage, &self.root, &path) {
+                        self.notices.push(Notice { path, kind: NoticeKind::Link });
+                    }
+                }
+                // Kafka ignores unknown files.
+                _ => {}
+            }
         }
 
-        dir.partitions.cold_sort();
-        dir.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
+        self.partitions.cold_sort();
+        self.notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
         is_root
     }
 
@@ -310,31 +315,8 @@ impl LogDir {
         let is_held = is_held(&*storage, &root)?;
 
         let mut notices = Vec::new();
-        let mut checkpoint = |name: &str| -> Result<StoredOffsets, Error> {
-            let path = root.join(name);
-            let Some(target) = find_file(&*storage, &path)? else { return Ok(StoredOffsets::Absent) };
-            let mut take = |kind| notices.push(Notice { path: path.clone(), kind });
-            if !target.starts_with(&root) {
-                take(NoticeKind::Link);
-                return Ok(StoredOffsets::Unreadable);
-            }
-            let bytes =
-                read_small(&*storage, &path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", &path))?;
-            let parsed: Result<OffsetCheckpoint, CheckpointError> = OffsetCheckpoint::parse(&bytes);
-            match parsed {
-                Ok(checkpoint) => {
-                    checkpoint.repeated.iter().cloned().map(NoticeKind::RepeatedPartition).for_each(take);
-                    Ok(StoredOffsets::Entries(checkpoint.entries.into_iter().collect()))
-                }
-                Err(fault) => {
-                    take(NoticeKind::Checkpoint(fault.to_string()));
-                    Ok(StoredOffsets::Unreadable)
-                }
-            }
-        };
-
-        let recovery_points = checkpoint(RECOVERY_POINTS)?;
-        let log_starts = checkpoint(LOG_STARTS)?;
+        let recovery_points = read_checkpoint(&*storage, &root, RECOVERY_POINTS, &mut notices)?;
+        let log_starts = read_checkpoint(&*storage, &root, LOG_STARTS, &mut notices)?;
         let clean_shutdown = find_file(&*storage, &root.join(CLEAN_SHUTDOWN))?.is_some();
         let mut dir = Self {
             storage,
@@ -351,14 +333,18 @@ impl LogDir {
             meta_properties: None,
         };
 
-        [dir.high_watermarks, dir.cleaner_offsets] = [HIGH_WATERMARKS, CLEANER_OFFSETS].map(|name| {
-            let checkpoint = dir.read_optional(&dir.root.join(name), OffsetCheckpoint::parse);
-            checkpoint.map_or(StoredOffsets::Absent, |file| {
-                StoredOffsets::Entries(file.entries.into_iter().collect())
-            })
-        });
+        dir.high_watermarks = dir.read_optional_checkpoint(HIGH_WATERMARKS);
+        dir.cleaner_offsets = dir.read_optional_checkpoint(CLEANER_OFFSETS);
         dir.meta_properties = dir.read_optional(&dir.root.join(META_PROPERTIES), MetaProperties::parse);
         Ok(dir)
+    }
+
+    /// Reads a checkpoint that recovery does not need. An unreadable or malformed file counts as absent.
+    fn read_optional_checkpoint(&self, name: &str) -> StoredOffsets {
+        match self.read_optional(&self.root.join(name), OffsetCheckpoint::parse) {
+            Some(checkpoint) => StoredOffsets::Entries(checkpoint.entries.into_iter().collect()),
+            None => StoredOffsets::Absent,
+        }
     }
 
     /// Reads the checkpoints again. The result lists no partitions.
@@ -384,11 +370,13 @@ impl LogDir {
         self.read_optional(&path, LeaderEpochCheckpoint::parse).unwrap_or_default().entries
     }
 
-    /// Lists a partition without lengths. A listing can miss a file that a running broker renames, so it is repeated until two agree.
+    /// Lists a partition without lengths. A listing can miss a file that a running broker renames, so it is repeated
+    /// until two agree.
     pub(crate) fn list_names(&self, directory: &Path) -> Result<Vec<Entry>, Error> {
         let list = || list_names(&*self.storage, directory).map_err(Error::io("list", directory));
         let mut entries = list()?;
-        for _ in 0..if self.is_held { LISTINGS_MAX } else { 0 } {
+        let repeats_max = if self.is_held { LISTINGS_MAX } else { 0 };
+        for _ in 0..repeats_max {
             let earlier = std::mem::replace(&mut entries, list()?);
             if earlier.iter().map(|entry| &entry.name).eq(entries.iter().map(|entry| &entry.name)) {
                 break;
@@ -405,8 +393,10 @@ impl LogDir {
     /// The offset below which a partition is both flushed and replicated, if the checkpoint files limit it.
     pub(crate) fn durable_offset(&self, log: &LogListing) -> Option<Offset> {
         let point = log.recovery.recovery_point;
+        // After a clean shutdown, the whole log is flushed.
         let flushed = (!self.clean_shutdown && point != RecoveryPoint::Absent).then(|| point.as_broker());
-        flushed.into_iter().chain(self.high_watermarks.get(&log.topic_partition)).min()
+        let replicated = self.high_watermarks.get(&log.topic_partition);
+        flushed.into_iter().chain(replicated).min()
     }
 
     /// Whether one partition directory was opened, rather than the whole log directory.
@@ -500,11 +490,7 @@ impl LogDir {
         partition: &PartitionDir,
         lengths: Lengths,
     ) -> Result<(LogListing, Vec<Notice>, Listing), Error> {
-        let not_read = |path: &Path, kind: &NoticeKind| Error::NotRead {
-            path: path.to_path_buf(),
-            reason: kind.to_string(),
-        };
-
+        // A segment file's name starts with a base offset of 20 digits.
         let is_log =
             |name: &OsStr| name.as_encoded_bytes().get(20..).is_some_and(|end| end.starts_with(b".log"));
         let entries = match lengths {
@@ -537,22 +523,16 @@ impl LogDir {
                 (None, _) if layout::is_partition_file(&entry.name) => continue,
                 (None, _) => NoticeKind::Foreign,
             };
+            // Skipping a file with records would silently lose them.
             if name.is_some_and(SegmentFileName::is_part_of_log) {
-                return Err(not_read(&path, &kind));
+                return Err(Error::NotRead { path, reason: kind.to_string() });
             }
             notices.push(Notice { path, kind });
         }
         notices.cold_sort_by(|a, b| a.path.cmp(&b.path));
 
         let topic_partition = partition.topic_partition.clone();
-        let recovery_point = match &self.recovery_points {
-            StoredOffsets::Absent => RecoveryPoint::Absent,
-            StoredOffsets::Unreadable => RecoveryPoint::Unreadable,
-            // A missing or negative recovery point makes a broker recover the whole log.
-            StoredOffsets::Entries(points) => {
-                RecoveryPoint::At(points.get(&topic_partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
-            }
-        };
+        let recovery_point = self.recovery_point(&topic_partition);
 
         let listed_files = Listing::new(Arc::clone(&self.storage), &partition.path, &entries)
             .map_err(Error::io("list", &partition.path))?;
@@ -564,6 +544,57 @@ impl LogDir {
             topic_partition,
         };
         Ok((listing, notices, listed_files))
+    }
+
+    fn recovery_point(&self, partition: &TopicPartition) -> RecoveryPoint {
+        match &self.recovery_points {
+            StoredOffsets::Absent => RecoveryPoint::Absent,
+            StoredOffsets::Unreadable => RecoveryPoint::Unreadable,
+            // A missing or negative recovery point makes a broker recover the whole log.
+            StoredOffsets::Entries(points) => {
+                RecoveryPoint::At(points.get(partition).copied().unwrap_or(Offset(0)).max(Offset(0)))
+            }
+        }
+    }
+}
+
+/// Resolves the parent of `partition`, but not its last component, which may be a symlink. Returns `None` unless the
+/// parent has a log directory's files.
+fn path_in_log_directory(storage: &dyn Storage, partition: &Path) -> Option<PathBuf> {
+    let parent = partition.parent()?;
+    let name = partition.file_name()?;
+    let parent = if parent == Path::new("") { Path::new(".") } else { parent };
+    let root = storage.resolve(parent).ok()?;
+    let has_root_files = ROOT_FILES.iter().any(|file| storage.resolve(&root.join(file)).is_ok());
+    has_root_files.then(|| root.join(name))
+}
+
+/// Reads a checkpoint that recovery needs, and adds any problems with it to `notices`.
+fn read_checkpoint(
+    storage: &dyn Storage,
+    root: &Path,
+    name: &str,
+    notices: &mut Vec<Notice>,
+) -> Result<StoredOffsets, Error> {
+    let path = root.join(name);
+    let Some(target) = find_file(storage, &path)? else { return Ok(StoredOffsets::Absent) };
+    if !target.starts_with(root) {
+        notices.push(Notice { path, kind: NoticeKind::Link });
+        return Ok(StoredOffsets::Unreadable);
+    }
+
+    let bytes = read_small(storage, &path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", &path))?;
+    match OffsetCheckpoint::parse(&bytes) {
+        Ok(checkpoint) => {
+            for partition in checkpoint.repeated {
+                notices.push(Notice { path: path.clone(), kind: NoticeKind::RepeatedPartition(partition) });
+            }
+            Ok(StoredOffsets::Entries(checkpoint.entries.into_iter().collect()))
+        }
+        Err(fault) => {
+            notices.push(Notice { path, kind: NoticeKind::Checkpoint(fault.to_string()) });
+            Ok(StoredOffsets::Unreadable)
+        }
     }
 }
 
@@ -603,8 +634,8 @@ fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Erro
 
 fn is_held(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
     let lock = root.join(LOCK);
-    // A store still holds a directory whose lock file was removed, so the lock is checked even without that file.
-    // This lookup only reports an inaccessible path.
+    // This lookup only serves to report an inaccessible path. The lock is checked even if the file is absent, because
+    // a store still holds a directory whose lock file was removed.
     find_file(storage, &lock)?;
     storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))
 }

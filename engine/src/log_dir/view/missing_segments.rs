@@ -6,9 +6,14 @@
 //! | any segment | a non-empty index that has no `.log` file and whose base offset no other segment covers |
 //! | the end of a closed segment, or all of it | the last entry of one of its indexes is after its last batch |
 //! | the first segments | a leader epoch that starts before the first segment, unless the partition may be tiered |
-//! | a middle segment | the only offset gaps in the dirty range are between segments, or a snapshot at the first dirty offset |
+//! | a middle segment | an offset gap between two segments that compaction cannot explain |
 //!
-//! A gap alone proves nothing: compaction leaves gaps, and followers replicate them.
+//! A gap alone proves nothing: compaction leaves gaps, and followers replicate them. It counts only in the *dirty
+//! range*, which the cleaner has not compacted yet, and only with further evidence; see `Evidence::examine_gap`.
+//!
+//! A directory is *held* while a running broker or store has its lock, and its files may then change during a check. A
+//! segment is *torn* if it ends in bytes that are not a whole batch. `RecoveryPoint::as_broker` returns the recovery
+//! point as a broker reads it, which is 0 if the checkpoint is missing or unreadable.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -41,9 +46,9 @@ const CHECKED_ENTRIES: u64 = 8;
 const TIMESTAMP_MS_MAX: i64 = 1 << 43;
 
 impl LogDir {
-    /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer snapshot
-    /// or the leader epochs show that it existed. A bare copy of `.log` files has no such evidence. Corrupt batches and
-    /// torn tails are not reported here.
+    /// Returns a range of offsets that is absent from the partition although a checkpoint, an index, a producer
+    /// snapshot or the leader epochs show that it existed. A bare copy of `.log` files has no such evidence. Corrupt
+    /// batches and torn tails are not reported here.
     ///
     /// Cost: two listings, and the batches after the last index entry of each segment. Under a running broker, a
     /// suspected loss is rechecked for about 0.3 s.
@@ -54,19 +59,22 @@ impl LogDir {
         self.all_missing_records(partition).map(most_certain)
     }
 
-    /// As [`missing_records`](Self::missing_records), with a range for each kind of evidence. A log can have lost both its
-    /// first and its last segments, for example.
+    /// As [`missing_records`](Self::missing_records), with a range for each kind of evidence. A log can have lost both
+    /// its first and its last segments, for example.
     ///
     /// # Errors
     /// As [`listing`](Self::listing).
     pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         let mut found = self.find_missing(partition);
-        for pause in RECHECK_PAUSES_MS {
-            // Recheck a suspected loss or an error once, and after further pauses only under a running broker.
-            if found.as_ref().is_ok_and(Vec::is_empty) || pause > 0 && !self.is_held() {
+        for pause_ms in RECHECK_PAUSES_MS {
+            if found.as_ref().is_ok_and(Vec::is_empty) {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(pause));
+            // A suspected loss or an error is always rechecked once. Waiting can help only if a broker is running.
+            if pause_ms > 0 && !self.is_held() {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(pause_ms));
             found = self.reread()?.find_missing(partition);
         }
         found
@@ -81,8 +89,9 @@ impl LogDir {
             .map_or(Ok(()), |missing| Err(Error::MissingRecords(Box::new(missing))))
     }
 
-    /// As [`missing_records`](Self::missing_records) for a log that was just scanned up to `end`. It takes the listing from the
-    /// scan's `pinned` storage, and reads the end of a segment only if `segment_ends` lacks it.
+    /// As [`missing_records`](Self::missing_records) for a log that was just scanned up to `end`. It reuses the scan's
+    /// results: `pinned` is the storage with the scan's listing, `has_gaps` says whether the scan saw an offset gap,
+    /// and `segment_ends` has the end offsets of the segments that it read.
     pub(crate) fn missing_after_scan(
         &self,
         pinned: &dyn Storage,
@@ -102,15 +111,17 @@ impl LogDir {
         }
     }
 
-    /// As [`missing_records`](Self::missing_records), but leaves the end of the log unchecked. It is for a closed log
-    /// whose early end the caller can explain.
+    /// As [`missing_records`](Self::missing_records), but leaves the end of the log unchecked. It is for a caller that
+    /// has already accounted for the end, so that an apparent loss there does not hide an earlier one.
     pub(crate) fn missing_before_end(
         &self,
         partition: &PartitionDir,
     ) -> Result<Option<MissingRecords>, Error> {
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
-        evidence.check(&SegmentEnds::new(self, &log, &[]), None, true).map(most_certain)
+        let unchecked_end = None;
+        let may_have_gaps = true;
+        evidence.check(&SegmentEnds::new(self, &log, &[]), unchecked_end, may_have_gaps).map(most_certain)
     }
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
@@ -119,30 +130,36 @@ impl LogDir {
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
         let ends = SegmentEnds::new(self, &log, &[]);
         let end = ends.before(log.segments.len())?;
-        evidence.check(&ends, end, true)
+        let may_have_gaps = true;
+        evidence.check(&ends, end, may_have_gaps)
     }
 }
 
 /// The first loss that a power failure cannot explain, or else the first of all.
 fn most_certain(found: Vec<MissingRecords>) -> Option<MissingRecords> {
-    found.into_iter().min_by_key(|missing| missing.may_be_unflushed)
+    let certain = found.iter().position(|missing| !missing.may_be_unflushed);
+    found.into_iter().nth(certain.unwrap_or(0))
 }
 
 /// The end offsets of a log's segments. Each is read at most once.
 struct SegmentEnds<'a> {
     storage: &'a dyn Storage,
     log: &'a LogListing,
-    /// By segment. The value is `None` for a torn one.
+    /// The end offset of each segment, once it has been read. The value is `None` for a torn segment.
     known: Vec<OnceCell<Option<Offset>>>,
 }
 
 impl<'a> SegmentEnds<'a> {
     /// `scanned` has the end offsets that a scan has already found, by segment.
     fn new(dir: &'a LogDir, log: &'a LogListing, scanned: &[Option<Offset>]) -> Self {
-        let known = log.segments.iter().enumerate().map(|(number, segment)| match scanned.get(number) {
-            Some(Some(end)) => OnceCell::from(Some(*end)),
-            _ if segment.len == 0 => OnceCell::from(Some(segment.base_offset)),
-            _ => OnceCell::new(),
+        let known = log.segments.iter().enumerate().map(|(number, segment)| {
+            if let Some(Some(end)) = scanned.get(number) {
+                OnceCell::from(Some(*end))
+            } else if segment.len == 0 {
+                OnceCell::from(Some(segment.base_offset))
+            } else {
+                OnceCell::new()
+            }
         });
         Self { storage: &**dir.storage(), log, known: known.collect() }
     }
@@ -156,6 +173,15 @@ impl<'a> SegmentEnds<'a> {
         let end = end_of(self.storage, &self.log.segments[last])?;
         Ok(*self.known[last].get_or_init(|| (!end.is_torn()).then_some(end.offset)))
     }
+}
+
+/// What the boundary between two segments shows.
+enum GapVerdict {
+    /// There is no offset gap, or nothing shows that it is a loss.
+    NoEvidence,
+    /// A segment shows signs of compaction, so compaction may also explain this gap and all later ones.
+    Compacted,
+    Lost(MissingRecords),
 }
 
 /// The files that refer to a partition's records.
@@ -178,28 +204,30 @@ impl<'a> Evidence<'a> {
         Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
     }
 
-    /// Looks for each kind of loss. `end` is the log end offset, or `None` to leave the end of the log unchecked. `has_gaps`
-    /// is false if a scan has found no offset gap between two batches.
+    /// Looks for each kind of loss. `end` is the log end offset, or `None` to leave the end of the log unchecked.
+    /// `may_have_gaps` is false if a scan has found no offset gap between two batches.
     fn check(
         &self,
         ends: &SegmentEnds<'_>,
         end: Option<Offset>,
-        has_gaps: bool,
+        may_have_gaps: bool,
     ) -> Result<Vec<MissingRecords>, Error> {
         let log = ends.log;
         let mut found: Vec<_> = end.and_then(|end| self.lost_end(log, end)).into_iter().collect();
         found.extend(self.orphan_index(ends)?);
-        found.extend(self.short_closed_segment(ends, has_gaps)?);
+        found.extend(self.short_closed_segment(ends, may_have_gaps)?);
         found.extend(end.and_then(|end| self.short_last_segment(log, end)));
 
-        // The first segment that may follow a gap. If a scan has found no gap between batches, that can only be an
-        // empty last segment, which has no batch for the scan to see.
-        let first = match log.segments.last() {
-            _ if has_gaps => 1,
-            Some(last) if last.len == 0 => log.segments.len() - 1,
-            _ => log.segments.len(),
+        // The number of the first segment that may follow a gap.
+        let first = if may_have_gaps {
+            0
+        } else if log.segments.last().is_some_and(|last| last.len == 0) {
+            // The scan cannot have seen a gap before an empty last segment, because no batch follows that gap.
+            log.segments.len() - 1
+        } else {
+            log.segments.len()
         };
-        found.extend(self.lost_middle(ends, first.max(1))?);
+        found.extend(self.lost_middle(ends, first)?);
 
         // This comes last, because Kafka's retention can leave the same evidence, which should not hide a real loss.
         found.extend(self.lost_start(log));
@@ -216,6 +244,7 @@ impl<'a> Evidence<'a> {
         let high_watermark = self.dir.high_watermarks.get(&log.topic_partition);
         let high_watermark =
             high_watermark.filter(|offset| *offset > end && self.is_high_watermark_current(log, end));
+        // Each of these files claims that the log has reached an offset. The highest claim is reported.
         let claims = [
             high_watermark.map(|offset| (offset, self.dir.root().join(HIGH_WATERMARKS))),
             self.live(SegmentFileKind::Snapshot).last().map(|name| (name.offset, self.path(name))),
@@ -232,11 +261,12 @@ impl<'a> Evidence<'a> {
             return true;
         }
 
-        // Only a broker is known to write its checkpoint at short intervals. A truncation renames the segments that it removes.
-        let is_brokers = self.dir.meta_properties().is_some();
+        // Only a broker is known to write its checkpoint at short intervals.
+        let belongs_to_broker = self.dir.meta_properties().is_some();
+        // A truncation renames the segments that it removes.
         let is_truncating =
             self.files.iter().any(|name| name.state != SegmentFileState::Live && name.offset >= end);
-        if !is_brokers || is_truncating {
+        if !belongs_to_broker || is_truncating {
             return false;
         }
 
@@ -260,18 +290,20 @@ impl<'a> Evidence<'a> {
         let log = ends.log;
         // A `.log` file counts even if it is named `.deleted` or `.swap`, because a segment's files are renamed one at
         // a time, and the index may still have its old name.
-        let logs = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
-        let logs: BTreeSet<Offset> = logs.map(|name| name.offset).cold_collect();
-        let start = self.deleted_below(log);
+        let log_files = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
+        let base_offsets: BTreeSet<Offset> = log_files.map(|name| name.offset).cold_collect();
+        let deleted_below = self.deleted_below(log);
 
         let indexes = self.live(SegmentFileKind::OffsetIndex).chain(self.live(SegmentFileKind::TimeIndex));
-        for index in indexes.filter(|name| !logs.contains(&name.offset)) {
+        for index in indexes.filter(|name| !base_offsets.contains(&name.offset)) {
             let next = log.segments.partition_point(|segment| segment.base_offset <= index.offset);
             let next_base = log.segments.get(next).map(|segment| segment.base_offset);
-            // Skip an index of records that were deleted on purpose, and an unused index.
-            if next_base.is_some() && next_base <= start || !self.has_entries(&self.path(index)) {
+            let is_deleted_on_purpose = next_base.is_some() && next_base <= deleted_below;
+            if is_deleted_on_purpose || !self.has_entries(&self.path(index)) {
                 continue;
             }
+
+            // The records are lost if no segment precedes the index, or the preceding one ends before them.
             if next == 0 || ends.before(next)?.is_some_and(|end| end <= index.offset) {
                 let offsets = index.offset..next_base.unwrap_or(index.offset.next());
                 return Ok(Some(self.missing(log, offsets, self.path(index))));
@@ -280,20 +312,20 @@ impl<'a> Evidence<'a> {
         Ok(None)
     }
 
-    /// Finds a closed segment whose index has an entry in the gap before the next segment. The cleaner leaves such gaps too,
-    /// and even empty segments, but it writes new indexes for them.
+    /// Finds a closed segment whose index has an entry in the gap before the next segment. The cleaner leaves such gaps
+    /// too, and even empty segments, but it writes new indexes for them.
     fn short_closed_segment(
         &self,
         ends: &SegmentEnds<'_>,
-        has_gaps: bool,
+        may_have_gaps: bool,
     ) -> Result<Option<MissingRecords>, Error> {
         let log = ends.log;
         let start = self.deleted_below(log).unwrap_or_default();
         for (number, pair) in log.segments.windows(2).enumerate() {
             let [segment, next] = pair else { unreachable!("a window has two segments") };
-            // A scan sees no gap before its first batch or after its last.
-            let may_have_gap = has_gaps || segment.len == 0 || next.len == 0;
-            if !may_have_gap || next.base_offset <= start {
+            // A scan sees no gap before its first batch or after its last, so it may miss one next to an empty segment.
+            let needs_check = may_have_gaps || segment.len == 0 || next.len == 0;
+            if !needs_check || next.base_offset <= start {
                 continue;
             }
             if let Some(end) = ends.before(number + 1)?
@@ -328,13 +360,15 @@ impl<'a> Evidence<'a> {
         if absent.is_empty() || self.files.iter().any(is_swapped) {
             return None;
         }
+        // Converts an index's relative offset to an absolute one, and keeps it only if it is absent from the log.
         let if_absent = |relative: [u8; 4]| {
             let offset = Offset(segment.base_offset.0.saturating_add(i32::from_be_bytes(relative).into()));
             absent.contains(&offset).then_some(offset)
         };
 
-        // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed. Indexes
-        // have no checksum, so a plausible timestamp is the best sign that they are not garbage.
+        // A time index entry is a timestamp and a relative offset. Even a small segment gets one when it is closed.
+        // Indexes have no checksum, so an implausible timestamp is the best sign of garbage. If the time index is
+        // garbage, neither index counts as evidence.
         let time_index = segment.path.with_extension("timeindex");
         let time_entry = self.last_entry::<{ TimeIndexEntry::BYTES }>(&time_index);
         let time_entry = time_entry.filter(|&[timestamp @ .., _, _, _, _]| {
@@ -344,17 +378,20 @@ impl<'a> Evidence<'a> {
             return None;
         }
 
-        // An offset index entry is a relative offset and a byte position.
+        // An offset index entry is a relative offset and a byte position. It must point after the end of the segment.
         let index = segment.path.with_extension("index");
         if let Some([relative @ .., p0, p1, p2, p3]) = self.last_entry::<{ OffsetIndexEntry::BYTES }>(&index)
-            && u64::try_from(i32::from_be_bytes([p0, p1, p2, p3]))
-                .is_ok_and(|position| position >= segment.len)
-            && let Some(offset) = if_absent(relative)
         {
-            return Some((offset, index));
+            let position = i32::from_be_bytes([p0, p1, p2, p3]);
+            let is_after_end = u64::try_from(position).is_ok_and(|position| position >= segment.len);
+            if is_after_end && let Some(offset) = if_absent(relative) {
+                return Some((offset, index));
+            }
         }
+
         let [.., r0, r1, r2, r3] = time_entry?;
-        Some((if_absent([r0, r1, r2, r3])?, time_index))
+        let offset = if_absent([r0, r1, r2, r3])?;
+        Some((offset, time_index))
     }
 
     /// Whether a time index is absent, empty or filled with zeros.
@@ -364,7 +401,8 @@ impl<'a> Evidence<'a> {
         read_full_at(&*file, 0, &mut entry).is_ok() && entry == [0; TimeIndexEntry::BYTES]
     }
 
-    /// The last entry of an index, or `None` if the file is unreadable, empty, malformed or still preallocated with zeros.
+    /// The last entry of an index, or `None` if the file is unreadable, empty, malformed or still preallocated with
+    /// zeros.
     fn last_entry<const BYTES: usize>(&self, index: &Path) -> Option<[u8; BYTES]> {
         let file = self.dir.storage().open(index).ok()?;
         let size = file.size().ok().filter(|size| size.is_multiple_of(BYTES as u64))?;
@@ -385,10 +423,11 @@ impl<'a> Evidence<'a> {
     fn lost_start(&self, log: &LogListing) -> Option<MissingRecords> {
         let first = log.segments.first()?.base_offset;
         let start = self.epochs.first()?.start_offset.max(log.log_start_checkpoint.unwrap_or_default());
-        // Kafka checkpoints the log start offset of every tiered partition. Compacted topics cannot be tiered.
+        // A tiered partition's first segments may be in remote storage. Kafka checkpoints the log start offset of every
+        // tiered partition, so a partition that the checkpoint lacks is not tiered. Nor is a compacted topic.
         let may_be_tiered = log.topic_partition.topic != TRANSACTION_STATE_TOPIC
             && (log.log_start_checkpoint.is_some() || !self.dir.log_starts.is_readable());
-        // Retention rewrites the leader epochs asynchronously.
+        // Retention rewrites the leader epochs asynchronously, so they may lag while renamed segments are still there.
         let is_deleting =
             self.files.iter().any(|name| name.state != SegmentFileState::Live && name.offset < first);
         (start < first && !may_be_tiered && !is_deleting)
@@ -398,66 +437,107 @@ impl<'a> Evidence<'a> {
     /// Finds a lost segment in the middle of the log, by checking for an offset gap before each segment, starting at
     /// segment number `first`. Only the dirty range counts, because compaction explains any gap below it.
     fn lost_middle(&self, ends: &SegmentEnds<'_>, first: usize) -> Result<Option<MissingRecords>, Error> {
+        // During a compaction pass, the cleaner checkpoint does not tell where the dirty range starts.
+        let may_be_compacting =
+            self.dir.is_held() || self.files.iter().any(|name| name.state != SegmentFileState::Live);
+        if may_be_compacting {
+            return Ok(None);
+        }
+
         let log = ends.log;
-        // The cleaner checkpoint is stale during a compaction pass.
-        let is_current =
-            !self.dir.is_held() && self.files.iter().all(|name| name.state == SegmentFileState::Live);
-        let has_checkpoint = self.dir.cleaner_offsets.is_readable();
         let first_dirty = self.dir.cleaner_offsets.get(&log.topic_partition).unwrap_or_default();
+        let explained_below = first_dirty.max(self.compacting_below).max(log.log_start_offset());
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
 
-        for (number, next) in log.segments.iter().enumerate().skip(first) {
-            if !is_current || next.base_offset <= first_dirty.max(log.log_start_offset()) {
+        // Segment 0 has no segment before it.
+        for (number, segment) in log.segments.iter().enumerate().skip(first.max(1)) {
+            if segment.base_offset <= explained_below {
                 continue;
             }
-            if next.base_offset <= self.compacting_below {
-                continue;
-            }
-
-            // An emptied segment counts as absent. The cleaner empties segments too, so that needs its checkpoint, or the
-            // transaction log, which it almost never leaves contiguous.
-            let skips_empty = has_checkpoint || log.topic_partition.topic == TRANSACTION_STATE_TOPIC;
-            let with_records =
-                log.segments[..number].iter().rposition(|segment| segment.len > 0 || !skips_empty);
-            let previous_number = with_records.unwrap_or(number - 1);
-            let previous = &log.segments[previous_number];
-
-            // Without a cleaner checkpoint, only the snapshot that was taken when the lost segment began is evidence.
-            let later = snapshots.partition_point(|name| name.offset < next.base_offset);
-            let inner = &snapshots
-                [snapshots.partition_point(|name| name.offset <= previous.base_offset).min(later)..later];
-            if !has_checkpoint && inner.is_empty() {
-                continue;
-            }
-
-            let Some(end) = ends.before(previous_number + 1)?.filter(|end| *end < next.base_offset) else {
-                continue;
-            };
-            let gap = end.max(first_dirty)..next.base_offset;
-            // The cleaner deletes the snapshot of each segment that it merges into an earlier one.
-            let is_orphan = gap.start == first_dirty && first_dirty > log.segments[number - 1].base_offset;
-            if let Some(snapshot) = snapshots.iter().find(|name| is_orphan && name.offset == first_dirty) {
-                return Ok(Some(self.missing(log, gap, self.path(snapshot))));
-            }
-
-            // Without that snapshot, the gap is a loss only if `previous` and all later segments show no sign of
-            // compaction.
-            let evidence = match inner.iter().find(|name| name.offset == end) {
-                _ if has_checkpoint => self.dir.root().join(CLEANER_OFFSETS),
-                Some(snapshot) => self.path(snapshot),
-                None => continue,
-            };
-            if previous.base_offset.0.abs_diff(end.0) >= CONTIGUOUS_RECORDS_MIN && gap.start.next() < gap.end
-            {
-                for segment in log.segments[previous_number..].iter().filter(|segment| segment.len > 0) {
-                    if !is_contiguous(&**self.dir.storage(), segment)? {
-                        return Ok(None);
-                    }
-                }
-                return Ok(Some(self.missing(log, gap, evidence)));
+            match self.examine_gap(ends, number, first_dirty, &snapshots)? {
+                GapVerdict::NoEvidence => {}
+                GapVerdict::Compacted => return Ok(None),
+                GapVerdict::Lost(missing) => return Ok(Some(missing)),
             }
         }
         Ok(None)
+    }
+
+    /// Decides whether a segment was lost directly before segment `number`. `snapshots` are the partition's producer
+    /// snapshots, sorted by offset. Each roll takes one at the base offset of the new segment.
+    ///
+    /// An offset gap is a loss in either of two cases:
+    ///
+    /// 1. It starts at the first dirty offset, and a snapshot there shows that a segment had that base offset.
+    /// 2. The segments before and after it show no sign of compaction. This also needs the cleaner checkpoint, or else
+    ///    a snapshot at the start of the gap.
+    fn examine_gap(
+        &self,
+        ends: &SegmentEnds<'_>,
+        number: usize,
+        first_dirty: Offset,
+        snapshots: &[SegmentFileName],
+    ) -> Result<GapVerdict, Error> {
+        let log = ends.log;
+        let has_checkpoint = self.dir.cleaner_offsets.is_readable();
+        let next_base = log.segments[number].base_offset;
+        let previous_number = self.segment_before_gap(log, number);
+        let previous_base = log.segments[previous_number].base_offset;
+
+        // Both cases need the checkpoint or a snapshot. Without either, do not read the end of the previous segment.
+        let inner_snapshots = snapshots_between(snapshots, previous_base, next_base);
+        if !has_checkpoint && inner_snapshots.is_empty() {
+            return Ok(GapVerdict::NoEvidence);
+        }
+
+        let Some(previous_end) = ends.before(previous_number + 1)? else { return Ok(GapVerdict::NoEvidence) };
+        if previous_end >= next_base {
+            return Ok(GapVerdict::NoEvidence);
+        }
+        let gap = previous_end.max(first_dirty)..next_base;
+
+        // Case 1. The cleaner deletes the snapshot of each segment that it merges into an earlier one.
+        let lacks_first_dirty_segment =
+            gap.start == first_dirty && first_dirty > log.segments[number - 1].base_offset;
+        if lacks_first_dirty_segment
+            && let Some(snapshot) = snapshots.iter().find(|name| name.offset == first_dirty)
+        {
+            return Ok(GapVerdict::Lost(self.missing(log, gap, self.path(snapshot))));
+        }
+
+        // Case 2.
+        let evidence = if has_checkpoint {
+            self.dir.root().join(CLEANER_OFFSETS)
+        } else if let Some(snapshot) = inner_snapshots.iter().find(|name| name.offset == previous_end) {
+            self.path(snapshot)
+        } else {
+            return Ok(GapVerdict::NoEvidence);
+        };
+
+        let has_enough_records = previous_base.0.abs_diff(previous_end.0) >= CONTIGUOUS_RECORDS_MIN;
+        let lacks_several_offsets = gap.start.next() < gap.end;
+        if !has_enough_records || !lacks_several_offsets {
+            return Ok(GapVerdict::NoEvidence);
+        }
+        for segment in log.segments[previous_number..].iter().filter(|segment| segment.len > 0) {
+            if !is_contiguous(&**self.dir.storage(), segment)? {
+                return Ok(GapVerdict::Compacted);
+            }
+        }
+        Ok(GapVerdict::Lost(self.missing(log, gap, evidence)))
+    }
+
+    /// The number of the segment after which a gap before segment `number` would start.
+    fn segment_before_gap(&self, log: &LogListing, number: usize) -> usize {
+        // An empty segment may have lost its records, and is then part of the gap. But the cleaner empties segments
+        // too. So empty segments are skipped only if compaction can be recognised: by the cleaner checkpoint, or in the
+        // transaction log, where compaction almost always leaves gaps within the other segments.
+        let skips_empty =
+            self.dir.cleaner_offsets.is_readable() || log.topic_partition.topic == TRANSACTION_STATE_TOPIC;
+        if !skips_empty {
+            return number - 1;
+        }
+        log.segments[..number].iter().rposition(|segment| segment.len > 0).unwrap_or(number - 1)
     }
 
     /// Whether an index has a first entry. An unused index is empty or preallocated with zeros, and no entry is
@@ -468,6 +548,7 @@ impl<'a> Evidence<'a> {
         read.is_ok_and(|read| read == entry.len()) && i64::from_be_bytes(entry) > 0
     }
 
+    /// The files of this kind that have no suffix such as `.deleted` or `.swap`.
     fn live(&self, kind: SegmentFileKind) -> impl Iterator<Item = SegmentFileName> {
         self.files
             .iter()
@@ -484,4 +565,11 @@ impl<'a> Evidence<'a> {
             !log.recovery.clean_shutdown && offsets.start >= log.recovery.recovery_point.as_broker();
         MissingRecords { directory: log.directory.clone(), offsets, evidence, may_be_unflushed }
     }
+}
+
+/// Those of the sorted `snapshots` whose offsets are above `after` and below `before`.
+fn snapshots_between(snapshots: &[SegmentFileName], after: Offset, before: Offset) -> &[SegmentFileName] {
+    let end = snapshots.partition_point(|name| name.offset < before);
+    let start = snapshots.partition_point(|name| name.offset <= after).min(end);
+    &snapshots[start..end]
 }

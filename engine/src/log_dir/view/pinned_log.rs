@@ -11,11 +11,12 @@ use crate::log::{LogListing, RecoveryPoint, SegmentInfo, retry_if_changed};
 use crate::segment::{Next, nonzero_end};
 use crate::types::Offset;
 
-/// Kafka's minimum `segment.bytes`. Zeros at the end of a stopped broker's shorter file come from a crash.
+/// Kafka's minimum `segment.bytes`. A shorter file cannot be preallocated, so if its broker is stopped, zeros at its
+/// end come from a crash.
 const PREALLOCATED_BYTES_MIN: u64 = 1 << 20;
 /// The number of attempts, about 0.1 s in total, that wait for a running broker to finish an append, or a *swap*: the
 /// replacement of segments by their compacted versions.
-const PATIENT_ATTEMPTS: u32 = 8;
+const WAITING_ATTEMPTS: u32 = 8;
 
 /// A partition's segments at one moment, with access to exactly those files.
 #[derive(Clone, Debug)]
@@ -25,15 +26,17 @@ pub struct PinnedLog {
     pub snapshot: LogListing,
     /// Entries of the partition directory that were skipped.
     pub notices: Vec<Notice>,
-    /// A read-only view of the partition as it was listed. It holds no descriptors, and follows a segment that is renamed to
-    /// `.deleted`. Reading a file that is gone or replaced fails with [`Error::Changed`]; see [`retry_if_changed`].
+    /// A read-only view of the partition as it was listed. It holds no descriptors, and follows a segment that is
+    /// renamed to `.deleted`. Reading a file that is gone or replaced fails with [`Error::Changed`]; see
+    /// [`retry_if_changed`].
     pub storage: Arc<dyn Storage>,
 }
 
 impl LogDir {
     /// Like [`listing`](Self::listing), for callers that go on to read the files.
     ///
-    /// Cost: two listings and three `stat` calls per segment. Under a running broker, also the batches after the last index entry.
+    /// Cost: two listings and three `stat` calls per segment. Under a running broker, also the batches after the last
+    /// index entry.
     ///
     /// # Errors
     /// Same as [`listing`](Self::listing), and [`Error::Changed`] if the directory changes during every attempt.
@@ -53,32 +56,33 @@ impl LogDir {
         retry_if_changed(|| {
             let (mut listing, notices, mut files) = self.list_segments(partition, lengths)?;
 
-            // After a crash or beside a running broker, the active segment may end in preallocated zeros, which are not part
-            // of the log.
+            // After a crash or beside a running broker, the active segment may end in preallocated zeros, which are not
+            // part of the log.
             let recovery = listing.recovery;
+            // Whether no swap or append appears to be in flight.
             let mut is_settled = !files.has_swaps();
             if let Some(active) = listing.segments.last_mut()
                 && !recovery.clean_shutdown
                 && active.len <= i32::MAX as u64
                 && (self.is_held() || active.len >= PREALLOCATED_BYTES_MIN)
             {
-                match written_end(&files, active, is_live) {
+                if let Some((written_len, end_offset)) = written_end(&files, active, is_live) {
                     // Drop the zeros only if the batches reach the recovery point. Zeros below that point are lost
                     // data, which readers must report.
-                    Some((len, end))
-                        if recovery.recovery_point != RecoveryPoint::Unreadable
-                            && end >= recovery.recovery_point.as_broker() =>
-                    {
-                        active.len = len;
-                        files.set_active_len(len);
+                    let reaches_recovery_point = recovery.recovery_point != RecoveryPoint::Unreadable
+                        && end_offset >= recovery.recovery_point.as_broker();
+                    if reaches_recovery_point {
+                        active.len = written_len;
+                        files.set_active_len(written_len);
                     }
-                    Some(_) => {}
-                    None => is_settled = false,
+                } else {
+                    is_settled = false;
                 }
             }
 
             attempts += 1;
-            if is_live && !is_settled && attempts <= PATIENT_ATTEMPTS {
+            if is_live && !is_settled && attempts <= WAITING_ATTEMPTS {
+                // This error makes `retry_if_changed` wait and try again.
                 return Err(Error::io("list", &partition.path)(FileChanged::error()));
             }
             Ok(PinnedLog { snapshot: listing, notices, storage: Arc::new(files) })
@@ -86,12 +90,13 @@ impl LogDir {
     }
 }
 
-/// The position and offset after the last batch, if only zeros follow it. Returns `None` for any other problem, which
-/// readers of the segment report.
+/// The position and offset after the last batch, if only zeros follow it. Returns `None` if anything else follows it or
+/// the segment cannot be read, and leaves that for the segment's readers to report.
 fn written_end(storage: &dyn Storage, segment: &SegmentInfo, is_live: bool) -> Option<(u64, Offset)> {
     // Find the last non-zero byte first, so that later appends do not matter. The last batch may end after that byte,
     // because it may itself end in zeros.
     let data_end = nonzero_end(&*storage.open(&segment.path).ok()?, segment.len).ok()?;
+    // So few zeros in a stopped broker's segment do not count as preallocated space.
     if !is_live && segment.len - data_end < LOG_OVERHEAD as u64 {
         return None;
     }

@@ -39,12 +39,14 @@ pub(crate) fn segments(storage: &dyn Storage, files: &[NamedFile]) -> Result<Vec
         let Some(file) = files.iter().find(|file| file.name == swap) else { return Ok(swap.offset) };
         Ok(SegmentEnd::find(open(storage, &file.info)?, swap.offset)?.offset)
     })?;
+
+    // A segment's `.log` file and its index belong together if both are `.swap` files, or neither is.
     let key = |name: SegmentFileName, kind| (name.offset, kind, name.state == SegmentFileState::Swap);
     let kept: BTreeSet<_> = kept.into_iter().map(|name| key(name, name.kind)).cold_collect();
-    let has = |file: &NamedFile, kind| kept.contains(&key(file.name, kind));
-    let logs = files.iter().filter(|file| file.name.is_part_of_log() && has(file, SegmentFileKind::Log));
+    let keeps = |file: &NamedFile, kind| kept.contains(&key(file.name, kind));
+    let logs = files.iter().filter(|file| file.name.is_part_of_log() && keeps(file, SegmentFileKind::Log));
     let mut segments: Vec<_> = logs
-        .map(|log| SegmentInfo { has_index: has(log, SegmentFileKind::OffsetIndex), ..log.info.clone() })
+        .map(|log| SegmentInfo { has_index: keeps(log, SegmentFileKind::OffsetIndex), ..log.info.clone() })
         .collect();
     segments.cold_sort_by_key(|segment| segment.base_offset);
     Ok(segments)
@@ -95,14 +97,16 @@ fn last_index_entry(storage: &dyn Storage, segment: &SegmentInfo) -> Option<(Off
     // cache.
     let data_end = if len > SPARSE_INDEX_BYTES_MIN { index.data_end().unwrap_or(len) } else { len };
     let entries = usize::try_from(len.min(data_end)).ok()? / OffsetIndexEntry::BYTES;
+
+    // The last entry that `count_while` finds to pass this test is also the last such entry of the index.
     let mut found = None;
     let points_into_segment = |entry: &[u8; OffsetIndexEntry::BYTES]| {
         let entry = u64::from_be_bytes(*entry);
-        let delta = entry >> 32;
+        let relative_offset = entry >> 32;
         let position = entry & u64::from(u32::MAX);
         let is_inside = (1..segment.len).contains(&position);
         if is_inside {
-            found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(delta)), position));
+            found = Some((Offset(segment.base_offset.0.saturating_add_unsigned(relative_offset)), position));
         }
         is_inside
     };
