@@ -36,6 +36,7 @@ pub(crate) fn refuse_foreign_directory(storage: &dyn Storage, path: &Path) -> Re
     // NFS leaves a `.nfs*` name for each file of a deleted partition that is still open.
     let is_own =
         |entry: &Entry| is_partition_file(&entry.name) || entry.name.as_encoded_bytes().starts_with(b".nfs");
+    // A directory with a log's files is a partition, and the other files in it belong to that partition.
     if has_log_files(&entries) || entries.iter().all(is_own) {
         return Ok(());
     }
@@ -82,8 +83,9 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 
 /// Removes a partition under its own name. A mount point is only emptied.
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
-    // Remove the segments durably first. The directory also has a witness file, which shows that it is being deleted.
-    // If a crash left some segments without that file, recovery would keep them.
+    // Remove the `.log` files durably before any other file. A store has put a *witness* file in the directory, and
+    // its recovery completes the deletion only if that file exists. If a crash left segments without the witness file,
+    // recovery would keep them.
     let mut entries = storage.list(path).map_err(Error::io("list", path))?;
     entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {
@@ -93,7 +95,9 @@ pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), 
         }
     }
     storage.sync_directory(path).map_err(Error::sync(path))?;
-    if remove_tree(storage, path)? {
+
+    let is_removed = remove_tree(storage, path)?;
+    if is_removed {
         return Ok(());
     }
     tracing::warn!(?path, "the directory of a deleted partition is in use; remove it");

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::offset_checkpoints::{Entries, lower};
+use super::offset_checkpoints::{CheckpointedOffsets, lower};
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log::{Log, LogConfig, LogState};
@@ -27,7 +27,7 @@ impl InactiveLog {
     /// Returns `None` for a path that is not named like a log. `state` has the settings of the open.
     pub(super) fn new(
         path: &Path,
-        [recovery_points, log_starts, _]: &[Entries; 3],
+        offsets: &CheckpointedOffsets,
         config: &dyn Fn(&TopicPartition) -> LogConfig,
         mut state: LogState,
     ) -> Option<Self> {
@@ -40,8 +40,8 @@ impl InactiveLog {
         // Only a future log has checkpoint entries. The other logs merely have to load, so the highest recovery point
         // limits their recovery to the last segment.
         if name.state == DirectoryState::Future {
-            state.recovery_point = recovery_points.get(partition).copied().unwrap_or_default().max(Offset(0));
-            state.log_start_offset = log_starts.get(partition).copied().filter(|start| start.0 >= 0);
+            state.recovery_point = offsets.recovery_point(partition);
+            state.log_start_offset = offsets.log_start(partition);
         } else {
             state.recovery_point = Offset(i64::MAX);
         }
@@ -67,14 +67,10 @@ impl InactiveLog {
     }
 
     /// Keeps the checkpoint entries of a future log within the end that recovery has found.
-    pub(super) fn lower_entries(
-        &self,
-        end: Offset,
-        [recovery_points, _, high_watermarks]: &mut [Entries; 3],
-    ) {
+    pub(super) fn lower_entries(&self, end: Offset, offsets: &mut CheckpointedOffsets) {
         if self.name.state == DirectoryState::Future {
-            lower(recovery_points, &self.name.topic_partition, end);
-            lower(high_watermarks, &self.name.topic_partition, end);
+            lower(&mut offsets.recovery_points, &self.name.topic_partition, end);
+            lower(&mut offsets.high_watermarks, &self.name.topic_partition, end);
         }
     }
 }

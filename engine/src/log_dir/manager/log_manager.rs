@@ -1,8 +1,9 @@
-//! A writable log directory (one directory of Kafka's LogManager): opens, creates, reopens and closes its logs, and
-//! writes its checkpoint files.
+//! A writable log directory (one directory of Kafka's LogManager): opens, creates and reopens its logs, and writes its
+//! checkpoint files.
 //!
-//! A store's logs also have a *journal*, which keeps a copy of their log start and cleaner offsets. To `vouch` for such
-//! a value is to queue it there. For a log without a journal, that does nothing.
+//! The logs of a *store*, this crate's embedded database, also share a write-ahead *journal*. It keeps a copy of their
+//! log start and cleaner offsets, each called a *fact*. `Log::vouch` queues a fact for the journal, and
+//! `Log::sync_facts` makes it durable. For a log without a journal, both do nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,12 +16,12 @@ use std::sync::atomic::Ordering;
 
 use super::directories::create_directory;
 use super::inactive::InactiveLog;
-use super::offset_checkpoints::{CheckpointFile, Entries, OffsetCheckpoints, read_checkpoint};
+use super::offset_checkpoints::{
+    CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints, read_checkpoint,
+};
 use crate::error::Error;
 use crate::io::Storage;
-use crate::io::storage::{
-    exists, list_names, read_small, remove_if_there, replace_file, temporary_path, write_temporary,
-};
+use crate::io::storage::{list_names, read_small, remove_if_there, replace_file};
 use crate::journal::Fact;
 use crate::log::core::LogOwner;
 use crate::log::{Log, LogConfig, LogRecovery, LogState, Opener};
@@ -28,7 +29,7 @@ use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
-use crate::log_dir::files::{CleanShutdown, PartitionMetadata, Uuid, layout};
+use crate::log_dir::files::{PartitionMetadata, Uuid, layout};
 use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
 use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
 use crate::machine::fork::Process;
@@ -64,8 +65,8 @@ impl fmt::Debug for OpenOptions<'_> {
 /// A log directory that this process writes to exclusively, holding the broker's lock. A partition that fails to open
 /// does not affect the others.
 ///
-/// Open it with [`open_checked`](Self::open_checked) and [`LogDir::check_complete`], so that a log that has lost segments
-/// is refused:
+/// Open it with [`open_checked`](Self::open_checked) and [`LogDir::check_complete`], so that a log that has lost
+/// segments is refused:
 ///
 /// ```
 /// # use std::{num::NonZero, sync::Arc};
@@ -86,8 +87,8 @@ impl fmt::Debug for OpenOptions<'_> {
 ///
 /// # Maintenance
 ///
-/// Schedule these calls yourself. For compacted topics, also start a [`LogCleaner`](crate::compaction::LogCleaner), and stop it before
-/// you close the directory.
+/// Schedule these calls yourself. For compacted topics, also start a [`LogCleaner`](crate::compaction::LogCleaner), and
+/// stop it before you close the directory.
 ///
 /// | call | suggested interval | purpose |
 /// |---|---|---|
@@ -101,29 +102,51 @@ pub struct LogManager {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) path: PathBuf,
     pub(crate) logs: RwLock<BTreeMap<TopicPartition, Arc<Log>>>,
-    /// The due time and delay of each `-delete` directory, in ms.
-    pub(crate) deleted: Mutex<BTreeMap<OsString, (i64, i64)>>,
+    /// The `-delete` directories that wait for their removal, by name.
+    pub(super) deleted: Mutex<BTreeMap<OsString, PendingRemoval>>,
     failed: BTreeMap<TopicPartition, Error>,
     notices: Vec<Notice>,
     /// The recovery points, log start offsets and high watermarks of partitions that are not open, which are written
     /// back unchanged.
-    kept: Mutex<[Entries; 3]>,
+    unopened_entries: Mutex<CheckpointedOffsets>,
     /// Deleted partitions that the checkpoint files may still name.
     pub(super) stale: Mutex<BTreeSet<TopicPartition>>,
-    /// The log start offsets of tiered partitions, which are at or below the first local segment. Each value is the
-    /// checkpointed offset, and the local log start offset at open. The first is preserved until the second changes.
-    pub(crate) remote_starts: Mutex<BTreeMap<TopicPartition, (Offset, Offset)>>,
+    /// The partitions whose checkpointed log start offset is at or below their first local segment, as with tiered
+    /// storage.
+    pub(super) remote_starts: Mutex<BTreeMap<TopicPartition, TieredStart>>,
     /// Serialises reopening and deleting.
     pub(crate) reopening: ReentrantMutex<()>,
     was_clean: bool,
     /// The four checkpoint files, and the directory's lock.
-    pub(super) points: Arc<OffsetCheckpoints>,
-    /// The `-delete` logs that need crash recovery. It waits until the close, because most are removed by then.
-    unrecovered: Vec<InactiveLog>,
+    pub(super) checkpoints: Arc<OffsetCheckpoints>,
+    /// The `-delete` logs that need crash recovery. It is postponed until the close, because most are removed by then.
+    pub(super) unrecovered: Vec<InactiveLog>,
     /// The threads that open and close logs.
-    threads: usize,
+    pub(super) threads: usize,
     /// The process that opened the directory.
     process: Process,
+}
+
+/// When a `-delete` directory may be removed.
+#[derive(Debug)]
+pub(super) struct PendingRemoval {
+    /// A Unix time in ms.
+    pub(super) due_ms: i64,
+    pub(super) delay_ms: i64,
+}
+
+impl PendingRemoval {
+    pub(super) fn new(now_ms: i64, delay_ms: i64) -> Self {
+        Self { due_ms: now_ms.saturating_add(delay_ms), delay_ms }
+    }
+}
+
+/// The log start offset of a partition whose first records may be in remote storage.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TieredStart {
+    /// The offset in the checkpoint file. It is written back as long as the local log start offset does not change.
+    checkpointed: Offset,
+    local_at_open: Offset,
 }
 
 /// The recovery that [`LogManager::open`] performed.
@@ -137,6 +160,8 @@ pub struct LogDirRecovery {
 
 /// Size limit for `partition.metadata`, which normally has 43 bytes.
 const PARTITION_METADATA_BYTES_MAX: usize = 4096;
+/// The thread count of a checkpoint while the directory is open. Only a close writes the files in parallel.
+const ONE_THREAD: usize = 1;
 
 impl LogManager {
     /// Opens or creates a log directory. Takes the lock, removes the clean-shutdown marker and recovers every
@@ -148,7 +173,8 @@ impl LogManager {
     ///
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::NotALogDirectory`] for the parent of a log directory; [`Error::Checkpoint`]
-    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`]; [`Error::Io`].
+    /// for a malformed checkpoint, in which case the logs and the marker are unchanged; [`Error::Inconsistent`];
+    /// [`Error::Io`].
     pub fn open(
         storage: Arc<dyn Storage>,
         path: &Path,
@@ -174,11 +200,12 @@ impl LogManager {
     }
 
     /// Like [`open_checked`](Self::open_checked), but crash recovery scans only the batches after each log's last
-    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments always
-    /// are. A log without a matching checkpoint is recovered as usual.
+    /// [recovery checkpoint](Log::checkpoint_recovery). Earlier batches are trusted, as those in flushed segments
+    /// always are. A log without a matching checkpoint is recovered as usual.
     ///
-    /// A checkpoint does not match if its checksum is wrong, the batches just before its position have changed, an index has lost
-    /// entries, or a sync has failed. A truncation below its position, or one that removes whole segments, deletes it.
+    /// A checkpoint does not match if its checksum is wrong, the batches just before its position have changed, an
+    /// index has lost entries, or a sync has failed. A truncation below its position, or one that removes whole
+    /// segments, deletes it.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -191,8 +218,8 @@ impl LogManager {
         Self::open_with(storage, path, options, check, Opener::Manager { resumes: true }, &mut take_over)
     }
 
-    /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a malformed
-    /// checkpoint.
+    /// Opens the directory. `prepare` runs under the lock, before anything is changed, and must repair or refuse a
+    /// malformed checkpoint.
     pub(crate) fn open_with(
         storage: Arc<dyn Storage>,
         path: &Path,
@@ -203,11 +230,8 @@ impl LogManager {
     ) -> Result<(Self, LogDirRecovery), Error> {
         create_directory(&*storage, path)?;
         let path = storage.resolve(path).map_err(Error::io("open", path))?;
-        layout::check_level(
-            &*storage,
-            &path,
-            &list_names(&*storage, &path).map_err(Error::io("list", &path))?,
-        )?;
+        let entries = list_names(&*storage, &path).map_err(Error::io("list", &path))?;
+        layout::check_level(&*storage, &path, &entries)?;
         let lock = lock_root(&*storage, &path)?;
 
         let read = |name| read_checkpoint(&*storage, &path.join(name));
@@ -224,20 +248,18 @@ impl LogManager {
         let found = list()?;
 
         let was_clean = found.is_clean_shutdown();
-        let clean = path.join(CLEAN_SHUTDOWN);
-        // The directory is synced even if the marker is absent, because an earlier removal may not be durable.
-        remove_if_there(&*storage, &clean).map_err(Error::io("remove", &clean))?;
-        storage.sync_directory(&path).map_err(Error::sync(&path))?;
+        remove_clean_shutdown_marker(&*storage, &path)?;
 
+        let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
         let state_of = |partition: &TopicPartition| LogState {
             clean_shutdown: was_clean,
-            recovery_point: recovery_points.get(partition).copied().unwrap_or(Offset(0)).max(Offset(0)),
-            log_start_offset: log_starts.get(partition).copied().filter(|start| start.0 >= 0),
-            high_watermark: high_watermarks.get(partition).copied().filter(|offset| offset.0 >= 0),
+            recovery_point: offsets.recovery_point(partition),
+            log_start_offset: offsets.log_start(partition),
+            high_watermark: offsets.high_watermark(partition),
             may_reset: options.may_reset,
             now_ms: options.now_ms,
         };
-        let opened = open_all(found.partitions(), options, |partition| {
+        let results = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             refuse_symlink(&*storage, path)?;
             check(partition)?;
@@ -245,43 +267,16 @@ impl LogManager {
             let opener = opener.keeping(acknowledged.get(name).copied());
             Log::open_as(opener, Arc::clone(&storage), path, name.clone(), config, &state_of(name))
         });
+        let OpenedLogs { logs, reports, failed, remote_starts } = OpenedLogs::new(results, &state_of);
 
-        let mut recovery = LogDirRecovery { was_clean, ..LogDirRecovery::default() };
-        let mut logs = BTreeMap::new();
-        let mut failed = BTreeMap::new();
-        let mut remote_starts = BTreeMap::new();
-        for (partition, result) in opened {
-            match result {
-                Ok((log, report)) => {
-                    let state = state_of(&partition);
-                    let end = log.log_end_offset();
-                    if state.recovery_point > end {
-                        tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
-                    }
-                    if let Some(start) =
-                        state.log_start_offset.filter(|start| *start <= log.first_stored_offset())
-                    {
-                        remote_starts.insert(partition.clone(), (start, log.log_start_offset()));
-                    }
-                    recovery.partitions.insert(partition.clone(), report);
-                    logs.insert(partition, Arc::new(log));
-                }
-                Err(error) => {
-                    tracing::error!(%partition, %error, "cannot open partition");
-                    failed.insert(partition, error);
-                }
-            }
-        }
-
-        // The checkpoint entries of partitions that are not open are written back unchanged.
-        let mut kept = [recovery_points, log_starts, high_watermarks].map(|mut entries| {
+        // Only the entries of partitions that are not open are kept. The open logs supply their own.
+        for entries in offsets.files_mut() {
             entries.retain(|partition, _| !logs.contains_key(partition));
-            entries
-        });
+        }
         let mut notices = found.notices().to_vec();
         let mut unrecovered = Vec::new();
         if !was_clean {
-            unrecovered = recover_inactive(&storage, &mut notices, &mut kept, options, opener);
+            unrecovered = recover_inactive(&storage, &mut notices, &mut offsets, options, opener);
         }
         tracing::info!(
             ?path,
@@ -293,10 +288,10 @@ impl LogManager {
 
         let deleted = find_deleted(&*storage, &path, options)?;
         let cleaner_offsets = without_offsets_after_end(cleaner_offsets, &logs);
-        let points = OffsetCheckpoints::new(Arc::clone(&storage), path.clone(), cleaner_offsets, lock);
-        points.update(CLEANER_OFFSETS, &mut points.cleaner_offsets.lock())?;
+        let checkpoints = OffsetCheckpoints::new(Arc::clone(&storage), path.clone(), cleaner_offsets, lock);
+        checkpoints.update(CLEANER_OFFSETS, &mut checkpoints.cleaner_offsets.lock())?;
 
-        let root = Self {
+        let manager = Self {
             storage,
             path,
             logs: RwLock::new(logs),
@@ -305,18 +300,20 @@ impl LogManager {
             notices,
             remote_starts: Mutex::new(remote_starts),
             reopening: ReentrantMutex::default(),
-            kept: Mutex::new(kept),
+            unopened_entries: Mutex::new(offsets),
             stale: Mutex::default(),
             was_clean,
-            points: Arc::new(points),
+            checkpoints: Arc::new(checkpoints),
             unrecovered,
             threads: options.threads.get(),
             process: Process::current(),
         };
 
-        root.checkpoint()?;
-        root.logs().iter().for_each(|log| log.set_checkpoint_owner(Arc::clone(&root.points) as _));
-        Ok((root, recovery))
+        manager.checkpoint()?;
+        for log in &manager.logs() {
+            log.set_checkpoint_owner(Arc::clone(&manager.checkpoints) as _);
+        }
+        Ok((manager, LogDirRecovery { was_clean, partitions: reports }))
     }
 
     /// The canonical path of the log directory.
@@ -388,26 +385,26 @@ impl LogManager {
 
         let name = partition.to_string();
         let path = self.path.join(&name);
-        let is_name = DirectoryName::parse(&name).is_some_and(|parsed| {
+        if let Some(error) = self.failed.get(partition) {
+            return Err(Error::NotRead { path, reason: error.to_string() });
+        }
+        let is_legal_name = DirectoryName::parse(&name).is_some_and(|parsed| {
             parsed.state == DirectoryState::Live && parsed.topic_partition == *partition
         });
-        if !is_name || self.failed.contains_key(partition) {
-            let reason = match self.failed.get(partition) {
-                Some(error) => error.to_string(),
-                None => "not a legal partition name".to_owned(),
-            };
-            return Err(Error::NotRead { path, reason });
+        if !is_legal_name {
+            return Err(Error::NotRead { path, reason: "not a legal partition name".to_owned() });
         }
 
         // The checkpoint files may still have entries of an earlier partition with this name.
-        if self.kept.lock().iter_mut().filter_map(|entries| entries.remove(partition)).count() > 0 {
+        let had_entries = self.unopened_entries.lock().remove(partition);
+        if had_entries {
             self.stale.lock().insert(partition.clone());
         }
         if self.stale.lock().contains(partition) {
             // Rewrite the files without those entries, so that the new partition does not inherit them.
-            self.write_checkpoints(&logs, 1)?;
+            self.write_checkpoints(&logs, ONE_THREAD)?;
         }
-        self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
+        self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
 
         let state = LogState { clean_shutdown: true, now_ms, ..LogState::default() };
         let (log, _) = Log::open(Arc::clone(&self.storage), &path, partition.clone(), config, &state)?;
@@ -415,14 +412,14 @@ impl LogManager {
             self.keep_topic_id(&log, topic_id)?;
         }
 
-        log.set_checkpoint_owner(Arc::clone(&self.points) as _);
+        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
         let log = Arc::new(log);
         logs.insert(partition.clone(), Arc::clone(&log));
         Ok(log)
     }
 
-    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it is,
-    /// and `None` for a partition that is not open. Other partitions stay available.
+    /// Recovers a [poisoned](Log::is_poisoned) log from its files and returns the new log. Returns a healthy log as it
+    /// is, and `None` for a partition that is not open. Other partitions stay available.
     ///
     /// The new log keeps the old one's settings, durability and syncer. The old handle stays poisoned, and its pending
     /// tickets fail. A coordinator must be elected again with the new log.
@@ -445,8 +442,11 @@ impl LogManager {
             other => return Ok(other),
         }
 
+        // The log is opened at the log start offset that a crash would leave, so that its producer state is rebuilt
+        // from there. It is raised to `start` afterwards, which is capped because records after the recovery point may
+        // be lost.
         let start = old.log_start_offset().min(old.recovery_point());
-        let durable_start = old.durable_log_start(Some(&*self.points))?.min(start);
+        let durable_start = old.durable_log_start(Some(&*self.checkpoints))?.min(start);
         let state = LogState {
             recovery_point: old.recovery_point(),
             log_start_offset: (durable_start > old.first_stored_offset()).then_some(durable_start),
@@ -463,9 +463,9 @@ impl LogManager {
 
         log.increment_log_start_offset(start)?;
         log.inherit_settings(&old)?;
-        log.set_checkpoint_owner(Arc::clone(&self.points) as _);
-        self.points.lower_recovery_point(partition, log.recovery_point())?;
-        self.points.lower_cleaner_offset(partition, log.log_end_offset())?;
+        log.set_checkpoint_owner(Arc::clone(&self.checkpoints) as _);
+        self.checkpoints.lower_recovery_point(partition, log.recovery_point())?;
+        self.checkpoints.lower_cleaner_offset(partition, log.log_end_offset())?;
         tracing::info!(%partition, end = %log.log_end_offset(), "reopened poisoned log");
 
         let log = Arc::new(log);
@@ -503,67 +503,71 @@ impl LogManager {
     pub fn checkpoint(&self) -> Result<(), Error> {
         self.check_process()?;
         let logs = self.logs.read().clone();
-        self.write_checkpoints(&logs, 1)
+        self.write_checkpoints(&logs, ONE_THREAD)
     }
 
     /// Drops the checkpoint entries of deleted partitions that are not open. An entry without a directory would look
     /// like a lost partition.
     pub(crate) fn forget_deleted(&self, is_deleted: impl Fn(&TopicPartition) -> bool) -> Result<(), Error> {
         let mut forgotten = Vec::new();
-        for entries in self.kept.lock().iter_mut() {
+        for entries in self.unopened_entries.lock().files_mut() {
             forgotten.extend(entries.keys().filter(|partition| is_deleted(partition)).cloned());
             entries.retain(|partition, _| !is_deleted(partition));
         }
         if forgotten.is_empty() {
             return Ok(());
         }
-        self.points.forget_cleaner_offsets(&forgotten)?;
+        self.checkpoints.forget_cleaner_offsets(&forgotten)?;
         self.checkpoint()
     }
 
-    fn write_checkpoints(
+    pub(super) fn write_checkpoints(
         &self,
         logs: &BTreeMap<TopicPartition, Arc<Log>>,
         threads: usize,
     ) -> Result<(), Error> {
         for log in logs.values().filter(|log| log.log_start_offset() > log.recovery_point()) {
-            // A log must not end before its start after a power failure. A failed flush poisons the log.
+            // A log must not end before its start after a power failure, so it is flushed up to its start. An error can
+            // be ignored: it poisons the log, and the start offset is capped at the recovery point below.
             let _ = log.flush(log.log_start_offset());
         }
 
-        let mut recovery_file = self.points.recovery_points.lock();
-        // The entries of three files: recovery points, log start offsets and high watermarks, in this order.
-        let mut files = self.kept.lock().clone();
+        let mut recovery_file = self.checkpoints.recovery_points.lock();
+        let mut offsets = self.unopened_entries.lock().clone();
         // Any log that has queued a new log start offset in the journal.
-        let mut raised = None;
+        let mut log_with_new_fact = None;
         for (partition, log) in logs {
-            files[0].insert(partition.clone(), log.recovery_point());
+            offsets.recovery_points.insert(partition.clone(), log.recovery_point());
             let log_start = log.log_start_offset().min(log.recovery_point());
-            // Without an entry, the journal may keep an older value. That is harmless, because the first segment starts
-            // at or after it.
+            // If the log needs no entry, the journal may keep an older log start offset. That is harmless, because the
+            // first segment starts at or after that offset.
             if let Some(start) = self.log_start_entry(log, log_start) {
-                if log.vouch(Fact::LogStart(Some(start))) {
-                    raised = Some(log);
+                let is_new = log.vouch(Fact::LogStart(Some(start)));
+                if is_new {
+                    log_with_new_fact = Some(log);
                 }
-                files[1].insert(partition.clone(), start);
+                offsets.log_starts.insert(partition.clone(), start);
             }
-            files[2].insert(partition.clone(), log.high_watermark());
+            offsets.high_watermarks.insert(partition.clone(), log.high_watermark());
         }
 
-        // The journal must have the new offsets before the file does. The logs share it, so one sync serves all.
-        raised.map_or(Ok(()), |log| log.sync_facts())?;
-        self.points.write_offsets(&mut recovery_file, files, threads)?;
+        // The journal must have the new offsets before the file does. There is one journal, so one sync is enough.
+        if let Some(log) = log_with_new_fact {
+            log.sync_facts()?;
+        }
+        self.checkpoints.write_offsets(&mut recovery_file, offsets, threads)?;
         self.stale.lock().retain(|partition| logs.contains_key(partition));
         Ok(())
     }
 
-    /// The checkpoint entry of a log that starts at `log_start`. There is none if the first segment's name tells that offset.
+    /// The checkpoint entry of a log that starts at `log_start`. There is none if the first segment's name tells that
+    /// offset.
     fn log_start_entry(&self, log: &Log, log_start: Offset) -> Option<Offset> {
         if log_start > log.first_stored_offset() {
             return Some(log_start);
         }
-        let (start, local_start) = *self.remote_starts.lock().get(log.topic_partition())?;
-        (local_start == log.log_start_offset()).then_some(start)
+        let tiered = *self.remote_starts.lock().get(log.topic_partition())?;
+        (tiered.local_at_open == log.log_start_offset()).then_some(tiered.checkpointed)
     }
 
     /// Queues each log's offsets, leader epochs and index digests in the journal. Call it before the journal starts or
@@ -580,7 +584,7 @@ impl LogManager {
     /// The first dirty offset in `cleaner-offset-checkpoint`, or `None` if the partition was never compacted. It may be
     /// below the log start offset.
     pub fn cleaner_offset(&self, partition: &TopicPartition) -> Option<Offset> {
-        self.points.cleaner_offsets.lock().entries.get(partition).copied()
+        self.checkpoints.cleaner_offsets.lock().entries.get(partition).copied()
     }
 
     /// Durably stores the first dirty offset. Returns `false` if the log was closed or deleted, or its [truncation
@@ -591,81 +595,16 @@ impl LogManager {
         truncations: u64,
         offset: Offset,
     ) -> Result<bool, Error> {
-        // Take the file's lock while no truncation can run. A later truncation waits for it, and then lowers the
-        // offset.
-        let file = log.unless_truncated(truncations, || self.points.cleaner_offsets.lock());
+        // Take the file's lock while no truncation can run. A later truncation must wait for that lock, so it lowers
+        // the offset only after this call has stored it.
+        let file = log.unless_truncated(truncations, || self.checkpoints.cleaner_offsets.lock());
         let Some(mut file) = file else { return Ok(false) };
         log.vouch(Fact::CleanerOffset(Some(offset)));
         log.sync_facts()?;
         file.entries.insert(log.topic_partition().clone(), offset);
         file.is_outdated = true;
-        self.points.update(CLEANER_OFFSETS, &mut file)?;
+        self.checkpoints.update(CLEANER_OFFSETS, &mut file)?;
         Ok(true)
-    }
-
-    /// Closes the logs in parallel, writes the checkpoints and then the clean-shutdown marker, and releases the lock.
-    /// The marker is withheld if a log could not be recovered after an unclean shutdown.
-    ///
-    /// # Errors
-    /// The first failure, after every log was tried. The next startup then runs recovery.
-    pub fn close(self, broker_epoch: i64) -> Result<(), Error> {
-        self.check_process()?;
-        let closed = self.close_logs();
-        self.finish_close(closed, broker_epoch)
-    }
-
-    /// Like [`close`](Self::close), but also runs `step` while the logs close. The step must succeed too.
-    ///
-    /// The step may sync the log directory, because the closing logs do not. Two concurrent syncs would be unsafe: the
-    /// kernel could report a failure to only one of them.
-    pub(crate) fn close_beside(
-        self,
-        broker_epoch: i64,
-        step: &(dyn Fn() -> Result<(), Error> + Sync),
-    ) -> Result<(), Error> {
-        self.check_process()?;
-        let close_logs = || self.close_logs();
-        let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [step, &close_logs];
-        let closed = map_on_threads(&steps, self.threads, |step| step()).into_iter().collect();
-        self.finish_close(closed, broker_epoch)
-    }
-
-    fn close_logs(&self) -> Result<(), Error> {
-        map_on_threads(&self.logs(), self.threads, |log| log.close_unguarded()).into_iter().collect()
-    }
-
-    /// Writes the checkpoints, and the marker if the logs were `closed` without an error.
-    fn finish_close(self, closed: Result<(), Error>, broker_epoch: i64) -> Result<(), Error> {
-        let logs = self.logs.read().clone();
-        let checkpoint = || self.write_checkpoints(&logs, self.threads);
-        let is_clean =
-            closed.is_ok() && (self.was_clean || self.failed.is_empty() && self.finish_inactive_recovery());
-        if !is_clean {
-            return closed.and(checkpoint());
-        }
-        // The marker is written together with the checkpoints, and gets its name only once those are durable.
-        let path = self.path.join(CLEAN_SHUTDOWN);
-        let text = CleanShutdown::encode(broker_epoch);
-        let write_marker = || {
-            write_temporary(&*self.storage, &path, &|file| file.write_at(0, text.as_bytes()))
-                .map_err(Error::replace(&path))
-        };
-        let steps: [&(dyn Fn() -> Result<(), Error> + Sync); 2] = [&checkpoint, &write_marker];
-        map_on_threads(&steps, self.threads, |step| step()).into_iter().collect::<Result<(), Error>>()?;
-        self.storage.rename(&temporary_path(&path), &path).map_err(Error::io("write", &path))?;
-        self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))
-    }
-
-    /// Recovers the deleted logs that are still there, and returns whether no inactive log needs recovery any more.
-    fn finish_inactive_recovery(&self) -> bool {
-        let is_failed = |kind: &NoticeKind| matches!(kind, NoticeKind::InactiveFailed(_));
-        // A directory that cannot be examined counts as present.
-        let is_there = |path: &Path| exists(&*self.storage, path).unwrap_or(true);
-        if self.notices.iter().any(|notice| is_failed(&notice.kind) && is_there(&notice.path)) {
-            return false;
-        }
-        let has_failed = |log: &InactiveLog| is_there(&log.path) && is_failed(&log.recover(&self.storage));
-        !map_on_threads(&self.unrecovered, self.threads, has_failed).contains(&true)
     }
 }
 
@@ -676,13 +615,10 @@ impl LogManager {
 pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> Result<(), Error> {
     let mut seen: BTreeMap<TopicPartition, PathBuf> = BTreeMap::new();
     for root in roots {
-        let open: BTreeSet<TopicPartition> = root
-            .logs()
-            .iter()
-            .map(|log| log.topic_partition().clone())
-            .chain(root.failed.keys().cloned())
-            .collect();
-        for partition in open {
+        let mut partitions: BTreeSet<TopicPartition> =
+            root.logs().iter().map(|log| log.topic_partition().clone()).collect();
+        partitions.extend(root.failed.keys().cloned());
+        for partition in partitions {
             let second = root.path.join(partition.to_string());
             if let Some(first) = seen.insert(partition.clone(), second.clone()) {
                 return Err(Error::DuplicatePartition { partition, first, second });
@@ -692,24 +628,80 @@ pub fn check_duplicates<'r>(roots: impl IntoIterator<Item = &'r LogManager>) -> 
     Ok(())
 }
 
-/// Prepares a directory for recovery by Kafka's rules, which may truncate a log anywhere.
+/// The outcome of opening all partitions of a directory.
+#[derive(Default)]
+struct OpenedLogs {
+    logs: BTreeMap<TopicPartition, Arc<Log>>,
+    reports: BTreeMap<TopicPartition, LogRecovery>,
+    failed: BTreeMap<TopicPartition, Error>,
+    remote_starts: BTreeMap<TopicPartition, TieredStart>,
+}
+
+/// The result of opening one partition.
+type LogOrError = Result<(Log, LogRecovery), Error>;
+
+impl OpenedLogs {
+    /// Separates the open logs from the failures. `state_of` returns a partition's checkpoint entries.
+    fn new(
+        results: Vec<(TopicPartition, LogOrError)>,
+        state_of: &dyn Fn(&TopicPartition) -> LogState,
+    ) -> Self {
+        let mut opened = Self::default();
+        for (partition, result) in results {
+            let (log, report) = match result {
+                Ok(recovered) => recovered,
+                Err(error) => {
+                    tracing::error!(%partition, %error, "cannot open partition");
+                    opened.failed.insert(partition, error);
+                    continue;
+                }
+            };
+
+            let state = state_of(&partition);
+            let end = log.log_end_offset();
+            if state.recovery_point > end {
+                tracing::warn!(%partition, %end, recovery_point = %state.recovery_point, "flushed records are missing");
+            }
+            if let Some(checkpointed) = state.log_start_offset
+                && checkpointed <= log.first_stored_offset()
+            {
+                let start = TieredStart { checkpointed, local_at_open: log.log_start_offset() };
+                opened.remote_starts.insert(partition.clone(), start);
+            }
+            opened.reports.insert(partition.clone(), report);
+            opened.logs.insert(partition, Arc::new(log));
+        }
+        opened
+    }
+}
+
+/// Durably removes the marker. It syncs even if the marker is absent, because an earlier removal may not be durable.
+fn remove_clean_shutdown_marker(storage: &dyn Storage, root: &Path) -> Result<(), Error> {
+    let marker = root.join(CLEAN_SHUTDOWN);
+    remove_if_there(storage, &marker).map_err(Error::io("remove", &marker))?;
+    storage.sync_directory(root).map_err(Error::sync(root))
+}
+
+/// Applies and removes the journal of a crashed store. Returns no ends that the logs must reach, because recovery by
+/// Kafka's rules may truncate a log anywhere.
 fn take_over(dir: &LogDir) -> Result<AcknowledgedEnds, Error> {
-    JournalRecovery::take_over(dir, false)?;
+    let accepts_loss = false;
+    JournalRecovery::take_over(dir, accepts_loss)?;
     Ok(AcknowledgedEnds::new())
 }
 
-/// The due time and delay of each `-delete` directory in `root`. As in a broker, each delay starts again at an open.
+/// Finds the `-delete` directories in `root`. As in a broker, the delay of each starts again at an open.
 fn find_deleted(
     storage: &dyn Storage,
     root: &Path,
     options: &OpenOptions<'_>,
-) -> Result<BTreeMap<OsString, (i64, i64)>, Error> {
+) -> Result<BTreeMap<OsString, PendingRemoval>, Error> {
     let mut deleted = BTreeMap::new();
     for entry in list_names(storage, root).map_err(Error::io("list", root))? {
         let name = entry.name.to_str().and_then(DirectoryName::parse);
         if let Some(name) = name.filter(|name| name.state == DirectoryState::Delete) {
             let delay_ms = (options.config)(&name.topic_partition).file_delete_delay_ms;
-            deleted.insert(entry.name, (options.now_ms.saturating_add(delay_ms), delay_ms));
+            deleted.insert(entry.name, PendingRemoval::new(options.now_ms, delay_ms));
         }
     }
     Ok(deleted)
@@ -720,9 +712,9 @@ fn without_offsets_after_end(
     mut entries: Entries,
     logs: &BTreeMap<TopicPartition, Arc<Log>>,
 ) -> CheckpointFile {
-    let known = entries.len();
+    let count_before = entries.len();
     entries.retain(|partition, offset| logs.get(partition).is_none_or(|log| *offset <= log.log_end_offset()));
-    let is_outdated = entries.len() < known;
+    let is_outdated = entries.len() < count_before;
     CheckpointFile { entries, is_outdated }
 }
 
@@ -731,24 +723,25 @@ fn without_offsets_after_end(
 fn recover_inactive(
     storage: &Arc<dyn Storage>,
     notices: &mut [Notice],
-    entries: &mut [Entries; 3],
+    offsets: &mut CheckpointedOffsets,
     options: &OpenOptions<'_>,
     opener: Opener,
 ) -> Vec<InactiveLog> {
     let state = LogState { may_reset: options.may_reset, now_ms: options.now_ms, ..LogState::default() };
-    let mut due = Vec::new();
+    let mut to_recover = Vec::new();
     let mut postponed = Vec::new();
     for notice in notices {
-        match InactiveLog::new(&notice.path, entries, options.config, state) {
+        match InactiveLog::new(&notice.path, offsets, options.config, state) {
             Some(log) if log.is_deleted() && matches!(opener, Opener::Store { .. }) => postponed.push(log),
-            Some(log) => due.push((log, notice)),
+            Some(log) => to_recover.push((log, notice)),
             None => {}
         }
     }
-    let results = map_on_threads(&due, options.threads.get(), |(log, _)| log.recover(storage));
-    for ((log, notice), result) in due.into_iter().zip(results) {
+
+    let results = map_on_threads(&to_recover, options.threads.get(), |(log, _)| log.recover(storage));
+    for ((log, notice), result) in to_recover.into_iter().zip(results) {
         if let NoticeKind::InactiveRecovered { end, .. } = result {
-            log.lower_entries(end, entries);
+            log.lower_entries(end, offsets);
         }
         notice.kind = result;
     }

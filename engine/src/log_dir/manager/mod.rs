@@ -1,9 +1,10 @@
 //! Writing to a log directory while holding its lock.
 //!
 //! Start with `log_manager`. It uses `offset_checkpoints` for the checkpoint files, `retention` and `directories` to
-//! delete data, and `inactive` to recover the logs that are not served. `stopped_log` is separate: it appends markers
-//! to one log of a stopped broker.
+//! delete data, `inactive` to recover the logs that are not served, and `close` to shut down. `stopped_log` is
+//! separate: it appends markers to one log of a stopped broker.
 
+mod close;
 mod directories;
 mod inactive;
 mod log_manager;

@@ -1,4 +1,7 @@
-//! The four checkpoint files of a log directory: recovery points, log start offsets, high watermarks and cleaner offsets.
+//! The four checkpoint files of a log directory: recovery points, log start offsets, high watermarks and cleaner
+//! offsets.
+//!
+//! The first three are written together at each checkpoint. The cleaner offsets are written whenever one changes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -21,6 +24,42 @@ use crate::types::{Offset, TopicPartition};
 
 pub(super) type Entries = BTreeMap<TopicPartition, Offset>;
 
+/// The entries of the three files that are written together.
+#[derive(Clone, Debug)]
+pub(super) struct CheckpointedOffsets {
+    pub(super) recovery_points: Entries,
+    pub(super) log_starts: Entries,
+    pub(super) high_watermarks: Entries,
+}
+
+impl CheckpointedOffsets {
+    /// Returns 0 for a missing or negative entry, so that the whole log is recovered.
+    pub(super) fn recovery_point(&self, partition: &TopicPartition) -> Offset {
+        self.recovery_points.get(partition).copied().unwrap_or(Offset(0)).max(Offset(0))
+    }
+
+    pub(super) fn log_start(&self, partition: &TopicPartition) -> Option<Offset> {
+        self.log_starts.get(partition).copied().filter(|offset| offset.0 >= 0)
+    }
+
+    pub(super) fn high_watermark(&self, partition: &TopicPartition) -> Option<Offset> {
+        self.high_watermarks.get(partition).copied().filter(|offset| offset.0 >= 0)
+    }
+
+    pub(super) fn files_mut(&mut self) -> [&mut Entries; 3] {
+        [&mut self.recovery_points, &mut self.log_starts, &mut self.high_watermarks]
+    }
+
+    /// Removes a partition's entries, and returns whether it had any.
+    pub(super) fn remove(&mut self, partition: &TopicPartition) -> bool {
+        let mut had_entries = false;
+        for entries in self.files_mut() {
+            had_entries |= entries.remove(partition).is_some();
+        }
+        had_entries
+    }
+}
+
 /// The checkpoints as last written. Every log holds a reference, which keeps the directory locked.
 #[derive(Debug)]
 pub(crate) struct OffsetCheckpoints {
@@ -31,7 +70,7 @@ pub(crate) struct OffsetCheckpoints {
     /// The first dirty offset of each partition, open or not.
     pub(super) cleaner_offsets: Mutex<CheckpointFile>,
     /// Whether a write has failed since the last [`write_offsets`](Self::write_offsets). A file may then have the right
-    /// content without being durable, so the next call rewrites all three files.
+    /// content without being durable, so the next call also rewrites the files that seem unchanged.
     has_failed_write: AtomicBool,
     _lock: FileLock,
 }
@@ -61,30 +100,32 @@ impl OffsetCheckpoints {
         }
     }
 
-    /// Replaces the files of recovery points, log start offsets and high watermarks, except those that are unchanged. They
-    /// share one sync of the directory. `recovery_file` is the content of the caller's lock on `recovery_points`.
+    /// Replaces the files of recovery points, log start offsets and high watermarks, except those that are unchanged.
+    /// They share one sync of the directory. The caller must lock `self.recovery_points`, and pass it as
+    /// `recovery_file`.
     pub(super) fn write_offsets(
         &self,
         recovery_file: &mut CheckpointFile,
-        [recovery_points, log_starts, high_watermarks]: [Entries; 3],
+        offsets: CheckpointedOffsets,
         threads: usize,
     ) -> Result<(), Error> {
         let rewrites_all = self.has_failed_write.swap(false, Ordering::AcqRel);
         let mut changed = Vec::new();
         for (name, entries) in [
-            (RECOVERY_POINTS, &recovery_points),
-            (LOG_STARTS, &log_starts),
-            (HIGH_WATERMARKS, &high_watermarks),
+            (RECOVERY_POINTS, &offsets.recovery_points),
+            (LOG_STARTS, &offsets.log_starts),
+            (HIGH_WATERMARKS, &offsets.high_watermarks),
         ] {
             let path = self.path.join(name);
             let bytes = encode(entries).into_bytes();
-            if rewrites_all
-                || !read_small(&*self.storage, &path, bytes.len()).is_ok_and(|stored| stored == bytes)
-            {
+            let can_skip = !rewrites_all
+                && read_small(&*self.storage, &path, bytes.len()).is_ok_and(|stored| stored == bytes);
+            if !can_skip {
                 changed.push((path, bytes));
             }
         }
-        *recovery_file = CheckpointFile { entries: recovery_points, is_outdated: true };
+
+        *recovery_file = CheckpointFile { entries: offsets.recovery_points, is_outdated: true };
         if !changed.is_empty() {
             self.replace_all(&changed, threads)
                 .inspect_err(|_| self.has_failed_write.store(true, Ordering::Release))?;
@@ -166,7 +207,13 @@ impl LogOwner for OffsetCheckpoints {
 
 /// Lowers a partition's entry to at most `offset`, and returns whether it changed.
 pub(super) fn lower(entries: &mut Entries, partition: &TopicPartition, offset: Offset) -> bool {
-    entries.get_mut(partition).filter(|entry| **entry > offset).map(|entry| *entry = offset).is_some()
+    match entries.get_mut(partition) {
+        Some(entry) if *entry > offset => {
+            *entry = offset;
+            true
+        }
+        _ => false,
+    }
 }
 
 pub(super) fn read_checkpoint(storage: &dyn Storage, path: &Path) -> Result<Entries, Error> {

@@ -1,11 +1,13 @@
 //! Retention and partition deletion.
+//!
+//! As in Kafka, a deleted partition's directory is first renamed to end in `-delete`, and is removed after a delay.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 
 use super::directories::{is_immovable, remove_in_place, remove_tree};
-use super::log_manager::LogManager;
+use super::log_manager::{LogManager, PendingRemoval};
 use crate::error::Error;
 use crate::io::EntryKind;
 use crate::io::storage::list_names;
@@ -30,7 +32,8 @@ impl LogManager {
             let partition = log.topic_partition();
             // Ignores a partition that was deleted concurrently.
             let is_there = self.log(partition).is_some_and(|current| Arc::ptr_eq(&current, log));
-            if is_there && !matches!(&result, Ok(deleted) if deleted.count() == 0) {
+            let is_unchanged = matches!(&result, Ok(deleted) if deleted.count() == 0);
+            if is_there && !is_unchanged {
                 results.insert(partition.clone(), result);
             }
         }
@@ -41,21 +44,23 @@ impl LogManager {
     /// the directory to `-delete`. [`remove_deleted`](Self::remove_deleted) removes it later. Bytes that readers hold
     /// stay valid.
     ///
-    /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error may
-    /// then leave a part of the partition; call this again.
+    /// A directory that cannot be renamed, as in a lower layer of overlayfs, is removed at once. A crash or an error
+    /// may then leave a part of the partition; call this again.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub fn delete(&self, partition: &TopicPartition, now_ms: i64) -> Result<bool, Error> {
-        if !self.delete_log(partition, false, now_ms)? {
+        let frees_now = false;
+        let existed = self.delete_log(partition, frees_now, now_ms)?;
+        if !existed {
             return Ok(false);
         }
-        self.points.forget_cleaner_offsets(std::slice::from_ref(partition))?;
+        self.checkpoints.forget_cleaner_offsets(std::slice::from_ref(partition))?;
         self.checkpoint().map(|()| true)
     }
 
-    /// Deletes partitions in the given order, and with `frees_now` removes their files at once. Their checkpoint entries
-    /// stay until the next checkpoint, so the cost does not depend on the number of other partitions.
+    /// Deletes partitions in the given order, and with `frees_now` removes their files at once. Their checkpoint
+    /// entries stay until the next checkpoint, so the cost does not depend on the number of other partitions.
     pub(crate) fn delete_all(
         &self,
         partitions: &[TopicPartition],
@@ -65,7 +70,7 @@ impl LogManager {
         for partition in partitions {
             self.delete_log(partition, frees_now, now_ms)?;
         }
-        self.points.forget_cleaner_offsets(partitions)
+        self.checkpoints.forget_cleaner_offsets(partitions)
     }
 
     /// Deletes one partition by durably renaming its directory, and returns whether it existed.
@@ -88,7 +93,7 @@ impl LogManager {
         let mut deleted = self.deleted.lock();
         // The lock on `logs` keeps the name from being reused. If the rename fails, the log stays open.
         match log.rename_directory_unguarded(&renamed) {
-            Ok(()) => _ = deleted.insert(name.clone(), (now_ms.saturating_add(delay_ms), delay_ms)),
+            Ok(()) => _ = deleted.insert(name.clone(), PendingRemoval::new(now_ms, delay_ms)),
             Err(error) if is_immovable(&error) => {
                 log.close_for_deletion()?;
                 remove_in_place(&*self.storage, &log.directory())?;
@@ -104,16 +109,19 @@ impl LogManager {
 
         // No file may be removed while a power loss can still bring the old name back.
         self.storage.sync_directory(&self.path).map_err(Error::sync(&self.path))?;
-        // A directory that is still in use is left to `remove_deleted`.
-        if frees_now && deleted.contains_key(&name) && remove_tree(&*self.storage, &renamed)? {
-            deleted.remove(&name);
+        if frees_now && deleted.contains_key(&name) {
+            // A directory that is still in use is left to `remove_deleted`.
+            let is_removed = remove_tree(&*self.storage, &renamed)?;
+            if is_removed {
+                deleted.remove(&name);
+            }
         }
         Ok(true)
     }
 
     /// The Unix time in ms at which the next deleted partition may be removed.
     pub(crate) fn next_removal_ms(&self) -> Option<i64> {
-        self.deleted.lock().values().map(|(due_ms, _)| *due_ms).min()
+        self.deleted.lock().values().map(|pending| pending.due_ms).min()
     }
 
     /// Removes partitions that were deleted, or found deleted at open, at least `file.delete.delay.ms` ago, and returns
@@ -134,23 +142,29 @@ impl LogManager {
         let mut deleted = self.deleted.lock();
         for entry in list_names(&*self.storage, &self.path).map_err(Error::io("list", &self.path))? {
             let name = entry.name.to_str().and_then(DirectoryName::parse);
-            // A symlink's target is not ours to delete.
-            if entry.kind == EntryKind::Directory
-                && name.is_some_and(|name| name.state == DirectoryState::Delete)
-                && deleted.get_mut(&entry.name).is_none_or(|(due_ms, delay_ms)| {
-                    // Setting the clock back does not extend the delay.
-                    *due_ms = now_ms.saturating_add(*delay_ms).min(*due_ms);
-                    *due_ms <= now_ms
-                })
-            {
-                match remove_tree(&*self.storage, &self.path.join(&entry.name)) {
-                    Ok(false) => {}
-                    Ok(true) => {
-                        removed += 1;
-                        deleted.remove(&entry.name);
-                    }
-                    Err(error) => result = result.and(Err(error)),
+            let is_deleted = name.is_some_and(|name| name.state == DirectoryState::Delete);
+            // A symlink is skipped, because its target may not belong to this log directory.
+            if !is_deleted || entry.kind != EntryKind::Directory {
+                continue;
+            }
+
+            // A directory without a recorded delay is removed at once.
+            if let Some(pending) = deleted.get_mut(&entry.name) {
+                // Setting the clock back does not extend the delay.
+                pending.due_ms = now_ms.saturating_add(pending.delay_ms).min(pending.due_ms);
+                if pending.due_ms > now_ms {
+                    continue;
                 }
+            }
+
+            match remove_tree(&*self.storage, &self.path.join(&entry.name)) {
+                Ok(true) => {
+                    removed += 1;
+                    deleted.remove(&entry.name);
+                }
+                // The directory is still in use.
+                Ok(false) => {}
+                Err(error) => result = result.and(Err(error)),
             }
         }
         drop(deleted);

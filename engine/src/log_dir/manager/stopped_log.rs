@@ -63,21 +63,22 @@ impl LogDir {
         let lock = lock_root(&*storage, self.root())?;
 
         // A broker may have run since `self` was listed, so the directory is listed again under the lock.
-        let now = Self::open_root_for_writing(Arc::clone(&storage), self.root())?;
+        let current = Self::open_root_for_writing(Arc::clone(&storage), self.root())?;
         let needs_recovery = |path: &Path, reason: &str| Error::NeedsRecovery {
             path: path.to_path_buf(),
             reason: reason.to_owned(),
         };
-        if !now.is_clean_shutdown() {
+        if !current.is_clean_shutdown() {
             let reason = format!("it was not cleanly shut down, and so has no {CLEAN_SHUTDOWN}");
             return Err(needs_recovery(self.root(), &reason));
         }
-        if !JournalRecovery::plan(&now, true)?.is_applied() {
+        let resumes = true;
+        if !JournalRecovery::plan(&current, resumes)?.is_applied() {
             return Err(needs_recovery(self.root(), "its logs lack records that are in a store's journal"));
         }
 
         let changes = Overlay::new(Arc::clone(&storage));
-        let LogCopy { log, recovery, .. } = now.open_log_over(&changes, partition)?;
+        let LogCopy { log, recovery, .. } = current.open_log_over(&changes, partition)?;
         if recovery.sync_had_failed {
             return Err(needs_recovery(&partition.path, "a sync had failed before the log was closed"));
         }
@@ -112,6 +113,7 @@ impl StoppedLog {
         };
         let results = log.append_markers(markers, leader_epoch, now_ms)?.results;
         log.update_high_watermark(log.log_end_offset())?;
+
         let mut added = AddedMarkers { results, leader_epoch, offsets: log.offsets(), segment: None };
         if log.log_end_offset() == base_offset {
             return Ok(added);
@@ -120,9 +122,10 @@ impl StoppedLog {
             let reason = format!("{} markers do not fit in one segment", markers.len());
             return Err(Error::Config { reason }.into());
         }
+
         log.close()?;
         let segment = NewSegment { storage: &*storage, directory: log.directory(), base_offset };
-        segment.take_over(&changes)?;
+        segment.install(&changes)?;
         added.segment = Some(segment.path(SegmentFileKind::Log, SegmentFileState::Live));
         Ok(added)
     }
@@ -131,7 +134,10 @@ impl StoppedLog {
 /// The leader epoch of the last batch, or 0. Used if `leader-epoch-checkpoint` is missing.
 fn last_batch_epoch(log: &Log) -> Result<i32, Error> {
     let last = Offset(log.log_end_offset().0 - 1).max(log.log_start_offset());
-    let read = log.read(last, 1, ReadUpTo::LogEnd, true)?;
+    // With a limit of one byte, the read returns exactly one batch.
+    let bytes_max = 1;
+    let at_least_one_batch = true;
+    let read = log.read(last, bytes_max, ReadUpTo::LogEnd, at_least_one_batch)?;
     let epoch = BatchFrame::parse(&read.bytes).map_or(0, |(frame, _)| frame.partition_leader_epoch());
     Ok(epoch.max(0))
 }
@@ -159,14 +165,14 @@ impl NewSegment<'_> {
     }
 
     /// Copies the segment's files from the overlay to storage.
-    fn take_over(&self, changes: &Overlay) -> Result<(), Error> {
+    fn install(&self, changes: &Overlay) -> Result<(), Error> {
         let is_new = match self.storage.open(&self.path(SegmentFileKind::Log, SegmentFileState::Live)) {
             Ok(_) => false,
             Err(e) if e.kind() == ErrorKind::NotFound => true,
             Err(e) => return Err(Error::io("look for a segment in", &self.directory)(e)),
         };
         let written = self.write(changes);
-        let result = written.and_then(|kinds| self.name(&kinds));
+        let result = written.and_then(|kinds| self.rename_to_live(&kinds));
         if result.is_err() {
             self.undo(is_new);
         }
@@ -196,12 +202,14 @@ impl NewSegment<'_> {
     }
 
     /// Renames the files to their final names.
-    fn name(&self, kinds: &[SegmentFileKind]) -> Result<(), Error> {
+    fn rename_to_live(&self, kinds: &[SegmentFileKind]) -> Result<(), Error> {
         let index = self.path(SegmentFileKind::OffsetIndex, SegmentFileState::Live);
-        if remove_if_there(self.storage, &index).map_err(Error::io("remove", &index))? {
+        let had_index = remove_if_there(self.storage, &index).map_err(Error::io("remove", &index))?;
+        if had_index {
             self.sync_names()?;
         }
         for kind in kinds {
+            // The other names must be durable before `.index` appears, because startup then trusts the segment.
             if *kind == SegmentFileKind::OffsetIndex {
                 self.sync_names()?;
             }
@@ -216,8 +224,8 @@ impl NewSegment<'_> {
         self.storage.sync_directory(&self.directory).map_err(Error::sync(&self.directory))
     }
 
-    /// Rolls back after a failure. `is_new` is false if the segment was to replace an empty one. Its files that are
-    /// already renamed then stay: they have no `.index`, so startup repairs the segment.
+    /// Rolls back after a failure. `is_new` is false if the segment was to replace an empty one. In that case, the
+    /// files that already have their final names are kept. Startup repairs the segment if it has no `.index`.
     fn undo(&self, is_new: bool) {
         let states: &[_] = match is_new {
             true => &[SegmentFileState::Live, SegmentFileState::Cleaned],
