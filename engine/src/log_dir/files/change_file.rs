@@ -1,9 +1,9 @@
 //! `redrive-topic-change`, in the log directory: the topic changes that have begun. The file exists only during a
 //! change, or after a change was interrupted. Brokers ignore it. It is replaced atomically.
 //!
-//! A change touches many files, but one file decides it: the change has happened if and only if `redrive-store.conf`
-//! shows it. `redrive-topic-change` is durable before any other file is touched, and tells recovery what to undo or to
-//! complete.
+//! A change touches many files, but its commit point is one write: the change has happened if and only if the store's
+//! settings file, `redrive-store.conf`, shows it. `redrive-topic-change` is durable before any other file is touched,
+//! and tells recovery what to undo or to complete.
 //!
 //! ```text
 //! version=1

@@ -33,26 +33,31 @@ impl DirectoryName {
     /// Rejects names that Kafka accepts but never writes: the number must match `0|[1-9][0-9]*`, and the topic must be
     /// legal.
     pub fn parse(name: &str) -> Option<Self> {
-        // A name is `topic-number`, or `topic-number.unique-suffix` with one of these suffixes. `base` is its
-        // `topic-number` part.
-        let (state, base) = [
-            ("-delete", DirectoryState::Delete),
-            ("-future", DirectoryState::Future),
-            ("-stray", DirectoryState::Stray),
-        ]
-        .into_iter()
-        .find_map(|(suffix, state)| Some((state, name.strip_suffix(suffix)?)))
-        .map_or(Some((DirectoryState::Live, name)), |(state, rest)| {
-            let (base, unique) = rest.rsplit_once('.')?;
-            (!unique.is_empty()).then_some((state, base))
-        })?;
+        let (base, state) = split_suffix(name)?;
         let (topic, digits) = base.rsplit_once('-')?;
-        let canonical = digits == "0" || !digits.starts_with('0');
-        if !canonical || !digits.bytes().all(|byte| byte.is_ascii_digit()) || !is_topic(topic) {
+        let has_leading_zero = digits != "0" && digits.starts_with('0');
+        if has_leading_zero || !digits.bytes().all(|byte| byte.is_ascii_digit()) || !is_topic(topic) {
             return None;
         }
         Some(Self { topic_partition: TopicPartition::new(topic, digits.parse().ok()?), state })
     }
+}
+
+/// Returns the `topic-number` part of a name, and the state that its suffix shows. A name is either just that part, or
+/// has a unique id and a suffix, as in `orders-0.1f2e-delete`. Returns `None` for a suffix without an id.
+fn split_suffix(name: &str) -> Option<(&str, DirectoryState)> {
+    let suffixes = [
+        ("-delete", DirectoryState::Delete),
+        ("-future", DirectoryState::Future),
+        ("-stray", DirectoryState::Stray),
+    ];
+    for (suffix, state) in suffixes {
+        if let Some(rest) = name.strip_suffix(suffix) {
+            let (base, unique_id) = rest.rsplit_once('.')?;
+            return (!unique_id.is_empty()).then_some((base, state));
+        }
+    }
+    Some((name, DirectoryState::Live))
 }
 
 /// Maximum length of a directory name.

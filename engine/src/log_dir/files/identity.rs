@@ -46,7 +46,10 @@ impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
         // 21 characters of six bits, then one with two bits and four zeros.
-        let digits = (0..22).map(|i| if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 } & 63);
+        let digits = (0..22).map(|i| {
+            let shifted = if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 };
+            shifted & 0b11_1111
+        });
         f.pad(&digits.map(|digit| char::from(BASE64_URL[digit as usize])).collect::<String>())
     }
 }
@@ -135,8 +138,8 @@ impl CleanShutdown {
     }
 }
 
-/// The text of the member `name` of the JSON object that is all of `text`. Values are skipped by their brackets
-/// and quotes without validation. `None` where there is no such member or the object does not end.
+/// Returns the text of the member `name` of a JSON object, which must be all of `text`. Values are not validated, but
+/// only skipped by their brackets and quotes. Returns `None` if there is no such member or the object does not end.
 pub(crate) fn json_member<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let mut rest = text.trim().strip_prefix('{')?.trim_start();
     let mut found = None;
@@ -151,7 +154,8 @@ pub(crate) fn json_member<'a>(text: &'a str, name: &str) -> Option<&'a str> {
         }
         rest = match after.strip_prefix(',') {
             Some(next) => next.trim_start(),
-            None => return (after == "}").then_some(found)?,
+            None if after == "}" => return found,
+            None => return None,
         };
     }
 }
@@ -257,6 +261,8 @@ pub fn java_properties(file: &[u8]) -> HashMap<String, String> {
             logical.pop();
             logical.push_str(lines.next().unwrap_or_default().trim_start_matches(BLANKS));
         }
+
+        // The key ends at the first unescaped separator or blank.
         let mut escaped = false;
         let key_bytes = logical.find(|c| {
             let ends = !escaped && (c == '=' || c == ':' || BLANKS.contains(&c));

@@ -35,7 +35,8 @@ pub(crate) const ROOT_FILES: [&str; 7] =
 /// A checkpoint line takes about 30 bytes, so this allows ten million partitions.
 pub const CHECKPOINT_BYTES_MAX: usize = 256 << 20;
 
-/// Refuses a directory whose subdirectories are only named like partitions, such as the parent of `broker-1`.
+/// Refuses a directory that is above a log directory. Its subdirectories may be named like partitions without being
+/// any, as `broker-1` is.
 pub(crate) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry]) -> Result<(), Error> {
     if entries.iter().any(|entry| entry.name == META_PROPERTIES) {
         return Ok(());
@@ -50,15 +51,17 @@ pub(crate) fn check_level(storage: &dyn Storage, path: &Path, entries: &[Entry])
         // Any `.log` file counts as a partition's here, because a misnamed segment is reported when it is read.
         let is_foreign =
             |name: &OsStr| !is_partition_file(name) && Path::new(name).extension() != Some("log".as_ref());
-        if is_log_directory(&inner)
-            || entry.kind == EntryKind::Directory && inner.iter().any(|entry| is_foreign(&entry.name))
-        {
+        let has_foreign_files =
+            entry.kind == EntryKind::Directory && inner.iter().any(|file| is_foreign(&file.name));
+        if is_log_directory(&inner) || has_foreign_files {
+            // A later entry may still be a real partition.
             result = Err(too_high(path));
         }
     }
     result
 }
 
+/// The error for a path that is above a log directory.
 pub(crate) fn too_high(path: &Path) -> Error {
     Error::NotALogDirectory {
         path: path.to_path_buf(),
@@ -77,10 +80,12 @@ pub(crate) fn is_log_directory(entries: &[Entry]) -> bool {
     has_root_files(entries) || entries.iter().any(is_named_like_partition)
 }
 
+/// Whether there is a file that only a log directory has.
 pub(crate) fn has_root_files(entries: &[Entry]) -> bool {
     entries.iter().any(|entry| ROOT_FILES.iter().any(|name| entry.name == *name))
 }
 
+/// Whether there is a file that only a partition has.
 pub(crate) fn has_log_files(entries: &[Entry]) -> bool {
     let mut names = entries.iter().filter_map(|entry| entry.name.to_str());
     names.any(|name| {

@@ -25,7 +25,8 @@ impl OffsetCheckpoint {
         let mut entries: Vec<(TopicPartition, Offset)> = Vec::new();
         let mut repeated = Vec::new();
         let mut index_of: HashMap<TopicPartition, usize> = HashMap::new();
-        read_entries(file, |_, line| {
+        // The closure returns `None` for a malformed line.
+        read_entries(file, |_line_number, line| {
             let [topic, partition, offset] = fields(line)?;
             let partition = TopicPartition::new(topic, partition.parse().ok()?);
             let offset = Offset(offset.parse().ok()?);

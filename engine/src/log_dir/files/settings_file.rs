@@ -19,7 +19,8 @@ use crate::types::TopicPartition;
 pub(crate) const SETTINGS_HEADER: &str = "version=1";
 
 pub(crate) fn path(root: &Path) -> PathBuf {
-    root.join(StoreFile::Settings.facts().name)
+    let file_name = StoreFile::Settings.facts().name;
+    root.join(file_name)
 }
 
 /// Returns the text of the file. A missing file counts as one without settings.
