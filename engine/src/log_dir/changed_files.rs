@@ -79,6 +79,7 @@ impl ChangeTracker {
     fn fingerprint(&self, path: &Path) -> Fingerprint {
         match read_small(&*self.storage, path, COMPARED_BYTES_MAX) {
             Ok(bytes) => Fingerprint::File { len: bytes.len(), crc: crc32c(&bytes) },
+            // A path that cannot be read but can be listed is a directory.
             Err(_) if list_names(&*self.storage, path).is_ok() => Fingerprint::Directory,
             Err(error) if error.kind() == ErrorKind::NotFound => Fingerprint::Absent,
             Err(_) => Fingerprint::Unknown,
@@ -106,7 +107,7 @@ impl ChangeTracker {
 
 impl Storage for ChangeTracker {
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        // Recovery opens every segment for writing, and writes to few.
+        // Recovery opens every segment for writing, but writes to few. So the path is noted only at the first write.
         let file = self.storage.open_writable(path)?;
         Ok(Arc::new(TrackedFile { file, path: path.to_owned(), tracker: self.clone() }))
     }

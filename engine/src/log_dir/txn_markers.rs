@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::batch::TransactionMarker;
 use crate::durability::{Durability, JoinedTicket, Ticket};
 use crate::error::kafka;
-use crate::log::{AppendError, Log, MarkerRequest};
+use crate::log::{AppendError, Log, MarkerRequest, MarkersAppended};
 use crate::producer_state::ProducerRejection;
 use crate::types::{Offset, TopicPartition};
 
@@ -121,7 +121,7 @@ pub fn end_transactions(
             let EndedTransaction { marker, transaction_version, .. } = transactions[index.transaction];
             MarkerRequest { marker, transaction_version }
         };
-        let markers: Vec<_> = indexes.iter().map(request).collect();
+        let requests: Vec<_> = indexes.iter().map(request).collect();
         let led = match lead(partition) {
             Ok(led) => led,
             Err(error) => {
@@ -129,17 +129,20 @@ pub fn end_transactions(
                 continue;
             }
         };
-        match led.log.write_markers(&markers, led.leader_epoch, now_ms) {
-            Ok(written) => appended.push((partition, indexes, led.log, written)),
+        match led.log.write_markers(&requests, led.leader_epoch, now_ms) {
+            Ok(markers) => appended.push(PartitionAppend { partition, indexes, log: led.log, markers }),
             Err(error) => results.refuse(&indexes, error.into()),
         }
     }
 
     // The writes of all logs start now, so that the syncs below overlap.
-    let logs = appended.iter().map(|(.., log, _)| log);
-    logs.filter(|log| log.durability() == Durability::EachAppend).for_each(|log| log.start_writeback());
+    for PartitionAppend { log, .. } in &appended {
+        if log.durability() == Durability::EachAppend {
+            log.start_writeback();
+        }
+    }
 
-    for (partition, indexes, log, markers) in appended {
+    for PartitionAppend { partition, indexes, log, markers } in appended {
         let synced = markers.ticket.as_ref().map_or(Ok(()), |ticket| log.sync_each_append(ticket));
         if let Err(error) = synced {
             results.refuse(&indexes, error.into());
@@ -157,14 +160,25 @@ pub fn end_transactions(
     results.finish()
 }
 
-/// A partition of a transaction.
+/// The markers that were appended to one partition, and are not synced yet.
+struct PartitionAppend<'a> {
+    partition: &'a TopicPartition,
+    /// Where the result of each marker belongs.
+    indexes: Vec<ResultIndex>,
+    log: Arc<Log>,
+    markers: MarkersAppended,
+}
+
+/// The place of one marker in the request and in the results.
 #[derive(Clone, Copy, Debug)]
 struct ResultIndex {
+    /// The index of the transaction in the request.
     transaction: usize,
+    /// The index of the partition in that transaction's list.
     number: usize,
 }
 
-/// Results as they come, partition by partition.
+/// The results and tickets of each transaction. They are filled in partition by partition.
 struct Results {
     partitions: Vec<Vec<Result<Offset, MarkerError>>>,
     tickets: Vec<Vec<Ticket>>,
