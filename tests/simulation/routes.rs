@@ -10,8 +10,7 @@ use std::sync::Arc;
 
 use redrive::StoreError;
 use redrive::internals::{
-    ChangeTracker, FileChange, RecoverOptions, SalvageReport, StoreFile, can_salvage, recover_store,
-    refuse_damaged,
+    ChangeTracker, FileChange, RecoverOptions, SalvageReport, can_salvage, recover_store, refuse_damaged,
 };
 use redrive::io::{Overlay, Storage};
 use redrive::log::LogConfig;
@@ -59,27 +58,18 @@ fn check_recover(world: &World, found: &LogDir, has_damaged_batches: bool) -> Ch
     }
 }
 
-/// A salvaged store opens, and a second salvage finds nothing. It only renews the journal, as every open does.
+/// A salvaged store opens, and a second salvage finds nothing and changes nothing.
 fn check_salvage(world: &World, directory: &Path) -> Checked {
-    let first = match run_after_dry_run(world, directory, true)? {
-        Ok(report) => report,
-        Err(error) => {
-            // A flipped bit can raise a file's version.
-            let is_newer = error.to_string().contains("needs a newer release");
-            return Invariant::Routes.require(is_newer, || format!("the salvage has failed: {error}"));
-        }
-    };
+    if let Err(error) = run_after_dry_run(world, directory, true)? {
+        // A flipped bit can raise a file's version.
+        let is_newer = error.to_string().contains("needs a newer release");
+        return Invariant::Routes.require(is_newer, || format!("the salvage has failed: {error}"));
+    }
     world.count_event("salvaged directories", 1);
 
     let (second, changes) = run(world, world.disk.mount(), directory, true);
-    let may_change = |path: &PathBuf| match path.file_name().and_then(|name| StoreFile::of(name.to_str()?)) {
-        Some(StoreFile::Journal) => true,
-        // After a loss, the first salvage may have appended to a log whose derived files it had already rebuilt.
-        Some(StoreFile::OffsetIndex | StoreFile::TimeIndex | StoreFile::ProducerSnapshot) => first.has_loss(),
-        _ => false,
-    };
-    let is_unchanged = second.as_ref().is_ok_and(|report| *report == SalvageReport::default());
-    Invariant::Routes.require(is_unchanged && changes.keys().all(may_change), || {
+    let finds_nothing = second.as_ref().is_ok_and(|report| *report == SalvageReport::default());
+    Invariant::Routes.require(finds_nothing && changes.is_empty(), || {
         format!("a second salvage returns {second:?}, and changes {changes:?}")
     })?;
 

@@ -56,6 +56,12 @@ pub(crate) struct StrayLosses {
     pub(crate) outdated: BTreeMap<TopicPartition, i64>,
 }
 
+impl StrayLosses {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.aborted.is_empty() && self.outdated.is_empty()
+    }
+}
+
 /// Fails if a data log has a stray producer. If none has, returns a producer id above those of all transactional ids.
 /// Logs that cannot be read are left for recovery to report.
 pub(crate) fn check(dir: &LogDir, partitions: &[PartitionDir]) -> Result<ProducerId, Error> {

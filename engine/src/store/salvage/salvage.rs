@@ -28,18 +28,19 @@ use super::transactions::end_doubtful;
 use crate::checkpoint::StoreFile;
 use crate::error::Error;
 use crate::inspect::Origin;
-use crate::io::Storage;
 use crate::io::storage::file_exists;
+use crate::io::{Overlay, Storage};
 use crate::journal::{Contents, Expected, JournalFiles, StoredJournal};
 use crate::log::LogRecovery;
+use crate::log_dir::changed_files::ChangeTracker;
 use crate::log_dir::files::change_file;
 use crate::log_dir::files::layout::META_PROPERTIES;
 use crate::log_dir::{JournalRecovery, LogDir, PartitionDir, create_directory, lock_root, refuse_symlink};
 use crate::store::config::file::ConfigFile;
 use crate::store::error::Result;
 use crate::store::recovery::{
-    Interrupted, RecoverOptions, RepairReasons, StoreRecovery, missing_partitions, recover_and_close,
-    refuse_strays,
+    Interrupted, RecoverOptions, RepairReasons, StoreRecovery, check_store_recovery, missing_partitions,
+    recover_and_close, refuse_strays,
 };
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
@@ -141,15 +142,63 @@ pub fn recover_store(
         return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
     }
 
+    if let Some(recovery) = needless_salvage(storage, root, options) {
+        // An earlier salvage may have failed at its last step, which is this sync.
+        sync_directory(&**storage, root)?;
+        return Ok((recovery, SalvageReport::default()));
+    }
+    run_salvage(storage, root, options)
+}
+
+/// Tries the salvage of a healthy, closed store in memory. Returns its result if the salvage would only write the same
+/// journal under a new number, and can therefore be left out. An error is left for the real salvage to meet.
+fn needless_salvage(
+    storage: &Arc<dyn Storage>,
+    root: &Path,
+    options: &RecoverOptions<'_>,
+) -> Option<StoreRecovery> {
+    let dir = LogDir::open_root_for_store(Arc::clone(storage), root).ok()?;
+    if !dir.is_clean_shutdown() {
+        return None;
+    }
+    // A new journal is a real repair if an open refuses the old one. These checks also keep damaged segments, whose
+    // replacements would be large, out of memory.
+    refuse_damaged(&dir).ok()?;
+    check_store_recovery(&dir).ok()?;
+
+    let tracker = ChangeTracker::new(Arc::new(Overlay::new(Arc::clone(storage))));
+    let in_memory: Arc<dyn Storage> = Arc::new(tracker.clone());
+    let (recovery, report) = run_salvage(&in_memory, root, options).ok()?;
+
+    let is_journal = |path: &PathBuf| {
+        let name = path.file_name().and_then(|name| name.to_str());
+        name.and_then(StoreFile::of) == Some(StoreFile::Journal)
+    };
+    let is_needless = report == SalvageReport::default() && tracker.changes().keys().all(is_journal);
+    is_needless.then_some(recovery)
+}
+
+/// Steps 1 to 5.
+fn run_salvage(
+    storage: &Arc<dyn Storage>,
+    root: &Path,
+    options: &RecoverOptions<'_>,
+) -> Result<(StoreRecovery, SalvageReport)> {
     let (mut report, repairs) = replace_damaged(storage, root)?;
     let mut recovery = recover_and_close(storage, root, options)?;
+    let losses = std::mem::take(&mut recovery.stray_losses);
+    // The recovery has appended to logs whose derived files it had already rebuilt. Repeat steps 3 and 4, so that those
+    // files are what another salvage would make of the final logs.
+    if !losses.is_empty() {
+        replace_damaged(storage, root)?;
+        recover_and_close(storage, root, options)?;
+    }
     let salvaging = salvaging_path(root);
     storage.remove_file(&salvaging).map_err(Error::io("remove", &salvaging))?;
     sync_directory(&**storage, root)?;
 
     // Even without a damaged batch, a data log can be ahead of `__transaction_state`. The recovery has then aborted
     // transactions and deleted their ids, which the report must show as losses too.
-    let losses = std::mem::take(&mut recovery.stray_losses);
     for (partition, offsets) in losses.aborted {
         report.logs.entry(partition).or_default().aborted_offsets.push(offsets);
     }
