@@ -22,6 +22,7 @@ pub use crate::log::validate::follower::{FollowerAppend, FollowerScan, StoredBat
 pub use crate::log::validate::leader::{LeaderAppend, LogValidator, ValidatedBatch};
 pub use crate::log_dir::changed_files::{ChangeTracker, FileChange};
 pub use crate::log_dir::files::identity::java_properties;
+pub use crate::log_dir::journal_recovery::mark_compacted_copy;
 pub use crate::machine::mapping::evict_file;
 pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{

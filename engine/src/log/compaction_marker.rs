@@ -28,6 +28,20 @@ pub(crate) fn marker_path(directory: &Path, offset: Offset) -> PathBuf {
     directory.join(format!("{PREFIX}{offset}"))
 }
 
+/// Creates the marker for `end` in a partition directory, or renames a marker with a lower offset.
+pub(crate) fn raise_marker(storage: &dyn Storage, directory: &Path, end: Offset) -> Result<(), Error> {
+    let entries = storage.list(directory).map_err(Error::io("list", directory))?;
+    let path = marker_path(directory, end);
+    match compacting_below(&entries) {
+        None => storage.create_file(&path).map(drop).map_err(Error::io("create", path)),
+        Some(earlier) if earlier < end => {
+            let earlier_path = marker_path(directory, earlier);
+            storage.rename(&earlier_path, &path).map_err(Error::io("rename", earlier_path))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
 impl Log {
     /// Creates or raises the marker before a pass that ends at `end`. The pass syncs the directory before it replaces
     /// a segment, which makes the marker durable in time.
@@ -35,18 +49,7 @@ impl Log {
         self.check_process()?;
         // This guard keeps the directory from being renamed.
         let _running = self.compaction.enter()?;
-        let storage = &*self.core.storage;
-        let directory = self.directory();
-        let entries = storage.list(&directory).map_err(Error::io("list", &directory))?;
-        let path = marker_path(&directory, end);
-        match compacting_below(&entries) {
-            None => storage.create_file(&path).map(drop).map_err(Error::io("create", path)),
-            Some(earlier) if earlier < end => {
-                let earlier_path = marker_path(&directory, earlier);
-                storage.rename(&earlier_path, &path).map_err(Error::io("rename", earlier_path))
-            }
-            Some(_) => Ok(()),
-        }
+        raise_marker(&*self.core.storage, &self.directory(), end)
     }
 
     /// Removes the marker if the cleaner checkpoint has reached it. `first_dirty` is the checkpoint's durable value.

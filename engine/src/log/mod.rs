@@ -134,7 +134,7 @@ mod writer;
 pub(crate) use addresses::Addresses;
 pub(crate) use changes::{LogChange, LogVersion};
 pub(crate) use compaction_gate::KeptTombstones;
-pub(crate) use compaction_marker::{compacting_below, marker_path};
+pub(crate) use compaction_marker::{compacting_below, marker_path, raise_marker};
 pub(crate) use journaled::{BYPASS_BYTES_MIN, Verified};
 pub(crate) use recovery::{Opener, RECOVERY_CHECKPOINT, resume_point};
 pub(crate) use replace::LastRecords;

@@ -12,7 +12,7 @@
 pub(crate) mod changed_files;
 mod compat;
 pub mod files;
-mod journal_recovery;
+pub(crate) mod journal_recovery;
 mod manager;
 mod txn_markers;
 mod view;

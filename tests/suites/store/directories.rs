@@ -7,14 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::{fs, io};
 
+use redrive::internals::{SalvageReport, mark_compacted_copy, salvage};
 use redrive::io::Storage;
+use redrive::log_dir::LogDir;
 use redrive::testing::CrashStorage;
-use redrive::{Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
+use redrive::{Offset, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
 use redrive_tests::scale::{scaled, scratch_dir};
 
 use super::hooked::hooked;
-use super::image::{Image, capture, crash, restore};
-use super::support::{DIR, Outcome, assert_verifies, clock, commit, eventually, on, values, with_orders};
+use super::image::{Image, capture, crash, is_segment, restore};
+use super::support::{
+    DIR, Outcome, START_MS, assert_verifies, clock, commit, eventually, on, values, with_orders,
+};
 
 const WITNESS: &str = "__transaction_state-0/09223372036854775807.index.deleted";
 
@@ -341,5 +345,69 @@ fn a_partition_that_a_broker_has_set_aside_is_named_and_not_given_up() -> Outcom
     assert!(!error.contains("accept"), "{error}");
     assert!(quiet(&restore(&image)).accept_data_loss().open(DIR).is_err());
     assert_eq!(values(&topic(&quiet(&restore(&whole)).open(DIR)?, "orders")?, 0), ["first"]);
+    Ok(())
+}
+
+#[test]
+fn a_salvage_reports_the_stray_producer_that_it_gives_up_and_a_second_changes_nothing() -> Outcome {
+    let before = closed()?;
+    let after =
+        after_run(&before, |store| Ok(commit(&store.producer("p")?, &topic(store, "orders")?, "second")?))?;
+    // No batch is damaged, but the coordinator's log lacks the producer's last epoch.
+    let mut mixed = before;
+    take_from(&mut mixed, &after, "orders-0");
+    let disk = restore(&mixed);
+    let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+    assert!(salvage(&storage, Path::new(DIR))?.has_loss());
+
+    let salvaged = capture(&disk);
+    assert_eq!(salvage(&storage, Path::new(DIR))?, SalvageReport::default());
+    assert!(capture(&disk) == salvaged, "the second salvage has changed a file");
+    assert_eq!(values(&topic(&quiet(&disk).open(DIR)?, "orders")?, 0), ["first", "second"]);
+    Ok(())
+}
+
+#[test]
+fn a_compacted_copy_of_many_segments_swaps_in_unless_it_lacks_one() -> Outcome {
+    let options = |disk| quiet(disk).set("log.cleaner.threads", 0);
+    let disk = CrashStorage::new(0);
+    let store = options(&disk).open(DIR)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1).compacted().set("segment.bytes", 200))?;
+    // Each segment has two records, and compaction removes the second from all but the last segment.
+    for key in ["a", "x", "b", "x", "c", "x", "d", "x"] {
+        orders.append(0, key, key)?;
+    }
+    orders.partition(0)?.log().roll(START_MS)?;
+    store.close()?;
+    let original = capture(&disk);
+
+    let copy = restore(&original);
+    let store = options(&copy).open(DIR)?;
+    topic(&store, "orders")?.compact()?;
+    store.close()?;
+    let swapped_in = |copy: &CrashStorage| {
+        let mut image = original.clone();
+        take_from(&mut image, &capture(copy), "orders-0");
+        image
+    };
+    refusal(&swapped_in(&copy))?;
+
+    let dir = LogDir::open(Arc::new(copy.clone()), Path::new(DIR))?;
+    let partition = dir.partitions().iter().find(|one| one.topic_partition.topic == "orders");
+    mark_compacted_copy(&dir, partition.ok_or("no partition")?, Offset(8))?;
+    let whole = swapped_in(&copy);
+    assert_eq!(whole.keys().filter(|path| path.starts_with("orders-0") && is_segment(path)).count(), 5);
+    let disk = restore(&whole);
+    let store = options(&disk).open(DIR)?;
+    assert_eq!(values(&topic(&store, "orders")?, 0), ["a", "b", "c", "d", "x"]);
+    store.close()?;
+    assert_verifies(&disk, DIR)?;
+
+    for lost_base in [0, 2, 6] {
+        let mut damaged = whole.clone();
+        let stem = format!("orders-0/{lost_base:020}");
+        damaged.retain(|path, _| path.with_extension("") != Path::new(&stem));
+        refusal(&damaged).map_err(|error| format!("without {stem}: {error}"))?;
+    }
     Ok(())
 }

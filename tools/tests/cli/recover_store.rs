@@ -287,9 +287,8 @@ fn the_output_of_compact_swaps_in_whatever_the_active_segment_holds() -> Outcome
         store.close()?;
 
         // The first pass gives the tombstone its horizon, and the second removes it.
-        // An open transaction splits the output, and a second pass over several sealed segments cannot be told from a loss.
-        let passes = if active == "an open transaction" { 1 } else { 2 };
-        for expected in [&[0, 1][..], &[0]].into_iter().take(passes) {
+        // An open transaction splits the output, so the second pass then leaves two sealed segments and no new one.
+        for expected in [&[0, 1][..], &[0]] {
             let mut compact = command();
             compact.arg("compact").arg(&root).args([
                 "--topic",

@@ -242,7 +242,7 @@ impl Findings {
             // Retention or compaction by another program explains a different size.
             if let Some(reason) = self.check_sealed_bytes(log)?
                 && !log.is_trimmed()
-                && !log.is_compacted_into_one()?
+                && !log.is_compacted_without_roll()?
             {
                 self.refuse(&log.listing.directory, reason);
             }

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use super::compacted_copy::is_compacted_copy;
 use crate::batch::BatchFrame;
 use crate::batch::cursor::{BatchCursor, Frame};
 use crate::error::Error;
@@ -150,25 +151,15 @@ impl<'a> Comparison<'a> {
         self.later().iter().any(|later| later.base_offset == self.end().offset)
     }
 
-    /// Whether another program has compacted the sealed segments into one. This test is for a log whose active segment
-    /// was empty: compacting such a log needs no roll, so no new segment shows it.
-    pub(super) fn is_compacted_into_one(&self) -> Result<bool, Error> {
-        let Expected { entry, facts, .. } = self.expected;
-        let [sealed] = &self.listing.segments[..self.sealed_count] else { return Ok(false) };
-        if entry.end.position > 0 || sealed.base_offset != entry.first {
+    /// Whether `redrive compact` has rewritten a log whose active segment was empty. Such a log needs no roll, so
+    /// [`is_rolled_at_end`](Self::is_rolled_at_end) does not show it.
+    pub(super) fn is_compacted_without_roll(&self) -> Result<bool, Error> {
+        let entry = &self.expected.entry;
+        let has_first = self.listing.segments.first().is_some_and(|first| first.base_offset == entry.first);
+        if entry.end.position > 0 || !has_first || self.active().is_none() {
             return Ok(false);
         }
-
-        // The first compaction pass over a segment can add bytes, for the delete horizons. But if the log was already
-        // compacted, a larger segment must be an older copy.
-        let was_compacted = facts.cleaner_offset >= Some(entry.end.segment);
-        if was_compacted && sealed.len > entry.sealed_bytes {
-            return Ok(false);
-        }
-
-        // A pass keeps its last batch, so only a loss leaves a gap before the active segment.
-        let intact = walk(&self.bytes(Some(sealed))?, 0, sealed.base_offset);
-        Ok(intact.position == sealed.len && intact.next_offset == Some(entry.end.segment))
+        is_compacted_copy(self.storage, &self.listing, self.sealed_count)
     }
 
     /// Maps a segment into memory. A missing segment has no bytes.

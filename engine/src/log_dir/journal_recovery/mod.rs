@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `case` | tells what has happened to the directory, and decides whether it is refused |
 //! | `comparison` | checks one log |
+//! | `compacted_copy` | tells the output of `redrive compact` from a log that has lost a segment |
 //! | `journal_recovery` | writes what the logs lack |
 //! | `policies` | checks the settings that delete records |
 //! | `repairs`, `assigned_id` | replace the small files that are damaged, but no topic id that Kafka has assigned |
@@ -15,6 +16,7 @@
 
 mod assigned_id;
 mod case;
+mod compacted_copy;
 mod comparison;
 mod journal_recovery;
 mod policies;
@@ -22,6 +24,7 @@ mod repairs;
 mod witness;
 
 pub(crate) use case::AcknowledgedEnds;
+pub use compacted_copy::mark_compacted_copy;
 pub(crate) use journal_recovery::JournalRecovery;
 pub use journal_recovery::JournalStatus;
 pub(crate) use policies::{expirations, policy_checksum};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use redrive::Error;
+use redrive::internals::can_salvage;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PartitionDir};
 use redrive::replay::{Loaded, ReplayedPartition};
@@ -305,6 +306,7 @@ impl CompactionRun<'_> {
         let staging = target.stage("compacting")?;
         let copy = PartitionsCopy {
             from: self.dir.root(),
+            is_from_store: can_salvage(self.dir)?,
             to: staging.directory(),
             partitions: &plans,
             phases: &self.phases,

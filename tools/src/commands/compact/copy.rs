@@ -5,16 +5,17 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use redrive::Error;
-use redrive::internals::{read_small, replace_file};
+use redrive::internals::{mark_compacted_copy, read_small, replace_file};
 use redrive::io::FileSystem;
 use redrive::log_dir::files::layout::{
     CHECKPOINT_BYTES_MAX, CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS,
     META_PROPERTIES, PARTITION_METADATA, RECOVERY_POINTS,
 };
 use redrive::log_dir::files::{CleanShutdown, OffsetCheckpoint};
-use redrive::log_dir::{LogManager, OpenOptions, PartitionDir};
+use redrive::log_dir::{LogDir, LogManager, OpenOptions, PartitionDir};
 use redrive::segment::{SegmentFileName, SegmentFileState};
 
 use super::cleaning::{Cleaned, Cleaning};
@@ -35,6 +36,8 @@ const UNKNOWN_BROKER_EPOCH: i64 = -1;
 pub(super) struct PartitionsCopy<'a> {
     /// The source log directory, as a canonical path.
     pub(super) from: &'a Path,
+    /// Whether the source is a store's directory, whose journal will check the copies if they are swapped in.
+    pub(super) is_from_store: bool,
     /// An empty directory.
     pub(super) to: &'a Path,
     /// The partitions with their plans.
@@ -159,9 +162,24 @@ impl PartitionsCopy<'_> {
             &OffsetCheckpoint { entries: ends.collect(), repeated: Vec::new() },
         )?;
 
+        if self.is_from_store {
+            self.mark_for_store(&cleaned)?;
+        }
+
         // Sync only now, when compaction has deleted most of the copied bytes.
         copy_owners_and_sync_tree(self.to, self.from)?;
         Ok(cleaned)
+    }
+
+    /// Marks each copy as compacted, so that a store does not take its new size for a loss.
+    fn mark_for_store(&self, cleaned: &[Cleaned]) -> Result<(), Error> {
+        let dir = LogDir::open(Arc::new(FileSystem), self.to)?;
+        for ((source, _), cleaned) in self.partitions.iter().zip(cleaned) {
+            let topic_partition = source.topic_partition.clone();
+            let path = self.to.join(topic_partition.to_string());
+            mark_compacted_copy(&dir, &PartitionDir { topic_partition, path }, cleaned.end_offset)?;
+        }
+        Ok(())
     }
 }
 
