@@ -241,8 +241,16 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     let events = each(&lines, |line| json!({"message": line.text()}));
     let first_page = json!({"events": events, "nextToken": "abc"}).to_string();
     let whole = json!({"events": events}).to_string();
+    let stream_page = |events: &Value, backward: &str| {
+        json!({"events": events, "nextForwardToken": "f/2", "nextBackwardToken": backward}).to_string() + "\n"
+    };
+    let split_times = rows("", &lines, |line| {
+        json!({"date": "2026-11-30", "time": line.clock(20), "message": line.message}).to_string()
+    });
     for (export, reason) in [
         (first_page.clone(), "its last page has a nextToken"),
+        (stream_page(&events, "b/1"), "lacks the empty page"),
+        (split_times, "the time of some cannot be parsed"),
         (
             json!({"hits": {"total": {"value": 500}, "hits": events}}).to_string(),
             "it has 22 of the 500 results",
@@ -273,5 +281,6 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     let message_first = rows("Line,Time\n", &lines, |line| format!("{},{}", line.text(), line.unix_ms()));
     assert_eq!(windows(&message_first), expected);
     assert_eq!(windows(&(first_page + "\n{\"events\": []}")), expected);
+    assert_eq!(windows(&(stream_page(&events, "b/1") + &stream_page(&json!([]), "b/2"))), expected);
     assert_eq!(windows(&("[".repeat(62) + &events.to_string() + &"]".repeat(62))), expected);
 }

@@ -72,6 +72,8 @@ pub(super) struct Entries {
     text_times: Timeline,
     /// The times of the JSON or CSV records.
     record_times: Timeline,
+    /// Whether any entry was in a JSON or CSV record.
+    pub(super) is_export: bool,
     /// Whether the entries are the result of a search, whose order means nothing.
     pub(super) is_search_result: bool,
 }
@@ -137,12 +139,14 @@ impl Entries {
         let has_source = |source| self.kept.iter().any(|entry| entry.source == source);
         let uses_record_times = has_source(TimeSource::Record) || self.text_times.last.time.is_none();
         let timeline = if uses_record_times { &self.record_times } else { &self.text_times };
-        if timeline.is_oldest_first() && !self.is_search_result {
+        let is_in_order = timeline.is_oldest_first() && !self.is_search_result;
+        if is_in_order && !self.is_export {
             return Ok((self.kept, timeline.last));
         }
 
-        // The entries must be sorted, so each needs a time. A time taken from the preceding line is valid only if the
-        // file is in the order in which the broker wrote it.
+        // Each entry now needs a time. Lines that are out of order must be sorted. An export has dropped or renamed the
+        // broker's times, and without them loads that overlap would count as separate, shorter windows. A time taken from
+        // the preceding line is valid only if the file is in the order in which the broker wrote it.
         let is_undated = |entry: &LogEntry| {
             let has_own_time = entry.source != TimeSource::EarlierLine;
             let has_valid_earlier_time = entry.stamp.time.is_some() && timeline.is_oldest_first();
@@ -152,6 +156,10 @@ impl Entries {
             return Err(io::Error::other(
                 "the order of its lines is unknown, because the time of some cannot be parsed; export it with Unix or ISO 8601 times",
             ));
+        }
+
+        if is_in_order {
+            return Ok((self.kept, timeline.last));
         }
 
         // The sort is stable and does not reorder lines with the same time. Reversing first puts those oldest first.

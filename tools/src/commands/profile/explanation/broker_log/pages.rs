@@ -1,6 +1,8 @@
 //! Detects an export from a log service that has only some pages of its search result. With lines missing, the loads
 //! would seem shorter than they were.
 
+use std::collections::BTreeSet;
+
 /// What the responses of a log service say about their own size, summed over all files.
 #[derive(Default)]
 pub(super) struct Pages {
@@ -12,6 +14,11 @@ pub(super) struct Pages {
     event_lists: u64,
     /// The number of responses that point to a further page. In a complete export, the last response does not.
     next_tokens: u64,
+    /// The tokens of CloudWatch's GetLogEvents, whose every response has them. The end of a stream is an empty page that
+    /// repeats a token.
+    stream_tokens: BTreeSet<String>,
+    has_repeated_token: bool,
+    has_empty_page: bool,
     /// Whether Elasticsearch says that its search has timed out, or failed on a shard.
     has_failed_search: bool,
     /// Whether a field `status` has a value that Logs Insights gives a query that is not complete.
@@ -29,6 +36,10 @@ impl Pages {
                 self.matches = self.matches.max(value.parse::<f64>().unwrap_or(0.0) as u64);
             }
             ("", "nextToken" | "NextToken") if !["", "null"].contains(&value) => self.next_tokens += 1,
+            ("", "nextForwardToken" | "nextBackwardToken") => {
+                let is_new = self.stream_tokens.insert(value.to_owned());
+                self.has_repeated_token |= !is_new;
+            }
             ("", "timed_out") => self.has_failed_search |= value == "true",
             ("_shards", "failed") => self.has_failed_search |= value != "0",
             ("", "status") => {
@@ -44,7 +55,10 @@ impl Pages {
         self.has_query_results |= key == "results";
         match key {
             "hits" | "results" => self.results += length,
-            "events" => self.event_lists += 1,
+            "events" => {
+                self.event_lists += 1;
+                self.has_empty_page |= length == 0;
+            }
             _ => {}
         }
     }
@@ -59,6 +73,12 @@ impl Pages {
         }
         if self.has_unfinished_status && self.has_query_results {
             return Some("the status of its query is not Complete".to_owned());
+        }
+        let has_stream_end = self.has_repeated_token && self.has_empty_page;
+        if !self.stream_tokens.is_empty() && !has_stream_end {
+            return Some(
+                "it lacks the empty page that ends a get-log-events (filter-log-events fetches every page itself)".to_owned(),
+            );
         }
         let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;
         lacks_last_page.then(|| "its last page has a nextToken".to_owned())

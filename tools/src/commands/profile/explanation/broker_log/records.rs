@@ -202,6 +202,7 @@ impl<'a> Records<'a> {
 
         // Lines inside an array are a list of search results, whose order means nothing.
         if self.entries.count() > before {
+            self.entries.is_export |= !self.open.is_empty();
             self.entries.is_search_result |=
                 self.open.iter().any(|record| record.container == Container::Array);
         }
