@@ -14,14 +14,17 @@ use crate::machine::sync::AtomicI64;
 use crate::threshold::Threshold;
 use crate::types::{Offset, ProducerId};
 
-/// Files up to this length are read instead of mapped. Most have only a few entries, and a process's mappings are limited.
+/// Files up to this length are read instead of mapped. Most have only a few entries, and a process's mappings are
+/// limited. The value in brackets is an alternative for tests.
 const COPIED_BYTES: Threshold<u64> = Threshold::new(16 << 10, &[0]);
 
 /// The active segment keeps its entries in memory, 32 bytes each. Sealed segments read them from the file.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is one for each segment, on the heap")]
 pub(super) enum AbortedTransactions {
+    /// The entries are in memory, where the writer can append to them.
     Written(AppendOnlyVec<TransactionSlot>),
+    /// The entries are decoded from the bytes of the file when they are needed.
     Stored {
         base_offset: Offset,
         /// Every entry was checked, and is of a known version.
@@ -31,9 +34,9 @@ pub(super) enum AbortedTransactions {
 
 impl AbortedTransactions {
     pub(super) fn written(entries: impl IntoIterator<Item = AbortedTransaction>) -> Self {
-        let published = AppendOnlyVec::default();
-        entries.into_iter().for_each(|entry| published.push(entry));
-        Self::Written(published)
+        let list = AppendOnlyVec::default();
+        entries.into_iter().for_each(|entry| list.push(entry));
+        Self::Written(list)
     }
 
     /// Loads the entries of a `.txnindex` file. A missing file has no entries.
@@ -68,8 +71,11 @@ impl AbortedTransactions {
     pub(super) fn fault(&self) -> Option<IndexError> {
         let Self::Stored { base_offset, file } = self else { return None };
         let index = TransactionIndex::new(*base_offset, file);
-        let truncated = IndexError::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
-        index.check().err().or_else(|| (index.trailing_bytes() > 0).then_some(truncated))
+        if let Err(fault) = index.check() {
+            return Some(fault);
+        }
+        let partial_entry = IndexError::Size { bytes: file.len(), entry_bytes: AbortedTransaction::BYTES };
+        (index.trailing_bytes() > 0).then_some(partial_entry)
     }
 
     pub(super) fn len(&self) -> usize {

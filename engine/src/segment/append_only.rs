@@ -1,5 +1,5 @@
-//! An array that one thread appends to while any number of threads read, without a lock on either side. A segment keeps its
-//! in-memory indexes in such arrays.
+//! An array that one thread appends to while any number of threads read, without a lock on either side. A segment keeps
+//! its in-memory indexes in such arrays.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,8 +16,11 @@ pub(super) trait AtomicSlot: Default {
     fn load(&self) -> Self::Value;
 }
 
-/// Values in the order in which they were pushed. Memory is taken in blocks, each twice as large as the one before, and
-/// is never moved. A block consists of one or more chunks, so that a [prefix](Self::prefix) can share the full chunks.
+/// Values in the order in which they were pushed.
+///
+/// The slots are divided into *blocks*, each twice as large as the one before, so the array grows without moving a
+/// value. A block consists of *chunks* of at most 4096 slots: the block of 64 slots is one chunk, and the block of 8192
+/// slots is two. Each chunk is allocated on first use, and a [prefix](Self::prefix) shares the full chunks.
 #[derive(Debug)]
 pub(super) struct AppendOnlyVec<S> {
     blocks: [OnceLock<Box<[SlotChunk<S>]>>; BLOCKS],
@@ -25,6 +28,7 @@ pub(super) struct AppendOnlyVec<S> {
     len: AtomicUsize,
 }
 
+/// The cell for one chunk. It is empty until a value is stored in that chunk.
 type SlotChunk<S> = OnceLock<Arc<[S]>>;
 
 /// Maximum slots of a chunk.
@@ -59,9 +63,9 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
 
     /// Stores a value that no other thread reads yet.
     pub(super) fn set(&self, index: usize, value: S::Value) {
-        let (block, at) = locate(index);
-        let slots = || (0..CHUNK.min(FIRST_BLOCK << block)).map(|_| S::default()).collect();
-        self.cell(index).get_or_init(slots)[at % CHUNK].store(value);
+        let (block, index_in_block) = locate(index);
+        let new_chunk = || (0..CHUNK.min(FIRST_BLOCK << block)).map(|_| S::default()).collect();
+        self.cell(index).get_or_init(new_chunk)[index_in_block % CHUNK].store(value);
     }
 
     /// The value at an index, `None` at [`len`](Self::len) and after.
@@ -77,28 +81,35 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
     pub(super) fn prefix(&self, len: usize) -> Self {
         let prefix = Self::default();
         let len = len.min(self.len());
+
+        // Share each chunk that ends within the prefix.
         while let Some((start, chunk)) = self.chunk(prefix.len())
             && start + chunk.len() <= len
         {
             prefix.cell(start).get_or_init(|| Arc::clone(chunk));
             prefix.len.store(start + chunk.len(), Ordering::Relaxed);
         }
+
+        // Copy the values of the last, partial chunk.
         (prefix.len()..len).map_while(|index| self.get(index)).for_each(|value| prefix.push(value));
         prefix
     }
 
-    /// The chunk that holds an index, and the index of its first slot.
+    /// The index of the first slot of the chunk that holds `index`, and that chunk. `None` if it is not allocated.
     #[inline]
     fn chunk(&self, index: usize) -> Option<(usize, &Arc<[S]>)> {
-        let (block, at) = locate(index);
-        Some((index - at % CHUNK, self.blocks[block].get()?.get(at / CHUNK)?.get()?))
+        let (block, index_in_block) = locate(index);
+        let chunk_start = index - index_in_block % CHUNK;
+        let cells = self.blocks[block].get()?;
+        let chunk = cells.get(index_in_block / CHUNK)?.get()?;
+        Some((chunk_start, chunk))
     }
 
     /// The cell for the chunk of an index, after allocating its block.
     fn cell(&self, index: usize) -> &SlotChunk<S> {
-        let (block, at) = locate(index);
-        let cells = || (0..(FIRST_BLOCK << block).div_ceil(CHUNK)).map(|_| OnceLock::new()).collect();
-        &self.blocks[block].get_or_init(cells)[at / CHUNK]
+        let (block, index_in_block) = locate(index);
+        let new_cells = || (0..(FIRST_BLOCK << block).div_ceil(CHUNK)).map(|_| OnceLock::new()).collect();
+        &self.blocks[block].get_or_init(new_cells)[index_in_block / CHUNK]
     }
 
     /// The last value.
@@ -128,6 +139,7 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
         while from < to
             && let Some((chunk_start, chunk)) = self.chunk(from.midpoint(to))
         {
+            // `slots` is the part of this chunk that is within `from..to`.
             let start = chunk_start.max(from);
             let slots = &chunk[start - chunk_start..chunk.len().min(to - chunk_start)];
             if is_before(slots[slots.len() - 1].load()) {
@@ -142,7 +154,7 @@ impl<S: AtomicSlot> AppendOnlyVec<S> {
     }
 }
 
-/// The block that holds an index, and the position in that block.
+/// The block that holds an index, and the position in that block. Block n starts at index `FIRST_BLOCK * (2^n - 1)`.
 fn locate(index: usize) -> (usize, usize) {
     let block = (index / FIRST_BLOCK + 1).ilog2() as usize;
     (block, index - FIRST_BLOCK * ((1 << block) - 1))

@@ -1,4 +1,5 @@
-//! Calls a visitor for each batch of an open segment, and prefetches the headers so that the loop does not wait for memory.
+//! Calls a visitor for each batch of an open segment, and prefetches the headers so that the loop does not wait for
+//! memory.
 
 use std::ops::ControlFlow;
 
@@ -22,9 +23,11 @@ const PREFETCH_BYTES: usize = 1536;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Consumed {
     pub(crate) bytes: usize,
-    /// The offset after these batches, if the visitor has checked that their offsets increase. Their headers then need
-    /// not be read again. It may be lower than the true offset if an earlier iteration has already checked these
-    /// batches and the one after them.
+    /// The offset after these batches, if the visitor has checked that their offsets increase. The iteration then does
+    /// not read their headers again.
+    ///
+    /// If an earlier iteration has already checked these batches and the one after them, the visitor may give an offset
+    /// that is lower than the true one.
     pub(crate) end_offset: Option<Offset>,
 }
 
@@ -65,9 +68,9 @@ impl Segment {
         let mut walk = self.walk_from(&bytes, start)?;
         walk.skip_to(from)?;
 
-        let mut prefetch = self.header_prefetcher(&bytes, walk.position())?;
+        let mut prefetch_after = self.header_prefetcher(&bytes, walk.position())?;
         while let Some(found) = walk.next()? {
-            prefetch(&found);
+            prefetch_after(&found);
             let ControlFlow::Continue(consumed) = see(&found, walk.rest())? else { break };
             if consumed.bytes > 0 {
                 walk.skip_run(consumed.bytes, consumed.end_offset)?;
@@ -89,12 +92,12 @@ impl Segment {
         let start = self.index_entry(from)?;
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, self.checked_start(&bytes, start));
-        let mut prefetch = self.header_prefetcher(&bytes, cursor.position())?;
+        let mut prefetch_after = self.header_prefetcher(&bytes, cursor.position())?;
         let mut has_started = false;
         while let Some(found) =
             cursor.next_before_torn_tail().map_err(|fault| self.frame_fault(cursor.position(), fault))?
         {
-            prefetch(&found);
+            prefetch_after(&found);
             has_started |= found.frame.last_offset() >= from;
             if has_started && see(&found)?.is_break() {
                 break;
@@ -105,13 +108,13 @@ impl Segment {
 
     /// Returns a function that prefetches later headers. Call that function with each batch, starting at `position`.
     ///
-    /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The offset
-    /// index knows positions far ahead, and those headers are prefetched.
+    /// Each header gives the position of the next, so a plain loop stalls for 100 ns or more per large batch. The
+    /// offset index knows positions far ahead, and those headers are prefetched.
     fn header_prefetcher(&self, bytes: &[u8], position: u64) -> Result<impl FnMut(&FrameAt<'_>), Error> {
         let index = self.offset_index_end()?;
-        let mut ahead = (index.first_after(position)..).map_while(|entry| index.get(entry));
+        let mut entries_ahead = (index.first_after(position)..).map_while(|number| index.get(number));
         let mut prefetch_header = move || {
-            let at = ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
+            let at = entries_ahead.next().and_then(|entry| usize::try_from(entry.position).ok());
             if let Some([first, .., last]) = at.and_then(|at| bytes.get(at..at + HEADER_LEN)) {
                 // A header may span two cache lines.
                 prefetch(first);
@@ -137,11 +140,12 @@ impl Segment {
     pub(crate) fn offset_after(&self, position: u64, size: u64) -> Result<Option<Offset>, Error> {
         let index = self.offset_index()?;
         let Some(offset) = index.upper_bound(position, size) else { return Ok(None) };
-        let start = index.lookup(offset);
-        let at = u64::try_from(start.position).unwrap_or(0);
-        let bytes = self.visible_bytes(start)?;
-        let found = BatchCursor::new(&bytes, at).next();
-        Ok(matches!(found, Ok(Some(found)) if found.frame.last_offset() == offset).then_some(offset))
+        let entry = index.lookup(offset);
+        let entry_position = u64::try_from(entry.position).unwrap_or(0);
+        let bytes = self.visible_bytes(entry)?;
+        let batch = BatchCursor::new(&bytes, entry_position).next();
+        let is_confirmed = matches!(batch, Ok(Some(batch)) if batch.frame.last_offset() == offset);
+        Ok(is_confirmed.then_some(offset))
     }
 
     /// The state suffix of the segment's file names.

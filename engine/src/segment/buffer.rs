@@ -15,7 +15,8 @@ use crate::machine::sync::{AtomicU64, Mutex, OnceLock};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The largest append that is buffered. Larger appends gain nothing from sharing a system call.
+/// The largest append that is buffered. Larger appends gain nothing from sharing a system call. The value in brackets
+/// is an alternative for tests.
 const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(16 << 10, &[150]);
 const BUFFER_BYTES_MAX: Threshold<usize> = Threshold::new(1 << 20, &[400]);
 /// Files of this size and more get their disk space ahead of the appends.
@@ -28,6 +29,7 @@ fn allocated_for(size: u64) -> u64 {
     if size < ALLOCATE_FROM {
         return 0;
     }
+    // The step is an eighth of the largest power of two that is at most `size`, up to the maximum step.
     let step_mask = ALLOCATE_STEP_MAX.min(1 << (size.ilog2() - 3)) - 1;
     (size + step_mask) & !step_mask
 }
@@ -39,9 +41,10 @@ pub(super) struct WriteBuffer {
     written: AtomicU64,
     /// `written` plus the buffered bytes.
     appended: AtomicU64,
+    /// The buffered batches, which are not in the file yet.
     bytes: Mutex<Vec<u8>>,
-    /// The first error from writing the buffer out, and the lock for doing so. A failure leaves a gap, so nothing is
-    /// written after it.
+    /// The first error from writing the buffer out. A failure leaves a gap, so nothing is written after it. A thread
+    /// holds this lock while it writes the buffer out.
     failure: Mutex<Option<io::Error>>,
     /// The store's commit journal, if the segment uses one. The buffered bytes are then in the journal's queue, not in
     /// `bytes`.
@@ -78,7 +81,8 @@ impl WriteBuffer {
 
     /// Appends whole batches. Unless `may_buffer` is set, they are in the file on return.
     pub(super) fn append(&self, file: &dyn WritableFile, bytes: &[u8], may_buffer: bool) -> io::Result<()> {
-        if !(may_buffer && self.try_buffer(bytes)) {
+        let is_buffered = may_buffer && self.try_buffer(bytes);
+        if !is_buffered {
             self.write_out(file)?;
             debug_assert_eq!(self.written(), self.appended(), "a write overtakes buffered batches");
             self.write(file, bytes)?;
@@ -123,6 +127,7 @@ impl WriteBuffer {
         failure.as_ref().map_or(Ok(()), |error| Err(clone_error(error)))
     }
 
+    /// Adds the batches to the buffer if they are small and it has space for them. Returns whether it did.
     fn try_buffer(&self, bytes: &[u8]) -> bool {
         let mut buffer = self.bytes.lock();
         let fits =
@@ -141,11 +146,14 @@ impl WriteBuffer {
             file.allocate(position..allocated_for(end));
         }
 
-        // On a full disk, a failed write may have stored some complete batches. Truncate them, because recovery would
-        // keep them although their append has failed.
-        let written = file.write_at(position, bytes).inspect_err(|_| _ = file.set_len(position));
+        let result = file.write_at(position, bytes);
+        if result.is_err() {
+            // On a full disk, a failed write may have stored some complete batches. Truncate them, because recovery
+            // would keep them although their append has failed.
+            let _ = file.set_len(position);
+        }
         self.changes.add();
-        written?;
+        result?;
         self.written.store(end, Ordering::Release);
         Ok(())
     }

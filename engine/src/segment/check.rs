@@ -17,9 +17,11 @@ use crate::io::storage::read_full_at;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Number of entries that are read from the end of each index.
+/// Number of entries that are read from the end of each index. The value in brackets is an alternative for tests.
 const TAIL_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
 const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
+/// Kafka's timestamp for "no timestamp".
+const NO_TIMESTAMP: i64 = -1;
 
 /// The result of [`Segment::check_indexes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,13 @@ pub(crate) enum IndexCheck {
     Consistent { end: Offset },
     /// This index contradicts the batches.
     Wrong(SegmentFileKind),
+}
+
+/// The last entries of an index file.
+struct IndexTail {
+    bytes: Vec<u8>,
+    /// The number of entries in the file before `bytes`.
+    skipped: usize,
 }
 
 /// The last entries of an offset index that agrees with the batches, and what the batches after them contain.
@@ -46,6 +55,29 @@ fn position_of(entry: Option<&OffsetIndexEntry>) -> u64 {
     entry.map_or(0, |entry| entry.position as u64)
 }
 
+/// Whether the batch at the offset of a time index entry is missing, or has a max timestamp other than the entry's.
+///
+/// Finding that batch needs a position to scan from. That is an entry in the tail of the offset index, or the segment's
+/// start if the tail is the whole index. Without either, the scan could be long, so the entry is accepted unchecked.
+fn batch_contradicts(
+    time_entry: TimeIndexEntry,
+    offsets: &CheckedOffsetIndex,
+    reader: &mut SegmentReader,
+) -> Result<bool, Error> {
+    let start = offsets.entries.iter().rfind(|entry| entry.offset <= time_entry.offset);
+    if start.is_none() && offsets.skipped > 0 {
+        return Ok(false);
+    }
+
+    reader.skip_to(position_of(start));
+    while let Next::Frame(found) = reader.next()? {
+        if found.frame.last_offset() >= time_entry.offset {
+            return Ok(found.frame.max_timestamp() != time_entry.timestamp);
+        }
+    }
+    Ok(true)
+}
+
 impl Segment {
     /// Checks the ends of the three indexes against the batches. Costs a few small reads, and neither maps the segment
     /// nor loads its offset and time indexes.
@@ -53,7 +85,7 @@ impl Segment {
         let Some((offsets, mut reader)) = self.check_offset_index()? else {
             return Ok(IndexCheck::Wrong(SegmentFileKind::OffsetIndex));
         };
-        if !self.check_time_index(&offsets, &mut reader)? {
+        if !self.check_and_load_max_timestamp(&offsets, &mut reader)? {
             return Ok(IndexCheck::Wrong(SegmentFileKind::TimeIndex));
         }
         if !self.check_transaction_index(offsets.end)? {
@@ -66,7 +98,8 @@ impl Segment {
     /// `None` if the index is wrong. If it is right, returns the findings, and the reader for the next check.
     fn check_offset_index(&self) -> Result<Option<(CheckedOffsetIndex, SegmentReader)>, Error> {
         let base_offset = self.base_offset();
-        let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let IndexTail { bytes, skipped } =
+            self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
         let entries: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
         // `entries_used` stops at the first invalid entry, so a shorter list means that there is one.
         if entries.len() * OffsetIndexEntry::BYTES != bytes.len() {
@@ -76,67 +109,63 @@ impl Segment {
         let path = self.path(SegmentFileKind::Log);
         let mut reader = SegmentReader::open(&*self.storage, &path, base_offset, self.size(), ACCESS)?;
         reader.skip_to(position_of(entries.last()));
-        let mut first = None;
+        let mut first_offset = None;
         let mut end = base_offset;
-        let mut max_timestamp = -1;
+        let mut max_timestamp = NO_TIMESTAMP;
         while let Next::Frame(found) = reader.next()? {
-            first.get_or_insert(found.frame.base_offset());
+            first_offset.get_or_insert(found.frame.base_offset());
             end = end.max(found.frame.last_offset().next());
             max_timestamp = max_timestamp.max(found.frame.max_timestamp());
         }
 
-        // The entry's offset may be in any of these batches: older brokers index the last offset of an append at the
-        // position of its first batch.
-        if entries.last().is_some_and(|last| !(first.unwrap_or(end)..end).contains(&last.offset)) {
+        // The last entry's offset may be in any of the batches just read, because older brokers index the last offset
+        // of an append at the position of its first batch.
+        let offsets_read = first_offset.unwrap_or(end)..end;
+        if let Some(last_entry) = entries.last()
+            && !offsets_read.contains(&last_entry.offset)
+        {
             return Ok(None);
         }
         Ok(Some((CheckedOffsetIndex { entries, skipped, end, max_timestamp }, reader)))
     }
 
-    /// Returns whether the time index's last entry agrees with the batches. As a side effect, it then sets the
+    /// Returns whether the last entry of the time index agrees with the batches. If it does, this also sets the
     /// segment's largest timestamp from that entry.
-    fn check_time_index(
+    fn check_and_load_max_timestamp(
         &self,
         offsets: &CheckedOffsetIndex,
         reader: &mut SegmentReader,
     ) -> Result<bool, Error> {
         let base_offset = self.base_offset();
-        let (bytes, _) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        // An all-zero entry at the start is not padding: it stands for a record with timestamp 0 at the base offset.
-        // But `entries_used` would stop there, so strip it. `entries` is the remaining bytes, and `times` the valid
-        // entries in them.
-        let entries = bytes.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&bytes);
-        let times: Vec<_> = TimeIndex::new(base_offset, entries).entries_used().collect();
-        // `none` stands in for the last entry if `times` is empty. It is the stripped entry, or for an empty file
-        // timestamp −1, which means no timestamp.
-        let none = TimeIndexEntry { timestamp: if bytes.is_empty() { -1 } else { 0 }, offset: base_offset };
-        let TimeIndexEntry { timestamp, offset } = times.last().copied().unwrap_or(none);
-        // The index is wrong if it has an invalid entry, or if one of the last batches has a larger timestamp.
-        if times.len() * TimeIndexEntry::BYTES != entries.len() || timestamp < offsets.max_timestamp {
+        let tail = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?.bytes;
+        if tail.is_empty() {
+            // An empty index is right only if the batches have no timestamps.
+            return Ok(offsets.max_timestamp <= NO_TIMESTAMP);
+        }
+
+        // The first entry may be all zeros without being padding: it then stands for a record with timestamp 0 at the
+        // base offset. `entries_used` would stop at that entry, so parse only the bytes after it.
+        let zero_entry = TimeIndexEntry { timestamp: 0, offset: base_offset };
+        let entry_bytes = tail.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&tail);
+        let entries: Vec<_> = TimeIndex::new(base_offset, entry_bytes).entries_used().collect();
+        let has_invalid_entry = entries.len() * TimeIndexEntry::BYTES != entry_bytes.len();
+        if has_invalid_entry {
             return Ok(false);
         }
 
-        // The entry's batch must have the entry's timestamp. Finding that batch needs a position to scan from: an entry
-        // in the tail of the offset index, or the segment's start if that tail is the whole index. Without either, the
-        // scan could be long, so this check is skipped.
-        let start = offsets.entries.iter().rfind(|entry| entry.offset <= offset);
-        if !bytes.is_empty() && (start.is_some() || offsets.skipped == 0) {
-            reader.skip_to(position_of(start));
-            let batch_timestamp = loop {
-                let Next::Frame(found) = reader.next()? else { return Ok(false) };
-                if found.frame.last_offset() >= offset {
-                    break found.frame.max_timestamp();
-                }
-            };
-            if batch_timestamp != timestamp {
-                return Ok(false);
-            }
+        // The last entry must have the segment's largest timestamp, and so must the batch that it points to.
+        let last_entry = entries.last().copied().unwrap_or(zero_entry);
+        if last_entry.timestamp < offsets.max_timestamp || batch_contradicts(last_entry, offsets, reader)? {
+            return Ok(false);
         }
 
-        if !times.is_empty() {
-            // Set it now. Taking it from the whole index later could give a lower timestamp, because loading an index
-            // stops at the first corrupt entry.
-            self.set_max_timestamp(TimestampOffset { timestamp, offset });
+        if !entries.is_empty() {
+            // Set the largest timestamp now. Taking it from the whole index later could give a lower timestamp, because
+            // loading an index stops at the first corrupt entry.
+            self.set_max_timestamp(TimestampOffset {
+                timestamp: last_entry.timestamp,
+                offset: last_entry.offset,
+            });
         }
         Ok(true)
     }
@@ -154,9 +183,11 @@ impl Segment {
         Ok(true)
     }
 
-    /// Fails if damage in a closed log's last batch has moved the log end offset. The CRC does not cover the base
-    /// offset, and no later batch can contradict it. So this compares it with the previous batch and with the recovery
-    /// point, which a close sets to the log end offset.
+    /// Fails if damage in the last batch of a cleanly closed log has moved the log end offset.
+    ///
+    /// The CRC does not cover a batch's base offset, and the last batch has no successor that could contradict a wrong
+    /// one. But a close sets the recovery point to the log end offset. So the base offset is checked against the
+    /// previous batch and the recovery point.
     pub(crate) fn check_last_batch(&self, recovery_point: Offset) -> Result<(), Error> {
         // Start one index entry early, so that the scan also sees the batch before the last. `expected` becomes the
         // offset after that batch.
@@ -181,11 +212,14 @@ impl Segment {
             self.check_crc(&last)?;
         }
 
-        // Compute where the batch would end if it directly followed the previous one.
+        if found == expected {
+            return Ok(());
+        }
+
+        // The batch does not directly follow the previous one. That alone is no proof, because a log may have gaps.
+        // The base offset is wrong only if the batch, moved to follow directly, would end at the recovery point.
         let last_without_gap = Offset(expected.0.saturating_add(last_offset.0 - found.0));
-        // Accept a batch that does follow directly. Any other base offset is proven wrong only if following directly
-        // would make the batch end exactly at the recovery point.
-        if found == expected || last_without_gap.next() != recovery_point {
+        if last_without_gap.next() != recovery_point {
             return Ok(());
         }
         let reason = if found < expected {
@@ -197,31 +231,34 @@ impl Segment {
     }
 
     /// Loads only the tail of each long index into memory. [`check_indexes`](Self::check_indexes) must have accepted
-    /// the indexes. A short index is loaded whole on first use.
+    /// the indexes. An index is left to be loaded whole on first use if its tail is the whole file, or has an invalid
+    /// entry.
     pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
         let base_offset = self.base_offset();
-        let (bytes, skipped) = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
-        // `end` is the valid entries of the tail. Use them only if the index has earlier entries, and the whole tail is
-        // valid.
-        let end = Vec::from_iter(OffsetIndex::new(base_offset, &bytes).entries_used(self.size()));
-        if skipped > 0 && !end.is_empty() && end.len() * OffsetIndexEntry::BYTES == bytes.len() {
-            let index = LiveOffsetIndex::of_end(base_offset, skipped + end.len(), &end);
-            // Install the index, and record how many offset entries the file already has. The 0 is for time entries.
-            self.files.lock().loaded(self.offset_index.get_or_init(|| index).len(), 0);
+        let tail = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let entries = Vec::from_iter(OffsetIndex::new(base_offset, &tail.bytes).entries_used(self.size()));
+        let is_valid = !entries.is_empty() && entries.len() * OffsetIndexEntry::BYTES == tail.bytes.len();
+        if tail.skipped > 0 && is_valid {
+            let index = LiveOffsetIndex::of_end(base_offset, tail.skipped + entries.len(), &entries);
+            let mut files = self.files.lock();
+            let installed = self.offset_index.get_or_init(|| index);
+            files.mark_offset_entries_written(installed.len());
         }
 
-        let (bytes, skipped) = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        let end = Vec::from_iter(TimeIndex::new(base_offset, &bytes).entries_used());
-        if skipped > 0 && !end.is_empty() && end.len() * TimeIndexEntry::BYTES == bytes.len() {
-            let index = LiveTimeIndex::of_end(base_offset, skipped + end.len(), &end);
-            // The same for the time index, with 0 for the offset entries.
-            self.files.lock().loaded(0, self.time_index.get_or_init(|| index).len());
+        let tail = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
+        let entries = Vec::from_iter(TimeIndex::new(base_offset, &tail.bytes).entries_used());
+        let is_valid = !entries.is_empty() && entries.len() * TimeIndexEntry::BYTES == tail.bytes.len();
+        if tail.skipped > 0 && is_valid {
+            let index = LiveTimeIndex::of_end(base_offset, tail.skipped + entries.len(), &entries);
+            let mut files = self.files.lock();
+            let installed = self.time_index.get_or_init(|| index);
+            files.mark_time_entries_written(installed.len());
         }
         Ok(())
     }
 
-    /// Reads the last [`TAIL_ENTRIES`] entries of an index file. Returns their bytes, and the number of entries before them.
-    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<(Vec<u8>, usize), Error> {
+    /// Reads the last [`TAIL_ENTRIES`] entries of an index file.
+    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<IndexTail, Error> {
         let path = self.path(kind);
         let entry_bytes = entry_bytes as u64;
         let tail = self.storage.open(&path).and_then(|file| {
@@ -229,7 +266,7 @@ impl Segment {
             let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES.get()) * entry_bytes;
             let mut bytes = vec![0; (len - start) as usize];
             read_full_at(&*file, start, &mut bytes)?;
-            Ok((bytes, (start / entry_bytes) as usize))
+            Ok(IndexTail { bytes, skipped: (start / entry_bytes) as usize })
         });
         tail.map_err(Error::io("read", path))
     }

@@ -17,6 +17,7 @@ pub(crate) struct SegmentEnd {
     pub(super) next_offset: Offset,
     /// The byte position after the last readable batch.
     pub(super) position: u64,
+    /// The last readable batch of format 2, if there is one.
     pub(crate) last_batch: Option<BatchIdentity>,
     /// Why the bytes at `position` are not a batch, if there are any.
     pub(super) fault: Option<FrameError>,

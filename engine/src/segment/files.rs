@@ -1,7 +1,11 @@
 //! Reads, writes and resizes a segment's index files.
 //!
 //! Readers use the indexes in memory. The files get new entries in groups, and at each flush. As in Kafka, the offset
-//! and time index files of an active segment are preallocated with zeros, and are trimmed when the segment is sealed.
+//! and time index files of an active segment are preallocated with zeros. They are trimmed when the segment is
+//! *sealed*, which ends its appends.
+//!
+//! A truncation or recovery replaces a segment with a new one that uses the same files. The old segment is then
+//! *detached*: its readers may continue, but it must no longer change the files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +21,8 @@ use crate::io::{Changes, FileChanged, Storage, WritableFile};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// The maximum number of index entries that are buffered before they are written.
+/// The maximum number of index entries that are buffered before they are written. The values in brackets are
+/// alternatives for tests.
 pub(super) const PENDING_ENTRIES_MAX: Threshold<usize> = Threshold::new(512, &[1, 3]);
 
 /// The location of a segment's files.
@@ -56,7 +61,16 @@ struct IndexFile {
     file: Option<Arc<dyn WritableFile>>,
     /// Entries that are in the file.
     written: usize,
+    /// Counts the changes to the file, so that a sync of an unchanged file can be skipped.
     changes: Arc<Changes>,
+}
+
+/// Transaction index entries that a transient error has kept from being written.
+#[derive(Clone, Debug)]
+struct DeferredEntries {
+    /// The number, from 0, that the first of them will have in the file.
+    first_number: usize,
+    entries: Vec<AbortedTransaction>,
 }
 
 /// The index files of a segment, each opened when it is first written to.
@@ -66,8 +80,8 @@ pub(super) struct IndexFiles {
     time: IndexFile,
     transactions: Option<Arc<dyn WritableFile>>,
     transaction_changes: Arc<Changes>,
-    /// Transaction index entries that a transient error has kept from being written, and the number of the first one.
-    deferred: Option<(usize, Vec<AbortedTransaction>)>,
+    deferred: Option<DeferredEntries>,
+    /// Scratch space for encoding entries.
     buffer: Vec<u8>,
     /// Whether the files now belong to this segment's truncated replacement, and must not be touched.
     pub(super) is_detached: bool,
@@ -96,17 +110,20 @@ impl IndexFiles {
         }
     }
 
-    /// Hands the files over to the segment that replaces this segment after a truncation or recovery.
+    /// Marks this value as detached, and returns the open files, for the segment that replaces this one.
     pub(super) fn detach(&mut self) -> Self {
         let detached = Self { is_detached: true, ..Self::new() };
         Self { is_detached: false, ..std::mem::replace(self, detached) }
     }
 
-    /// Records how many entries the indexes in memory have loaded from the files, so that those entries are not written
-    /// again. A count never decreases, so pass 0 for an index that was not loaded.
-    pub(super) fn loaded(&mut self, offset_entries: usize, time_entries: usize) {
-        self.offset.written = self.offset.written.max(offset_entries);
-        self.time.written = self.time.written.max(time_entries);
+    /// Records that the offset index file already has its first `count` entries, so that they are not written again.
+    pub(super) fn mark_offset_entries_written(&mut self, count: usize) {
+        self.offset.written = self.offset.written.max(count);
+    }
+
+    /// Records that the time index file already has its first `count` entries, so that they are not written again.
+    pub(super) fn mark_time_entries_written(&mut self, count: usize) {
+        self.time.written = self.time.written.max(count);
     }
 
     /// Writes the entries that are not in the files yet. A missing file is created at its full, preallocated length.
@@ -117,8 +134,8 @@ impl IndexFiles {
         offset_index: &LiveOffsetIndex,
         time_index: &LiveTimeIndex,
     ) -> Result<(), Error> {
-        if let Some((number, entries)) = self.deferred.clone() {
-            self.write_transactions(storage, location, number, &entries)?;
+        if let Some(DeferredEntries { first_number, entries }) = self.deferred.clone() {
+            self.write_transactions(storage, location, first_number, &entries)?;
             storage.sync_directory(&location.directory).map_err(Error::sync(&location.directory))?;
             self.deferred = None;
         }
@@ -146,13 +163,13 @@ impl IndexFiles {
         self.offset.written = 0;
         self.time.written = 0;
         remove_if_there(storage, &path).map_err(Error::io("remove", path))?;
-        self.time.set_entries(storage, location, None)
+        self.time.trim(storage, location)
     }
 
     /// Truncates both files after their last entry.
     pub(super) fn trim(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
-        self.offset.set_entries(storage, location, None)?;
-        self.time.set_entries(storage, location, None)
+        self.offset.trim(storage, location)?;
+        self.time.trim(storage, location)
     }
 
     /// Preallocates both files again, for the given numbers of entries.
@@ -163,12 +180,12 @@ impl IndexFiles {
         offset_capacity: usize,
         time_capacity: usize,
     ) -> Result<(), Error> {
-        self.offset.set_entries(storage, location, Some(offset_capacity))?;
-        self.time.set_entries(storage, location, Some(time_capacity))
+        self.offset.resize(storage, location, offset_capacity)?;
+        self.time.resize(storage, location, time_capacity)
     }
 
     /// Truncates the files to at most the given numbers of entries.
-    pub(super) fn keep(
+    pub(super) fn truncate(
         &mut self,
         storage: &dyn Storage,
         location: &SegmentLocation,
@@ -177,7 +194,7 @@ impl IndexFiles {
     ) -> Result<(), Error> {
         for (file, entries) in [(&mut self.offset, offset_entries), (&mut self.time, time_entries)] {
             file.written = file.written.min(entries);
-            file.set_entries(storage, location, None)?;
+            file.trim(storage, location)?;
         }
         Ok(())
     }
@@ -191,15 +208,18 @@ impl IndexFiles {
         number: usize,
         entries: &[AbortedTransaction],
     ) -> Result<(), Error> {
-        if let Some((_, deferred)) = &mut self.deferred {
-            deferred.extend(entries);
+        if let Some(deferred) = &mut self.deferred {
+            // Earlier entries are still waiting, so these must wait too.
+            deferred.entries.extend(entries);
             return Ok(());
         }
         match self.write_transactions(storage, location, number, entries) {
             // Deferring is safe, because the markers are in the log. After a crash before the next flush, recovery
             // rebuilds their entries.
-            Err(error) if error.is_transient() => self.deferred = Some((number, entries.to_vec())),
-            written => written?,
+            Err(error) if error.is_transient() => {
+                self.deferred = Some(DeferredEntries { first_number: number, entries: entries.to_vec() });
+            }
+            result => result?,
         }
         Ok(())
     }
@@ -216,7 +236,7 @@ impl IndexFiles {
         let file = match &self.transactions {
             Some(file) => file,
             None => {
-                let file = open_or_create(storage, &path())?.0;
+                let (file, _is_new) = open_or_create(storage, &path())?;
                 if file.size().map_err(Error::io("get the size of", path()))? > position {
                     file.set_len(position).map_err(Error::io("truncate", path()))?;
                 }
@@ -232,7 +252,7 @@ impl IndexFiles {
     }
 
     /// Truncates the transaction index to `kept`, a prefix of its entries.
-    pub(super) fn keep_transactions(
+    pub(super) fn truncate_transactions(
         &mut self,
         storage: &dyn Storage,
         location: &SegmentLocation,
@@ -240,14 +260,18 @@ impl IndexFiles {
     ) -> Result<(), Error> {
         let path = location.path(SegmentFileKind::TransactionIndex);
         let len = (kept.len() * AbortedTransaction::BYTES) as u64;
-        // Truncate in place if the file is open, has all kept entries, and no reader has mapped it. In any other case
-        // replace the file, or remove it if no entry is kept.
-        if let Some(file) = self.transactions.as_ref().filter(|file| (1..=file.written()).contains(&len))
+
+        // Prefer to truncate in place. That needs an open file with all the kept entries, and at least one of them,
+        // because an index without entries is removed. `try_truncate` refuses if a reader has mapped the file.
+        if let Some(file) = &self.transactions
+            && (1..=file.written()).contains(&len)
             && self.deferred.is_none()
-            && file.try_truncate(len).map_err(Error::io("truncate", path))?
         {
-            self.transaction_changes.add();
-            return Ok(());
+            let is_truncated = file.try_truncate(len).map_err(Error::io("truncate", path))?;
+            if is_truncated {
+                self.transaction_changes.add();
+                return Ok(());
+            }
         }
         self.replace_transactions(storage, location, &kept.iter_from(0).collect::<Vec<_>>())
     }
@@ -299,8 +323,9 @@ impl IndexFiles {
         Ok(files)
     }
 
-    /// Closes the transaction index, so that the next truncation replaces the file instead of shortening it. That is
-    /// needed because a sealed segment's entries may have been corrected in memory only.
+    /// Closes the transaction index, before appends to a sealed segment resume. That segment's entries may have been
+    /// corrected in memory only, and shortening the file would then keep the wrong ones. If the file is closed, a
+    /// truncation writes it again from memory instead.
     pub(super) fn close_transactions(&mut self) {
         self.transactions = None;
     }
@@ -348,12 +373,18 @@ impl IndexFile {
         Ok(())
     }
 
-    /// Truncates the file after its entries, and then pads it with zeros to `capacity` entries, if that is given.
-    fn set_entries(
+    /// Truncates the file after its entries.
+    fn trim(&mut self, storage: &dyn Storage, location: &SegmentLocation) -> Result<(), Error> {
+        let entries = self.written;
+        self.resize(storage, location, entries)
+    }
+
+    /// Truncates the file after its entries, and then pads it with zeros if it has fewer than `capacity` entries.
+    fn resize(
         &mut self,
         storage: &dyn Storage,
         location: &SegmentLocation,
-        capacity: Option<usize>,
+        capacity: usize,
     ) -> Result<(), Error> {
         let path = || location.path(self.kind);
         let file = match &self.file {
@@ -377,10 +408,11 @@ impl IndexFile {
         if file.size().map_err(Error::io("get the size of", path()))? != used {
             set_len("truncate", used)?;
         }
-        match capacity.map(|entries| (entries * self.entry_bytes) as u64) {
-            Some(bytes) if bytes > used => set_len("extend", bytes),
-            _ => Ok(()),
+        let padded = (capacity * self.entry_bytes) as u64;
+        if padded > used {
+            set_len("extend", padded)?;
         }
+        Ok(())
     }
 }
 
@@ -426,6 +458,7 @@ fn is_gone(error: &std::io::Error) -> bool {
 }
 
 /// Loads a segment's offset index, up to the first entry that is out of order. A missing file gives an empty index.
+/// `log_bytes` is the size of the `.log` file. With a `prefix`, only that many bytes of the index are read.
 pub(super) fn load_offset_index(
     storage: &dyn Storage,
     location: &SegmentLocation,
@@ -453,11 +486,17 @@ pub(super) fn search_offset_index(
     let mut found = OffsetIndexEntry { offset: location.base_offset, position: 0 };
     let searched = storage.open(&path).and_then(|file| {
         let count = file.size()?.min(INDEX_BYTES_MAX as u64) as usize / OffsetIndexEntry::BYTES;
+        // The search ends at the last entry that is valid and not above the target. Each entry that passes is later
+        // than those that passed before, so `found` ends up with that last entry.
         count_while(&*file, count, |bytes: &[u8; OffsetIndexEntry::BYTES]| {
-            let used = OffsetIndex::new(location.base_offset, bytes).entries_used(log_bytes).next();
-            let Some(entry) = used.filter(|entry| entry.offset <= target) else { return false };
-            found = entry;
-            true
+            let valid = OffsetIndex::new(location.base_offset, bytes).entries_used(log_bytes).next();
+            match valid {
+                Some(entry) if entry.offset <= target => {
+                    found = entry;
+                    true
+                }
+                _ => false,
+            }
         })
     });
     match searched {

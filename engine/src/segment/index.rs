@@ -13,8 +13,9 @@
 //! | 8 | 4 | last offset of the batch that has it, relative, i32 |
 //!
 //! A running broker preallocates both files with zeros, which a crash leaves in place, so the file size does not give
-//! the number of entries. There are two ways to find the end: `entries_as_kafka_tool` stops where `kafka-dump-log` does, and
-//! `entries_used` at the first entry that is out of order. Entries are hints, and are checked against the log when used.
+//! the number of entries. There are two ways to find the end: `entries_as_kafka_tool` stops where `kafka-dump-log`
+//! does, and `entries_used` at the first entry that is out of order. Entries are hints, and are checked against the log
+//! when used.
 //!
 //! [`OffsetIndex`] and [`TimeIndex`] parse the files.
 
@@ -138,8 +139,8 @@ pub struct OffsetIndex<'a> {
 }
 
 impl<'a> OffsetIndex<'a> {
-    /// Wraps the content of `B.index`, where B is `base_offset`. Bytes after the last whole entry are ignored, except by
-    /// [`check`](Self::check).
+    /// Wraps the content of `B.index`, where B is `base_offset`. Bytes after the last whole entry are ignored, except
+    /// by [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
     }
@@ -149,8 +150,8 @@ impl<'a> OffsetIndex<'a> {
         self.entries.iter().map(move |entry| OffsetIndexEntry::read(entry, base_offset))
     }
 
-    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base offset,
-    /// and checks nothing else. So a file of zeros gives one entry, (base offset, 0).
+    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base
+    /// offset, and checks nothing else. So a file of zeros gives one entry, (base offset, 0).
     pub fn entries_as_kafka_tool(&self) -> impl Iterator<Item = OffsetIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         self.all()
@@ -165,14 +166,14 @@ impl<'a> OffsetIndex<'a> {
         let base_offset = self.base_offset;
         let mut previous: Option<OffsetIndexEntry> = None;
         self.all().take_while(move |entry| {
-            let padding = entry.offset == base_offset && entry.position == 0;
-            let ascending = match previous {
+            let is_padding = entry.offset == base_offset && entry.position == 0;
+            let is_ascending = match previous {
                 Some(previous) => entry.offset > previous.offset && entry.position > previous.position,
                 None => entry.offset >= base_offset,
             };
-            let inside = u64::try_from(entry.position).is_ok_and(|position| position < log_bytes);
+            let is_in_log = u64::try_from(entry.position).is_ok_and(|position| position < log_bytes);
             previous = Some(*entry);
-            !padding && ascending && inside
+            !is_padding && is_ascending && is_in_log
         })
     }
 
@@ -229,8 +230,8 @@ pub struct TimeIndex<'a> {
 }
 
 impl<'a> TimeIndex<'a> {
-    /// Wraps the content of `B.timeindex`, where B is `base_offset`. Bytes after the last whole entry are ignored, except by
-    /// [`check`](Self::check).
+    /// Wraps the content of `B.timeindex`, where B is `base_offset`. Bytes after the last whole entry are ignored,
+    /// except by [`check`](Self::check).
     pub fn new(base_offset: Offset, file: &'a [u8]) -> Self {
         Self { base_offset, file, entries: file.as_chunks().0 }
     }
@@ -240,8 +241,8 @@ impl<'a> TimeIndex<'a> {
         self.entries.iter().map(move |entry| TimeIndexEntry::read(entry, base_offset))
     }
 
-    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base offset,
-    /// and checks nothing else. So a file of zeros gives one entry, (0, base offset).
+    /// The entries that Kafka's dump tool shows. It stops at the first entry after entry 0 whose offset is the base
+    /// offset, and checks nothing else. So a file of zeros gives one entry, (0, base offset).
     pub fn entries_as_kafka_tool(&self) -> impl Iterator<Item = TimeIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         self.all()
@@ -250,22 +251,26 @@ impl<'a> TimeIndex<'a> {
             .map(|(_, e)| e)
     }
 
-    /// The valid entries. Stops at the first that is all zeros, has the base offset without being entry 0, does not
-    /// increase the timestamp, or decreases the offset.
+    /// The valid entries. The first entry must not be all zeros or below the base offset. Each later entry must have a
+    /// larger timestamp than the previous one, and an offset that is neither lower nor the base offset. Iteration
+    /// stops at the first entry that breaks these rules.
     pub fn entries_used(&self) -> impl Iterator<Item = TimeIndexEntry> + use<'a> {
         let base_offset = self.base_offset;
         let mut previous: Option<TimeIndexEntry> = None;
         self.all().take_while(move |entry| {
-            let continues = match previous {
+            let is_valid = match previous {
                 Some(previous) => {
                     entry.offset != base_offset
                         && entry.timestamp > previous.timestamp
                         && entry.offset >= previous.offset
                 }
-                None => entry.offset > base_offset || (entry.offset == base_offset && entry.timestamp != 0),
+                None => {
+                    let is_padding = entry.offset == base_offset && entry.timestamp == 0;
+                    entry.offset >= base_offset && !is_padding
+                }
             };
             previous = Some(*entry);
-            continues
+            is_valid
         })
     }
 

@@ -1,7 +1,8 @@
 //! The accessors of a segment's indexes, which load them as far as the caller needs.
 //!
-//! Appends and searches near the log end use only the last index entries. So opening a log loads only the end of the active
-//! segment's indexes, and reads a few pages whatever the segment's size.
+//! Appends and searches near the log end use only the last index entries. So opening a log loads only the end of the
+//! active segment's indexes, and reads a few pages whatever the segment's size. The entries before that end are
+//! *skipped*.
 //!
 //! In a large segment, the first few searches for an entry that is not loaded read single entries from the file. The
 //! next such search loads the whole index.
@@ -16,12 +17,14 @@ use crate::error::Error;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// Only segments of this size have their index searched in the file. A smaller segment's index has a few pages, and is
-/// loaded at once.
+/// Only segments of at least this size have their index searched in the file. A smaller segment's index has a few
+/// pages, and is loaded at once. The value in brackets is an alternative for tests.
 const SEARCHED_SEGMENT_BYTES_MIN: Threshold<u64> = Threshold::new(8 << 20, &[0]);
 /// The number of searches in the file before the index is loaded. Each search reads several pages one after another, so
 /// many searches would cost more than one load.
 const FILE_SEARCHES_MAX: u32 = 4;
+/// The `prefix` argument that loads a whole index file.
+const WHOLE_FILE: Option<usize> = None;
 
 impl Segment {
     /// The segment's whole offset index.
@@ -31,9 +34,9 @@ impl Segment {
     pub fn offset_index(&self) -> Result<&LiveOffsetIndex, Error> {
         let index = self.offset_index_end()?;
         if index.skipped() > 0 {
-            let bytes = Some(index.skipped() * OffsetIndexEntry::BYTES);
-            let start = load_offset_index(&*self.storage, &self.location(), self.written_size(), bytes)?;
-            // `complete` allows one thread at a time. The lock keeps two threads from mixing their entries.
+            let prefix = Some(index.skipped() * OffsetIndexEntry::BYTES);
+            let start = load_offset_index(&*self.storage, &self.location(), self.written_size(), prefix)?;
+            // `complete` fills in the skipped entries. The lock keeps two threads from mixing their entries.
             let _files = self.files.lock();
             index.complete(&start);
         }
@@ -47,8 +50,8 @@ impl Segment {
     pub fn time_index(&self) -> Result<&LiveTimeIndex, Error> {
         let index = self.time_index_end()?;
         if index.skipped() > 0 {
-            let bytes = Some(index.skipped() * TimeIndexEntry::BYTES);
-            let start = load_time_index(&*self.storage, &self.location(), bytes)?;
+            let prefix = Some(index.skipped() * TimeIndexEntry::BYTES);
+            let start = load_time_index(&*self.storage, &self.location(), prefix)?;
             let _files = self.files.lock();
             index.complete(&start);
         }
@@ -62,8 +65,11 @@ impl Segment {
             return Ok(entry);
         }
         let is_large = self.written_size() >= SEARCHED_SEGMENT_BYTES_MIN.get();
-        if is_large && self.file_searches.fetch_add(1, Ordering::Relaxed) < FILE_SEARCHES_MAX {
-            return search_offset_index(&*self.storage, &self.location(), self.written_size(), target);
+        if is_large {
+            let earlier_searches = self.file_searches.fetch_add(1, Ordering::Relaxed);
+            if earlier_searches < FILE_SEARCHES_MAX {
+                return search_offset_index(&*self.storage, &self.location(), self.written_size(), target);
+            }
         }
         Ok(self.offset_index()?.lookup(target))
     }
@@ -73,9 +79,8 @@ impl Segment {
         if let Some(index) = self.offset_index.get() {
             return Ok(index);
         }
-        let index = load_offset_index(&*self.storage, &self.location(), self.size(), None)?;
-        // Record how many offset entries the file already has. The 0 is for time entries.
-        self.files.lock().loaded(index.len(), 0);
+        let index = load_offset_index(&*self.storage, &self.location(), self.size(), WHOLE_FILE)?;
+        self.files.lock().mark_offset_entries_written(index.len());
         Ok(self.offset_index.get_or_init(|| index))
     }
 
@@ -84,8 +89,8 @@ impl Segment {
         if let Some(index) = self.time_index.get() {
             return Ok(index);
         }
-        let index = load_time_index(&*self.storage, &self.location(), None)?;
-        self.files.lock().loaded(0, index.len());
+        let index = load_time_index(&*self.storage, &self.location(), WHOLE_FILE)?;
+        self.files.lock().mark_time_entries_written(index.len());
         Ok(self.time_index.get_or_init(|| index))
     }
 }

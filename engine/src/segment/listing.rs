@@ -1,7 +1,7 @@
 //! A view of a partition directory that stays as it was listed while a broker appends, rolls and compacts.
 //!
-//! The view holds no descriptors. It remembers each `.log` file's identity and checks it on every open. A segment that was
-//! replaced is still found under its `.deleted` name for `file.delete.delay.ms`; after that, opening it fails with
+//! The view holds no descriptors. It remembers each `.log` file's identity and checks it on every open. A segment that
+//! was replaced is still found under its `.deleted` name for `file.delete.delay.ms`; after that, opening it fails with
 //! [`FileChanged`].
 
 use std::collections::BTreeMap;
@@ -19,16 +19,28 @@ use crate::io::{Cache, DirectFile, Entry, EntryKind, FileChanged, FileId, Region
 pub(crate) struct Listing {
     storage: Arc<dyn Storage>,
     directory: PathBuf,
+    /// Every entry of the directory, by name.
     entries: BTreeMap<OsString, EntryKind>,
+    /// The `.log` and `.log.swap` files among those entries.
     logs: BTreeMap<OsString, ListedLog>,
 }
 
+/// A segment's `.log` or `.log.swap` file, as it was when the directory was listed.
 #[derive(Debug)]
 struct ListedLog {
     name: SegmentFileName,
+    /// The file's identity, which survives renames and appends. `None` if the storage gave none.
     id: Option<FileId>,
     len: u64,
+    /// Whether it has the highest base offset, so that a broker may append to it. The other segments are *sealed*.
     is_active: bool,
+}
+
+/// A listed segment that has been opened.
+struct FoundLog {
+    /// The path that the file has now.
+    path: PathBuf,
+    file: Box<dyn StorageFile>,
 }
 
 impl Listing {
@@ -37,54 +49,8 @@ impl Listing {
     /// Listing and identifying are not atomic. So this lists the directory again, and fails with [`FileChanged`] if
     /// anything but an append has happened.
     pub(crate) fn new(storage: Arc<dyn Storage>, directory: &Path, entries: &[Entry]) -> io::Result<Self> {
-        let listed = || {
-            entries
-                .iter()
-                .filter_map(|entry| Some((entry, parse(entry).filter(|name| name.is_part_of_log())?)))
-        };
-
-        let active = listed().map(|(_, name)| name.offset).max();
-        let mut logs = BTreeMap::new();
-        for (entry, name) in listed() {
-            let path = directory.join(&entry.name);
-            // A file that cannot be opened is reported when it is read.
-            let len = match entry.kind {
-                EntryKind::File { len } => len,
-                _ => storage.open(&path).map_or(Ok(0), |file| file.size())?,
-            };
-            let id = storage.file_id(&path).unwrap_or(None);
-            let is_active = Some(name.offset) == active;
-            logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
-        }
-
-        // A sealed segment's listed length must belong to the file that was identified. Most file ids include the
-        // length, and so confirm it. `needs_len` selects the other sealed segments, which must have the same length in
-        // the second listing.
-        let needs_len = |name: &OsStr| {
-            logs.get(name).is_some_and(|log| {
-                !log.is_active && log.id.as_ref().and_then(FileId::len_then) != Some(log.len)
-            })
-        };
-        // An outline is the part of an entry that must be the same in both listings: its name, and its kind and length
-        // if `needs_len` selects it. Files that are `.deleted` or do not belong to a segment have none.
-        let outline = |entry: &Entry| {
-            let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;
-            let kind = (name.is_part_of_log() && needs_len(&entry.name)).then_some(entry.kind);
-            Some(((name.offset, name.kind, name.state.suffix()), kind))
-        };
-        let outlines =
-            |entries: &[Entry]| entries.iter().filter_map(outline).cold_collect::<BTreeMap<_, _>>();
-
-        let again = storage.list_some_lengths(directory, &needs_len)?;
-        let is_same = |(one, other): (&Entry, &Entry)| {
-            one.name == other.name && (one.kind == other.kind || !needs_len(&one.name))
-        };
-        // An unchanged directory is usually listed in the same order, which saves building the outlines.
-        let is_unchanged = entries.len() == again.len() && entries.iter().zip(&again).all(is_same);
-        if !is_unchanged && outlines(entries) != outlines(&again) {
-            return Err(FileChanged::error());
-        }
-
+        let logs = identify_logs(&*storage, directory, entries)?;
+        check_unchanged(&*storage, directory, entries, &logs)?;
         let entries = entries.iter().map(|entry| (entry.name.clone(), entry.kind)).cold_collect();
         Ok(Self { storage, directory: directory.to_path_buf(), entries, logs })
     }
@@ -104,9 +70,10 @@ impl Listing {
         }
     }
 
-    /// The name of a segment file in the listed directory.
+    /// Parses the file name of `path`. Returns `None` unless it is a segment file in the listed directory.
     fn name(&self, path: &Path) -> Option<SegmentFileName> {
-        SegmentFileName::parse(path.file_name()?.to_str()?).filter(|_| path.parent() == Some(&self.directory))
+        let name = SegmentFileName::parse(path.file_name()?.to_str()?)?;
+        (path.parent() == Some(&self.directory)).then_some(name)
     }
 
     fn log(&self, name: SegmentFileName) -> Option<&ListedLog> {
@@ -118,7 +85,7 @@ impl Listing {
     }
 
     /// Opens a listed segment under its current name, following it from `.swap` to `.log` to `.deleted`.
-    fn find(&self, log: &ListedLog) -> io::Result<(PathBuf, Box<dyn StorageFile>)> {
+    fn find(&self, log: &ListedLog) -> io::Result<FoundLog> {
         let states = [SegmentFileState::Swap, SegmentFileState::Live, SegmentFileState::Deleted];
         for state in states.into_iter().skip_while(|state| *state != log.name.state) {
             let path = self.directory.join(SegmentFileName { state, ..log.name }.to_string());
@@ -126,15 +93,80 @@ impl Listing {
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 file => file?,
             };
-            // The file is the listed one if it has the same id. But an id that is not unique may have been reused for a
-            // later file. In that case a sealed segment must also have its listed length.
+            if file.id() != log.id {
+                continue;
+            }
+            // Some ids are not unique: a later file may have reused them. With such an id, a sealed segment must also
+            // have its listed length.
             let is_unique = log.id.as_ref().is_some_and(FileId::is_unique);
-            if file.id() == log.id && (is_unique || log.is_active || file.size()? == log.len) {
-                return Ok((path, file));
+            if is_unique || log.is_active || file.size()? == log.len {
+                return Ok(FoundLog { path, file });
             }
         }
         Err(FileChanged::error())
     }
+}
+
+/// Reads the identity and length of each `.log` and `.log.swap` file among `entries`.
+fn identify_logs(
+    storage: &dyn Storage,
+    directory: &Path,
+    entries: &[Entry],
+) -> io::Result<BTreeMap<OsString, ListedLog>> {
+    let log_name = |entry: &Entry| parse(entry).filter(|name| name.is_part_of_log());
+    let active_offset = entries.iter().filter_map(log_name).map(|name| name.offset).max();
+
+    let mut logs = BTreeMap::new();
+    for entry in entries {
+        let Some(name) = log_name(entry) else { continue };
+        let path = directory.join(&entry.name);
+        let len = match entry.kind {
+            EntryKind::File { len } => len,
+            // The listing has no length for a link. A file that cannot be opened is reported when it is read.
+            _ => storage.open(&path).map_or(Ok(0), |file| file.size())?,
+        };
+        let id = storage.file_id(&path).unwrap_or(None);
+        let is_active = Some(name.offset) == active_offset;
+        logs.insert(entry.name.clone(), ListedLog { name, id, len, is_active });
+    }
+    Ok(logs)
+}
+
+/// Lists the directory again, and fails with [`FileChanged`] if its segment files differ from those in `entries`.
+fn check_unchanged(
+    storage: &dyn Storage,
+    directory: &Path,
+    entries: &[Entry],
+    logs: &BTreeMap<OsString, ListedLog>,
+) -> io::Result<()> {
+    // A sealed segment may have been replaced between the first listing and the reading of its id. Its listed length
+    // would then belong to another file. Most ids include the length, and so confirm it. Any other sealed segment must
+    // have the same length in the second listing.
+    let needs_len = |name: &OsStr| {
+        let Some(log) = logs.get(name) else { return false };
+        let is_confirmed_by_id = log.id.as_ref().and_then(FileId::len_then) == Some(log.len);
+        !log.is_active && !is_confirmed_by_id
+    };
+    let again = storage.list_some_lengths(directory, &needs_len)?;
+
+    // Fast path: an unchanged directory is usually listed in the same order.
+    let is_same = |(first, second): (&Entry, &Entry)| {
+        first.name == second.name && (first.kind == second.kind || !needs_len(&first.name))
+    };
+    if entries.len() == again.len() && entries.iter().zip(&again).all(is_same) {
+        return Ok(());
+    }
+
+    // Slow path: compare maps of the segment files that are not `.deleted`. The key is the parsed name. The value is
+    // the entry's kind, which includes its length, for the files that `needs_len` selects.
+    let map_entry = |entry: &Entry| {
+        let name = parse(entry).filter(|name| name.state != SegmentFileState::Deleted)?;
+        let key = (name.offset, name.kind, name.state.suffix());
+        let compared_kind = (name.is_part_of_log() && needs_len(&entry.name)).then_some(entry.kind);
+        Some((key, compared_kind))
+    };
+    let to_map = |entries: &[Entry]| entries.iter().filter_map(map_entry).cold_collect::<BTreeMap<_, _>>();
+    if to_map(entries) == to_map(&again) { Ok(()) } else { Err(FileChanged::error()) }
 }
 
 fn parse(entry: &Entry) -> Option<SegmentFileName> {
@@ -161,9 +193,11 @@ impl Storage for Listing {
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
         let Some(name) = self.name(path) else { return self.storage.open(path) };
         if let Some(log) = path.file_name().and_then(|name| self.logs.get(name)) {
-            return Ok(Box::new(Prefix { file: self.find(log)?.1, len: log.len }));
+            return Ok(Box::new(Prefix { file: self.find(log)?.file, len: log.len }));
         }
 
+        // The file is an index or a snapshot, or is not part of the log. If it was listed and is gone, the directory
+        // has changed. A link is an exception, because its target may have been missing all along.
         let kind = self.kind(path)?;
         let file = match self.storage.open(path) {
             Err(e) if e.kind() == ErrorKind::NotFound && kind != EntryKind::Link => {
@@ -176,9 +210,11 @@ impl Storage for Listing {
         // the listed segment only if that `.log` file still has its listed name.
         if name.kind != SegmentFileKind::Snapshot
             && let Some(log) = self.log(SegmentFileName { kind: SegmentFileKind::Log, ..name })
-            && self.name(&self.find(log)?.0) != Some(log.name)
         {
-            return Err(FileChanged::error());
+            let log_path = self.find(log)?.path;
+            if self.name(&log_path) != Some(log.name) {
+                return Err(FileChanged::error());
+            }
         }
         Ok(file)
     }
@@ -191,11 +227,11 @@ impl Storage for Listing {
         let Some(log) = self.name(path).and_then(|name| self.log(name)) else {
             return self.storage.open_direct(path);
         };
-        let path = self.find(log)?.0;
+        let path = self.find(log)?.path;
         let direct = self.storage.open_direct(&path);
         // A segment never returns to an earlier name. If it has this name before and after the open, the right file was
         // opened.
-        if self.find(log)?.0 == path { direct } else { Err(FileChanged::error()) }
+        if self.find(log)?.path == path { direct } else { Err(FileChanged::error()) }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Sequential reading of a `.log` file, by memory mapping or positioned reads. It needs no index and no open log, so tools
-//! use it on files that a broker owns.
+//! Sequential reading of a `.log` file, by memory mapping or positioned reads. It needs no index and no open log, so
+//! tools use it on files that a broker owns.
 
 use std::path::{Path, PathBuf};
 
@@ -86,9 +86,11 @@ impl SegmentReader {
             return Err(source.corrupt(0, Reason::SegmentTooLarge(len)));
         }
 
-        // Check that the file still has `len` bytes. Its id usually includes its length at the time of opening, which
-        // saves the system call for that. A read detects later shrinking.
-        if source.file.id().and_then(|id| id.len_then()).is_none_or(|found| found < len) {
+        // Check that the file still has `len` bytes. Its id usually includes the length that it had when it was opened,
+        // so no system call is needed. If the file shrinks later, a read detects that.
+        let len_at_open = source.file.id().and_then(|id| id.len_then());
+        let is_known_to_be_long_enough = len_at_open.is_some_and(|found| found >= len);
+        if !is_known_to_be_long_enough {
             source.check_not_shrunk(0)?;
         }
 
@@ -191,11 +193,14 @@ impl SegmentReader {
             Err(fault) => return Ok(Next::Bad(fault)),
         };
         let bytes = self.window.bytes(&self.source, position, size)?;
-        let found = BatchCursor::new(bytes, 0).next().inspect(|_| self.position += size);
-        Ok(match found {
-            Ok(found) => found.map_or(Next::End, |found| Next::Frame(FrameAt { position, ..found })),
-            Err(fault) => Next::Bad(fault),
-        })
+        match BatchCursor::new(bytes, 0).next() {
+            Ok(found) => {
+                self.position += size;
+                // The cursor has seen only this batch, so give the result its position in the file.
+                Ok(found.map_or(Next::End, |found| Next::Frame(FrameAt { position, ..found })))
+            }
+            Err(fault) => Ok(Next::Bad(fault)),
+        }
     }
 
     /// Checks that the file was not truncated while it was read. Call it after the last batch.
@@ -208,6 +213,7 @@ impl SegmentReader {
 }
 
 impl ReaderFile {
+    /// Fails if the file has fewer than `len` bytes. `position` is used only in the error.
     fn check_not_shrunk(&self, position: u64) -> Result<(), Error> {
         let found = self.file.size().map_err(Error::io("get the size of", &self.path))?;
         if found < self.len {
@@ -221,7 +227,7 @@ impl ReaderFile {
     }
 }
 
-/// The error for a corrupt batch or segment file.
+/// The error for a corrupt batch or segment file. It includes what a broker would do with the file, if that is known.
 pub(crate) fn corrupt(path: PathBuf, position: u64, offset: Offset, reason: Reason) -> Error {
     let broker = match reason {
         Reason::SegmentTooLarge(_) => BrokerView::RefusesToLoad,

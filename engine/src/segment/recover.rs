@@ -1,5 +1,8 @@
 //! Segment recovery after an unclean shutdown: check every batch, truncate at the first invalid one, and rebuild the
 //! indexes.
+//!
+//! Recovery has two halves. The *scan* only reads, and builds the indexes in memory. The *rebuild* changes the files,
+//! and returns a new segment that replaces the old one.
 
 use std::sync::Arc;
 
@@ -92,13 +95,17 @@ pub(crate) struct RecoveryScan {
     pub(super) offset_index: LiveOffsetIndex,
     pub(super) time_index: LiveTimeIndex,
     pub(super) transactions: Vec<AbortedTransaction>,
+    /// The largest timestamp so far, and the last offset of the first batch that has it.
     pub(super) max: TimestampOffset,
     /// The size of the valid batches, which is the position where the scan continues or the segment is truncated.
     pub(super) kept: u64,
     /// Why the bytes at `kept` are invalid, if the scan stopped before the end.
     pub(super) reason: Option<TruncationReason>,
+    /// The number of valid batches that this scan has read.
     pub(super) batches: u64,
+    /// The offset after the last valid batch, or the base offset.
     pub(super) next_offset: Offset,
+    /// The number of index entries omitted because an index was full.
     pub(super) not_indexed: u64,
 }
 
@@ -120,7 +127,8 @@ impl Segment {
         config: &SegmentConfig,
         observe: impl FnMut(&BatchFrame<'_>, u64) -> Result<Option<AbortedTransaction>, Error>,
     ) -> Result<Recovered, RecoveryError> {
-        let scan = self.scan_for_recovery(self.unscanned(config), config, None, observe)?;
+        let next_base = None;
+        let scan = self.scan_for_recovery(self.unscanned(config), config, next_base, observe)?;
         Ok(self.rebuild(scan, RebuildFiles::AsNeeded)?)
     }
 
@@ -142,21 +150,25 @@ impl Segment {
     /// Removes an invalid tail in place, unless a reader holds the file. [`rebuild`](Self::rebuild) then need not copy
     /// the file, which would fail on a full disk.
     pub(crate) fn truncate_tail(&self, scan: &RecoveryScan) -> Result<(), Error> {
-        if scan.is_truncated() { self.truncate_in_place(scan.kept).map(drop) } else { Ok(()) }
+        if scan.is_truncated() {
+            self.truncate_in_place(scan.kept)?;
+        }
+        Ok(())
     }
 
     /// The second half of [`recover`](Self::recover): changes the files.
     pub(crate) fn rebuild(
         self: Arc<Self>,
         mut scan: RecoveryScan,
-        files: RebuildFiles,
+        rebuild_files: RebuildFiles,
     ) -> Result<Recovered, Error> {
-        let log = truncate_log_file(&self, scan.kept, files)?;
+        let log = truncate_log_file(&self, scan.kept, rebuild_files)?;
         let transactions = std::mem::take(&mut scan.transactions);
         let recovered = self.replace_with(log, scan);
 
         let segment = &recovered.segment;
         let location = self.location();
+        // The closing entry is the last entry of the time index. It has the segment's largest timestamp.
         append_closing_entry(segment)?;
         {
             // A crash here is safe. The transaction index is replaced atomically. The offset index is missing until the
@@ -176,7 +188,7 @@ impl Segment {
     /// Creates the segment that takes over from this one, with the scan's offset and time indexes.
     pub(super) fn replace_with(&self, log: Arc<dyn WritableFile>, scan: RecoveryScan) -> Recovered {
         let RecoveryScan { kept, batches, next_offset, not_indexed, .. } = scan;
-        // The new segment reopens the index files.
+        // Keep this segment from changing the index files again. The new segment reopens them.
         self.files.lock().detach();
         // After a power loss, the file may still own the disk blocks of the appends that were lost.
         log.free_unused();
@@ -216,8 +228,10 @@ impl Segment {
         let base_offset = self.base_offset();
         let bytes = self.bytes()?;
         let mut cursor = BatchCursor::new(&bytes, scan.kept);
+        // The position of the last batch that has an index entry.
         let mut last_indexed =
             u64::try_from(scan.offset_index.lookup(scan.next_offset).position).unwrap_or(0);
+        // The position up to which the file's pages have been mapped ahead.
         let mut populated = 0;
 
         loop {
@@ -232,12 +246,13 @@ impl Segment {
                 Ok(None) => break,
                 Err(fault) => {
                     let position = cursor.position();
-                    // An intact batch below the base offset is not a torn write, so report it instead of truncating it.
-                    // The check below fails for such a batch, and makes the error.
+                    // The cursor has refused these bytes. If they are a batch with a correct CRC whose offsets are
+                    // below the base offset, they are not a torn write, and must be reported instead of truncated.
                     if let Ok(frame) = BatchFrame::unchecked_fields(&bytes[position as usize..])
                         && frame.last_offset() < base_offset
                         && frame.verify().is_ok()
                     {
+                        // This check always fails for such an offset. It is called to get the error.
                         super::index::check_relative_offset(frame.last_offset(), base_offset)
                             .map_err(|fault| RecoveryError::OffsetOverflow { position, fault })?;
                     }
@@ -253,12 +268,15 @@ impl Segment {
             let last_offset = found.frame.last_offset();
             let first_offset = found.frame.base_offset();
             if scan.kept > 0 && first_offset < scan.next_offset {
-                // Keeping this batch would let readers see offsets out of order. Kafka empties the whole segment instead.
+                // Keeping this batch would let readers see offsets out of order. Kafka empties the whole segment
+                // instead.
                 let last = Offset(scan.next_offset.0 - 1);
                 scan.reason = Some(TruncationReason::OffsetGoesBack { last, found: first_offset });
                 break;
             }
-            if let Some(next_base) = next_base.filter(|next_base| last_offset >= *next_base) {
+            if let Some(next_base) = next_base
+                && last_offset >= next_base
+            {
                 scan.reason = Some(TruncationReason::Overlap(next_base));
                 break;
             }
@@ -307,9 +325,8 @@ impl RecoveryScan {
         }
         // The position fits, because `Segment::open` refuses a file of 2^31 bytes.
         let entry = OffsetIndexEntry { offset: found.frame.last_offset(), position: found.position as i32 };
-        self.offset_index.append(entry).and_then(|()| {
-            let TimestampOffset { timestamp, offset } = self.max;
-            self.time_index.append(TimeIndexEntry { timestamp, offset })
-        })
+        self.offset_index.append(entry)?;
+        let TimestampOffset { timestamp, offset } = self.max;
+        self.time_index.append(TimeIndexEntry { timestamp, offset })
     }
 }

@@ -1,7 +1,7 @@
 //! Lets recovery start in the middle of a segment, instead of scanning it from its first byte.
 //!
-//! A [`ResumePoint`] is recorded while the log is open. After a crash, it is used only if the batches just before it are
-//! unchanged, and the index files still have the entries that it counts.
+//! A [`ResumePoint`] is recorded while the log is open. After a crash, it is used only if the batches just before it
+//! are unchanged, and the index files still have the entries that it counts.
 
 use std::sync::Arc;
 
@@ -21,16 +21,20 @@ use crate::types::Offset;
 /// A batch boundary, with what a recovery scan would know on reaching it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ResumePoint {
+    /// The base offset of the segment.
     pub(crate) base_offset: Offset,
+    /// The offset after the last batch before the point.
     pub(crate) next_offset: Offset,
+    /// The largest timestamp before the point, and the last offset of the batch that has it.
     pub(crate) max: TimestampOffset,
+    /// The byte position of the point in the segment.
     pub(crate) position: u32,
     /// The position in the last offset index entry, or 0.
     pub(crate) last_indexed: u32,
     /// CRC-32C of the bytes from `last_indexed` to `position`. Unlike a batch's own CRC, it covers base offsets and
     /// leader epochs.
     pub(crate) tail_crc: u32,
-    /// Entries in the offset, time and transaction indexes.
+    /// The numbers of entries that the offset, time and transaction indexes had at the point, in that order.
     pub(crate) entries: [u32; 3],
 }
 
@@ -67,35 +71,39 @@ impl Segment {
         point: &ResumePoint,
         config: &SegmentConfig,
     ) -> Result<Option<RecoveryScan>, Error> {
-        // The numbers of entries that the offset, time and transaction indexes had at the point.
-        let entries @ [offsets, times, aborts] = point.entries.map(|count| count as usize);
+        let [offset_entries, time_entries, aborted_entries] = point.entries.map(|count| count as usize);
         let storage = &*self.storage;
         let location = self.location();
         let kept = point.position.into();
-        let offset_index =
-            load_offset_index(storage, &location, kept, Some(offsets * OffsetIndexEntry::BYTES))?;
-        let time_index = load_time_index(storage, &location, Some(times * TimeIndexEntry::BYTES))?;
-        let transactions: Vec<_> = self.aborted_transactions()?.take(aborts).collect();
+        let offset_prefix = Some(offset_entries * OffsetIndexEntry::BYTES);
+        let time_prefix = Some(time_entries * TimeIndexEntry::BYTES);
+        let offset_index = load_offset_index(storage, &location, kept, offset_prefix)?;
+        let time_index = load_time_index(storage, &location, time_prefix)?;
+        let transactions: Vec<_> = self.aborted_transactions()?.take(aborted_entries).collect();
 
         // The loaded entries must be complete, in order, and before the point.
-        let last = offset_index.lookup(offset_index.last_offset());
-        let last_time = time_index.last_entry();
-        let bytes = self.bytes()?;
-        // `last_batch` is the batch that the last offset entry points to. Older brokers index the last offset of an
+        let last_entry = offset_index.lookup(offset_index.last_offset());
+        let is_offset_index_intact = offset_index.len() == offset_entries
+            && last_entry.position.cast_unsigned() == point.last_indexed
+            && last_entry.offset < point.next_offset;
+        let last_time_entry = time_index.last_entry();
+        let is_time_index_intact = time_index.len() == time_entries
+            && last_time_entry.timestamp <= point.max.timestamp
+            && last_time_entry.offset <= point.max.offset;
+        let marker_offsets = transactions.iter().map(|entry| entry.last_offset);
+        let are_markers_in_order = marker_offsets.chain([point.next_offset]).is_sorted_by(|a, b| a < b);
+        let is_transaction_index_intact = transactions.len() == aborted_entries && are_markers_in_order;
+
+        // The last offset entry must also match the batch that it points to. Older brokers index the last offset of an
         // append at its first batch. So the entry's offset may be above the batch's last offset, but never below.
-        let last_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
-        let are_aborts_in_order = transactions
-            .iter()
-            .map(|entry| entry.last_offset)
-            .chain([point.next_offset])
-            .is_sorted_by(|a, b| a < b);
-        let is_intact = [offset_index.len(), time_index.len(), transactions.len()] == entries
-            && last.position.cast_unsigned() == point.last_indexed
-            && last.offset < point.next_offset
-            && (offsets == 0 || last_batch.is_some_and(|batch| batch.frame.last_offset() <= last.offset))
-            && last_time.timestamp <= point.max.timestamp
-            && last_time.offset <= point.max.offset
-            && are_aborts_in_order;
+        let bytes = self.bytes()?;
+        let indexed_batch = BatchCursor::new(&bytes, point.last_indexed.into()).next().ok().flatten();
+        let is_last_entry_right = offset_entries == 0
+            || indexed_batch.is_some_and(|batch| batch.frame.last_offset() <= last_entry.offset);
+        let is_intact = is_offset_index_intact
+            && is_time_index_intact
+            && is_transaction_index_intact
+            && is_last_entry_right;
 
         offset_index.resize(config.index_bytes_max as usize);
         time_index.resize(config.index_bytes_max as usize);
@@ -113,16 +121,21 @@ impl Segment {
         }))
     }
 
-    /// Like [`rebuild`](Self::rebuild) after a scan from `point`, but keeps the start of each file. If `is_active`, the
-    /// segment is left unsealed, with unflushed indexes.
+    /// Completes a recovery whose scan has started at `point`. Unlike [`rebuild`](Self::rebuild), it keeps the index
+    /// entries before the point in their files. If `is_active`, the segment stays open for appends, and its indexes are
+    /// not flushed.
     pub(crate) fn rebuild_from(
         self: Arc<Self>,
         point: &ResumePoint,
         mut scan: RecoveryScan,
         is_active: bool,
     ) -> Result<Recovered, Error> {
-        if scan.is_truncated() && !self.truncate_in_place(scan.kept)? {
-            return self.rebuild(scan, RebuildFiles::AsNeeded);
+        if scan.is_truncated() {
+            let is_truncated_in_place = self.truncate_in_place(scan.kept)?;
+            if !is_truncated_in_place {
+                // A reader holds the file, so the valid batches must be copied to a new one.
+                return self.rebuild(scan, RebuildFiles::AsNeeded);
+            }
         }
 
         let transactions = std::mem::take(&mut scan.transactions);
@@ -131,9 +144,10 @@ impl Segment {
         let segment = &recovered.segment;
         let location = self.location();
 
-        let [offsets, times, _] = point.entries.map(|count| count as usize);
+        let [offset_entries, time_entries, _] = point.entries.map(|count| count as usize);
         let mut files = segment.files.lock();
-        files.loaded(offsets, times);
+        files.mark_offset_entries_written(offset_entries);
+        files.mark_time_entries_written(time_entries);
         if !has_same_aborts {
             files.replace_transactions(&*self.storage, &location, &transactions)?;
         }

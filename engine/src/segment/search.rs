@@ -30,6 +30,7 @@ impl Segment {
         let Some(found) = walk.skip_to(target)? else { return Ok(None) };
         let FrameAt { position, size, frame } = found;
         if frame.base_offset() < target {
+            // The target is in this batch only if the batch's last offset is right, and no CRC is checked here.
             walk.check_last_offset(found)?;
         }
         Ok(Some(BatchPosition {
@@ -65,13 +66,16 @@ impl Segment {
         let start = self.index_entry(limit)?;
         let bytes = self.visible_bytes(start)?;
         let mut walk = self.walk_from(&bytes, start)?;
-        if let Some(divided) = walk.skip_to(limit)?.filter(|found| found.frame.base_offset() < limit) {
-            // A limit is rarely inside a batch, so this batch's last offset may be corrupt. Check that, because a wrong
-            // one would hide this batch and all later ones.
-            self.check_crc(&divided)?;
+        if let Some(found) = walk.skip_to(limit)?
+            && found.frame.base_offset() < limit
+        {
+            // The limit seems to be inside this batch, which is rare. The batch's last offset may be corrupt, and would
+            // then hide this batch and all later ones. So check its CRC.
+            self.check_crc(&found)?;
         }
         let position = walk.position();
-        if relative >> 32 == 0 {
+        let fits_in_cache = relative >> 32 == 0;
+        if fits_in_cache {
             self.read_limit.store(relative << 32 | position, Ordering::Relaxed);
         }
         Ok(position)
@@ -92,7 +96,8 @@ impl Segment {
             // The batch's length and last offset decide what is removed, so they must be intact.
             self.check_crc(&found)?;
         }
-        Ok(if found.frame.last_offset() == last_kept { found.position + found.size } else { found.position })
+        let is_batch_kept = found.frame.last_offset() == last_kept;
+        Ok(if is_batch_kept { found.position + found.size } else { found.position })
     }
 
     /// Reads from the first batch that ends at or after `start`, or returns `None` if there is no such batch.
@@ -115,34 +120,39 @@ impl Segment {
         let entry = self.index_entry(start)?;
         let bytes = self.visible_bytes(entry)?;
         let mut walk = self.walk_from(&bytes, entry)?;
-        let Some(at) = walk.skip_to(start)? else { return Ok(None) };
+        let Some(first) = walk.skip_to(start)? else { return Ok(None) };
 
-        let mut most = u64::from(bytes_max);
+        let mut size_limit = u64::from(bytes_max);
         if at_least_one {
-            most = most.max(at.size);
+            size_limit = size_limit.max(first.size);
         }
-        let nothing = SegmentRead {
+        let empty = SegmentRead {
             bytes: Region::from(Vec::new()),
-            offset: at.frame.base_offset(),
-            position: at.position,
+            offset: first.frame.base_offset(),
+            position: first.position,
             is_first_batch_incomplete: false,
         };
-        let Some(limit) = position_max.filter(|_| most > 0) else { return Ok(Some(nothing)) };
+        let position_limit = match position_max {
+            Some(position) if size_limit > 0 => position,
+            _ => return Ok(Some(empty)),
+        };
 
-        let mut end = limit.min(bytes.len() as u64).min(at.position + most);
+        // Check the header of each batch in the result, and end the result before the first corrupt one.
+        let mut end = position_limit.min(bytes.len() as u64).min(first.position + size_limit);
         while walk.position() < end {
             let position = walk.position();
             prefetch_ahead(walk.rest(), AHEAD_BYTES);
-            if walk.next().is_err() {
+            let batch = walk.next();
+            if batch.is_err() {
                 end = position;
             }
         }
 
-        let range = at.position as usize..end.max(at.position) as usize;
+        let range = first.position as usize..end.max(first.position) as usize;
         Ok(Some(SegmentRead {
             bytes: bytes.slice(range),
-            is_first_batch_incomplete: most < at.size,
-            ..nothing
+            is_first_batch_incomplete: size_limit < first.size,
+            ..empty
         }))
     }
 
@@ -151,7 +161,8 @@ impl Segment {
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch, except an incomplete last one.
     pub fn next_offset(&self) -> Result<Offset, Error> {
-        Ok(self.end()?.0)
+        let (next_offset, _position) = self.end()?;
+        Ok(next_offset)
     }
 
     /// Like [`next_offset`](Self::next_offset), with the byte position after the last complete batch.

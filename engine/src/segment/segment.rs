@@ -1,6 +1,12 @@
 //! The state of a segment that threads share while one of them appends: the `.log` file, the indexes and the largest
 //! timestamp.
 //!
+//! A segment is *sealed* once it takes no more appends. A truncation or recovery replaces a segment with a new one that
+//! uses the same files. The old segment is then *detached*: it can still be read, but no longer changes the files.
+//!
+//! An append need not reach the file at once. It may be *coalesced* with others in the segment's write buffer. In a
+//! store it may wait in the queue of the *journal*, which makes the appends of many logs durable with one sync.
+//!
 //! Other files of this directory add methods to [`Segment`] for searching, iterating, recovering and truncating.
 
 use std::path::{Path, PathBuf};
@@ -24,8 +30,8 @@ use crate::machine::mapping::prefetch_pages;
 use crate::machine::sync::{ArcSwapOption, AtomicI64, AtomicU32, AtomicU64, Mutex, OnceLock, RwLock};
 use crate::types::Offset;
 
-/// One segment of a partition, shared by its readers (Kafka's LogSegment). A [`SegmentWriter`](super::writer::SegmentWriter)
-/// can append concurrently, and neither side waits for the other.
+/// One segment of a partition, shared by its readers (Kafka's LogSegment). A
+/// [`SegmentWriter`](super::writer::SegmentWriter) can append concurrently, and neither side waits for the other.
 ///
 /// It holds one descriptor, and one mapping after the first read. A sealed segment loads its indexes on first use.
 #[derive(Debug)]
@@ -34,7 +40,9 @@ pub struct Segment {
     base_offset: Offset,
     /// Changes when the files are renamed.
     location: RwLock<SegmentLocation>,
+    /// The open `.log` file.
     pub(super) log: Arc<dyn WritableFile>,
+    /// The size of the batches, and the appends that are not in the file yet.
     pub(super) buffer: WriteBuffer,
     /// The largest timestamp so far, and the last offset of the batch that has it.
     max_timestamp: AtomicI64,
@@ -50,13 +58,14 @@ pub struct Segment {
     pub(super) time_index: OnceLock<LiveTimeIndex>,
     /// An offset index rebuilt from the batches, after an entry of `offset_index` was found to be wrong.
     pub(super) rebuilt_index: OnceLock<LiveOffsetIndex>,
+    /// The aborted transactions whose markers are in this segment. Empty until they are loaded.
     pub(super) transactions: ArcSwapOption<AbortedTransactions>,
     /// The index files. Searches do not take this lock once the indexes are loaded.
     pub(super) files: Mutex<IndexFiles>,
 }
 
 /// The value of `max_timestamp` while the largest timestamp must be taken from the time index.
-const UNKNOWN: i64 = i64::MIN;
+const UNKNOWN_TIMESTAMP: i64 = i64::MIN;
 
 /// The batch that a search in a segment found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,9 +143,13 @@ impl Segment {
         }
         log.reserve(config.segment_bytes_max.into());
 
-        let segment = Self::new(storage, location, log, 0);
-        let bytes = config.index_bytes_max as usize;
-        segment.set_indexes(LiveOffsetIndex::new(base_offset, bytes), LiveTimeIndex::new(base_offset, bytes));
+        let size = 0;
+        let segment = Self::new(storage, location, log, size);
+        let index_bytes = config.index_bytes_max as usize;
+        segment.set_indexes(
+            LiveOffsetIndex::new(base_offset, index_bytes),
+            LiveTimeIndex::new(base_offset, index_bytes),
+        );
         segment.set_transactions([]);
         segment.set_max_timestamp(TimestampOffset { timestamp: -1, offset: base_offset });
         Ok(segment)
@@ -175,7 +188,7 @@ impl Segment {
             location: RwLock::new(location),
             log,
             buffer: WriteBuffer::new(size),
-            max_timestamp: AtomicI64::new(UNKNOWN),
+            max_timestamp: AtomicI64::new(UNKNOWN_TIMESTAMP),
             max_timestamp_offset: AtomicI64::new(0),
             read_limit: AtomicU64::new(0),
             file_searches: AtomicU32::new(0),
@@ -198,9 +211,10 @@ impl Segment {
         self.offset_max.store(offset.0, Ordering::Release);
     }
 
-    /// The current size of the batches in bytes. Coalesced appends are written first, so that all these bytes can be read.
+    /// The current size of the batches in bytes. Coalesced appends are written first, so that all these bytes can be
+    /// read.
     pub fn size(&self) -> u64 {
-        // The next sync reports a failure.
+        // A failed write can be ignored here, because the next sync reports it.
         let _ = self.buffer.write_out(&*self.log);
         self.buffer.written()
     }
@@ -261,14 +275,16 @@ impl Segment {
         self.log.region_for_lookups(0..len).map_err(|e| self.io("map", e))
     }
 
-    /// Like [`bytes`](Self::bytes), for a search from `start`, but without flushing the journal if the search starts
-    /// in the written bytes. The batches that wait in the journal are not durable yet, so a reader does not need them.
+    /// The bytes for a reader's search that begins at the index entry `start`.
+    ///
+    /// [`bytes`](Self::bytes) would flush the journal. But the batches that wait there are not durable yet, so a reader
+    /// does not need them. If `start` is in the part that has been written, this returns only that part.
     pub(super) fn visible_bytes(&self, start: OffsetIndexEntry) -> Result<Region, Error> {
-        match self.buffer.written() {
-            written if self.buffer.is_journaled() && i64::from(start.position) < written.cast_signed() => {
-                self.log.region(0..written).map_err(|e| self.io("map", e))
-            }
-            _ => self.bytes(),
+        let written = self.buffer.written();
+        if self.buffer.is_journaled() && i64::from(start.position) < written.cast_signed() {
+            self.log.region(0..written).map_err(|e| self.io("map", e))
+        } else {
+            self.bytes()
         }
     }
 
@@ -301,6 +317,7 @@ impl Segment {
         self.transactions.store(Some(Arc::new(AbortedTransactions::written(entries))));
     }
 
+    /// The aborted transactions, which are loaded from the `.txnindex` file on first use.
     pub(super) fn transactions(&self) -> Result<Arc<AbortedTransactions>, Error> {
         if let Some(transactions) = self.transactions.load_full() {
             return Ok(transactions);
@@ -317,7 +334,7 @@ impl Segment {
     }
 
     /// Loads the aborted transactions into memory, so that more can be appended.
-    pub(super) fn begin_transactions(&self) -> Result<(), Error> {
+    pub(super) fn keep_transactions_in_memory(&self) -> Result<(), Error> {
         let entries = self.transactions()?;
         if !matches!(*entries, AbortedTransactions::Written(_)) {
             self.set_transactions(entries.iter_from(0));
@@ -326,13 +343,15 @@ impl Segment {
     }
 
     /// Frees the aborted transactions in memory once the segment is sealed. Readers then use the file.
-    pub(super) fn end_transactions(&self) -> Result<(), Error> {
+    pub(super) fn release_transactions_to_file(&self) -> Result<(), Error> {
         let entries = self.transactions()?;
         if entries.len() > 0 {
             let path = self.path(SegmentFileKind::TransactionIndex);
             let stored = AbortedTransactions::stored(&*self.storage, &path, self.base_offset)?;
-            // If another program has changed the file, keep the entries in memory.
-            if (0..=entries.len()).all(|number| stored.get(number) == entries.get(number)) {
+            // If another program has changed the file, keep the entries in memory. The comparison goes one entry past
+            // the end, so that it also detects a file with more entries.
+            let is_file_equal = (0..=entries.len()).all(|number| stored.get(number) == entries.get(number));
+            if is_file_equal {
                 self.transactions.store(Some(Arc::new(stored)));
             }
         }
@@ -378,6 +397,7 @@ impl Segment {
         Ok(self.transactions()?.len())
     }
 
+    /// Adds aborted transactions to those in memory. The `.txnindex` file is not changed.
     pub(super) fn push_transactions(&self, new: &[AbortedTransaction]) -> Result<(), Error> {
         if let AbortedTransactions::Written(entries) = &*self.transactions()? {
             new.iter().for_each(|entry| entries.push(*entry));
@@ -417,7 +437,8 @@ impl Segment {
     // ---- timestamps ----
 
     pub(super) fn set_max_timestamp(&self, max: TimestampOffset) {
-        // A reader loads the offset first, so the timestamp that it then loads belongs to the same batch or a later batch.
+        // A reader loads the offset first, so the timestamp that it then loads belongs to the same batch or a later
+        // batch.
         self.max_timestamp.store(max.timestamp, Ordering::Release);
         self.max_timestamp_offset.store(max.offset.0, Ordering::Release);
     }
@@ -430,7 +451,7 @@ impl Segment {
     pub fn max_timestamp_so_far(&self) -> Result<TimestampOffset, Error> {
         let offset = Offset(self.max_timestamp_offset.load(Ordering::Acquire));
         match self.max_timestamp.load(Ordering::Acquire) {
-            UNKNOWN => {
+            UNKNOWN_TIMESTAMP => {
                 let TimeIndexEntry { timestamp, offset } = self.time_index_end()?.last_entry();
                 Ok(TimestampOffset { timestamp, offset })
             }
@@ -461,7 +482,7 @@ impl Segment {
         Ok(first.map(|first| first.frame.max_timestamp()))
     }
 
-    // ---- changes that readers do not see ----
+    // ---- writing, syncing, renaming and deleting the files ----
 
     /// Writes the index entries that are not in the files yet.
     pub(super) fn write_indexes(&self) -> Result<(), Error> {
@@ -508,6 +529,7 @@ impl Segment {
     /// [`Error::Io`]. Treat everything written since the last successful sync as lost.
     pub fn flush(&self) -> Result<(), Error> {
         self.sync()?;
+        // An index that was never loaded has no new entries.
         if self.offset_index.get().is_some() && self.time_index.get().is_some() {
             self.write_indexes()?;
         }

@@ -18,21 +18,22 @@ pub(crate) fn resolve_swaps(
     mut end_of: impl FnMut(SegmentFileName) -> Result<Offset, Error>,
 ) -> Result<(Vec<SegmentFileName>, Vec<SegmentFileName>), Error> {
     // Rule 1.
-    let cleaned =
+    let first_cleaned =
         files.iter().filter(|name| name.state == SegmentFileState::Cleaned).map(|name| name.offset).min();
-    let is_valid = |name: &SegmentFileName| {
-        name.state == SegmentFileState::Swap && cleaned.is_none_or(|from| name.offset < from)
+    let is_valid_swap = |name: &SegmentFileName| {
+        name.state == SegmentFileState::Swap && first_cleaned.is_none_or(|cleaned| name.offset < cleaned)
     };
 
     // Rule 2. `covered` starts as an empty range, and grows to span all valid swap files.
     let mut covered = Offset(i64::MAX)..Offset(0);
-    for swap in files.iter().filter(|name| is_valid(name) && name.kind == SegmentFileKind::Log) {
+    for swap in files.iter().filter(|name| is_valid_swap(name) && name.kind == SegmentFileKind::Log) {
         // An empty swap file still replaces the segment with its name.
         let end = end_of(*swap)?.max(swap.offset.next());
         covered = covered.start.min(swap.offset)..covered.end.max(end);
     }
 
     Ok(files.iter().partition(|name| {
-        is_valid(name) || name.state == SegmentFileState::Live && !covered.contains(&name.offset)
+        let is_remaining_live_file = name.state == SegmentFileState::Live && !covered.contains(&name.offset);
+        is_valid_swap(name) || is_remaining_live_file
     }))
 }

@@ -31,12 +31,10 @@ impl Segment {
         limits: &Limits,
     ) -> Result<Option<TimestampedRecord>, Error> {
         let from = self.time_search_start(timestamp, start)?;
-        self.first_record(
-            from,
-            |batch| batch >= timestamp,
-            limits,
-            |record, offset| record >= timestamp && offset >= start,
-        )
+        let wants_batch = |batch_max: i64| batch_max >= timestamp;
+        let wants_record =
+            |record_timestamp: i64, offset: Offset| record_timestamp >= timestamp && offset >= start;
+        self.first_record(from, wants_batch, limits, wants_record)
     }
 
     /// The first record that has the largest timestamp of the segment; `None` if no record has one.
@@ -49,7 +47,9 @@ impl Segment {
             return Ok(None);
         }
         let from = self.time_search_start(max, self.base_offset())?;
-        self.first_record(from, |batch| batch == max, limits, |record, _| record == max)
+        let wants_batch = |batch_max: i64| batch_max == max;
+        let wants_record = |record_timestamp: i64, _: Offset| record_timestamp == max;
+        self.first_record(from, wants_batch, limits, wants_record)
     }
 
     /// Starts at the offset index entry for `from`, and returns the first record that `wants_record` accepts. A batch
@@ -82,6 +82,7 @@ impl Segment {
     fn time_search_start(&self, timestamp: i64, start: Offset) -> Result<Offset, Error> {
         let hint = self.time_index()?.lookup(timestamp);
         if hint.timestamp < 0 {
+            // The index has no entry that early, so the hint is the segment's base offset.
             return Ok(hint.offset.max(start));
         }
 

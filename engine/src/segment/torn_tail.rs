@@ -25,6 +25,8 @@ pub(crate) enum Survivor {
 /// The read size starts small, because an intact batch usually follows soon.
 const WINDOW_BYTES_MIN: usize = 4 << 10;
 const WINDOW_BYTES_MAX: usize = 1 << 20;
+/// The magic byte of a format 2 batch.
+const BATCH_MAGIC: u8 = 2;
 
 /// The number of bytes that all searches in a segment of `len` bytes may checksum together.
 pub(crate) fn search_budget(len: u64) -> u64 {
@@ -46,28 +48,31 @@ pub(crate) fn find_survivor(
 ) -> io::Result<Survivor> {
     let mut window = Vec::new();
     let mut start = from;
+    // A sparse file may end in a hole. A hole has only zeros, so no batch starts there.
     let data_end = file.data_end().unwrap_or(len);
     while start + HEADER_LEN as u64 <= len && start < data_end {
         let want = (window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
         window.resize(want.min((len - start) as usize), 0);
         let read = read_full_at(file, start, &mut window)?;
         let bytes = &window[..read];
+        // The candidates are the positions at which the window has a whole header.
         let Some(candidates) = (read + 1).checked_sub(HEADER_LEN) else { break };
 
         for at in 0..candidates {
             // The magic byte first: it alone rules out nearly every position.
-            if bytes[at + layout::MAGIC_AT] != 2 {
+            if bytes[at + layout::MAGIC_AT] != BATCH_MAGIC {
                 continue;
             }
             let position = start + at as u64;
-            let Some(size) = sane_size(&bytes[at..at + HEADER_LEN], len - position) else { continue };
+            let Some(size) = plausible_size(&bytes[at..at + HEADER_LEN], len - position) else { continue };
 
             if size > *budget || is_stopped() {
                 return Ok(Survivor::Undecided);
             }
             *budget -= size;
-            let stored = u32::from_be_bytes(std::array::from_fn(|byte| bytes[at + layout::CRC.start + byte]));
-            if stored == crc_of_range(file, position + CRC_START as u64, position + size)? {
+            let stored_crc =
+                u32::from_be_bytes(std::array::from_fn(|byte| bytes[at + layout::CRC.start + byte]));
+            if stored_crc == crc_of_range(file, position + CRC_START as u64, position + size)? {
                 return Ok(Survivor::At(position));
             }
         }
@@ -81,7 +86,7 @@ pub(crate) fn find_survivor(
 }
 
 /// The size of the batch, if `header` is a valid header and the batch fits in the `left` bytes that remain.
-fn sane_size(header: &[u8], left: u64) -> Option<u64> {
+fn plausible_size(header: &[u8], left: u64) -> Option<u64> {
     let length = i32::from_be_bytes(*header[layout::LENGTH].first_chunk()?);
     let size = LOG_OVERHEAD as u64 + u64::try_from(length).ok()?;
     if size < HEADER_LEN as u64 || size > left {
@@ -89,10 +94,10 @@ fn sane_size(header: &[u8], left: u64) -> Option<u64> {
     }
 
     // Let `BatchFrame` check the fields, in a copy of the header whose length says that there are no records.
-    let mut lone = [0u8; HEADER_LEN];
-    lone.copy_from_slice(header);
-    lone[layout::LENGTH].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());
-    let frame = BatchFrame::new(&lone).ok()?;
+    let mut empty_batch = [0u8; HEADER_LEN];
+    empty_batch.copy_from_slice(header);
+    empty_batch[layout::LENGTH].copy_from_slice(&((HEADER_LEN - LOG_OVERHEAD) as i32).to_be_bytes());
+    let frame = BatchFrame::new(&empty_batch).ok()?;
     let has_offset_for_each_record =
         i64::from(frame.records_count()) <= i64::from(frame.last_offset_delta()) + 1;
     (frame.compression().is_ok() && has_offset_for_each_record).then_some(size)
@@ -120,17 +125,18 @@ pub(crate) fn nonzero_end(file: &dyn StorageFile, len: u64) -> io::Result<u64> {
     let mut end = len;
     let mut window = Vec::new();
     while end > 0 {
-        window.resize((window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX).min(end as usize), 0);
+        let want = (window.len() * 2).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        window.resize(want.min(end as usize), 0);
         let start = end - window.len() as u64;
         let read = read_full_at(file, start, &mut window)?;
         // The fold is vectorized and `rposition` is not, so the fold skips windows of zeros.
-        if window[..read].iter().fold(0, |any, byte| any | byte) != 0
-            && let Some(last) = window[..read].iter().rposition(|byte| *byte != 0)
-        {
+        let has_nonzero_byte = window[..read].iter().fold(0, |any, byte| any | byte) != 0;
+        if has_nonzero_byte && let Some(last) = window[..read].iter().rposition(|byte| *byte != 0) {
             return Ok(start + last as u64 + 1);
         }
         // After the first window, jump over the hole at the end of a sparse file.
-        end = if end == len { file.data_end().unwrap_or(start).min(start) } else { start };
+        let is_first_window = end == len;
+        end = if is_first_window { file.data_end().unwrap_or(start).min(start) } else { start };
     }
     Ok(0)
 }

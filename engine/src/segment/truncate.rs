@@ -2,6 +2,9 @@
 //!
 //! A reader that has mapped the file would crash if the file shrank. So the file is truncated in place only if no
 //! reader holds it. Otherwise the retained bytes are copied to a new file, and the readers keep the old one.
+//!
+//! In both cases the writer continues with a new `Segment`, which takes over the index files. The readers keep the old
+//! `Segment`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +24,10 @@ use crate::types::Offset;
 /// fraction of the time that the copy would take.
 const BYTES_PER_WAIT: u64 = 16 << 20;
 
-/// The temporary name of a truncated copy. Recovery removes `.cleaned` files, as Kafka does. The name cannot have the
-/// segment's base offset, because a compaction pass may be writing a file of that name.
-const COPY: &str = "09223372036854775807.log.cleaned";
+/// The temporary name of a truncated copy. It ends in `.cleaned`, so that recovery removes it, as Kafka's does. It has
+/// the highest possible offset instead of the segment's base offset, because a compaction pass may be writing a
+/// `.cleaned` file with that base offset.
+const COPY_NAME: &str = "09223372036854775807.log.cleaned";
 
 /// Which files a recovery writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +43,8 @@ impl SegmentWriter {
     /// Removes every batch that ends at or after `offset`, with its index entries, and preallocates the indexes
     /// again. Returns the number of bytes removed. The truncation is durable on return.
     ///
-    /// Existing readers are unaffected: if one holds the segment, the retained bytes are copied to a new file, which costs
-    /// time and disk space in proportion. [`segment`](Self::segment) returns a new segment afterwards.
+    /// Existing readers are unaffected: if one holds the segment, the retained bytes are copied to a new file, which
+    /// costs time and disk space in proportion. [`segment`](Self::segment) returns a new segment afterwards.
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Corrupt`] for an unreadable batch.
@@ -50,7 +54,8 @@ impl SegmentWriter {
         Ok(removed)
     }
 
-    /// The first half of [`truncate_to`](Self::truncate_to): replaces the segment with one that ends before `offset`.
+    /// The first half of [`truncate_to`](Self::truncate_to): replaces the segment with one that ends before `offset`,
+    /// and truncates the index files. The `.log` file keeps its length. Returns the number of bytes to be removed.
     pub(crate) fn truncate_indexes(&mut self, offset: Offset, now_ms: i64) -> Result<u64, Error> {
         let segment = &self.segment;
         segment.write_buffered()?;
@@ -72,11 +77,12 @@ impl SegmentWriter {
         // Truncate the indexes before the log file. After a crash in between, they lack some entries, but have no wrong
         // ones.
         let mut files = segment.files.lock();
-        files.keep(storage, &location, offset_index.len(), time_index.len())?;
+        files.truncate(storage, &location, offset_index.len(), time_index.len())?;
         files.write(storage, &location, offset_index, time_index)?;
-        files.keep_transactions(storage, &location, prefix.transactions()?)?;
+        files.truncate_transactions(storage, &location, prefix.transactions()?)?;
         files.grow(storage, &location, offset_index.capacity(), time_index.capacity())?;
         files.unsynced(storage, &location)?.iter().try_for_each(UnsyncedFile::sync)?;
+        // Hand the index files over to the new segment.
         *prefix.files.lock() = files.detach();
         drop(files);
 
@@ -84,6 +90,7 @@ impl SegmentWriter {
         self.bytes_since_entry = 0;
         self.pending_entries = 0;
         if kept == 0 {
+            // The segment is empty, so its age for time-based rolling starts again.
             self.created_ms = now_ms;
             self.roll_reference = None;
         }
@@ -95,11 +102,18 @@ impl SegmentWriter {
     pub(crate) fn truncate_file(&mut self) -> Result<(), Error> {
         let segment = &self.segment;
         let kept = self.size();
-        if segment.file_size()? == kept || segment.truncate_in_place(kept)? {
+        if segment.file_size()? == kept {
             return Ok(());
         }
+        let is_truncated_in_place = segment.truncate_in_place(kept)?;
+        if is_truncated_in_place {
+            return Ok(());
+        }
+
         let log = truncate_log_file(segment, kept, RebuildFiles::AsNeeded)?;
-        let copy = self.prefix(log, Offset(i64::MAX), kept)?;
+        // The first half has already truncated the indexes, so the copy keeps all their entries.
+        let above_all_offsets = Offset(i64::MAX);
+        let copy = self.prefix(log, above_all_offsets, kept)?;
         *copy.files.lock() = segment.files.lock().detach();
         self.segment = Arc::new(copy);
         Ok(())
@@ -126,14 +140,14 @@ impl SegmentWriter {
         prefix.set_max_timestamp(if max.timestamp < 0 || max.offset < offset {
             max
         } else {
-            largest_of(&prefix)?
+            find_largest_timestamp(&prefix)?
         });
         Ok(prefix)
     }
 }
 
 /// Finds a segment's largest timestamp, from the last entry of its time index and the batches after that entry.
-fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
+fn find_largest_timestamp(segment: &Segment) -> Result<TimestampOffset, Error> {
     let TimeIndexEntry { timestamp, offset } = segment.time_index()?.last_entry();
     let mut largest = TimestampOffset { timestamp, offset };
     let bytes = segment.bytes()?;
@@ -141,7 +155,8 @@ fn largest_of(segment: &Segment) -> Result<TimestampOffset, Error> {
     // index covers all batches up to the last offset entry, and the scan can start there. With an empty time index,
     // scan the whole segment.
     let index = segment.offset_index()?;
-    let entry = index.lookup(if timestamp < 0 { offset } else { index.last_offset() });
+    let is_time_index_empty = timestamp < 0;
+    let entry = index.lookup(if is_time_index_empty { offset } else { index.last_offset() });
     let mut walk = segment.walk_from(&bytes, entry)?;
     while let Some(found) = walk.next()? {
         if found.frame.max_timestamp() > largest.timestamp {
@@ -165,7 +180,7 @@ pub(super) fn truncate_log_file(
     }
 
     let location = segment.location();
-    let copy_path = location.directory.join(COPY);
+    let copy_path = location.directory.join(COPY_NAME);
     let storage = &*segment.storage;
     // Make earlier renames durable first. A power loss could otherwise bring back a `.swap` file, and startup would
     // then replace the copy with it.
@@ -182,15 +197,17 @@ pub(super) fn truncate_log_file(
 impl Segment {
     /// Durably truncates the `.log` file unless a reader holds it, and returns whether it did.
     pub(super) fn truncate_in_place(&self, len: u64) -> Result<bool, Error> {
-        let mut waits = 0..len / BYTES_PER_WAIT;
+        let mut waits_left = len / BYTES_PER_WAIT;
         while !self.log.try_truncate(len).map_err(|e| self.io("truncate", e))? {
-            if waits.next().is_none() {
+            if waits_left == 0 {
                 return Ok(false);
             }
+            waits_left -= 1;
             std::thread::sleep(Duration::from_millis(1));
         }
         self.buffer.changes.add();
-        self.sync().map(|()| true)
+        self.sync()?;
+        Ok(true)
     }
 
     fn file_size(&self) -> Result<u64, Error> {

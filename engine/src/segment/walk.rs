@@ -1,7 +1,8 @@
 //! A cursor over the batches of an open segment. Every reader uses it, so all of them detect the same corruption.
 //!
-//! Batches must fill the segment exactly, and their offsets must obey [`OffsetOrder`]. Anything else is
-//! [`Error::Corrupt`]. Only recovery may meet a torn tail, so it uses [`Segment::visit_before_torn_tail`] instead.
+//! Batches must fill the segment exactly, and their offsets must increase and stay within the segment's range (see
+//! [`OffsetOrder`]). Anything else is [`Error::Corrupt`]. That includes a *torn tail*, an append that a crash left
+//! unfinished. Only recovery may meet one, so recovery uses [`Segment::visit_before_torn_tail`] instead.
 
 use std::sync::atomic::Ordering;
 
@@ -25,6 +26,7 @@ const SEARCH_AHEAD_BYTES: usize = 1024;
 pub(crate) struct SegmentWalk<'a> {
     segment: &'a Segment,
     cursor: BatchCursor<'a>,
+    /// The range for the remaining batches: `next` is the lowest offset that they may have, and `last` the highest.
     order: OffsetOrder,
 }
 
@@ -75,7 +77,11 @@ impl<'a> SegmentWalk<'a> {
         }
 
         // Check each batch. If the check above has failed, this finds the batch to report.
-        while self.position() < end && self.next()?.is_some() {}
+        while self.position() < end {
+            if self.next()?.is_none() {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -84,6 +90,7 @@ impl<'a> SegmentWalk<'a> {
         let mut previous = None;
         let found = loop {
             prefetch_ahead(self.rest(), SEARCH_AHEAD_BYTES);
+            // Read the next batch with a copy of the walk, and advance only if that batch ends before the target.
             let mut ahead = self.clone();
             match ahead.next()? {
                 Some(found) if found.frame.last_offset() < target => previous = Some(found),
@@ -94,23 +101,31 @@ impl<'a> SegmentWalk<'a> {
 
         // The target may be in a gap between batches. A corrupt length or last offset delta in the previous batch could
         // fake such a gap, so check that batch's CRC then.
-        let is_in_gap = found.map_or(target <= self.order.last, |found| target < found.frame.base_offset());
+        let is_in_gap = match found {
+            Some(found) => target < found.frame.base_offset(),
+            None => target <= self.order.last,
+        };
         if is_in_gap && let Some(previous) = previous {
             self.segment.check_crc(&previous)?;
         }
         Ok(found)
     }
 
-    /// Checks the last offset of `next`, the next batch, for a caller that does not check its CRC.
+    /// Checks that `next`, the batch at the walk's position, ends before the following batch begins. This detects a
+    /// corrupt last offset for a caller that does not check the CRC.
     pub(super) fn check_last_offset(&self, next: FrameAt<'_>) -> Result<(), Error> {
         let after = &self.rest()[next.size as usize..];
         check_before_next_batch(next.frame.last_offset(), after).map_err(|fault| self.misplaced(next, fault))
     }
 
+    /// The error for a batch whose offsets are out of order.
     #[cold]
     fn misplaced(&self, found: FrameAt<'_>, fault: OffsetError) -> Error {
         // A wrong CRC is the better explanation, because then no field can be trusted.
-        let reason = found.frame.verify().map_or_else(Into::into, |()| fault.into());
+        let reason = match found.frame.verify() {
+            Err(mismatch) => mismatch.into(),
+            Ok(()) => fault.into(),
+        };
         self.segment.corrupt(found.position, self.order.next, reason)
     }
 }
@@ -147,6 +162,7 @@ impl Segment {
         // of a whole append. Start from an earlier batch, so that the walk checks this batch against its predecessors.
         let mut position = self.checked_start(bytes, entry);
         if position == walk.position() {
+            // That is still the entry's own batch, so use the entry before it.
             position = self.checked_start(bytes, self.index_entry(Offset(entry.offset.0 - 1))?);
         }
         Ok(self.walk_at(bytes, position))
@@ -160,8 +176,10 @@ impl Segment {
             .map_err(|fault| self.corrupt(found.position, found.frame.base_offset(), fault.into()))
     }
 
-    /// The position from which to scan for the offset of an index entry. That is the entry's position if a batch starts
-    /// there, at or below the entry's offset. If not, the position comes from an index that is rebuilt in memory. Kafka
+    /// The position from which to scan for the offset of an index entry.
+    ///
+    /// The entry's own position is used if a batch starts there, and the batch's base offset is not above the entry's
+    /// offset. Any other entry is wrong, so the position then comes from an index that is rebuilt in memory. Kafka
     /// trusts the file instead, and misses the records that a wrong entry hides.
     pub(super) fn checked_start(&self, bytes: &[u8], entry: OffsetIndexEntry) -> u64 {
         let Ok(position @ 1..) = u64::try_from(entry.position) else { return 0 };
@@ -181,15 +199,17 @@ impl Segment {
 
     /// An index of the batches before the first corrupt one.
     fn rebuild_offset_index(&self, bytes: &[u8]) -> LiveOffsetIndex {
-        let index = LiveOffsetIndex::new(self.base_offset(), 0);
+        // `push` ignores the capacity.
+        let capacity_bytes = 0;
+        let index = LiveOffsetIndex::new(self.base_offset(), capacity_bytes);
         let mut walk = self.walk_at(bytes, 0);
-        let mut from = 0;
+        let mut last_indexed = 0;
         while let Ok(Some(FrameAt { position, frame, .. })) = walk.next() {
             if let Ok(at) = i32::try_from(position)
-                && position - from > INDEX_INTERVAL_BYTES
+                && position - last_indexed > INDEX_INTERVAL_BYTES
             {
                 index.push(OffsetIndexEntry { offset: frame.last_offset(), position: at });
-                from = position;
+                last_indexed = position;
             }
         }
         index

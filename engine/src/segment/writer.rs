@@ -2,6 +2,8 @@
 //!
 //! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So
 //! an append that does not fit changes nothing.
+//!
+//! *Sealing* ends the appends to a segment: it completes the indexes, and trims the preallocated space from the files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +28,8 @@ pub(crate) enum Route<'a> {
     Direct,
     /// They may wait in memory until the next sync or read.
     Coalesced,
-    /// They wait in the queue of the store's journal, whose next flush writes them.
+    /// They wait in the queue of the store's journal, which makes the appends of many logs durable with one sync. The
+    /// journal's next flush writes them.
     Journal(&'a JournaledLog),
 }
 
@@ -120,6 +123,7 @@ pub enum SegmentAppendError {
 pub struct SegmentWriter {
     pub(super) segment: Arc<Segment>,
     pub(super) config: SegmentConfig,
+    /// The Unix time in ms from which the segment's age is measured if its first batch has no timestamp.
     pub(super) created_ms: i64,
     /// The max timestamp of the first batch, from which the segment's age is measured. `None` until it is first needed.
     pub(super) roll_reference: Option<i64>,
@@ -142,7 +146,7 @@ impl SegmentWriter {
         now_ms: i64,
     ) -> Result<Self, Error> {
         let segment = Segment::create(storage, directory, base_offset, SegmentFileState::Live, &config)?;
-        Ok(Self::around(Arc::new(segment), config, now_ms))
+        Ok(Self::new(Arc::new(segment), config, now_ms))
     }
 
     /// Like [`create`](Self::create), with `.cleaned` file names for the cleaner's output.
@@ -156,7 +160,9 @@ impl SegmentWriter {
         config: SegmentConfig,
     ) -> Result<Self, Error> {
         let segment = Segment::create(storage, directory, base_offset, SegmentFileState::Cleaned, &config)?;
-        Ok(Self::around(Arc::new(segment), config, 0))
+        // The cleaner's output does not roll by age, so its creation time does not matter.
+        let created_ms = 0;
+        Ok(Self::new(Arc::new(segment), config, created_ms))
     }
 
     /// Resumes appending to an existing, valid segment, and preallocates its indexes again.
@@ -185,13 +191,14 @@ impl SegmentWriter {
         Self::resume_trimmed(segment, config, now_ms)
     }
 
+    /// Resumes appending, and leaves the index files without padding.
     fn resume_trimmed(segment: Arc<Segment>, config: SegmentConfig, now_ms: i64) -> Result<Self, Error> {
         let offset_index = segment.offset_index_end()?;
         let time_index = segment.time_index_end()?;
         let next_offset = segment.next_offset()?;
 
-        if segment.is_index_wrong() || (!offset_index.is_empty() && offset_index.last_offset() >= next_offset)
-        {
+        let is_indexed_past_end = !offset_index.is_empty() && offset_index.last_offset() >= next_offset;
+        if segment.is_index_wrong() || is_indexed_past_end {
             let path = segment.path(super::SegmentFileKind::OffsetIndex);
             return Err(Error::Index {
                 path,
@@ -199,9 +206,9 @@ impl SegmentWriter {
             });
         }
 
-        let bytes = config.index_bytes_max as usize;
-        offset_index.resize(bytes);
-        time_index.resize(bytes);
+        let index_bytes = config.index_bytes_max as usize;
+        offset_index.resize(index_bytes);
+        time_index.resize(index_bytes);
         // Write buffered entries first, so that trimming the files can discard everything after them.
         let location = segment.location();
         let mut files = segment.files.lock();
@@ -212,12 +219,13 @@ impl SegmentWriter {
 
         segment.log.reserve(config.segment_bytes_max.into());
         segment.set_offset_max(Offset(next_offset.0.saturating_sub(1)));
-        segment.begin_transactions()?;
+        segment.keep_transactions_in_memory()?;
+        // The largest timestamp may so far be only in the time index. Store it in the segment, where appends update it.
         segment.set_max_timestamp(segment.max_timestamp_so_far()?);
-        Ok(Self::around(segment, config, now_ms))
+        Ok(Self::new(segment, config, now_ms))
     }
 
-    fn around(segment: Arc<Segment>, config: SegmentConfig, created_ms: i64) -> Self {
+    fn new(segment: Arc<Segment>, config: SegmentConfig, created_ms: i64) -> Self {
         Self { segment, config, created_ms, roll_reference: None, bytes_since_entry: 0, pending_entries: 0 }
     }
 
@@ -281,8 +289,8 @@ impl SegmentWriter {
         if size.saturating_add(incoming.bytes) > self.config.segment_bytes_max.into() {
             return Ok(Some(RollReason::Size));
         }
-        let least = self.config.segment_ms.saturating_sub(self.config.segment_jitter_ms);
-        if size > 0 && self.time_waited_for_roll(now_ms, incoming.max_timestamp)? > least {
+        let age_max_ms = self.config.segment_ms.saturating_sub(self.config.segment_jitter_ms);
+        if size > 0 && self.time_waited_for_roll(now_ms, incoming.max_timestamp)? > age_max_ms {
             return Ok(Some(RollReason::Time));
         }
         if self.offset_index()?.is_full() {
@@ -291,8 +299,8 @@ impl SegmentWriter {
         if self.time_index()?.is_full() {
             return Ok(Some(RollReason::TimeIndexFull));
         }
-        let is_in_reach = check_relative_offset(incoming.last_offset, self.base_offset()).is_ok();
-        Ok((!is_in_reach).then_some(RollReason::OffsetOverflow))
+        let overflows = check_relative_offset(incoming.last_offset, self.base_offset()).is_err();
+        Ok(overflows.then_some(RollReason::OffsetOverflow))
     }
 
     /// Appends complete batches with final offsets and epochs in one write, and returns their byte position. `facts`
@@ -333,10 +341,13 @@ impl SegmentWriter {
             (Route::Journal(journal), Some(last)) => {
                 segment.buffer.queue(journal, Arc::clone(segment) as _, bytes, last.last_offset.next())
             }
-            _ => segment
-                .buffer
-                .append(&*segment.log, bytes, matches!(route, Route::Coalesced))
-                .map_err(|e| segment.io("write to", e))?,
+            _ => {
+                let may_buffer = matches!(route, Route::Coalesced);
+                segment
+                    .buffer
+                    .append(&*segment.log, bytes, may_buffer)
+                    .map_err(|e| segment.io("write to", e))?;
+            }
         }
 
         if position == 0 {
@@ -384,32 +395,40 @@ impl SegmentWriter {
         }
     }
 
-    /// Splits the last element of `facts`. That element must describe a run of batches that each have `size` bytes and
-    /// one offset, and that all have the same timestamp.
+    /// Splits the last element of `facts`, so that an append indexes its batches correctly. That element must describe
+    /// a *run*: batches that each have `size` bytes and one offset, and that all have the same timestamp.
     ///
-    /// The result is the fewest elements that produce the same index entries as one element per batch would. The first
-    /// batch gets an element of its own, and so does each batch that gets an index entry. The batches between those
-    /// share an element.
+    /// An append treats each element as one batch. So each batch that is to get an index entry needs an element of its
+    /// own, and so does the first batch, which may set the largest timestamp. The batches between those share an
+    /// element. For example, a run of 10 batches in which the sixth gets an entry is split into 1, 4, 1 and 4 batches.
     pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
-        let Some(all) = facts.pop() else { return };
+        let Some(run) = facts.pop() else { return };
         let interval = u64::from(self.config.index_interval_bytes);
-        let mut since = self.bytes_since_entry;
-        let mut base_offset = all.base_offset;
-        let mut left = all.size / size;
+        let mut bytes_since_entry = self.bytes_since_entry;
+        let mut base_offset = run.base_offset;
+        let mut batches_left = run.size / size;
         let mut is_first = true;
 
-        while left > 0 {
-            // A batch gets an index entry if more than `interval` bytes precede it since the last entry. `count` is 1
-            // for such a batch and for the first. For any other it is the number of batches until the next entry.
-            let count = match interval.checked_sub(since) {
-                Some(space) if !is_first => (space / u64::from(size) + 1).min(left.into()) as u32,
+        while batches_left > 0 {
+            // `count` is the number of batches in the next element. A batch gets an index entry if more than
+            // `interval` bytes precede it since the last entry.
+            let count = match interval.checked_sub(bytes_since_entry) {
+                // All batches before the next one that gets an entry.
+                Some(bytes_to_entry) if !is_first => {
+                    (bytes_to_entry / u64::from(size) + 1).min(batches_left.into()) as u32
+                }
+                // The first batch, or one that gets an entry.
                 _ => 1,
             };
             let last_offset = Offset(base_offset.0 + i64::from(count - 1));
-            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..all });
-            since = if since > interval { 0 } else { since } + u64::from(count * size);
+            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..run });
+
+            if bytes_since_entry > interval {
+                bytes_since_entry = 0;
+            }
+            bytes_since_entry += u64::from(count * size);
             base_offset = last_offset.next();
-            left -= count;
+            batches_left -= count;
             is_first = false;
         }
     }
@@ -425,40 +444,43 @@ impl SegmentWriter {
             return Err(SegmentAppendError::TooLarge(position + given));
         }
 
-        // Simulate `index` on copies of its counters.
+        // Follow the steps of the `index` method, but change only copies of the counters.
         let base_offset = self.base_offset();
         let offset_index = self.offset_index()?;
         let time_index = self.time_index()?;
-        let mut entries = offset_index.len();
-        let mut times = time_index.len();
-        let mut last = (entries > 0).then(|| offset_index.last_offset());
-        let mut last_time = time_index.last_entry().timestamp;
-        let mut since = self.bytes_since_entry;
+        let mut offset_entries = offset_index.len();
+        let mut time_entries = time_index.len();
+        let mut last_indexed_offset = (offset_entries > 0).then(|| offset_index.last_offset());
+        let mut last_indexed_timestamp = time_index.last_entry().timestamp;
+        let mut bytes_since_entry = self.bytes_since_entry;
         let mut max_timestamp = self.max_timestamp()?.timestamp;
 
         for batch in facts {
             check_relative_offset(batch.base_offset, base_offset)?;
             check_relative_offset(batch.last_offset, base_offset)?;
             max_timestamp = max_timestamp.max(batch.max_timestamp);
-            if since > self.config.index_interval_bytes.into() {
-                if entries >= offset_index.capacity() {
-                    return Err(IndexRefusal::Full { entries }.into());
+            if bytes_since_entry > self.config.index_interval_bytes.into() {
+                if offset_entries >= offset_index.capacity() {
+                    return Err(IndexRefusal::Full { entries: offset_entries }.into());
                 }
-                if times + 1 >= time_index.capacity() {
-                    return Err(IndexRefusal::Full { entries: times }.into());
+                // The last slot of the time index is reserved for the entry that sealing appends.
+                if time_entries + 1 >= time_index.capacity() {
+                    return Err(IndexRefusal::Full { entries: time_entries }.into());
                 }
-                if let Some(last) = last.filter(|last| batch.last_offset <= *last) {
+                if let Some(last) = last_indexed_offset
+                    && batch.last_offset <= last
+                {
                     return Err(IndexRefusal::OffsetBack { last, offset: batch.last_offset }.into());
                 }
-                last = Some(batch.last_offset);
-                entries += 1;
-                if max_timestamp > last_time {
-                    last_time = max_timestamp;
-                    times += 1;
+                last_indexed_offset = Some(batch.last_offset);
+                offset_entries += 1;
+                if max_timestamp > last_indexed_timestamp {
+                    last_indexed_timestamp = max_timestamp;
+                    time_entries += 1;
                 }
-                since = 0;
+                bytes_since_entry = 0;
             }
-            since += u64::from(batch.size);
+            bytes_since_entry += u64::from(batch.size);
         }
         Ok(())
     }
@@ -502,14 +524,17 @@ impl SegmentWriter {
         }
 
         let segment = &self.segment;
-        let mut last = segment.last_aborted()?.map(|last| last.last_offset);
+        let mut previous_marker = segment.last_aborted()?.map(|last| last.last_offset);
         for entry in entries {
-            if let Some(last) = last.replace(entry.last_offset).filter(|last| *last >= entry.last_offset) {
+            if let Some(previous) = previous_marker
+                && previous >= entry.last_offset
+            {
                 return Err(Error::Index {
                     path: segment.path(super::SegmentFileKind::TransactionIndex),
-                    reason: format!("a marker at {} cannot follow one at {last}", entry.last_offset),
+                    reason: format!("a marker at {} cannot follow one at {previous}", entry.last_offset),
                 });
             }
+            previous_marker = Some(entry.last_offset);
         }
 
         let number = segment.transactions_count()?;
@@ -547,7 +572,7 @@ impl SegmentWriter {
 
     /// Allows appends again after [`seal_in_place`](Self::seal_in_place), whether or not that succeeded.
     pub(crate) fn unseal(&self) -> Result<(), Error> {
-        self.segment.begin_transactions()
+        self.segment.keep_transactions_in_memory()
     }
 
     /// Like [`seal`](Self::seal), but keeps the writer in case the next segment cannot be created.
@@ -572,7 +597,7 @@ pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
     segment.write_indexes()?;
     segment.files.lock().trim(&*segment.storage, &segment.location())?;
     segment.trim_log()?;
-    segment.end_transactions()
+    segment.release_transactions_to_file()
 }
 
 /// Appends the *closing entry* to the time index, even if the index is full. It has the segment's largest timestamp.

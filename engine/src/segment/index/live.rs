@@ -1,9 +1,12 @@
 //! In-memory segment indexes with one writer and any number of concurrent readers. Kafka's OffsetIndex and TimeIndex
 //! use mapped files instead.
 //!
-//! To open a large segment quickly, an index may start with only its last entries. The entries before them are *skipped*
-//! until a search needs them. The *closing entry* of a time index is appended when the segment is sealed, and has the
-//! segment's largest timestamp.
+//! To open a large segment quickly, an index may start with only its last entries. The entries before them are
+//! *skipped* until a search needs them. The *closing entry* of a time index is appended when the segment is sealed, and
+//! has the segment's largest timestamp.
+//!
+//! Both indexes store each entry as a pair of a key and a value, with offsets relative to the base offset. The pair is
+//! (offset, position) in the offset index, and (timestamp, offset) in the time index.
 
 use std::sync::atomic::Ordering;
 
@@ -22,7 +25,8 @@ pub enum IndexRefusal {
         /// The number of entries.
         entries: usize,
     },
-    /// The offset is out of order (InvalidOffsetException). A time index may repeat an offset, but an offset index may not.
+    /// The offset is out of order (InvalidOffsetException). A time index may repeat an offset, but an offset index may
+    /// not.
     #[error("offset {offset} does not follow {last}, the one before it in the index")]
     OffsetBack {
         /// Offset of the last entry.
@@ -65,7 +69,8 @@ macro_rules! common_methods {
             index
         }
 
-        /// The number of leading entries that are not loaded. While there are any, only the end of the index may be used.
+        /// The number of leading entries that are not loaded. While there are any, only the end of the index may be
+        /// used.
         pub(in crate::segment) fn skipped(&self) -> usize {
             self.skipped.load(Ordering::Acquire)
         }
@@ -73,21 +78,23 @@ macro_rules! common_methods {
         /// Fills in the skipped entries. `start` is an index that was loaded from the start of the same file. To be
         /// called by one thread at a time.
         ///
-        /// An entry that is missing or out of order is replaced with the last good entry. A search then starts earlier, and
-        /// still finds the right batch.
+        /// An entry that is missing or out of order is replaced with the last good entry. A search then starts earlier,
+        /// and still finds the right batch.
         pub(in crate::segment) fn complete(&self, start: &Self) {
             let skipped = self.skipped();
             if skipped == 0 {
                 return;
             }
-            let Some(next) = self.entries.get(skipped) else { return };
+            let Some((first_loaded_key, first_loaded_value)) = self.entries.get(skipped) else { return };
 
             let mut last_good = Self::BEFORE_ALL;
             for number in 0..skipped {
-                // An entry must precede `next`, the first loaded one. The fields are the relative offset and the
-                // position, or in a time index the timestamp and the relative offset.
-                if let Some(entry) = start.entries.get(number).filter(|it| it.0 < next.0 && it.1 <= next.1) {
-                    last_good = entry;
+                // A good entry exists in `start`, and precedes the first entry that was already loaded.
+                if let Some((key, value)) = start.entries.get(number)
+                    && key < first_loaded_key
+                    && value <= first_loaded_value
+                {
+                    last_good = (key, value);
                 }
                 self.entries.set(number, last_good);
             }
@@ -133,12 +140,14 @@ macro_rules! common_methods {
         pub fn truncated(&self, offset: Offset, bytes: usize) -> Self {
             let len = self.entries.partition_point(|entry| self.entry(entry).offset < offset);
             let kept = Self { entries: self.entries.prefix(len), ..Self::new(self.base_offset, bytes) };
+            // Raise the capacity if the kept entries exceed it.
             kept.resize(bytes);
             kept
         }
     };
 }
 
+/// An entry of the offset index: the relative offset in the upper 32 bits, and the position in the lower 32.
 #[derive(Debug, Default)]
 struct OffsetSlot(AtomicU64);
 
@@ -157,12 +166,14 @@ impl AtomicSlot for OffsetSlot {
     }
 }
 
-/// The offset index of a segment. It maps the last offset of a batch to the batch's byte position, in 8 bytes per entry.
+/// The offset index of a segment. It maps the last offset of a batch to the batch's byte position, in 8 bytes per
+/// entry.
 #[derive(Debug)]
 pub struct LiveOffsetIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
     entries: AppendOnlyVec<OffsetSlot>,
+    /// The number of leading entries that are not loaded.
     skipped: AtomicUsize,
 }
 
@@ -214,14 +225,15 @@ impl LiveOffsetIndex {
         if skipped == 0 {
             return Some(self.lookup(target));
         }
-        let above = self.entries.partition_point_from(skipped, |entry| self.entry(entry).offset <= target);
-        if above > skipped { self.get(above - 1) } else { None }
+        let first_above =
+            self.entries.partition_point_from(skipped, |entry| self.entry(entry).offset <= target);
+        if first_above > skipped { self.get(first_above - 1) } else { None }
     }
 
     /// The entry with the largest offset that is not above `target`, or (base offset, 0). Cost: a binary search.
     pub fn lookup(&self, target: Offset) -> OffsetIndexEntry {
-        let above = self.entries.partition_point(|entry| self.entry(entry).offset <= target);
-        let found = above.checked_sub(1).and_then(|index| self.get(index));
+        let first_above = self.entries.partition_point(|entry| self.entry(entry).offset <= target);
+        let found = first_above.checked_sub(1).and_then(|index| self.get(index));
         found.unwrap_or(OffsetIndexEntry { offset: self.base_offset, position: 0 })
     }
 
@@ -229,7 +241,7 @@ impl LiveOffsetIndex {
     /// any.
     pub fn upper_bound(&self, position: u64, size: u64) -> Option<Offset> {
         let end = i64::try_from(position.saturating_add(size)).unwrap_or(i64::MAX);
-        let index = self.entries.partition_point(|(_, position)| i64::from(position) < end);
+        let index = self.entries.partition_point(|(_, entry_position)| i64::from(entry_position) < end);
         self.get(index).map(|entry| entry.offset)
     }
 
@@ -268,6 +280,7 @@ pub struct LiveTimeIndex {
     base_offset: Offset,
     capacity: AtomicUsize,
     entries: AppendOnlyVec<TimeSlot>,
+    /// The number of leading entries that are not loaded.
     skipped: AtomicUsize,
 }
 
@@ -288,10 +301,10 @@ impl LiveTimeIndex {
 
     /// The last entry, or (−1, base offset).
     pub fn last_entry(&self) -> TimeIndexEntry {
-        self.entries.last().map_or(self.none(), |entry| self.entry(entry))
+        self.entries.last().map_or(self.no_timestamp_entry(), |entry| self.entry(entry))
     }
 
-    fn none(&self) -> TimeIndexEntry {
+    fn no_timestamp_entry(&self) -> TimeIndexEntry {
         TimeIndexEntry { timestamp: -1, offset: self.base_offset }
     }
 
@@ -304,6 +317,7 @@ impl LiveTimeIndex {
         if self.is_full() {
             return Err(IndexRefusal::Full { entries: self.len() });
         }
+        // Apart from the capacity, the closing entry has the same rules as any other.
         self.append_closing(entry)
     }
 
@@ -327,8 +341,9 @@ impl LiveTimeIndex {
 
     /// The entry with the largest timestamp that is not above `timestamp`, or (−1, base offset). Cost: a binary search.
     pub fn lookup(&self, timestamp: i64) -> TimeIndexEntry {
-        let above = self.entries.partition_point(|(other, _)| other <= timestamp);
-        above.checked_sub(1).and_then(|index| self.get(index)).unwrap_or_else(|| self.none())
+        let first_above = self.entries.partition_point(|(entry_timestamp, _)| entry_timestamp <= timestamp);
+        let found = first_above.checked_sub(1).and_then(|index| self.get(index));
+        found.unwrap_or_else(|| self.no_timestamp_entry())
     }
 
     /// Appends an entry that is known to be in order, ignoring the capacity.

@@ -10,7 +10,7 @@ use crate::io::{Storage, StorageFile};
 /// The start of an offset or time index.
 #[derive(Debug, Default)]
 pub(crate) struct StoredIndex {
-    /// Includes every entry before the first all-zero entry. No later entry is valid.
+    /// At least the entries before the first all-zero entry. A damaged file may give more, which are not valid.
     pub(crate) bytes: Vec<u8>,
     /// The size with the padding.
     pub(crate) padded_len: usize,
@@ -37,6 +37,7 @@ impl StoredIndex {
         Self::of::<N>(&*file, file.size()?.min(len as u64) as usize)
     }
 
+    /// Reads the first `padded_len` bytes of a file, without the all-zero entries at their end.
     fn of<const N: usize>(file: &dyn StorageFile, padded_len: usize) -> io::Result<Self> {
         let entries = count_while(file, padded_len / N, |entry: &[u8; N]| *entry != [0; N])?;
         let mut bytes = vec![0; N * entries];
@@ -46,8 +47,8 @@ impl StoredIndex {
     }
 }
 
-/// Counts the leading entries for which `passes` is true, by a binary search over `count` entries. The search tries the last
-/// entry first, because most files have no padding.
+/// Counts the leading entries for which `passes` is true, by a binary search over `count` entries. The search tries the
+/// last entry first, because most files have no padding.
 ///
 /// The last call of `passes` that returns true is for the last counted entry, so a caller can keep that entry.
 pub(crate) fn count_while<const N: usize>(
