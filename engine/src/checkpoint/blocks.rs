@@ -31,7 +31,7 @@ const CHECKSUM_LEN: usize = size_of::<u32>();
 /// A long range is checked in pieces of this size. The next piece is prefetched while the current one is checked.
 const PREFETCH_BYTES: usize = 2 << 20;
 
-/// A set of block numbers that threads add to without a lock.
+/// A set of block numbers that threads add to without a lock. It has one bit for each block.
 #[derive(Debug)]
 pub(crate) struct BlockSet(Vec<AtomicU64>);
 
@@ -43,7 +43,7 @@ impl BlockSet {
 
     #[inline(always)]
     pub(crate) fn contains(&self, block: usize) -> bool {
-        self.0[block / 64].load(Ordering::Relaxed) & 1 << (block % 64) != 0
+        self.0[block / 64].load(Ordering::Relaxed) & (1 << (block % 64)) != 0
     }
 
     pub(crate) fn insert(&self, block: usize) {
@@ -54,8 +54,11 @@ impl BlockSet {
 /// The fields of a header that describe the contents.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BlockLayout {
+    /// The length of the contents in bytes.
     len: usize,
+    /// Log2 of the block size.
     block_bits: u8,
+    /// The CRC-32C of all the blocks' CRCs.
     digest: u32,
 }
 
@@ -66,6 +69,7 @@ impl BlockLayout {
         body.put_u32(self.digest);
     }
 
+    /// Takes a layout off the front of a header's body.
     pub(crate) fn parse(body: &mut &[u8]) -> Result<Self, Mismatch> {
         Ok(Self { len: count(body)? as usize, block_bits: block_bits(body)?, digest: body.try_get_u32()? })
     }
@@ -140,7 +144,8 @@ impl CheckedBlocks {
         header_end: u64,
         layout: BlockLayout,
     ) -> Result<Self, Mismatch> {
-        let bytes = file.map_for_lookups(u64::MAX)?;
+        let whole_file = u64::MAX;
+        let bytes = file.map_for_lookups(whole_file)?;
         let header_end = header_end as usize;
         let contents_at = layout.contents_at(header_end);
         if bytes.len() != contents_at + layout.len {
@@ -176,7 +181,8 @@ impl CheckedBlocks {
     /// Checks every byte after the header now.
     pub(crate) fn check_all(&self) -> Result<(), Mismatch> {
         let Some(checks) = &self.checks else { return Ok(()) };
-        if checks.checksums[checks.layout.blocks() * CHECKSUM_LEN..].iter().any(|byte| *byte != 0) {
+        let padding = &checks.checksums[checks.layout.blocks() * CHECKSUM_LEN..];
+        if padding.iter().any(|byte| *byte != 0) {
             return Err(Mismatch::Corrupt("the padding is not zero"));
         }
         self.pieces(0..self.len()).try_for_each(|piece| piece.map(drop))
@@ -196,8 +202,8 @@ impl CheckedBlocks {
     /// earlier are prefetched too, because they may have left the page cache since.
     pub(crate) fn pieces(&self, range: Range<usize>) -> impl Iterator<Item = Result<&[u8], Mismatch>> {
         range.clone().step_by(PREFETCH_BYTES).map(move |start| {
-            let ahead = start..range.end.min(start + 2 * PREFETCH_BYTES);
-            prefetch_pages(self.contents.get(ahead).unwrap_or_default());
+            let this_and_next_piece = start..range.end.min(start + 2 * PREFETCH_BYTES);
+            prefetch_pages(self.contents.get(this_and_next_piece).unwrap_or_default());
             self.get(start..range.end.min(start + PREFETCH_BYTES))
         })
     }
@@ -208,13 +214,16 @@ impl BlockChecks {
     #[inline(always)]
     fn unchecked(&self, range: Range<usize>) -> Range<usize> {
         let bits = self.layout.block_bits;
-        let mut blocks = range.start >> bits..(range.end + self.layout.block_bytes() - 1) >> bits;
+        let first_block = range.start >> bits;
+        let end_block = (range.end + self.layout.block_bytes() - 1) >> bits;
+        let mut blocks = first_block..end_block;
         while blocks.start < blocks.end && self.passed.contains(blocks.start) {
             blocks.start += 1;
         }
         blocks
     }
 
+    /// Verifies the checksums of these blocks, unless they have passed already, and records each block that passes.
     #[cold]
     fn check(&self, contents: &[u8], blocks: Range<usize>) -> Result<(), Mismatch> {
         let bytes_of = |blocks: Range<usize>| {

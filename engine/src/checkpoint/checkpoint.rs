@@ -34,9 +34,11 @@ enum Syncs {
     /// No sync. This suits a file that is checked whole before use, because a torn copy is then simply ignored.
     Nothing,
     /// The file, but not its directory. A power loss may undo the rename, and the previous file is then good enough.
-    /// A directory sync could also do harm: the kernel may report a failure to only one sync, and the log's own sync
-    /// must be the one that sees it.
+    ///
+    /// A directory sync could even do harm. The kernel may report a write failure to only one sync. If the checkpoint's
+    /// sync got that report, the log's own sync of the directory would seem to succeed.
     File,
+    /// The file, and after the rename its directory.
     FileAndDirectory,
 }
 
@@ -113,8 +115,13 @@ impl Checkpoint {
             storage.rename(&temporary, path)
         };
 
-        // Remove the partial file after an error: on a full disk, it would take the space that appends need.
-        replace().inspect_err(|_| _ = storage.remove_file(&temporary)).map_err(Error::io("write", path))?;
+        let replaced = replace();
+        if replaced.is_err() {
+            // Remove the partial file: on a full disk, it would take the space that appends need.
+            let _ = storage.remove_file(&temporary);
+        }
+        replaced.map_err(Error::io("write", path))?;
+
         match (self.syncs(), path.parent()) {
             (Syncs::FileAndDirectory, Some(directory)) => {
                 storage.sync_directory(directory).map_err(Error::sync(directory))

@@ -17,7 +17,8 @@ use crate::machine::crc::crc32c;
 const PREFIX_LEN: u64 = 20;
 /// The largest header body, which is enough to describe 250,000 segments.
 const BODY_LEN_MAX: u32 = 16 << 20;
-/// A log has at most 2^40 bytes, which also bounds its ids. Counts below this limit can be summed safely.
+/// The limit for a count or length in a header. No real count comes near it, because a log has at most 2^40 bytes. It
+/// is low enough that a few counts can be summed without overflow.
 const COUNT_MAX: u64 = 1 << 56;
 
 pub(crate) const TRUNCATED: Mismatch = Mismatch::Corrupt("it has the wrong length");
@@ -48,6 +49,7 @@ impl Format {
         header
     }
 
+    /// Opens a file and reads its header. Checks the magic number, the version and the body's checksum.
     pub(super) fn open(&self, storage: &dyn Storage, path: &Path) -> Result<HeaderBytes, Mismatch> {
         let file = match storage.open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(Mismatch::Absent),

@@ -1,11 +1,15 @@
 //! The list of every kind of file that a store writes, with what protects the file and what its damage means.
 //!
+//! A *store* is a log directory that redrive manages itself. Its *journal* makes the appends of all its logs durable
+//! with one sync, and also keeps copies of some small files. A file's *tie* is the evidence that it belongs to the logs
+//! as they are now, and is not stale or from another directory.
+//!
 //! `tests/suites/store/files.rs` fails if a store writes a file that is not listed here, and damages each file that is.
 
 use super::checkpoint::Checkpoint;
 
 /// The suffixes of a file that is being replaced or deleted.
-const STAGES: [&str; 4] = [".tmp", ".cleaned", ".swap", ".deleted"];
+const TEMPORARY_SUFFIXES: [&str; 4] = [".tmp", ".cleaned", ".swap", ".deleted"];
 
 /// A kind of file in a store's directory or in one of its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -227,9 +231,12 @@ impl StoreFile {
 
     /// Returns the kind of the file with this name. A temporary suffix such as `.tmp` or `.deleted` is ignored.
     pub fn of(name: &str) -> Option<Self> {
-        let listed = Self::ALL.iter().copied().find(|kind| kind.facts().matches(name));
-        // If no kind has this name, remove one temporary suffix and try again.
-        listed.or_else(|| Self::of(STAGES.iter().find_map(|stage| name.strip_suffix(stage))?))
+        if let Some(kind) = Self::ALL.iter().copied().find(|kind| kind.facts().matches(name)) {
+            return Some(kind);
+        }
+        // No kind has this name, so remove one temporary suffix and try again.
+        let without_suffix = TEMPORARY_SUFFIXES.iter().find_map(|suffix| name.strip_suffix(suffix))?;
+        Self::of(without_suffix)
     }
 }
 

@@ -1,9 +1,9 @@
 //! A tree of blocks in a checkpoint file, for sorted data. Lookups read it block by block, so opening the file reads
 //! only the header.
 //!
-//! A *leaf* holds sorted data. An inner block holds references to other blocks, and so does the *root*, which is in the file's
-//! header. A reference includes the checksum of its block. So the header's checksum covers the whole tree, and a block from
-//! another file or position is rejected.
+//! A *leaf* holds sorted data. An inner block holds references to other blocks, and so does the *root*, which is in the
+//! file's header. A reference includes the checksum of its block. So the header's checksum covers the whole tree, and a
+//! block from another file or position is rejected.
 //!
 //! ```text
 //! │ header, with the root │ blocks, each after its children │
@@ -14,8 +14,8 @@
 //! Blocks are copied by positioned reads, not mapped. So a lookup reads only the pages that it needs, a read of all
 //! leaves gets the kernel's read-ahead, and a bad sector is an error that the caller can handle with a rebuild.
 //!
-//! The checkpoints of hash tables use [fixed blocks](super::blocks) instead. Their lookups compute a position, so fixed-size
-//! blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
+//! The checkpoints of hash tables use [fixed blocks](super::blocks) instead. Their lookups compute a position, so
+//! fixed-size blocks suffice. Sorted data of variable size needs the summaries of this tree to find its block.
 
 use std::fmt::{self, Debug};
 use std::io::{self, ErrorKind};
@@ -28,7 +28,7 @@ use crate::io::{Region, StorageFile};
 use crate::machine::crc::crc32c;
 use crate::threshold::Threshold;
 
-/// A block ends once it has this size.
+/// A block ends once it has this size. The values in brackets are alternatives for tests.
 pub(crate) const BLOCK_BYTES: Threshold<usize> = Threshold::new(4 << 10, &[1, 200]);
 /// A tree of up to this size is read at once, instead of block by block.
 pub(crate) const SMALL_TREE_BYTES: Threshold<u64> = Threshold::new(32 << 10, &[0, 1]);
@@ -109,7 +109,9 @@ impl<L: Leaf> Debug for TreeBlock<L> {
 impl<L: Leaf> TreeBlock<L> {
     /// Parses a root, whose checksum the caller has verified.
     pub(crate) fn parse_root(bytes: &[u8]) -> Option<Blocks<L>> {
-        Self::parse_below(u8::MAX, bytes)
+        // The root has no stored height, so its children may have any height below the maximum.
+        let root_height = u8::MAX;
+        Self::parse_below(root_height, bytes)
     }
 
     /// Parses the children of a block of this height.
@@ -167,7 +169,8 @@ impl<L: Leaf> TreeBlock<L> {
         Ok(self.content.get_or_init(|| content))
     }
 
-    /// Sets the content of an unreadable block, of any height, to rebuilt data.
+    /// Gives an unreadable block the data that the caller has rebuilt for it. Even an inner block then holds its data
+    /// directly, like a leaf.
     pub(crate) fn set_rebuilt(&self, data: L) -> &Content<L> {
         self.content.get_or_init(|| Content::Leaf(data))
     }
@@ -229,7 +232,8 @@ impl<S: Summary> TreeWriter<S> {
 
     /// Adds the next leaf, which has less than 4 GiB.
     pub(crate) fn push(&mut self, summary: S, leaf: &[u8]) -> &Reference<S> {
-        self.push_block(0, summary, leaf);
+        let leaf_height = 0;
+        self.push_block(leaf_height, summary, leaf);
         self.level.last().expect("it was just pushed")
     }
 

@@ -24,24 +24,26 @@ impl<L: Leaf + Clone + AsRef<Region>> TreeBlock<L> {
 
     /// Divides blocks of one height evenly among unwritten parents.
     pub(crate) fn new_parents(mut children: &[Arc<Self>]) -> Blocks<L> {
-        // `count` is the number of parents: as many whole blocks as the references fill, but at least one. The second
-        // limit gives each parent at least two children, so the height stays logarithmic.
-        let count = (Self::encode(children).len() / BLOCK_BYTES.get()).min(children.len() / 2).max(1);
+        // There is a parent for each whole block that the children's references fill, and at least one. But each parent
+        // should have at least two children, so that the height stays logarithmic.
+        let whole_blocks = Self::encode(children).len() / BLOCK_BYTES.get();
+        let parent_count = whole_blocks.min(children.len() / 2).max(1);
+
         let mut parents = Vec::new();
         while let Some(first) = children.first() {
-            // Divide the remaining children by the remaining parents.
-            let (own, rest) = children.split_at(children.len() / (count - parents.len()));
+            let parents_left = parent_count - parents.len();
+            let (group, rest) = children.split_at(children.len() / parents_left);
             let mut summary = first.summary().clone();
-            own[1..].iter().for_each(|child| summary.extend(child.summary()));
+            group[1..].iter().for_each(|child| summary.extend(child.summary()));
             let reference = Reference {
                 position: UNWRITTEN,
-                len: Self::encode(own).len() as u32,
+                len: Self::encode(group).len() as u32,
                 // The CRC depends on the children's positions, so it is computed when the block is placed.
                 crc: 0,
                 height: first.reference.height + 1,
                 summary,
             };
-            parents.push(Arc::new(Self { reference, content: Content::Inner(own.to_vec()).into() }));
+            parents.push(Arc::new(Self { reference, content: Content::Inner(group.to_vec()).into() }));
             children = rest;
         }
         parents
@@ -98,6 +100,7 @@ pub(crate) struct PlacedTree<L: Leaf> {
 }
 
 impl<L: Leaf + Clone + AsRef<Region>> PlacedTree<L> {
+    /// Gives consecutive positions, from `start` on, to the blocks that `placement` selects.
     pub(crate) fn new(root: &Blocks<L>, placement: Placement, start: u64) -> Self {
         let mut tree = Self { root: Vec::new(), blocks: Vec::new(), end: start };
         tree.root = root.iter().map(|block| tree.place(block, placement)).collect();

@@ -8,9 +8,9 @@
 //! link   position of the newest header u64 │ its length u32 │ its CRC-32C u32
 //! ```
 //!
-//! All positions count from the end of the first header. An update is appended and synced before the link is overwritten, so a
-//! crash leaves the old link or the new one. A short write can tear the link, which then fails its CRC like any other damage.
-//! No block is ever overwritten, so a reader of an earlier header is not disturbed.
+//! All positions count from the end of the first header. An update is appended and synced before the link is
+//! overwritten, so a crash leaves the old link or the new one. A short write can tear the link, which then fails its
+//! CRC like any other damage. No block is ever overwritten, so a reader of an earlier header is not disturbed.
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -29,7 +29,8 @@ use crate::throttle::Pacer;
 
 /// The size of the link. The first block follows the link, so this is also that block's position.
 pub(crate) const LINK_BYTES: u64 = 16;
-/// A new file is written in pieces of about this size, between which it can be throttled or cancelled.
+/// A new file is written in pieces of about this size, between which it can be throttled or cancelled. The value in
+/// brackets is an alternative for tests.
 const WRITE_BYTES: Threshold<usize> = Threshold::new(256 << 10, &[300]);
 
 /// Encodes the link to a header at `position`. A link to an empty header means that the first header is the newest.
@@ -62,7 +63,9 @@ pub(crate) struct Updatable {
 }
 
 impl Updatable {
-    /// Atomically replaces a file by one whose link leads to `header`. The blocks start at [`LINK_BYTES`].
+    /// Atomically replaces a file by a new one: `first_header`, the link, `blocks`, and then `header`, to which the
+    /// link points. The blocks start at position [`LINK_BYTES`]. `pace` is called between writes, and may sleep or
+    /// cancel the work.
     ///
     /// # Errors
     /// [`Error::Io`] or [`Error::Cancelled`], which leave the old file.
@@ -76,6 +79,7 @@ impl Updatable {
         pace: Pacer<'_>,
     ) -> Result<Self, Error> {
         let header_position = LINK_BYTES + blocks.iter().map(|block| block.len() as u64).sum::<u64>();
+        // The closure below can return only I/O errors, so it reports a cancellation through this flag.
         let is_cancelled = Cell::new(false);
         let replaced = checkpoint.replace_with(storage, path, &|file| {
             let mut buffer = [first_header, &link_to(header_position, header)].concat();
@@ -114,15 +118,19 @@ impl Updatable {
         Ok((file.size()? == self.start + self.len).then_some(file))
     }
 
-    /// Durably appends blocks and their header. After an error, the file has the old header, the new one or a torn link.
+    /// Durably appends blocks and their header. After an error, the file has the old header, the new one or a torn
+    /// link.
     pub(crate) fn append(&mut self, file: &dyn WritableFile, blocks: &[u8], header: &[u8]) -> io::Result<()> {
         let header_position = self.len + blocks.len() as u64;
         let appended = file
             .write_at(self.start + self.len, blocks)
             .and_then(|()| file.write_at(self.start + header_position, header))
             .and_then(|()| file.sync_data());
-        // Remove a partial update after an error: on a full disk, it would take the space that appends need.
-        appended.inspect_err(|_| _ = file.set_len(self.start + self.len))?;
+        if appended.is_err() {
+            // Remove the partial update: on a full disk, it would take the space that appends need.
+            let _ = file.set_len(self.start + self.len);
+            return appended;
+        }
 
         file.write_at(self.start, &link_to(header_position, header))?;
         file.sync_data()?;
