@@ -82,7 +82,8 @@ pub(crate) trait Runner<J>: Send + Sync {
     /// Runs a job, and returns when it is next due unless an event comes first.
     fn run(&self, job: &J, occasion: Occasion) -> Result<Option<Due>, Failure>;
 
-    /// Handles the panic of a job, or of the wall clock. A job with [`Role::Queue`] is then run again, for the rest of its queue.
+    /// Handles the panic of a job, or of the wall clock. A job with [`Role::Queue`] is then run again, for the rest of
+    /// its queue.
     fn panicked(&self, name: &'static str, reason: String) {
         tracing::error!(job = name, reason, "a background job panicked");
     }
@@ -110,5 +111,6 @@ impl WallClock {
 /// The wait after `failures` consecutive failures. It starts at `first_ms`, and doubles up to a day.
 pub(crate) fn backoff_ms(first_ms: i64, failures: u32) -> i64 {
     assert!(failures > 0, "a backoff follows a failure");
-    first_ms.saturating_mul(1 << (failures - 1).min(32)).min(BACKOFF_MS_MAX)
+    let doublings = (failures - 1).min(32);
+    first_ms.saturating_mul(1 << doublings).min(BACKOFF_MS_MAX)
 }

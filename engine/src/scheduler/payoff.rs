@@ -27,17 +27,22 @@ impl Payoff {
     /// When to write the checkpoint, or `None` if the log must grow first.
     ///
     /// A checkpoint that saves less than `bytes_min` is written only if the user asks. A close ignores the cost,
-    /// because it is paid only once and the next startup is certain to benefit.
+    /// because that cost is paid only once and the next startup is certain to benefit.
     pub(crate) fn due(self, occasion: Occasion, bytes_min: u64) -> Option<Due> {
-        let saves = |bytes: u64| self.saved_bytes >= bytes.max(1);
-        match (occasion, self.discount) {
-            (Occasion::Requested, _) if saves(1) => Some(Due::Now),
-            _ if !saves(bytes_min) => None,
-            (Occasion::Closing, _) => Some(Due::Now),
-            _ if saves(self.cost_bytes) => Some(Due::Now),
-            (_, Some(discount)) if saves(discount.cost_bytes) => Some(discount.from),
-            _ => None,
+        if self.saved_bytes == 0 {
+            return None;
         }
+        if occasion == Occasion::Requested {
+            return Some(Due::Now);
+        }
+        if self.saved_bytes < bytes_min {
+            return None;
+        }
+        if occasion == Occasion::Closing || self.saved_bytes >= self.cost_bytes {
+            return Some(Due::Now);
+        }
+        let discount = self.discount?;
+        (self.saved_bytes >= discount.cost_bytes).then_some(discount.from)
     }
 
     pub(crate) fn is_due(self, occasion: Occasion, bytes_min: u64) -> bool {

@@ -3,6 +3,11 @@
 //!
 //! A job waits for a deadline, then joins the ready jobs of its *lane*, a queue with threads of its own. One of those
 //! threads takes it. The *dispatcher* is the thread that sleeps until the next deadline and starts the lanes' threads.
+//!
+//! A job may have a deadline on the monotonic clock and another on the wall clock. After a run, it may have to wait:
+//! for its *interval*, the minimum time between two starts, or for a *backoff* if the run has failed. Most jobs have
+//! one run at a time. A job with `Role::Queue` empties a queue of its own, and may run on all threads of its lane at
+//! once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -15,26 +20,31 @@ use crate::machine::sync::Condvar;
 
 /// The backoff after a job's first failure, unless its interval is shorter.
 const FIRST_BACKOFF_MS: i64 = 10_000;
-/// The minimum backoff of a job that writes a cache to a full disk. Each attempt briefly takes the space that appends need.
+/// The minimum backoff of a job that writes a cache to a full disk. Each attempt briefly takes the space that appends
+/// need.
 const FULL_DISK_BACKOFF_MS: i64 = 3_600_000;
 
 pub(super) struct JobQueue<J> {
     policy: Box<dyn Fn(&J) -> Policy + Send>,
+    /// The state of each job for which there is something to remember.
     entries: BTreeMap<J, JobState>,
     pub(super) lanes: BTreeMap<&'static str, JobLane<J>>,
+    /// The jobs that wait for the monotonic clock, earliest first.
     deadlines: BTreeSet<(Instant, J)>,
+    /// The jobs that wait for the wall clock, by Unix time in ms.
     wall_deadlines: BTreeSet<(i64, J)>,
     /// Selects the jobs that no longer start.
     is_retired: fn(&J) -> bool,
-    /// The monotonic and the wall-clock deadline until which the dispatcher sleeps. Only an earlier deadline needs to
-    /// wake it.
-    awaited: (Option<Instant>, Option<i64>),
-    /// Whether the dispatcher must wake, because a deadline is earlier than `awaited` or a lane needs a thread.
+    /// The deadlines until which the dispatcher sleeps, one for each clock. Only an earlier deadline needs to wake it.
+    awaited_deadline: Option<Instant>,
+    awaited_wall_deadline_ms: Option<i64>,
+    /// Whether the dispatcher must wake, because a deadline is earlier than the awaited one or a lane needs a thread.
     pub(super) needs_dispatcher: bool,
 }
 
 pub(super) struct JobLane<J> {
     ready: VecDeque<J>,
+    /// The number of threads that the lane has now.
     pub(super) threads: usize,
     threads_max: usize,
     /// The number of jobs that were taken and have not finished.
@@ -49,19 +59,32 @@ struct JobState {
     ready: usize,
     running_on: Vec<ThreadId>,
     /// Whether the job became due during a run. That run may have missed the cause, so the job must run again.
-    is_repeated: bool,
+    must_run_again: bool,
     deadline: Option<Instant>,
     wall_deadline_ms: Option<i64>,
     /// The end of the job's interval or backoff.
     not_before_ms: Option<i64>,
-    /// The number of consecutive failures, and the reason for the last.
-    failure: Option<(u32, String)>,
+    /// `None` unless the last run has failed.
+    failures: Option<FailureStreak>,
+}
+
+/// The consecutive failures of a job.
+struct FailureStreak {
+    count: u32,
+    last_reason: String,
 }
 
 /// How a run has ended.
 pub(super) enum RunOutcome {
-    Done { next: Option<Due>, started_ms: Option<i64> },
-    Failed { failure: Failure, failed_ms: i64 },
+    /// `next` is when the job wants to run again. `started_ms` is read only for a job that has an interval.
+    Done {
+        next: Option<Due>,
+        started_ms: Option<i64>,
+    },
+    Failed {
+        failure: Failure,
+        failed_ms: i64,
+    },
 }
 
 impl<J> JobLane<J> {
@@ -80,30 +103,30 @@ impl JobState {
             policy,
             ready: 0,
             running_on: Vec::new(),
-            is_repeated: false,
+            must_run_again: false,
             deadline: None,
             wall_deadline_ms: None,
             not_before_ms: None,
-            failure: None,
+            failures: None,
         }
     }
 
     /// Whether the state has nothing to remember, so that it can be removed.
     fn is_blank(&self) -> bool {
         let is_pending = self.ready > 0 || self.deadline.is_some() || self.wall_deadline_ms.is_some();
-        !is_pending && self.running_on.is_empty() && self.not_before_ms.is_none() && self.failure.is_none()
+        !is_pending && self.running_on.is_empty() && self.not_before_ms.is_none() && self.failures.is_none()
     }
 
     /// Records a failure, and starts the backoff before the next attempt.
     fn fail(&mut self, failure: Failure, failed_ms: i64) {
-        let failures = self.failure.as_ref().map_or(1, |(count, _)| count.saturating_add(1));
+        let count = self.failures.as_ref().map_or(1, |streak| streak.count.saturating_add(1));
         let first_ms = FIRST_BACKOFF_MS.min(self.policy.interval_ms.unwrap_or(i64::MAX));
-        let mut wait_ms = backoff_ms(first_ms.max(1), failures);
+        let mut wait_ms = backoff_ms(first_ms.max(1), count);
         if failure.is_disk_full && self.policy.role == Role::Cache {
             wait_ms = wait_ms.max(FULL_DISK_BACKOFF_MS);
         }
         self.not_before_ms = Some(failed_ms.saturating_add(wait_ms));
-        self.failure = Some((failures, failure.reason));
+        self.failures = Some(FailureStreak { count, last_reason: failure.reason });
     }
 }
 
@@ -116,7 +139,8 @@ impl<J: Job> JobQueue<J> {
             deadlines: BTreeSet::new(),
             wall_deadlines: BTreeSet::new(),
             is_retired: |_| false,
-            awaited: (None, None),
+            awaited_deadline: None,
+            awaited_wall_deadline_ms: None,
             needs_dispatcher: false,
         }
     }
@@ -138,6 +162,7 @@ impl<J: Job> JobQueue<J> {
         match (due, self.entry(job).not_before_ms) {
             (Due::Now, None) => self.make_ready(job),
             (Due::Now, Some(not_before_ms)) => self.set_wall_deadline(job, not_before_ms),
+            // When this deadline passes, `advance_to` schedules the job again, which applies `not_before_ms`.
             (Due::At(deadline), _) => self.set_deadline(job, deadline),
             (Due::WallClock(due_ms), not_before_ms) => {
                 self.set_wall_deadline(job, due_ms.max(not_before_ms.unwrap_or(i64::MIN)));
@@ -145,31 +170,33 @@ impl<J: Job> JobQueue<J> {
         }
     }
 
+    /// Sets a job's monotonic deadline, unless the job already has one that is no later.
     fn set_deadline(&mut self, job: &J, deadline: Instant) {
         let entry = self.entry(job);
-        if entry.deadline.is_some_and(|known| known <= deadline) {
+        if entry.deadline.is_some_and(|current| current <= deadline) {
             return;
         }
         if let Some(later) = entry.deadline.replace(deadline) {
             self.deadlines.remove(&(later, job.clone()));
         }
-        if self.awaited.0.is_none_or(|awaited| deadline < awaited) {
-            self.awaited.0 = Some(deadline);
+        if self.awaited_deadline.is_none_or(|awaited| deadline < awaited) {
+            self.awaited_deadline = Some(deadline);
             self.needs_dispatcher = true;
         }
         self.deadlines.insert((deadline, job.clone()));
     }
 
+    /// Sets a job's wall-clock deadline, unless the job already has one that is no later.
     fn set_wall_deadline(&mut self, job: &J, due_ms: i64) {
         let entry = self.entry(job);
-        if entry.wall_deadline_ms.is_some_and(|known_ms| known_ms <= due_ms) {
+        if entry.wall_deadline_ms.is_some_and(|current_ms| current_ms <= due_ms) {
             return;
         }
         if let Some(later_ms) = entry.wall_deadline_ms.replace(due_ms) {
             self.wall_deadlines.remove(&(later_ms, job.clone()));
         }
-        if self.awaited.1.is_none_or(|awaited_ms| due_ms < awaited_ms) {
-            self.awaited.1 = Some(due_ms);
+        if self.awaited_wall_deadline_ms.is_none_or(|awaited_ms| due_ms < awaited_ms) {
+            self.awaited_wall_deadline_ms = Some(due_ms);
             self.needs_dispatcher = true;
         }
         self.wall_deadlines.insert((due_ms, job.clone()));
@@ -191,17 +218,19 @@ impl<J: Job> JobQueue<J> {
 
     fn make_ready(&mut self, job: &J) {
         let entry = self.entry(job);
-        let Policy { lane, threads, role, .. } = entry.policy;
+        let Policy { lane: lane_name, threads, role, .. } = entry.policy;
         let runs_max = if role == Role::Queue { threads } else { 1 };
         if entry.ready + entry.running_on.len() >= runs_max {
             // The job has all the runs that it may have. If one has yet to start, it will see whatever made the job
             // due. If all have started, the job must run again afterwards.
-            entry.is_repeated |= entry.ready == 0;
+            if entry.ready == 0 {
+                entry.must_run_again = true;
+            }
             return;
         }
 
         entry.ready += 1;
-        let lane = self.lanes.entry(lane).or_insert_with(|| JobLane {
+        let lane = self.lanes.entry(lane_name).or_insert_with(|| JobLane {
             ready: VecDeque::new(),
             threads: 0,
             threads_max: threads,
@@ -224,7 +253,8 @@ impl<J: Job> JobQueue<J> {
 
     /// Records that the dispatcher is going to sleep until the next deadlines.
     pub(super) fn await_deadlines(&mut self) {
-        self.awaited = (self.next_deadline(), self.next_wall_deadline_ms());
+        self.awaited_deadline = self.next_deadline();
+        self.awaited_wall_deadline_ms = self.next_wall_deadline_ms();
         self.needs_dispatcher = false;
     }
 
@@ -260,7 +290,8 @@ impl<J: Job> JobQueue<J> {
 
     // ---- running ----
 
-    /// Takes the next ready job of a lane. The caller must [`finish`](Self::finish) it, and then [`release`](Self::release) the lane.
+    /// Takes the next ready job of a lane. After the run, the caller must [`release`](Self::release) the lane and
+    /// [`finish`](Self::finish) the job.
     pub(super) fn take(&mut self, lane: &str, thread: ThreadId) -> Option<(J, Policy)> {
         let lane = self.lanes.get_mut(lane)?;
         let job = lane.ready.pop_front()?;
@@ -270,6 +301,7 @@ impl<J: Job> JobQueue<J> {
         Some((job, policy))
     }
 
+    /// Records that a thread of the lane is free for another job.
     pub(super) fn release(&mut self, lane: &str) {
         self.lanes.get_mut(lane).expect("a lane is never removed").busy -= 1;
     }
@@ -279,8 +311,8 @@ impl<J: Job> JobQueue<J> {
         let entry = self.entry(job);
         entry.running_on.push(thread);
         let policy = entry.policy;
-        // This run does the work that the deadlines were set for. Only a job that empties a queue may still have items
-        // for later.
+        // This run does the work that the deadlines were set for, so they are dropped. A job that empties a queue keeps
+        // its deadlines, because they may be for items that are not due yet.
         if policy.role != Role::Queue {
             self.take_deadlines(job);
         }
@@ -292,22 +324,25 @@ impl<J: Job> JobQueue<J> {
         let entry = self.entry(job);
         let index = entry.running_on.iter().position(|other| *other == thread);
         entry.running_on.swap_remove(index.expect("a job finishes on the thread that started it"));
-        let repeat = mem::take(&mut entry.is_repeated).then_some(Due::Now);
+        let must_run_again = mem::take(&mut entry.must_run_again);
+        let repeat = must_run_again.then_some(Due::Now);
         let next = match outcome {
             RunOutcome::Done { next, started_ms } => {
                 let interval = started_ms.zip(entry.policy.interval_ms);
                 entry.not_before_ms =
                     interval.map(|(started_ms, interval_ms)| started_ms.saturating_add(interval_ms));
-                entry.failure = None;
+                entry.failures = None;
                 next
             }
             RunOutcome::Failed { failure, failed_ms } => {
                 entry.fail(failure, failed_ms);
+                // `schedule` postpones this retry to the end of the backoff.
                 Some(Due::Now)
             }
         };
 
-        // The deadlines that were set during the run must respect the new interval or backoff.
+        // The deadlines that were set during the run must respect the new interval or backoff. So remove them, and
+        // schedule them again.
         let deadlines = if entry.not_before_ms.is_some() { self.take_deadlines(job) } else { [None; 2] };
         for due in [repeat, next].into_iter().chain(deadlines).flatten() {
             self.schedule(job, due);
@@ -319,8 +354,12 @@ impl<J: Job> JobQueue<J> {
 
     /// The name of a job whose last run has failed, and the reason. Jobs that only write caches are left out.
     pub(super) fn failure(&self) -> Option<(&'static str, String)> {
-        let mut duties = self.entries.values().filter(|entry| entry.policy.role != Role::Cache);
-        duties.find_map(|entry| Some((entry.policy.name, entry.failure.as_ref()?.1.clone())))
+        for entry in self.entries.values().filter(|entry| entry.policy.role != Role::Cache) {
+            if let Some(streak) = &entry.failures {
+                return Some((entry.policy.name, streak.last_reason.clone()));
+            }
+        }
+        None
     }
 
     // ---- ending ----
@@ -344,6 +383,7 @@ impl<J: Job> JobQueue<J> {
     /// Cancels the selected jobs, and forgets their intervals and failures.
     pub(super) fn forget(&mut self, is_selected: &dyn Fn(&J) -> bool) {
         self.cancel(is_selected);
+        // A running job keeps its entry, because `finish` needs it.
         self.entries.retain(|job, entry| !is_selected(job) || !entry.running_on.is_empty());
     }
 
@@ -355,7 +395,7 @@ impl<J: Job> JobQueue<J> {
         }
         for (_, entry) in self.entries.iter_mut().filter(|(job, _)| is_selected(job)) {
             entry.ready = 0;
-            entry.is_repeated = false;
+            entry.must_run_again = false;
             entry.deadline = None;
             entry.wall_deadline_ms = None;
         }

@@ -1,6 +1,8 @@
 //! The scheduler's threads. Jobs are divided into *lanes*, each a queue with threads of its own. One *dispatcher*
 //! sleeps until the next deadline, and starts threads for the lanes that have ready jobs. A lane's thread runs jobs
 //! until none is left, waits briefly for another, and ends. A *retired* job is one that may no longer start.
+//!
+//! The `JobQueue` does the bookkeeping, and the owner's `Runner` does the work of each job.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -17,18 +19,21 @@ use crate::machine::fork::Process;
 use crate::machine::sync::{Condvar, Mutex};
 use crate::threshold::Threshold;
 
-/// How long a thread waits for another job before it ends.
+/// How long a thread waits for another job before it ends. The value in brackets is an alternative for tests.
 const LINGER: Threshold<Duration> = Threshold::new(Duration::from_millis(500), &[Duration::from_millis(20)]);
 
 /// A handle of a scheduler. Its lock is last in the lock order, so a caller may schedule jobs while holding any other.
 #[derive(Clone)]
-pub(crate) struct Scheduler<J>(Arc<SchedulerShared<J>>);
+pub(crate) struct Scheduler<J> {
+    shared: Arc<SchedulerShared<J>>,
+}
 
 struct SchedulerShared<J> {
     state: Mutex<SchedulerState<J>>,
     clock: WallClock,
     /// The process that has the threads.
     process: Process,
+    /// Wakes the dispatcher.
     dispatcher: Condvar,
     /// Notified when a retired job finishes.
     finished: Condvar,
@@ -39,10 +44,11 @@ struct SchedulerState<J> {
     /// Set by `start`, and cleared by `close`. A runner may hold a handle of the scheduler, so clearing it also breaks
     /// that reference cycle.
     runner: Option<Arc<dyn Runner<J>>>,
+    /// The dispatcher and the live threads of the lanes.
     threads: Vec<JoinHandle<()>>,
     /// The thread that ended last. The next thread to end joins it, so a close has to wait only for this one and the
     /// live ones.
-    ended: Option<JoinHandle<()>>,
+    last_ended: Option<JoinHandle<()>>,
     /// The latest reading of the wall clock, which shows when it is set back.
     latest_wall_ms: i64,
 }
@@ -62,24 +68,23 @@ impl<J: Job> Scheduler<J> {
             queue: JobQueue::new(Box::new(policy)),
             runner: None,
             threads: Vec::new(),
-            ended: None,
+            last_ended: None,
             latest_wall_ms: i64::MIN,
         };
-        let dispatcher = Condvar::new();
-        let finished = Condvar::new();
-        Self(Arc::new(SchedulerShared {
+        let shared = SchedulerShared {
             state: Mutex::new(state),
             clock,
             process: Process::current(),
-            dispatcher,
-            finished,
-        }))
+            dispatcher: Condvar::new(),
+            finished: Condvar::new(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Starts the dispatcher, which lives until [`close`](Self::close). The dispatcher starts all other threads. So
     /// they inherit the affinity and priority of this thread, not of whichever thread schedules a job.
     pub(crate) fn start(&self, runner: Arc<dyn Runner<J>>) -> Result<(), Error> {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         assert!(state.runner.is_none(), "a scheduler starts once");
         let scheduler = self.clone();
         let shared_runner = Arc::clone(&runner);
@@ -89,12 +94,13 @@ impl<J: Job> Scheduler<J> {
         Ok(())
     }
 
-    /// Makes a job start at `due` or earlier, but not during its interval or backoff. It has no effect on a retired job.
+    /// Makes a job start at `due` or earlier, but not during its interval or backoff. It has no effect on a retired
+    /// job.
     pub(crate) fn schedule(&self, job: &J, due: Due) {
         if self.is_forked() {
             return;
         }
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         state.queue.schedule(job, due);
         self.wake_dispatcher(&mut state);
     }
@@ -102,49 +108,52 @@ impl<J: Job> Scheduler<J> {
     /// Runs a job on this thread, even if it is retired or backing off. The job may be running on another thread too,
     /// and its work must allow that.
     pub(crate) fn run_here(&self, job: &J, occasion: Occasion) {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         let Some(runner) = state.runner.clone() else { return };
         let policy = state.queue.start(job, thread::current().id());
         let outcome = self.run(&mut state, &*runner, job, policy, occasion);
         self.finish(&mut state, job, outcome);
-        // The runner must not be dropped under the lock.
+        // Release the lock first. `runner` may be the last reference, and must not be dropped under the lock.
         drop(state);
     }
 
     /// The name of a job whose last run has failed, and the reason. Jobs that write caches are left out.
     pub(crate) fn failure(&self) -> Option<(&'static str, String)> {
-        self.0.state.lock().queue.failure()
+        self.shared.state.lock().queue.failure()
     }
 
     /// Cancels the selected jobs, and forgets their intervals and failures.
     pub(crate) fn forget(&self, is_selected: impl Fn(&J) -> bool) {
-        self.0.state.lock().queue.forget(&is_selected);
+        self.shared.state.lock().queue.forget(&is_selected);
     }
 
     /// Keeps the selected jobs from starting, now and later. The selection must include any earlier one.
     pub(crate) fn retire(&self, is_retired: fn(&J) -> bool) {
-        self.0.state.lock().queue.retire(is_retired);
+        self.shared.state.lock().queue.retire(is_retired);
     }
 
     /// Waits for the retired jobs that are running, except on this thread.
     pub(crate) fn wait_for_retired(&self) {
         let caller = thread::current().id();
-        self.0.finished.wait_while(&mut self.0.state.lock(), |state| state.queue.has_retired_run(caller));
+        self.shared
+            .finished
+            .wait_while(&mut self.shared.state.lock(), |state| state.queue.has_retired_run(caller));
     }
 
     /// Retires all jobs, and waits for the threads to end. A job may call this, and its own thread then ends once the
     /// job returns.
     pub(crate) fn close(&self) {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         state.queue.retire(|_| true);
         let runner = state.runner.take();
         let mut threads = mem::take(&mut state.threads);
-        threads.extend(state.ended.take());
+        threads.extend(state.last_ended.take());
         for lane in state.queue.lanes.values() {
             lane.wake.notify_all();
         }
         drop(state);
-        self.0.dispatcher.notify_one();
+
+        self.shared.dispatcher.notify_one();
         for thread in threads.into_iter().filter(|thread| thread.thread().id() != thread::current().id()) {
             // The result is always `Ok`, because the panics of jobs are caught.
             let _ = thread.join();
@@ -154,19 +163,20 @@ impl<J: Job> Scheduler<J> {
 
     /// Whether this is the child of a `fork`, which has none of the threads and must not wait for their locks.
     pub(crate) fn is_forked(&self) -> bool {
-        self.0.process.is_forked()
+        self.shared.process.is_forked()
     }
 
     fn wake_dispatcher(&self, state: &mut SchedulerState<J>) {
         if mem::take(&mut state.queue.needs_dispatcher) {
-            self.0.dispatcher.notify_one();
+            self.shared.dispatcher.notify_one();
         }
     }
 
     // ---- the dispatcher ----
 
+    /// The body of the dispatcher thread. It runs until `close` clears the runner.
     fn dispatch(&self, runner: &Arc<dyn Runner<J>>) {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         while state.runner.is_some() {
             if state.queue.next_deadline().is_some() {
                 state.queue.advance_to(Instant::now());
@@ -176,7 +186,8 @@ impl<J: Job> Scheduler<J> {
             if state.runner.is_none() {
                 break;
             }
-            if let Some(lane) = self.start_threads(&mut state, runner) {
+            let lane_without_thread = self.start_threads(&mut state, runner);
+            if let Some(lane) = lane_without_thread {
                 // No thread can be started for this lane, perhaps ever. Requests may be waiting, so run its job here.
                 self.run_next(&mut state, &**runner, lane);
                 continue;
@@ -185,8 +196,8 @@ impl<J: Job> Scheduler<J> {
             state.queue.await_deadlines();
             let wall_deadline = wall_sleep.map(|sleep| Instant::now() + sleep);
             match state.queue.next_deadline().into_iter().chain(wall_deadline).min() {
-                Some(deadline) => _ = self.0.dispatcher.wait_until(&mut state, deadline),
-                None => self.0.dispatcher.wait(&mut state),
+                Some(deadline) => _ = self.shared.dispatcher.wait_until(&mut state, deadline),
+                None => self.shared.dispatcher.wait(&mut state),
             }
         }
     }
@@ -194,19 +205,22 @@ impl<J: Job> Scheduler<J> {
     /// Moves the jobs that are due by the wall clock to the ready lists. Returns how long to sleep for the others, or
     /// `None` if no job waits for the wall clock.
     fn advance_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<Duration> {
+        // Do not read the clock if no job waits for it.
         state.queue.next_wall_deadline_ms()?;
-        let Some(now_ms) = self.read_wall_clock(state, runner) else { return Some(self.0.clock.sleep_max) };
+        let Some(now_ms) = self.read_wall_clock(state, runner) else {
+            return Some(self.shared.clock.sleep_max);
+        };
         state.queue.advance_wall_clock_to(now_ms);
         let left_ms = state.queue.next_wall_deadline_ms()?.abs_diff(now_ms);
-        Some(Duration::from_millis(left_ms).min(self.0.clock.sleep_max))
+        Some(Duration::from_millis(left_ms).min(self.shared.clock.sleep_max))
     }
 
     /// Calls the user's clock without the lock. Returns `None` if it panics.
     fn read_wall_clock(&self, state: &mut Locked<'_, J>, runner: &dyn Runner<J>) -> Option<i64> {
-        // Take the latest reading before calling the clock. During the call, another thread may store a later reading,
-        // which would make it look as if the clock had been set back.
+        // Copy the latest reading before the lock is released. While it is released, another thread may store a reading
+        // that is later than ours. Comparing with that one would make it look as if the clock had been set back.
         let earlier_ms = state.latest_wall_ms;
-        let now_ms = MutexGuard::unlocked(state, || catch_panic(runner, "clock", &self.0.clock.now_ms))?;
+        let now_ms = MutexGuard::unlocked(state, || catch_panic(runner, "clock", &self.shared.clock.now_ms))?;
         if now_ms < earlier_ms {
             state.queue.reset_wall_clock();
             self.wake_dispatcher(state);
@@ -222,7 +236,7 @@ impl<J: Job> Scheduler<J> {
         state: &mut SchedulerState<J>,
         runner: &Arc<dyn Runner<J>>,
     ) -> Option<&'static str> {
-        let mut stranded = None;
+        let mut lane_without_thread = None;
         for (&name, lane) in &mut state.queue.lanes {
             while lane.needs_thread() {
                 let scheduler = self.clone();
@@ -232,7 +246,7 @@ impl<J: Job> Scheduler<J> {
                     Err(error) => {
                         tracing::warn!(lane = name, %error, "cannot start a thread; its jobs will share one");
                         if lane.threads == 0 && lane.has_ready() {
-                            stranded = Some(name);
+                            lane_without_thread = Some(name);
                         }
                         break;
                     }
@@ -240,15 +254,17 @@ impl<J: Job> Scheduler<J> {
                 lane.threads += 1;
             }
         }
-        stranded
+        lane_without_thread
     }
 
     // ---- the threads of a lane ----
 
+    /// The body of a lane's thread. It runs until the scheduler closes, or until no job has arrived for `LINGER`.
     fn work(&self, runner: &dyn Runner<J>, lane: &'static str) {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         let wake = Arc::clone(&state.queue.lanes[lane].wake);
         loop {
+            // Run all ready jobs.
             while self.run_next(&mut state, runner, lane) {}
             if state.runner.is_none() {
                 return;
@@ -260,10 +276,13 @@ impl<J: Job> Scheduler<J> {
         }
 
         state.queue.lanes.get_mut(lane).expect("a lane is never removed").threads -= 1;
-        // A close may have taken the handle.
-        let own = state.threads.iter().position(|thread| thread.thread().id() == thread::current().id());
-        let Some(own) = own.map(|index| state.threads.swap_remove(index)) else { return };
-        let previous = state.ended.replace(own);
+        // A thread cannot join itself. So this one leaves its handle for the next thread that ends, and joins the
+        // thread that ended before it. If its handle is missing, a close has taken it and will join it.
+        let own_index =
+            state.threads.iter().position(|thread| thread.thread().id() == thread::current().id());
+        let Some(own_index) = own_index else { return };
+        let own_handle = state.threads.swap_remove(own_index);
+        let previous = state.last_ended.replace(own_handle);
         drop(state);
         if let Some(previous) = previous {
             let _ = previous.join();
@@ -289,12 +308,16 @@ impl<J: Job> Scheduler<J> {
         policy: Policy,
         occasion: Occasion,
     ) -> RunOutcome {
-        let started_ms = policy.interval_ms.and_then(|_| self.read_wall_clock(state, runner));
+        // The start time is needed only to apply the job's interval.
+        let started_ms =
+            if policy.interval_ms.is_some() { self.read_wall_clock(state, runner) } else { None };
         let run = || {
             tracing::trace!(?job, "running a background job");
             let result = runner.run(job, occasion);
+            if let Err(failure) = &result {
+                tracing::warn!(?job, reason = failure.reason, "background job failed");
+            }
             result
-                .inspect_err(|failure| tracing::warn!(?job, reason = failure.reason, "background job failed"))
         };
         match MutexGuard::unlocked(state, || catch_panic(runner, policy.name, run)) {
             Some(Ok(next)) => RunOutcome::Done { next, started_ms },
@@ -311,7 +334,7 @@ impl<J: Job> Scheduler<J> {
         state.queue.finish(job, thread::current().id(), outcome);
         self.wake_dispatcher(state);
         if state.queue.is_retired(job) {
-            self.0.finished.notify_all();
+            self.shared.finished.notify_all();
         }
     }
 }
@@ -320,6 +343,13 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<JoinHan
     thread::Builder::new().name(format!("redrive-{name}")).spawn(body)
 }
 
+/// Returns the result of `work`. If it panics, reports that to the runner and returns `None`.
 fn catch_panic<J, T>(runner: &dyn Runner<J>, name: &'static str, work: impl FnOnce() -> T) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| runner.panicked(name, panic_message(&*panic))).ok()
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(result) => Some(result),
+        Err(panic) => {
+            runner.panicked(name, panic_message(&*panic));
+            None
+        }
+    }
 }
