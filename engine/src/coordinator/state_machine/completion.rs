@@ -28,7 +28,9 @@ pub struct Completed {
 pub struct Completion {
     producer: ProducerIdAndEpoch,
     committed: bool,
+    /// The transaction version of the client that ended the transaction.
     transaction_version: TransactionVersion,
+    /// The transition to CompleteCommit or CompleteAbort.
     transit: TransitMetadata,
 }
 
@@ -68,10 +70,11 @@ impl TransactionStateMachine {
         transit: TransitMetadata,
         now_ms: i64,
     ) -> Result<Completed, IllegalTransition> {
-        self.check(&transit.target)?;
+        self.check_acknowledged(&transit.target)?;
         *self = transit.target;
         let is_decided = self.state.is_pending_completion();
         let completion = if is_decided { Some(self.begin_completion(now_ms)?) } else { None };
+        // A transition without an answer is an abort that made way for a new producer, which must now retry.
         Ok(Completed { answer: transit.answer.ok_or(CoordinatorError::ConcurrentTransactions), completion })
     }
 
@@ -89,14 +92,16 @@ impl TransactionStateMachine {
         };
         let producer = self.producer();
 
-        // `now_ms` may be below the prepare record's time: it may have been read earlier, or the clock of that record's
-        // writer may have been ahead. Use the later time, because an earlier one would expire the id early.
+        // `now_ms` may be below the prepare record's time. The caller may have read its clock before that record was
+        // written, or another broker with a faster clock may have written it. Use the later time, because an earlier
+        // one would expire the id early.
         let updated_ms = now_ms.max(self.last_update_timestamp_ms);
         let mut target = Self {
             has_failed_epoch_fence: false,
             ..self.target(if committed { CompleteCommit } else { CompleteAbort }, updated_ms)
         };
-        // The epoch was exhausted, so the id moves to a new producer id. The markers still carry the old one.
+        // A next producer id means that the epochs are exhausted, so the transactional id moves to that producer id.
+        // The markers still carry the old one.
         if self.client_transaction_version.raises_epoch() && self.next_producer_id.is_some() {
             target.producer_id = self.next_producer_id;
             target.producer_epoch = 0;
@@ -124,6 +129,7 @@ impl TransactionStateMachine {
     pub fn expire(&mut self, config: &CoordinatorConfig, now_ms: i64) -> Option<Expiry> {
         let expiration_ms = i64::from(config.transactional_id_expiration_ms);
         let is_due = self.last_update_timestamp_ms <= now_ms.saturating_sub(expiration_ms);
+        // Only an id without a pending transition or an unfinished transaction may become Dead.
         if !is_due || self.check_transition(Dead).is_err() {
             return None;
         }

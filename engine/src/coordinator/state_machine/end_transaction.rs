@@ -2,6 +2,9 @@
 //!
 //! The decision is a PrepareCommit or PrepareAbort record. From transaction version 2 on, it also bumps the producer
 //! epoch. When the epochs are exhausted, the transactional id *rotates* to a new producer id.
+//!
+//! A change takes effect only when its record is acknowledged, and is *pending* until then. The producer in a response
+//! is the one that the client must use next, and `ProducerIdAndEpoch::NONE` tells the client to keep its own.
 
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{
@@ -54,7 +57,7 @@ impl TransactionStateMachine {
 
         match (self.state, committed) {
             (Ongoing, _) => {
-                let target = self.ending(committed, now_ms);
+                let target = self.prepared_target(committed, now_ms);
                 Ok(Step::Append(self.prepare(target, ProducerIdAndEpoch::NONE)?))
             }
             // A retry after a lost response.
@@ -63,7 +66,7 @@ impl TransactionStateMachine {
             (Empty | PrepareCommit | PrepareAbort | CompleteCommit | CompleteAbort, _) => {
                 Err(CoordinatorError::InvalidTxnState)
             }
-            (Dead | PrepareEpochFence, _) => Err(self.no_end(committed)),
+            (Dead | PrepareEpochFence, _) => Err(self.illegal_end_error(committed)),
         }
     }
 
@@ -79,42 +82,49 @@ impl TransactionStateMachine {
             return Err(CoordinatorError::ConcurrentTransactions);
         }
 
-        let ProducerIdAndEpoch { producer_id, producer_epoch: epoch } = producer;
+        let ProducerIdAndEpoch { producer_id, producer_epoch: request_epoch } = producer;
         // A retry of the request that rotated the producer id still carries the old id and its last epoch.
-        let after_rotation = producer_id == self.previous_producer_id
-            && epoch == EPOCH_EXHAUSTED.get()
+        let is_retry_of_rotation = producer_id == self.previous_producer_id
+            && request_epoch == EPOCH_EXHAUSTED.get()
             && self.producer_epoch == 0;
-        if producer_id != self.producer_id && !after_rotation {
+        if producer_id != self.producer_id && !is_retry_of_rotation {
             return Err(CoordinatorError::InvalidProducerIdMapping);
         }
 
-        let is_retry = after_rotation || epoch.checked_add(1) == Some(self.producer_epoch);
-        let is_current_epoch = epoch == self.producer_epoch;
-        let acceptable = match self.state {
+        let is_current_epoch = request_epoch == self.producer_epoch;
+        let is_previous_epoch = request_epoch.checked_add(1) == Some(self.producer_epoch);
+        let is_retry = is_retry_of_rotation || is_previous_epoch;
+        let is_valid_epoch = match self.state {
             Empty | Ongoing => is_current_epoch,
-            PrepareCommit | PrepareAbort => is_retry && !after_rotation,
+            // The producer id rotates only when a transaction completes. So the request that caused a rotation cannot
+            // be the one that prepared this transaction, which is still incomplete.
+            PrepareCommit | PrepareAbort => is_previous_epoch && !is_retry_of_rotation,
             CompleteCommit | CompleteAbort => is_retry || is_current_epoch,
-            Dead | PrepareEpochFence => return Err(self.no_end(committed)),
+            Dead | PrepareEpochFence => return Err(self.illegal_end_error(committed)),
         };
-        if !acceptable {
+        if !is_valid_epoch {
             return Err(CoordinatorError::ProducerFenced);
         }
 
         match (self.state, committed) {
             (Ongoing, _) => self.raise_epoch_and_end(committed, fresh, now_ms),
             (PrepareCommit, true) | (PrepareAbort, false) => Err(CoordinatorError::ConcurrentTransactions),
-            (CompleteCommit, true) | (CompleteAbort, false) if is_retry => match self.producer_epoch {
-                // The coordinator has fenced the client with the highest epoch, which is reserved for that.
-                epoch if epoch > EPOCH_EXHAUSTED.get() => Err(CoordinatorError::ProducerFenced),
-                _ => Ok(Step::Answer(self.producer())),
-            },
+            (CompleteCommit, true) | (CompleteAbort, false) if is_retry => {
+                // No client is ever given an epoch above `EPOCH_EXHAUSTED`. If the id has such an epoch, the
+                // coordinator has used it to fence this client.
+                if self.producer_epoch > EPOCH_EXHAUSTED.get() {
+                    return Err(CoordinatorError::ProducerFenced);
+                }
+                Ok(Step::Answer(self.producer()))
+            }
             // The coordinator aborted the transaction before this commit arrived, so the outcome is known. The abort
             // bumped the epoch, which is why the request looks like a retry.
             (CompleteAbort, true) if is_retry => Err(CoordinatorError::ProducerFenced),
-            // No transaction is open, but end an empty one instead of failing (KAFKA-21181). The client may not know
-            // whether it has added any partition. Or this coordinator may be deposed, and so have missed the start of
-            // the transaction. The append of a deposed coordinator fails with an error that the client retries,
-            // whereas InvalidTxnState is fatal.
+            // No transaction is open. End an empty one instead of failing with InvalidTxnState, which is fatal to the
+            // client (KAFKA-21181). The request can be legitimate for two reasons:
+            // - The client does not know whether it has added any partition.
+            // - The transaction began on a newer coordinator, and this one does not know yet that it was replaced. Its
+            //   append will then fail with a retriable error, and the client will find the new coordinator.
             (Empty | CompleteCommit | CompleteAbort, _) if !is_retry => {
                 self.raise_epoch_and_end(committed, fresh, now_ms)
             }
@@ -140,9 +150,11 @@ impl TransactionStateMachine {
             return Err(IllegalTransition::State { from: self.state, to: PrepareEpochFence }.into());
         }
 
+        let committed = false;
         if server.raises_epoch() {
-            let step = self.raise_epoch_and_end(false, fresh, now_ms)?;
-            return Ok(step.answering(Some(ProducerIdAndEpoch::NONE)));
+            let step = self.raise_epoch_and_end(committed, fresh, now_ms)?;
+            // No client asked for this abort, so the response must not hand out the bumped epoch.
+            return Ok(step.with_answer(Some(ProducerIdAndEpoch::NONE)));
         }
 
         // If an earlier attempt failed in its append, it has already bumped the epoch, so do not bump it again.
@@ -150,12 +162,13 @@ impl TransactionStateMachine {
             true => self.producer_epoch,
             false => self.producer_epoch.saturating_add(1),
         };
-        let target = Self { producer_epoch, last_producer_epoch: NO_EPOCH, ..self.ending(false, now_ms) };
+        let target =
+            Self { producer_epoch, last_producer_epoch: NO_EPOCH, ..self.prepared_target(committed, now_ms) };
         let transit = self.prepare(target, ProducerIdAndEpoch::NONE)?;
         // Bump now, so that the old client stays fenced even if the append fails.
         self.producer_epoch = producer_epoch;
         self.last_producer_epoch = NO_EPOCH;
-        Ok(Step::Append(transit.after_early_fence()))
+        Ok(Step::Append(transit.with_epoch_already_bumped()))
     }
 
     /// Returns whether the transaction has timed out with no transition pending. If so, [`abort`](Self::abort) it
@@ -175,10 +188,11 @@ impl TransactionStateMachine {
         fresh: Option<ProducerId>,
         now_ms: i64,
     ) -> Result<Step, CoordinatorError> {
-        let next_producer_id = match fresh {
-            _ if self.producer_epoch < EPOCH_EXHAUSTED.get() => ProducerId::NONE,
-            Some(fresh) => fresh,
-            None => return Ok(Step::AllocateProducerId),
+        let next_producer_id = if self.is_epoch_exhausted() {
+            let Some(fresh) = fresh else { return Ok(Step::AllocateProducerId) };
+            fresh
+        } else {
+            ProducerId::NONE
         };
 
         let target = Self {
@@ -187,7 +201,7 @@ impl TransactionStateMachine {
             next_producer_id,
             client_transaction_version: TransactionVersion::V2,
             start_timestamp_ms: if self.state == Ongoing { self.start_timestamp_ms } else { now_ms },
-            ..self.ending(committed, now_ms)
+            ..self.prepared_target(committed, now_ms)
         };
 
         let answer = match next_producer_id {
@@ -199,20 +213,20 @@ impl TransactionStateMachine {
 
     /// The state that the PrepareCommit or PrepareAbort record stores, before any epoch bump.
     #[inline]
-    fn ending(&self, committed: bool, now_ms: i64) -> Self {
+    fn prepared_target(&self, committed: bool, now_ms: i64) -> Self {
         Self {
             partitions: self.partitions.clone(),
             client_transaction_version: TransactionVersion::V0,
-            ..self.target(prepared(committed), now_ms)
+            ..self.target(prepare_state(committed), now_ms)
         }
     }
 
-    /// The error for ending a transaction in a state that is never logged.
-    fn no_end(&self, committed: bool) -> CoordinatorError {
-        IllegalTransition::State { from: self.state, to: prepared(committed) }.into()
+    /// The error for ending a transaction in Dead or PrepareEpochFence, which a coordinator never writes to its log.
+    fn illegal_end_error(&self, committed: bool) -> CoordinatorError {
+        IllegalTransition::State { from: self.state, to: prepare_state(committed) }.into()
     }
 }
 
-fn prepared(committed: bool) -> TransactionState {
+fn prepare_state(committed: bool) -> TransactionState {
     if committed { PrepareCommit } else { PrepareAbort }
 }

@@ -1,6 +1,10 @@
 //! InitProducerId: a producer takes over a transactional id.
+//!
+//! The request bumps the producer epoch, which fences older producers. When the epochs are exhausted, the transactional
+//! id *rotates* to a new producer id instead. The id also remembers its *last epoch*, the one before the bump, to
+//! recognize a retry (KIP-360). A change is *pending* until its record is acknowledged.
 
-use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
+use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH, NO_TIMESTAMP};
 use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
     TransactionStateMachine, TransactionVersion,
@@ -59,7 +63,8 @@ impl InitProducerId {
         config: &CoordinatorConfig,
     ) -> Result<Self, CoordinatorError> {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = request.producer;
-        if (producer_id == ProducerId::NONE) != (producer_epoch == NO_EPOCH) || transactional_id.is_empty() {
+        let is_half_set = (producer_id == ProducerId::NONE) != (producer_epoch == NO_EPOCH);
+        if is_half_set || transactional_id.is_empty() {
             return Err(CoordinatorError::InvalidRequest);
         }
         if request.enable_two_phase_commit && !config.two_phase_commit_enable {
@@ -69,10 +74,12 @@ impl InitProducerId {
             return Err(CoordinatorError::UnsupportedVersion);
         }
 
-        let transaction_timeout_ms = match request.transaction_timeout_ms {
-            _ if request.enable_two_phase_commit => NO_TIMEOUT,
-            timeout if (1..=config.transaction_timeout_ms_max).contains(&timeout) => timeout,
-            _ => return Err(CoordinatorError::InvalidTransactionTimeout),
+        let transaction_timeout_ms = if request.enable_two_phase_commit {
+            NO_TIMEOUT
+        } else if (1..=config.transaction_timeout_ms_max).contains(&request.transaction_timeout_ms) {
+            request.transaction_timeout_ms
+        } else {
+            return Err(CoordinatorError::InvalidTransactionTimeout);
         };
 
         let expected = (request.producer != ProducerIdAndEpoch::NONE).then_some(request.producer);
@@ -88,7 +95,7 @@ impl TransactionStateMachine {
             producer_id,
             previous_producer_id: ProducerId::NONE,
             next_producer_id: ProducerId::NONE,
-            start_timestamp_ms: -1,
+            start_timestamp_ms: NO_TIMESTAMP,
             last_update_timestamp_ms: now_ms,
             partitions: PartitionSet::EMPTY,
             transaction_timeout_ms: request.transaction_timeout_ms,
@@ -125,44 +132,47 @@ impl TransactionStateMachine {
         match self.state {
             PrepareCommit | PrepareAbort => return Err(CoordinatorError::ConcurrentTransactions),
             // Abort the open transaction first. The answer `None` makes the client retry after the abort.
-            Ongoing => return Ok(self.abort(server, fresh, now_ms)?.answering(None)),
+            Ongoing => return Ok(self.abort(server, fresh, now_ms)?.with_answer(None)),
             Dead | PrepareEpochFence => {
                 return Err(IllegalTransition::State { from: self.state, to: Empty }.into());
             }
             Empty | CompleteCommit | CompleteAbort => {}
         }
 
-        // Bump the epoch, or rotate to a new producer id if the epochs are exhausted.
-        let current = self.producer_epoch;
+        let mut target = Self {
+            transaction_timeout_ms: request.transaction_timeout_ms,
+            start_timestamp_ms: NO_TIMESTAMP,
+            ..self.target(Empty, now_ms)
+        };
+        let current_epoch = self.producer_epoch;
         let expected_epoch = request.expected.map(|expected| expected.producer_epoch);
-        let (producer_id, producer_epoch, last_producer_epoch) = if current >= EPOCH_EXHAUSTED.get() {
-            if expected_epoch.is_some_and(|expected| expected != current) {
+        if self.is_epoch_exhausted() {
+            // Rotate to a new producer id.
+            if expected_epoch.is_some_and(|expected| expected != current_epoch) {
                 return Err(IllegalTransition::EpochExhausted.into());
             }
             let Some(fresh) = fresh else { return Ok(Step::AllocateProducerId) };
-            (fresh, 0, expected_epoch.map_or(NO_EPOCH, |_| current))
+            target.producer_id = fresh;
+            target.producer_epoch = 0;
+            target.last_producer_epoch = expected_epoch.unwrap_or(NO_EPOCH);
         } else {
             match expected_epoch {
-                None => (self.producer_id, current + 1, NO_EPOCH),
-                Some(expected) if current == NO_EPOCH || expected == current => {
-                    (self.producer_id, current + 1, current)
+                // A new producer takes over.
+                None => {
+                    target.producer_epoch = current_epoch + 1;
+                    target.last_producer_epoch = NO_EPOCH;
                 }
-                // A retry after a lost response.
-                Some(expected) if expected == self.last_producer_epoch => {
-                    (self.producer_id, current, self.last_producer_epoch)
+                // The latest producer bumps its own epoch.
+                Some(expected) if current_epoch == NO_EPOCH || expected == current_epoch => {
+                    target.producer_epoch = current_epoch + 1;
+                    target.last_producer_epoch = current_epoch;
                 }
+                // A retry after a lost response. The epoch has been bumped already.
+                Some(expected) if expected == self.last_producer_epoch => {}
                 Some(_) => return Err(CoordinatorError::ProducerFenced),
             }
-        };
+        }
 
-        let target = Self {
-            producer_id,
-            producer_epoch,
-            last_producer_epoch,
-            transaction_timeout_ms: request.transaction_timeout_ms,
-            start_timestamp_ms: -1,
-            ..self.target(Empty, now_ms)
-        };
         let answer = target.producer();
         Ok(Step::Append(self.prepare(target, answer)?))
     }

@@ -41,7 +41,7 @@ impl PartitionSet {
     pub(super) fn stored(&self) -> impl Iterator<Item = (&[u8], &[[u8; 4]])> {
         let mut rest = self.0.as_deref().unwrap_or_default();
         std::iter::from_fn(move || {
-            let topic = take_counted(&mut rest, 1)?;
+            let topic = take_counted(&mut rest, size_of::<u8>())?;
             let (ids, _) = take_counted(&mut rest, size_of::<i32>())?.as_chunks();
             Some((topic, ids))
         })
@@ -69,7 +69,7 @@ impl PartitionSet {
         if self == other {
             return Self::EMPTY;
         }
-        self.merged(other, |here, there| here && !there)
+        self.merged(other, |is_in_self, is_in_other| is_in_self && !is_in_other)
     }
 
     /// Merges both sets. For each partition, `keep` receives whether it is in `self` and whether it is in `other`, and
@@ -85,10 +85,11 @@ impl PartitionSet {
                 (None, Some(_)) => Ordering::Greater,
                 (None, None) => return builder.finish(),
             };
-            let here = if order.is_le() { own.next() } else { None };
-            let there = if order.is_ge() { others.next() } else { None };
-            if let Some((topic, id)) = here.or(there)
-                && keep(here.is_some(), there.is_some())
+            // Take the smaller partition. If both sets have it, take it from both.
+            let from_self = if order.is_le() { own.next() } else { None };
+            let from_other = if order.is_ge() { others.next() } else { None };
+            if let Some((topic, id)) = from_self.or(from_other)
+                && keep(from_self.is_some(), from_other.is_some())
             {
                 builder.push(topic, id);
             }
@@ -100,8 +101,8 @@ impl<T: AsRef<[u8]>> FromIterator<(T, i32)> for PartitionSet {
     /// Accepts any order and duplicates.
     fn from_iter<I: IntoIterator<Item = (T, i32)>>(partitions: I) -> Self {
         let mut partitions: Vec<(T, i32)> = partitions.into_iter().collect();
-        partitions.sort_unstable_by(|a, b| (a.0.as_ref(), a.1).cmp(&(b.0.as_ref(), b.1)));
-        partitions.dedup_by(|a, b| (a.0.as_ref(), a.1) == (b.0.as_ref(), b.1));
+        partitions.sort_unstable_by(|a, b| topic_and_id(a).cmp(&topic_and_id(b)));
+        partitions.dedup_by(|a, b| topic_and_id(a) == topic_and_id(b));
         let mut builder = PartitionSetBuilder::default();
         for (topic, id) in &partitions {
             builder.push(topic.as_ref(), *id);
@@ -115,6 +116,11 @@ impl fmt::Debug for PartitionSet {
         let partitions = self.iter().map(|(topic, id)| format!("{}-{id}", String::from_utf8_lossy(topic)));
         f.debug_set().entries(partitions).finish()
     }
+}
+
+/// A partition in a form that can be compared.
+fn topic_and_id<T: AsRef<[u8]>>((topic, id): &(T, i32)) -> (&[u8], i32) {
+    (topic.as_ref(), *id)
 }
 
 /// Consumes a count and that many elements of `size` bytes.
@@ -137,7 +143,8 @@ struct PartitionSetBuilder {
 
 impl PartitionSetBuilder {
     fn push(&mut self, topic: &[u8], id: i32) {
-        if self.count == 0 || self.bytes[self.topic.clone()] != *topic {
+        let is_new_topic = self.count == 0 || self.bytes[self.topic.clone()] != *topic;
+        if is_new_topic {
             // Enough for the common single-partition transaction.
             self.bytes.reserve(3 * size_of::<u32>() + topic.len());
             self.bytes.extend_from_slice(&(topic.len() as u32).to_be_bytes());
@@ -148,8 +155,8 @@ impl PartitionSetBuilder {
         }
 
         self.count += 1;
-        let count = self.topic.end..self.topic.end + size_of::<u32>();
-        self.bytes[count].copy_from_slice(&self.count.to_be_bytes());
+        let count_field = self.topic.end..self.topic.end + size_of::<u32>();
+        self.bytes[count_field].copy_from_slice(&self.count.to_be_bytes());
         self.bytes.extend_from_slice(&id.to_be_bytes());
     }
 

@@ -1,4 +1,7 @@
 //! Converts between the state of a transactional id and the value of its record in `__transaction_state`.
+//!
+//! An id's *last epoch* is its producer epoch before the latest bump, and identifies a retried request. Kafka 4.4 does
+//! not store it, so a record has it only if the id's loaded record did.
 
 use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, TransactionStateMachine, TransactionVersion};
@@ -23,16 +26,16 @@ impl TransactionStateMachine {
     /// # Errors
     /// See [`TransactionMetadata::encode`]. `out` is unchanged on error.
     pub fn encode(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-        // Only the usual value is written directly: version 1, with no overlong topic name. The loop that checks the
-        // names also counts the topics.
-        let mut topic_count = 0;
-        let is_usual = version == ValueVersion::V1
-            && self.partitions.stored().all(|(topic, _)| {
-                topic_count += 1;
-                topic.len() <= TOPIC_BYTES_MAX
-            });
-        if !is_usual {
+        // Only the usual value is written directly: version 1, with no overlong topic name.
+        if version != ValueVersion::V1 {
             return self.to_metadata(version).encode(version, out);
+        }
+        let mut topic_count = 0;
+        for (topic, _) in self.partitions.stored() {
+            if topic.len() > TOPIC_BYTES_MAX {
+                return self.to_metadata(version).encode(version, out);
+            }
+            topic_count += 1;
         }
 
         // The fixed-size fields before the topics.
@@ -60,12 +63,19 @@ impl TransactionStateMachine {
         end[8..].copy_from_slice(&self.start_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&end);
 
-        // The tagged fields follow their count, which is incremented as each one is written.
-        let tags = out.len();
+        self.encode_tagged_fields(out);
+        Ok(())
+    }
+
+    /// Appends the number of tagged fields, and then each field that does not have its default value.
+    #[inline]
+    fn encode_tagged_fields(&self, out: &mut Vec<u8>) {
+        // The count is incremented as each field is written.
+        let count_at = out.len();
         out.push(0);
         let mut write = |tag: u8, is_set: bool, data: &[u8]| {
             if is_set {
-                out[tags] += 1;
+                out[count_at] += 1;
                 out.extend_from_slice(&[tag, data.len() as u8]);
                 out.extend_from_slice(data);
             }
@@ -88,11 +98,10 @@ impl TransactionStateMachine {
             self.has_last_epoch_to_store(),
             &self.last_producer_epoch.to_be_bytes(),
         );
-        Ok(())
     }
 
-    /// Whether the *last epoch*, which is the epoch before the latest bump, is the current epoch minus one. That is so
-    /// after most bumps.
+    /// Whether the last epoch is the current epoch minus one, as it is after most bumps. A caller that drops this state
+    /// can keep that one bit, and pass it to `restore` later.
     pub(crate) fn is_last_epoch_previous(&self) -> bool {
         self.producer_epoch > 0 && self.last_producer_epoch == self.producer_epoch - 1
     }
@@ -145,9 +154,10 @@ impl TransactionStateMachine {
             previous_producer_id: tagged(self.previous_producer_id),
             next_producer_id: tagged(self.next_producer_id),
             next_producer_epoch: NO_EPOCH,
-            client_transaction_version: match has_tags || !has_ended {
-                true => self.client_transaction_version.level(),
-                false => 0,
+            client_transaction_version: if has_tags || !has_ended {
+                self.client_transaction_version.level()
+            } else {
+                0
             },
             unknown_tagged_fields: Vec::from_iter(last_epoch),
         }

@@ -6,6 +6,8 @@ use crate::transaction_log::TransactionState;
 use crate::types::ProducerId;
 
 pub(super) const NO_EPOCH: i16 = -1;
+/// The start time of an id that has not started a transaction.
+pub(super) const NO_TIMESTAMP: i64 = -1;
 
 /// The last epoch that a client gets. The next one is reserved for fencing that client.
 pub(super) const EPOCH_EXHAUSTED: Threshold<i16> = Threshold::new(i16::MAX - 1, &[6]);
@@ -40,7 +42,8 @@ impl ProducerIdAndEpoch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TransactionStateMachine {
     pub(super) producer_id: ProducerId,
-    /// The producer id before the last transition. It identifies a retry after the id has changed.
+    /// The producer id before the last transition. If that transition changed the producer id, a retry carries this
+    /// one.
     pub(super) previous_producer_id: ProducerId,
     /// The producer id that takes over when the transaction completes, if the epochs of the current one are exhausted.
     pub(super) next_producer_id: ProducerId,

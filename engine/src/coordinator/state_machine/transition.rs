@@ -3,6 +3,7 @@
 //! A transition takes effect only when its record is acknowledged. Until then the id is *pending*, and a
 //! [`TransitMetadata`] holds the state that it will get.
 
+use super::state_machine::NO_TIMESTAMP;
 use super::{
     AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine,
@@ -27,7 +28,7 @@ pub enum Step {
 impl Step {
     /// Overrides the response sent on acknowledgement. `None` makes the client retry.
     #[inline]
-    pub(super) fn answering(self, answer: Option<ProducerIdAndEpoch>) -> Self {
+    pub(super) fn with_answer(self, answer: Option<ProducerIdAndEpoch>) -> Self {
         match self {
             Self::Append(transit) => Self::Append(TransitMetadata { answer, ..transit }),
             step => step,
@@ -44,7 +45,7 @@ pub struct TransitMetadata {
     /// The response, or `None` if the client must retry.
     pub(super) answer: Option<ProducerIdAndEpoch>,
     /// Whether the epoch was bumped before the append, to fence the producer at once. A rollback keeps that bump.
-    is_early_fence: bool,
+    is_epoch_already_bumped: bool,
 }
 
 impl TransitMetadata {
@@ -53,8 +54,8 @@ impl TransitMetadata {
         &self.target
     }
 
-    pub(super) fn after_early_fence(self) -> Self {
-        Self { is_early_fence: true, ..self }
+    pub(super) fn with_epoch_already_bumped(self) -> Self {
+        Self { is_epoch_already_bumped: true, ..self }
     }
 }
 
@@ -85,15 +86,16 @@ impl TransactionStateMachine {
     pub fn fail(&mut self, transit: &TransitMetadata, failure: AppendFailure) -> CoordinatorError {
         let error = CoordinatorError::from(failure);
         let state = transit.target.state;
-        let is_last = matches!(state, CompleteCommit | CompleteAbort);
-        if self.pending == Some(state) && !(is_last && error == CoordinatorError::CoordinatorNotAvailable) {
+        let is_final_record = matches!(state, CompleteCommit | CompleteAbort);
+        let stays_pending = is_final_record && error == CoordinatorError::CoordinatorNotAvailable;
+        if self.pending == Some(state) && !stays_pending {
             self.pending = None;
-            self.has_failed_epoch_fence |= transit.is_early_fence;
+            self.has_failed_epoch_fence |= transit.is_epoch_already_bumped;
         }
         error
     }
 
-    /// Returns a copy in `state`, without partitions.
+    /// Returns the base for the target of a transition: a copy in `state`, without partitions or a next producer id.
     #[inline]
     pub(super) fn target(&self, state: TransactionState, now_ms: i64) -> Self {
         Self {
@@ -118,7 +120,7 @@ impl TransactionStateMachine {
         }
         self.pending = Some(target.state);
         let target = Self { previous_producer_id: self.producer_id, pending: None, ..target };
-        Ok(TransitMetadata { target, answer: Some(answer), is_early_fence: false })
+        Ok(TransitMetadata { target, answer: Some(answer), is_epoch_already_bumped: false })
     }
 
     #[inline]
@@ -130,55 +132,57 @@ impl TransactionStateMachine {
         }
     }
 
-    /// Validates a record against the current state (Kafka's `completeTransitionTo`).
-    pub(super) fn check(&self, target: &Self) -> Result<(), IllegalTransition> {
+    /// Validates an acknowledged record against the current state (Kafka's `completeTransitionTo`).
+    pub(super) fn check_acknowledged(&self, target: &Self) -> Result<(), IllegalTransition> {
         let appended = target.state;
         if self.pending != Some(appended) {
             return Err(IllegalTransition::NotPending { appended });
         }
 
+        if self.can_lead_to(target) { Ok(()) } else { Err(IllegalTransition::Diverged { appended }) }
+    }
+
+    /// Whether the producer, timeout, partitions and start time of `target` can follow from the current ones.
+    #[inline]
+    fn can_lead_to(&self, target: &Self) -> bool {
         let same_producer = target.producer() == self.producer();
         let same_timeout = target.transaction_timeout_ms == self.transaction_timeout_ms;
         let raises_epoch = target.client_transaction_version.raises_epoch();
-        // Whether the target can follow from the current state.
-        let follows = match appended {
+        match target.state {
             Empty => {
                 let epoch = target.producer_epoch;
-                let is_next = epoch == self.producer_epoch || epoch == self.producer_epoch.saturating_add(1);
-                (is_next || (epoch == 0 && target.producer_id != self.producer_id))
+                let is_same_or_next_epoch =
+                    epoch == self.producer_epoch || epoch == self.producer_epoch.saturating_add(1);
+                let is_new_producer_id = epoch == 0 && target.producer_id != self.producer_id;
+                (is_same_or_next_epoch || is_new_producer_id)
                     && target.partitions.is_empty()
-                    && target.start_timestamp_ms == -1
+                    && target.start_timestamp_ms == NO_TIMESTAMP
             }
             Ongoing => same_producer && same_timeout && target.partitions.includes(&self.partitions),
             PrepareCommit | PrepareAbort => {
-                let follows = match raises_epoch {
-                    true => {
-                        target.producer_id == self.producer_id
-                            && target.last_producer_epoch == self.producer_epoch
-                    }
-                    false => same_producer,
+                let is_valid_producer = if raises_epoch {
+                    target.producer_id == self.producer_id
+                        && target.last_producer_epoch == self.producer_epoch
+                } else {
+                    same_producer
                 };
                 // Ending without an open transaction sets a new start time.
-                let starts = self.state != Ongoing;
-                follows
-                    && same_timeout
-                    && target.partitions == self.partitions
-                    && (starts || target.start_timestamp_ms == self.start_timestamp_ms)
+                let is_valid_start =
+                    self.state != Ongoing || target.start_timestamp_ms == self.start_timestamp_ms;
+                is_valid_producer && same_timeout && target.partitions == self.partitions && is_valid_start
             }
             CompleteCommit | CompleteAbort => {
-                // Under version 2, a target epoch of 0 means that the id has rotated to a new producer id.
-                let follows = match raises_epoch && target.producer_epoch == 0 {
-                    true => {
-                        target.previous_producer_id == self.producer_id
-                            && target.last_producer_epoch == self.last_producer_epoch
-                    }
-                    false => same_producer,
+                // Transaction version 2 has bumped the epoch, so it can be 0 only for a new producer id.
+                let is_new_producer_id = raises_epoch && target.producer_epoch == 0;
+                let is_valid_producer = if is_new_producer_id {
+                    target.previous_producer_id == self.producer_id
+                        && target.last_producer_epoch == self.last_producer_epoch
+                } else {
+                    same_producer
                 };
-                follows && same_timeout && target.start_timestamp_ms != -1
+                is_valid_producer && same_timeout && target.start_timestamp_ms != NO_TIMESTAMP
             }
             Dead | PrepareEpochFence => false,
-        };
-
-        if follows { Ok(()) } else { Err(IllegalTransition::Diverged { appended }) }
+        }
     }
 }
