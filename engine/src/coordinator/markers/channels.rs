@@ -3,6 +3,10 @@
 //! A marker is the control record that commits or aborts a transaction in one partition. Each broker has a queue, or
 //! *channel*, with at most one request in flight. A marker that fails waits for a backoff and is then routed again,
 //! because its partition's leader may have changed. [`MarkerChannels::drive`] runs all of these steps.
+//!
+//! A *shard* serves one partition of `__transaction_state`. It hands over its *decided* transactions, those whose
+//! PrepareCommit or PrepareAbort record is acknowledged. Their markers are sent only while cluster metadata *confirms*
+//! that this broker leads the shard's partition.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -115,6 +119,7 @@ impl Default for MarkerConfig {
 }
 
 impl MarkerConfig {
+    /// The backoff after this many failures. It doubles with each one, up to the maximum.
     fn backoff_ms(&self, failures: u32) -> i64 {
         let factor = 1i64 << failures.saturating_sub(1).min(32);
         self.retry_backoff_ms.saturating_mul(factor).min(self.retry_backoff_max_ms)
@@ -166,7 +171,7 @@ struct Deliveries {
     /// Shards whose partition has another leader.
     superseded: Vec<Arc<Shard>>,
     /// The last sequence number that was given to a request or a delayed entry.
-    number: u64,
+    last_number: u64,
     stats: MarkerStats,
 }
 
@@ -193,6 +198,23 @@ struct Channel {
     not_before_ms: i64,
 }
 
+impl Channel {
+    /// Takes up to `markers_max` markers from the queue. The first transaction is taken even if it has more.
+    fn take_waiting(&mut self, markers_max: usize) -> Vec<Markers> {
+        let mut transaction_count = 0;
+        let mut marker_count = 0;
+        for markers in &self.waiting {
+            let is_first = marker_count == 0;
+            marker_count += markers.partitions.len();
+            if marker_count > markers_max && !is_first {
+                break;
+            }
+            transaction_count += 1;
+        }
+        self.waiting.drain(..transaction_count).collect()
+    }
+}
+
 /// A request in flight, which times out at `until_ms`.
 struct SentRequest {
     number: u64,
@@ -204,7 +226,17 @@ struct SentRequest {
 struct Markers {
     transaction: Arc<MarkedTransaction>,
     partitions: Vec<TopicPartition>,
+    /// The number of failed attempts, which determines the backoff.
     failures: u32,
+}
+
+/// How long markers wait before their next attempt.
+#[derive(Clone, Copy)]
+enum MarkerBackoff {
+    /// The wait doubles with each failure.
+    Exponential,
+    /// The longest wait, for an error that is unlikely to go away soon.
+    Maximum,
 }
 
 /// A decided transaction, and the shard to tell when its markers are written.
@@ -266,7 +298,7 @@ impl MarkerChannels {
     /// next deadline as Unix time in ms. Call it earlier after a response or a new decision.
     pub fn drive(&self, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut state = self.state.lock();
-        self.take_answers(&mut state, now_ms);
+        self.process_answers(&mut state, now_ms);
         self.route_delayed(&mut state, now_ms);
         let collect_ms = self.collect_decided(&mut state, shards, now_ms);
         let requests = self.due_requests(&mut state, now_ms);
@@ -282,16 +314,16 @@ impl MarkerChannels {
         }
 
         // Take the shards one at a time, so that the others stay listed if a reply callback panics.
-        while let Some(shard) = self.superseded() {
+        while let Some(shard) = self.pop_superseded() {
             shard.resign();
         }
         next_ms
     }
 
     /// Processes the new responses, and treats each request that has timed out as unanswered.
-    fn take_answers(&self, state: &mut Deliveries, now_ms: i64) {
+    fn process_answers(&self, state: &mut Deliveries, now_ms: i64) {
         while let Some((request, codes)) = self.answers.new.pop() {
-            self.take_answer(state, request, codes, now_ms);
+            self.process_answer(state, request, codes, now_ms);
         }
 
         let mut timed_out = Vec::new();
@@ -303,17 +335,19 @@ impl MarkerChannels {
             }
         }
         for request in timed_out {
-            self.take_answer(state, request, None, now_ms);
+            let no_response = None;
+            self.process_answer(state, request, no_response, now_ms);
         }
     }
 
     /// Routes the delayed markers whose backoff has ended.
     fn route_delayed(&self, state: &mut Deliveries, now_ms: i64) {
         // Split the entries in three: those that are due, those that are due `later`, and those `too_far` ahead.
-        let mut later = state.delayed.split_off(&(now_ms.saturating_add(1), 0));
+        let first_key_after = |time_ms: i64| (time_ms.saturating_add(1), 0_u64);
+        let mut later = state.delayed.split_off(&first_key_after(now_ms));
         // A deadline beyond the longest backoff means that the clock was set back, so it counts as due.
         let farthest_ms = now_ms.saturating_add(self.config.retry_backoff_max_ms);
-        let too_far = later.split_off(&(farthest_ms.saturating_add(1), 0));
+        let too_far = later.split_off(&first_key_after(farthest_ms));
 
         let due = std::mem::replace(&mut state.delayed, later);
         for markers in due.into_values().chain(too_far.into_values()) {
@@ -326,7 +360,8 @@ impl MarkerChannels {
     fn collect_decided(&self, state: &mut Deliveries, shards: &[Arc<Shard>], now_ms: i64) -> Option<i64> {
         let mut again_ms = Vec::new();
         for shard in shards.iter().filter(|shard| shard.has_decided()) {
-            if !self.is_confirmed(state, shard) {
+            let is_confirmed = self.confirm_ownership(state, shard);
+            if !is_confirmed {
                 again_ms.push(now_ms.saturating_add(self.config.retry_backoff_ms));
                 continue;
             }
@@ -340,12 +375,13 @@ impl MarkerChannels {
         again_ms.into_iter().min()
     }
 
-    fn superseded(&self) -> Option<Arc<Shard>> {
+    fn pop_superseded(&self) -> Option<Arc<Shard>> {
         self.state.lock().superseded.pop()
     }
 
-    /// Whether this broker is confirmed as the leader of the shard's partition. Ends the shard if it is superseded.
-    fn is_confirmed(&self, state: &mut Deliveries, shard: &Arc<Shard>) -> bool {
+    /// Returns whether this broker is confirmed as the leader of the shard's partition, and asks the sender if that is
+    /// not cached. If another leader has superseded the shard, the shard stops serving.
+    fn confirm_ownership(&self, state: &mut Deliveries, shard: &Arc<Shard>) -> bool {
         let partition = shard.partition();
         let epoch = shard.leadership().epoch;
         if state.confirmed.get(&partition) == Some(&epoch) {
@@ -370,17 +406,17 @@ impl MarkerChannels {
     /// Queues the markers of a newly decided transaction.
     fn begin(&self, state: &mut Deliveries, shard: &Arc<Shard>, decided: DecidedTransaction, now_ms: i64) {
         let mut partitions = Vec::new();
-        let mut nameless = Vec::new();
+        let mut nonexistent = Vec::new();
         for (topic, id) in decided.partitions.iter() {
             match str::from_utf8(topic) {
                 Ok(topic) => partitions.push(TopicPartition::new(topic, id)),
                 // A topic name is always valid UTF-8, so this topic cannot exist and needs no marker.
-                Err(_) => nameless.push((topic, id)),
+                Err(_) => nonexistent.push((topic, id)),
             }
         }
-        if !nameless.is_empty() {
-            state.stats.written += nameless.len() as u64;
-            shard.markers_written(&decided, &nameless.into_iter().collect(), now_ms);
+        if !nonexistent.is_empty() {
+            state.stats.written += nonexistent.len() as u64;
+            shard.markers_written(&decided, &nonexistent.into_iter().collect(), now_ms);
         }
 
         let transaction = Arc::new(MarkedTransaction { shard: Arc::clone(shard), decided });
@@ -392,13 +428,14 @@ impl MarkerChannels {
         if markers.transaction.shard.has_resigned() {
             return;
         }
-        if !self.is_confirmed(state, &markers.transaction.shard) {
-            return self.delay(state, markers, now_ms, false);
+        let is_confirmed = self.confirm_ownership(state, &markers.transaction.shard);
+        if !is_confirmed {
+            return self.delay(state, markers, now_ms, MarkerBackoff::Exponential);
         }
 
         let Markers { transaction, partitions, failures } = markers;
         let mut deleted = Vec::new();
-        let mut waiting = Vec::new();
+        let mut leaderless = Vec::new();
         let mut by_broker: Vec<(i32, Vec<TopicPartition>)> = Vec::new();
         for partition in partitions {
             let leader = catch_panic("MarkerSender::leader", || self.sender.leader(&partition));
@@ -407,37 +444,37 @@ impl MarkerChannels {
                     Some((_, partitions)) => partitions.push(partition),
                     None => by_broker.push((id, vec![partition])),
                 },
-                PartitionLeader::Unknown => waiting.push(partition),
+                PartitionLeader::Unknown => leaderless.push(partition),
                 PartitionLeader::Deleted => deleted.push(partition),
             }
         }
 
-        self.written(state, &transaction, deleted, now_ms);
+        self.report_written(state, &transaction, deleted, now_ms);
         for (broker, partitions) in by_broker {
             let transaction = Arc::clone(&transaction);
             let waiting = &mut state.channels.entry(broker).or_default().waiting;
             waiting.push(Markers { transaction, partitions, failures });
         }
 
-        let failures = failures + 1;
-        self.delay(state, Markers { transaction, partitions: waiting, failures }, now_ms, false);
+        let retry = Markers { transaction, partitions: leaderless, failures: failures + 1 };
+        self.delay(state, retry, now_ms, MarkerBackoff::Exponential);
     }
 
-    /// Schedules a retry. `is_slow` selects the maximum backoff.
-    fn delay(&self, state: &mut Deliveries, markers: Markers, now_ms: i64, is_slow: bool) {
+    /// Schedules a retry, unless `markers` has no partitions.
+    fn delay(&self, state: &mut Deliveries, markers: Markers, now_ms: i64, backoff: MarkerBackoff) {
         if markers.partitions.is_empty() {
             return;
         }
-        let backoff_ms = match is_slow {
-            true => self.config.retry_backoff_max_ms,
-            false => self.config.backoff_ms(markers.failures),
+        let backoff_ms = match backoff {
+            MarkerBackoff::Maximum => self.config.retry_backoff_max_ms,
+            MarkerBackoff::Exponential => self.config.backoff_ms(markers.failures),
         };
-        state.number += 1;
-        state.delayed.insert((now_ms.saturating_add(backoff_ms), state.number), markers);
+        state.last_number += 1;
+        state.delayed.insert((now_ms.saturating_add(backoff_ms), state.last_number), markers);
     }
 
     /// Tells the transaction's shard that the partitions in `done` need no more markers.
-    fn written(
+    fn report_written(
         &self,
         state: &mut Deliveries,
         transaction: &MarkedTransaction,
@@ -453,7 +490,7 @@ impl MarkerChannels {
     }
 
     /// Applies the response to a request: each marker is either finished or scheduled for a retry.
-    fn take_answer(
+    fn process_answer(
         &self,
         state: &mut Deliveries,
         MarkerRequestId { broker, number }: MarkerRequestId,
@@ -471,58 +508,71 @@ impl MarkerChannels {
             // Leaders may change, so reroute the queued markers too.
             for markers in sent.markers.into_iter().chain(std::mem::take(&mut channel.waiting)) {
                 let failures = markers.failures + 1;
-                self.delay(state, Markers { failures, ..markers }, now_ms, false);
+                self.delay(state, Markers { failures, ..markers }, now_ms, MarkerBackoff::Exponential);
             }
             return;
         };
 
         channel.failures = 0;
-        let mut codes = codes.into_iter();
-        for Markers { transaction, partitions, failures } in sent.markers {
-            let mut codes = codes.next().unwrap_or_default().into_iter();
-            let mut done = Vec::new();
-            let mut again = Vec::new();
-            let mut slowly = Vec::new();
-            let mut is_fenced = false;
-            for partition in partitions {
-                match MarkerOutcome::of(codes.next()) {
-                    MarkerOutcome::Written => done.push(partition),
-                    MarkerOutcome::Retry => again.push(partition),
-                    refused => {
-                        is_fenced |= refused == MarkerOutcome::CoordinatorFenced;
-                        match refused {
-                            MarkerOutcome::InvalidProducerEpoch => state.stats.invalid_producer_epoch += 1,
-                            MarkerOutcome::CoordinatorFenced => state.stats.coordinator_fenced += 1,
-                            _ => state.stats.unexpected += 1,
-                        }
-                        slowly.push(partition);
-                    }
-                }
-            }
-
-            state.stats.retried += again.len() as u64;
-            self.written(state, &transaction, done, now_ms);
-            if is_fenced {
-                // Recheck leadership, and stop sending if it was lost.
-                state.confirmed.remove(&transaction.shard.partition());
-                self.is_confirmed(state, &transaction.shard);
-            }
-
-            let failures = failures + 1;
-            for (partitions, is_slow) in [(again, false), (slowly, true)] {
-                let transaction = Arc::clone(&transaction);
-                self.delay(state, Markers { transaction, partitions, failures }, now_ms, is_slow);
-            }
+        let mut codes_by_transaction = codes.into_iter();
+        for markers in sent.markers {
+            let partition_codes = codes_by_transaction.next().unwrap_or_default();
+            self.apply_codes(state, markers, partition_codes, now_ms);
         }
     }
 
-    /// Builds a request for each ready broker.
+    /// Applies a response's error codes for one transaction, which has one code for each partition of `markers`.
+    fn apply_codes(&self, state: &mut Deliveries, markers: Markers, codes: Vec<i16>, now_ms: i64) {
+        let Markers { transaction, partitions, failures } = markers;
+        let mut codes = codes.into_iter();
+        let mut done = Vec::new();
+        let mut retriable = Vec::new();
+        let mut rejected = Vec::new();
+        let mut is_fenced = false;
+        for partition in partitions {
+            match MarkerOutcome::of(codes.next()) {
+                MarkerOutcome::Written => done.push(partition),
+                MarkerOutcome::Retry => retriable.push(partition),
+                MarkerOutcome::InvalidProducerEpoch => {
+                    state.stats.invalid_producer_epoch += 1;
+                    rejected.push(partition);
+                }
+                MarkerOutcome::CoordinatorFenced => {
+                    is_fenced = true;
+                    state.stats.coordinator_fenced += 1;
+                    rejected.push(partition);
+                }
+                MarkerOutcome::Unexpected => {
+                    state.stats.unexpected += 1;
+                    rejected.push(partition);
+                }
+            }
+        }
+
+        state.stats.retried += retriable.len() as u64;
+        self.report_written(state, &transaction, done, now_ms);
+        if is_fenced {
+            // Recheck leadership, and stop sending if it was lost.
+            state.confirmed.remove(&transaction.shard.partition());
+            self.confirm_ownership(state, &transaction.shard);
+        }
+
+        let failures = failures + 1;
+        for (partitions, backoff) in
+            [(retriable, MarkerBackoff::Exponential), (rejected, MarkerBackoff::Maximum)]
+        {
+            let transaction = Arc::clone(&transaction);
+            self.delay(state, Markers { transaction, partitions, failures }, now_ms, backoff);
+        }
+    }
+
+    /// Builds a request for each broker that has queued markers, no request in flight and no backoff.
     fn due_requests(
         &self,
         state: &mut Deliveries,
         now_ms: i64,
     ) -> Vec<(MarkerRequestId, Vec<EndedTransaction>)> {
-        let Deliveries { channels, confirmed, number, stats, .. } = state;
+        let Deliveries { channels, confirmed, last_number, stats, .. } = state;
         let mut requests = Vec::new();
         let mut unconfirmed = Vec::new();
         let is_confirmed =
@@ -533,14 +583,7 @@ impl MarkerChannels {
                 continue;
             }
 
-            // Take up to `markers_max` markers. The first transaction is taken even if it has more.
-            let mut count = 0;
-            let fits = |markers: &&Markers| {
-                count += markers.partitions.len();
-                count <= self.config.markers_max.get() || count == markers.partitions.len()
-            };
-            let taken = channel.waiting.iter().take_while(fits).count();
-            let mut markers: Vec<_> = channel.waiting.drain(..taken).collect();
+            let mut markers = channel.take_waiting(self.config.markers_max.get());
             markers.retain(|markers| !markers.transaction.shard.has_resigned());
             unconfirmed.extend(markers.extract_if(.., |markers| !is_confirmed(&markers.transaction.shard)));
             if markers.is_empty() {
@@ -552,15 +595,16 @@ impl MarkerChannels {
                 transaction_version: markers.transaction.decided.transaction_version.level(),
                 partitions: markers.partitions.clone(),
             });
-            *number += 1;
+            *last_number += 1;
+            let number = *last_number;
             stats.requests += 1;
-            requests.push((MarkerRequestId { broker: *broker, number: *number }, transactions.collect()));
+            requests.push((MarkerRequestId { broker: *broker, number }, transactions.collect()));
             let until_ms = now_ms.saturating_add(self.config.request_timeout_ms);
-            channel.sent = Some(SentRequest { number: *number, until_ms, markers });
+            channel.sent = Some(SentRequest { number, until_ms, markers });
         }
 
         for markers in unconfirmed {
-            self.delay(state, markers, now_ms, false);
+            self.delay(state, markers, now_ms, MarkerBackoff::Exponential);
         }
         requests
     }
