@@ -16,6 +16,7 @@ use crate::log::Log;
 use crate::log_dir::LogManager;
 use crate::replay::{Cancel, Replay};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
+use crate::types::Offset;
 
 impl LogCleaner {
     /// Like [`start`](Self::start), with [`Cleaner::clean_indexed`].
@@ -48,42 +49,62 @@ impl Cleaner {
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
         let _gate = log.compaction.enter()?;
-        let end = range.first_uncleanable_offset;
+
         // If the log has producer state, each producer's last batch must be kept too. Only a pass by key does that.
         let is_suitable =
             log.topic_partition().topic == TRANSACTION_STATE_TOPIC && log.last_records()?.is_empty();
-
-        if is_suitable
-            && let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?
-            && let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN)
-            // Replay only up to `end`. The index that serves requests has newer records, which may still be
-            // truncated and so must not supersede older ones.
-            && let Ok(index) = LoadedLog::new(log, &|| replay.clone().of_log(log, Some(end)), &mut (), &Cancel::new())
-            && let Ok(live) = index.outcome.find_live_positions()
-            && index.end() == end
-            && end <= log.last_stable_offset()
-            && log.segment_base_offsets().contains(&end)
-        {
-            if pace(index.bytes()).is_break() {
-                return Err(Error::Cancelled);
-            }
-
-            // Newer records must be durable before the ones they supersede are deleted.
-            log.sync()?;
-
-            // The cleaner calls `pace` before it swaps in each segment, so an outdated index stops the pass.
-            let pace = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
-            let version = log.settled_view()?.version();
-            let is_truncated =
-                || log.settled_view().ok().is_none_or(|now| now.version().is_truncated_since(&version));
-            match self.clean_by_positions(log, end, &live, now_ms, &pace, &mut |_| {}) {
-                // The log changed under the pass, so fall back to a pass by key. That pass tolerates truncation of the
-                // active segment, and a new log start offset.
-                Err(_) if !index.is_valid(log) || is_truncated() => {}
-                result => return result,
+        if is_suitable {
+            let report = self.try_clean_from_replay(log, range.first_uncleanable_offset, now_ms, pace)?;
+            if let Some(report) = report {
+                return Ok(report);
             }
         }
 
         self.clean(log, range, now_ms, pace)
+    }
+
+    /// Replays the log up to `end`, and keeps only the records that the resulting index points at. Returns `None` if
+    /// the caller must compact by key instead.
+    fn try_clean_from_replay(
+        &mut self,
+        log: &Log,
+        end: Offset,
+        now_ms: i64,
+        pace: &dyn Fn(u64) -> ControlFlow<()>,
+    ) -> Result<Option<CleaningReport>, Error> {
+        let replay = Replay::open(log.storage(), Vec::<PathBuf>::new())?;
+        let replay = replay.limits(log.limits()).threads(NonZero::<usize>::MIN);
+        // Replay only up to `end`. The index that serves requests has newer records, which may still be truncated and
+        // so must not supersede older ones.
+        let replay_to_end = || replay.clone().of_log(log, Some(end));
+        let Ok(index) = LoadedLog::new(log, &replay_to_end, &mut (), &Cancel::new()) else { return Ok(None) };
+        let Ok(live) = index.outcome.find_live_positions() else { return Ok(None) };
+
+        let covers_whole_stable_segments = index.end() == end
+            && end <= log.last_stable_offset()
+            && log.segment_base_offsets().contains(&end);
+        if !covers_whole_stable_segments {
+            return Ok(None);
+        }
+        if pace(index.bytes()).is_break() {
+            return Err(Error::Cancelled);
+        }
+
+        // Newer records must be durable before the ones they supersede are deleted.
+        log.sync()?;
+
+        // The cleaner calls this before it swaps in each segment, so an outdated index stops the pass.
+        let pace_while_valid = |bytes| if index.is_valid(log) { pace(bytes) } else { ControlFlow::Break(()) };
+        let version_before = log.settled_view()?.version();
+        let may_be_truncated = || match log.settled_view() {
+            Ok(view) => view.version().is_truncated_since(&version_before),
+            Err(_) => true,
+        };
+        match self.clean_by_positions(log, end, &live, now_ms, &pace_while_valid, &mut |_| {}) {
+            // The log changed under the pass, so fall back to a pass by key. That pass tolerates truncation of the
+            // active segment, and a new log start offset.
+            Err(_) if !index.is_valid(log) || may_be_truncated() => Ok(None),
+            result => result.map(Some),
+        }
     }
 }

@@ -3,6 +3,8 @@
 //! A shard serves one partition from a *map* that the partition's load built. In addition, it keeps the ids that
 //! requests have used *decoded* in memory, and remembers the ids that it has deleted. Reloading the partition lets the
 //! shard *evict* both kinds, because the new map then has their latest state.
+//!
+//! A log is *followed* if a warm standby keeps an index of it current, so that an election has little left to read.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +15,7 @@ use crate::machine::sync::AtomicI64;
 use crate::threshold::Threshold;
 
 /// Fewer decoded or deleted ids than this (about 10 MB) do not justify a reload.
-const KEPT_MAX: Threshold<usize> = Threshold::new(100_000, &[2]);
+const RELOAD_IDS_MIN: Threshold<usize> = Threshold::new(100_000, &[2]);
 
 impl TransactionCoordinator {
     /// Runs the periodic tasks that are due: aborts timed-out transactions, expires ids and evicts idle ids from
@@ -21,21 +23,14 @@ impl TransactionCoordinator {
     /// empty `cleanup.policy` keeps its ids.
     pub fn run_maintenance(&self) {
         let now_ms = self.services.clock.now_ms();
-        let is_due = |last_ms: &AtomicI64, interval_ms: i64| {
-            let last = last_ms.load(Ordering::Relaxed);
-            // A negative elapsed time also counts as due, because a clock that was set back must not postpone the task.
-            // The exchange lets only one thread run the task.
-            !(0..interval_ms).contains(&now_ms.saturating_sub(last))
-                && last_ms.compare_exchange(last, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
-        };
 
         // Clients wait for loads, and this thread may be the only worker, so slow tasks pause to run them.
         let run_loads = || while self.load_next().is_some() {};
-        if is_due(&self.aborted_ms, self.config.abort_interval_ms) {
+        if claim_task_if_due(&self.last_timeout_check_ms, self.config.abort_interval_ms, now_ms) {
             self.abort_timed_out(now_ms, &run_loads);
         }
 
-        if is_due(&self.removed_ms, self.config.remove_interval_ms) {
+        if claim_task_if_due(&self.last_expiration_ms, self.config.remove_interval_ms, now_ms) {
             // The observer is told of failures.
             let _ = self.expire_ids(now_ms, &run_loads);
         }
@@ -46,12 +41,13 @@ impl TransactionCoordinator {
     pub(crate) fn abort_timed_out(&self, now_ms: i64, interrupt: &dyn Fn()) -> Option<i64> {
         let mut deadlines = Vec::new();
         for shard in self.states().served().into_values() {
-            // The first check of a followed shard may read all its open transactions.
+            // The shard of a followed log reads its open transactions only at its first check, which can be slow.
             if self.states().followed(shard.log()).is_some() {
                 interrupt();
             }
             deadlines.extend(shard.check_timeouts(now_ms).next_ms);
-            // If this is still true, the check could not read the open transactions. Wake a worker to try again.
+            // If the check could not read the open transactions, it has left them to the shard's take-over, which
+            // resumes unfinished transactions. Wake a worker to run that.
             if shard.needs_take_over() {
                 self.working.notify();
             }
@@ -82,7 +78,11 @@ impl TransactionCoordinator {
                 }
             }
         }
-        first_failure.map_or(Ok(deadlines.into_iter().min()), Err)
+
+        match first_failure {
+            Some(reason) => Err(reason),
+            None => Ok(deadlines.into_iter().min()),
+        }
     }
 
     /// Appends tombstones for the shard's expired ids. Returns the Unix time in ms at which the next id may expire.
@@ -104,11 +104,25 @@ impl TransactionCoordinator {
     /// Reloads the partition if that frees enough memory, or the disk space of compacted segments. Returns `now_ms`
     /// if so many ids remain in memory that another attempt is due.
     fn evict_idle(&self, shard: &Arc<Shard>, now_ms: i64) -> Result<Option<i64>, String> {
-        let kept = || shard.decoded() + shard.removed();
-        if kept() >= KEPT_MAX.get() || !self.states().has_only_grown(shard) {
+        let ids_in_memory = || shard.decoded() + shard.removed();
+        // A log that has had more than appends since its load may have been compacted, and the old map then pins the
+        // replaced segments.
+        if ids_in_memory() >= RELOAD_IDS_MIN.get() || !self.states().has_only_grown(shard) {
             self.states().renew(shard.partition(), now_ms).map_err(|error| error.to_string())?;
         }
         // Ids that were used recently stay decoded. A few of them are not worth a wake-up.
-        Ok((kept() >= KEPT_MAX.get()).then_some(now_ms))
+        Ok((ids_in_memory() >= RELOAD_IDS_MIN.get()).then_some(now_ms))
     }
+}
+
+/// Returns whether the calling thread must run a periodic task now, and if so records `now_ms` as its last run.
+fn claim_task_if_due(last_run_ms: &AtomicI64, interval_ms: i64, now_ms: i64) -> bool {
+    let last_ms = last_run_ms.load(Ordering::Relaxed);
+    // A negative elapsed time also counts as due, because a clock that was set back must not postpone the task.
+    let is_due = !(0..interval_ms).contains(&now_ms.saturating_sub(last_ms));
+    if !is_due {
+        return false;
+    }
+    // If several threads find the task due, the exchange succeeds for only one of them.
+    last_run_ms.compare_exchange(last_ms, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
 }

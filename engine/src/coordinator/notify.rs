@@ -42,8 +42,8 @@ impl Notify {
     pub(super) fn wait(&self, timeout: Duration) {
         match self {
             Self::Loop(_, receiver) => _ = receiver.recv_timeout(timeout),
-            // Notifications go to the owner, so nothing would wake a loop that runs in addition. Such a loop sleeps
-            // only briefly, so that it notices a shutdown.
+            // All notifications go to the owner. If a thread runs one of the coordinator's loops anyway, nothing can
+            // wake it. So it sleeps only briefly, and then notices a shutdown by itself.
             Self::Owner(_) => std::thread::sleep(timeout.min(Duration::from_millis(100))),
         }
     }

@@ -82,6 +82,7 @@ struct Translator<'a> {
     flags: Flags,
     /// The flags to restore when each open group closes.
     groups: Vec<Flags>,
+    /// The names of the groups so far, which must be unique.
     names: HashSet<&'a str>,
     large_classes: usize,
 }
@@ -112,7 +113,19 @@ impl<'a> Translator<'a> {
 
     /// Consumes `prefix` if it is next, and returns whether it was.
     fn eat(&mut self, prefix: &str) -> bool {
-        self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
+        self.rest = rest;
+        true
+    }
+
+    /// Consumes the first of the RE2/J spellings in `translations` that is next, and returns its translation.
+    fn eat_translated(&mut self, translations: &[(&str, &'static str)]) -> Option<&'static str> {
+        for &(spelling, translation) in translations {
+            if self.eat(spelling) {
+                return Some(translation);
+            }
+        }
+        None
     }
 
     /// Consumes `count` characters.
@@ -130,30 +143,26 @@ impl<'a> Translator<'a> {
         Some(taken)
     }
 
-    /// Consumes `{text}`, or else `count` characters.
+    /// Consumes the argument of an escape. It is either in braces, as in `\x{1F600}`, or has `count` characters, as in
+    /// `\x41`.
     fn argument(&mut self, count: usize) -> Parsed<&'a str> {
         if self.eat("{") { self.until("}").ok_or("unclosed brace; add `}`") } else { self.take(count) }
     }
 
     /// Consumes a repetition operator, if one is next. Braces around anything but counts are literals.
     fn repetition(&mut self) -> Parsed<Option<String>> {
-        if let Some((_, to)) =
-            [("*", "*"), ("+", "+"), ("?", "{0,1}")].iter().find(|(from, _)| self.eat(from))
-        {
-            return Ok(Some((*to).to_owned()));
+        if let Some(operator) = self.eat_translated(&[("*", "*"), ("+", "+"), ("?", "{0,1}")]) {
+            return Ok(Some(operator.to_owned()));
         }
 
         let braces = self.rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
         let Some((counts, rest)) = braces else { return Ok(None) };
-        let count = |text: &str| {
-            // A count is all digits, without a leading zero. `text >= "1"` excludes both that zero and empty text.
-            let is_count = text == "0" || text >= "1" && text.bytes().all(|byte| byte.is_ascii_digit());
-            is_count.then(|| text.parse().unwrap_or(u32::MAX))
-        };
-        let (min, max) = counts.split_once(',').unwrap_or((counts, ""));
-        let Some((min, max)) = count(min).zip(count(if max.is_empty() { min } else { max })) else {
-            return Ok(None);
-        };
+
+        // The forms are `{min}`, `{min,}` and `{min,max}`. In the first two, only `min` needs checking.
+        let (min_text, max_text) = counts.split_once(',').unwrap_or((counts, ""));
+        let Some(min) = repeat_count(min_text) else { return Ok(None) };
+        let max = if max_text.is_empty() { Some(min) } else { repeat_count(max_text) };
+        let Some(max) = max else { return Ok(None) };
 
         self.rest = rest;
         if min > max || max > REPEAT_MAX {
@@ -177,8 +186,8 @@ impl<'a> Translator<'a> {
         ];
 
         let atom = |set: String| if ignore_case { format!("(?i:{set})") } else { set };
-        Ok(if let Some((_, to)) = fixed.iter().find(|(from, _)| self.eat(from)) {
-            (*to).to_owned()
+        Ok(if let Some(translation) = self.eat_translated(&fixed) {
+            translation.to_owned()
         } else if self.eat("(") {
             self.group()?.to_owned()
         } else if self.eat(")") {
@@ -227,29 +236,11 @@ impl<'a> Translator<'a> {
         Ok("(?:")
     }
 
-    /// Translates what follows `[`. The first member may be a literal `]`.
+    /// Translates what follows `[`. The first member may be a literal `]`, so the end is checked after each member.
     fn bracketed_class(&mut self) -> Parsed<String> {
         let mut out = String::from(if self.eat("^") { "[^" } else { "[" });
         while !self.rest.is_empty() {
-            if self.rest.starts_with("[:")
-                && let Some(start) = self.until(":]")
-            {
-                let name = start.get(2..).unwrap_or_default();
-                if !POSIX_CLASSES.split(' ').any(|known| known == name.strip_prefix('^').unwrap_or(name)) {
-                    return Err("unknown POSIX class");
-                }
-                self.count_large(self.flags.ignore_case && name.starts_with('^'))?;
-                out += &format!("[:{name}:]");
-            } else if let Some(class) = self.escaped_class()? {
-                out += &class;
-            } else {
-                let first = self.code_point()?;
-                let last =
-                    if !self.rest.starts_with("-]") && self.eat("-") { self.code_point()? } else { first };
-                let width = last.checked_sub(first).ok_or(r"reversed range; use `\-` for a hyphen")?;
-                self.count_large(self.flags.ignore_case && width > 0xff)?;
-                out += &range(first, last);
-            }
+            out += &self.class_member()?;
             if self.eat("]") {
                 return Ok(out + "]");
             }
@@ -257,12 +248,52 @@ impl<'a> Translator<'a> {
         Err("unclosed character class; add `]`")
     }
 
+    /// Translates one member of a bracketed class: a POSIX class such as `[:alpha:]`, an escaped class such as `\d`, a
+    /// range such as `a-z`, or a single character.
+    fn class_member(&mut self) -> Parsed<String> {
+        // Without a closing `:]`, the `[` is a literal.
+        let posix_class = if self.rest.starts_with("[:") { self.until(":]") } else { None };
+        if let Some(posix_class) = posix_class {
+            let name = posix_class.get("[:".len()..).unwrap_or_default();
+            if !POSIX_CLASSES.split(' ').any(|known| known == name.strip_prefix('^').unwrap_or(name)) {
+                return Err("unknown POSIX class");
+            }
+            if self.flags.ignore_case && name.starts_with('^') {
+                self.count_large_class()?;
+            }
+            return Ok(format!("[:{name}:]"));
+        }
+
+        if let Some(class) = self.escaped_class()? {
+            return Ok(class);
+        }
+
+        let first = self.code_point()?;
+        let mut last = first;
+        // A hyphen just before the closing bracket is a literal.
+        if !self.rest.starts_with("-]") && self.eat("-") {
+            last = self.code_point()?;
+        }
+        let width = last.checked_sub(first).ok_or(r"reversed range; use `\-` for a hyphen")?;
+        if self.flags.ignore_case && width > 0xff {
+            self.count_large_class()?;
+        }
+        Ok(range(first, last))
+    }
+
     /// Consumes `\d`, `\s`, `\w` (all ASCII only), `\p` or the negation of one, if it is next.
     fn escaped_class(&mut self) -> Parsed<Option<String>> {
         let escapes = [r"\d", r"\D", r"\s", r"\S", r"\w", r"\W", r"\p", r"\P"];
-        let Some(escape) = escapes.into_iter().find(|escape| self.eat(escape)) else { return Ok(None) };
+        let Some(escape) = escapes.into_iter().find(|escape| self.rest.starts_with(*escape)) else {
+            return Ok(None);
+        };
+        self.eat(escape);
+
         let mut negated = escape.ends_with(char::is_uppercase);
-        self.count_large(escape.ends_with(['p', 'P']) || negated && self.flags.ignore_case)?;
+        let is_unicode = escape.ends_with(['p', 'P']);
+        if is_unicode || (negated && self.flags.ignore_case) {
+            self.count_large_class()?;
+        }
 
         let members = match escape {
             r"\d" | r"\D" => "0-9".to_owned(),
@@ -270,6 +301,7 @@ impl<'a> Translator<'a> {
             r"\w" | r"\W" => "0-9A-Za-z_".to_owned(),
             _ => {
                 let name = self.argument(1)?;
+                // A caret negates the class once more: `\P{^Greek}` means `\p{Greek}`.
                 negated ^= name.starts_with('^');
                 unicode_class(name.strip_prefix('^').unwrap_or(name))
                     .ok_or("unknown Unicode class; use a category such as Lu or a script such as Greek")?
@@ -278,9 +310,9 @@ impl<'a> Translator<'a> {
         Ok(Some(format!("[{}{members}]", if negated { "^" } else { "" })))
     }
 
-    /// Counts a class against [`LARGE_CLASSES_MAX`] if it is large.
-    fn count_large(&mut self, is_large: bool) -> Parsed<()> {
-        self.large_classes += usize::from(is_large);
+    /// Counts a class against [`LARGE_CLASSES_MAX`].
+    fn count_large_class(&mut self) -> Parsed<()> {
+        self.large_classes += 1;
         if self.large_classes > LARGE_CLASSES_MAX {
             Err("too many large classes; simplify it")
         } else {
@@ -292,19 +324,20 @@ impl<'a> Translator<'a> {
     fn code_point(&mut self) -> Parsed<u32> {
         let is_escape = self.eat("\\");
         let octal_digits = self.rest.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
-        let number = |digits: &str, radix| {
-            let code = u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'));
-            code.filter(|code| *code <= char::MAX.into()).ok_or("invalid character code")
-        };
 
         // An octal escape starts with 0 or has at least two digits.
         if is_escape && (octal_digits > 1 || self.rest.starts_with('0')) {
-            return number(self.take(octal_digits)?, 8);
+            return parse_code_point(self.take(octal_digits)?, 8);
         }
 
-        Ok(u32::from(match self.take(1)?.chars().next().unwrap_or_default() {
-            c if !is_escape || !c.is_ascii_alphanumeric() => c,
-            'x' => return number(self.argument(2)?, 16),
+        let character = self.take(1)?.chars().next().unwrap_or_default();
+        // An escaped character that is not an ASCII letter or digit stands for itself.
+        if !is_escape || !character.is_ascii_alphanumeric() {
+            return Ok(u32::from(character));
+        }
+
+        let control = match character {
+            'x' => return parse_code_point(self.argument(2)?, 16),
             'a' => '\x07',
             'f' => '\x0c',
             'n' => '\n',
@@ -312,7 +345,27 @@ impl<'a> Translator<'a> {
             't' => '\t',
             'v' => '\x0b',
             _ => return Err(r"unsupported escape; use `\\` for a backslash"),
-        }))
+        };
+        Ok(u32::from(control))
+    }
+}
+
+/// Parses a count of a repetition, which is all digits and has no leading zero. A count that overflows saturates.
+fn repeat_count(text: &str) -> Option<u32> {
+    let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    let has_leading_zero = text.len() > 1 && text.starts_with('0');
+    if !is_number || has_leading_zero {
+        return None;
+    }
+    Some(text.parse().unwrap_or(u32::MAX))
+}
+
+/// Parses the digits of an octal or hexadecimal escape.
+fn parse_code_point(digits: &str, radix: u32) -> Parsed<u32> {
+    match u32::from_str_radix(digits, radix) {
+        // Rust accepts a plus sign, but RE2/J does not.
+        Ok(code) if !digits.starts_with('+') && code <= u32::from(char::MAX) => Ok(code),
+        _ => Err("invalid character code"),
     }
 }
 
@@ -334,9 +387,10 @@ fn unicode_class(name: &str) -> Option<String> {
         "Any" => r"\p{Any}".to_owned(),
         "C" => r"\p{gc=Cc}\p{gc=Cf}\p{gc=Co}".to_owned(),
         "Cs" => EMPTY_CLASS.to_owned(),
-        _ if matches!(name, "Cn" | "Lc") || !name.split('_').all(is_title_case) => return None,
+        "Cn" | "Lc" => return None,
+        name if !name.split('_').all(is_title_case) => return None,
         // A name of one or two letters is a general category, except for the script Yi.
-        _ if name.len() <= 2 && name != "Yi" => format!(r"\p{{gc={name}}}"),
+        name if name.len() <= 2 && name != "Yi" => format!(r"\p{{gc={name}}}"),
         _ => format!(r"\p{{sc={name}}}"),
     };
     Regex::new(&class).is_ok().then_some(class)

@@ -1,6 +1,8 @@
 //! Warm standby: keeps the index of each *followed* log current, so that an election has little left to read.
 //!
-//! This file has the coordinator's methods for that, and their background loop. [`FollowedLog`] does the work.
+//! This file has the coordinator's methods for that, and their background loop. [`FollowedLog`] does the work, in
+//! three tasks: it catches up with the log, verifies CRCs, and writes a *checkpoint*, which is a saved copy of the
+//! index. A *shard* serves the requests of a partition that this broker leads.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,7 +15,7 @@ use super::loading::{Attempt, Election, FollowedLog, StandbyConfig, StandbyStatu
 use super::services::catch_panic;
 use super::shard::Leadership;
 use super::state_machine::CoordinatorError;
-use super::transaction_coordinator::{IDLE, TransactionCoordinator};
+use super::transaction_coordinator::{POLL_INTERVAL, TransactionCoordinator};
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log::Log;
@@ -73,7 +75,9 @@ impl TransactionCoordinator {
 
     /// Resigns from a partition and releases its log and index. Call this before deleting the log.
     pub fn unfollow(&self, partition: i32) {
-        self.resign(partition, None);
+        // Without the epoch of a new leader, the resignation is unconditional.
+        let new_leader_epoch = None;
+        self.resign(partition, new_leader_epoch);
         let removed = self.states().followed.lock().remove(&partition);
         if let Some(removed) = removed {
             removed.cancel.cancel();
@@ -129,11 +133,12 @@ impl TransactionCoordinator {
     }
 
     fn run_on_all(&self, task: StandbyTask) {
-        let throttle = StandbyThrottle::new(Some(self));
+        let throttle = StandbyThrottle::catching_up(self);
         for followed in self.states().all_followed() {
-            if !followed.is_backing_off(task, self.services.clock.now_ms())
-                && let Err(error) = self.run_throttled(&followed, task, &throttle)
-            {
+            if followed.is_backing_off(task, self.services.clock.now_ms()) {
+                continue;
+            }
+            if let Err(error) = self.run_throttled(&followed, task, &throttle) {
                 tracing::warn!(partition = followed.partition(), ?task, %error, "standby task failed");
             }
         }
@@ -145,7 +150,7 @@ impl TransactionCoordinator {
         followed: &FollowedLog,
         task: StandbyTask,
     ) -> Result<Attempt, Error> {
-        self.run_throttled(followed, task, &StandbyThrottle::new(None))
+        self.run_throttled(followed, task, &StandbyThrottle::default())
     }
 
     /// Runs a task on one log, and stops serving the partition if the task finds it corrupt.
@@ -161,7 +166,11 @@ impl TransactionCoordinator {
             StandbyTask::CatchUp => match self.states().shard_of(&followed.log) {
                 // An election loads the index itself, on more threads.
                 Err(CoordinatorError::CoordinatorLoadInProgress) => return Ok(Attempt::Done),
-                shard => followed.attempt(task, now_ms, || followed.catch_up(shard.as_deref().ok(), now_ms)),
+                shard => {
+                    // The log has a shard only if this broker serves its partition.
+                    let shard = shard.as_deref().ok();
+                    followed.attempt(task, now_ms, || followed.catch_up(shard, now_ms))
+                }
             },
             StandbyTask::Verify => followed.attempt(task, now_ms, || followed.verify(&pace)),
             StandbyTask::Checkpoint => followed.attempt(task, now_ms, || followed.checkpoint(&pace)),
@@ -169,7 +178,7 @@ impl TransactionCoordinator {
 
         if let Err(error @ Error::Corrupt(_)) = &result {
             self.states().refuse(&followed.log, error);
-            self.refused(followed.partition(), error);
+            self.report_refusal(followed.partition(), error);
         }
         result
     }
@@ -179,7 +188,7 @@ impl TransactionCoordinator {
     pub fn run_standby(&self) {
         while self.check_running().is_ok() {
             // Waiting first leaves the cores to the elections at startup.
-            self.following.wait(IDLE);
+            self.following.wait(POLL_INTERVAL);
             catch_panic("run_standby", || self.maintain_standby());
         }
     }
@@ -191,6 +200,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// The first error, after all partitions were tried. The next load is then slower, but nothing is lost.
     pub fn write_checkpoints(&self) -> Result<u64, Error> {
+        // Collect first, because `sum` stops at the first error.
         let results: Vec<_> =
             self.states().all_followed().iter().map(|followed| followed.checkpoint_now()).collect();
         results.into_iter().sum()
@@ -198,27 +208,34 @@ impl TransactionCoordinator {
 }
 
 /// Limits background reads to [`StandbyConfig::io_max_bytes_per_second`].
+#[derive(Default)]
 struct StandbyThrottle<'a> {
-    /// The coordinator whose indexes this thread must keep current during the reads.
+    /// The coordinator whose indexes this thread must keep current during the reads. It is `None` for a `Store`, which
+    /// schedules that work itself.
     coordinator: Option<&'a TransactionCoordinator>,
     /// Sleep time that was too short to be worth sleeping, carried over to the next call.
-    owed: Cell<Duration>,
+    remaining_sleep: Cell<Duration>,
     /// When the indexes were last brought up to date.
     caught_up: Cell<Option<Instant>>,
 }
 
 impl<'a> StandbyThrottle<'a> {
-    fn new(coordinator: Option<&'a TransactionCoordinator>) -> Self {
-        Self { coordinator, owed: Cell::default(), caught_up: Cell::new(coordinator.map(|_| Instant::now())) }
+    /// Creates a throttle that regularly interrupts its sleep to bring the coordinator's indexes up to date.
+    fn catching_up(coordinator: &'a TransactionCoordinator) -> Self {
+        Self {
+            coordinator: Some(coordinator),
+            remaining_sleep: Cell::default(),
+            caught_up: Cell::new(Some(Instant::now())),
+        }
     }
 
     /// Sleeps for the time that `bytes` take at the configured rate. Breaks if the task is cancelled or the log closes.
     fn pace(&self, followed: &FollowedLog, bytes: u64) -> ControlFlow<()> {
-        let mut owed = self.owed.take()
+        let mut remaining = self.remaining_sleep.take()
             + Duration::from_secs_f64(bytes as f64 / followed.config.io_max_bytes_per_second);
         while !followed.cancel.is_cancelled() && !followed.log.compaction.is_closed() {
             if let Some(coordinator) = self.coordinator
-                && self.caught_up.get().is_some_and(|caught_up| caught_up.elapsed() >= IDLE)
+                && self.caught_up.get().is_some_and(|caught_up| caught_up.elapsed() >= POLL_INTERVAL)
             {
                 coordinator.catch_up();
                 self.caught_up.set(Some(Instant::now()));
@@ -228,13 +245,13 @@ impl<'a> StandbyThrottle<'a> {
             if followed.log.compaction.is_hurried() {
                 return ControlFlow::Continue(());
             }
-            if owed < SLEEP_MIN {
-                self.owed.set(owed);
+            if remaining < SLEEP_MIN {
+                self.remaining_sleep.set(remaining);
                 return ControlFlow::Continue(());
             }
 
-            std::thread::sleep(owed.min(SLEEP_MAX));
-            owed = owed.saturating_sub(SLEEP_MAX);
+            std::thread::sleep(remaining.min(SLEEP_MAX));
+            remaining = remaining.saturating_sub(SLEEP_MAX);
         }
         ControlFlow::Break(())
     }
@@ -267,7 +284,7 @@ mod tests {
         let paced = thread::scope(|scope| {
             // At this rate, the bytes take an hour.
             scope
-                .spawn(|| sender.send(StandbyThrottle::new(None).pace(&followed, 3600)).expect("a receiver"));
+                .spawn(|| sender.send(StandbyThrottle::default().pace(&followed, 3600)).expect("a receiver"));
             let paced = followed.log.compaction.hurry(|| receiver.recv_timeout(Duration::from_secs(30)));
             followed.cancel.cancel();
             paced

@@ -2,6 +2,8 @@
 //!
 //! [`TransactionCoordinator`] routes each request to the *shard* that serves its id's partition. Its `serve` loop
 //! appends the shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
+//!
+//! A `Store` runs neither loop. It is the coordinator's *owner*: it gets callbacks, and runs the same work as jobs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +27,8 @@ use crate::machine::sync::{AtomicBool, AtomicI64};
 use crate::transaction_log::partition_for;
 use crate::types::TopicPartition;
 
-/// Maximum time between polls.
-pub(super) const IDLE: Duration = Duration::from_millis(100);
+/// The longest time for which a loop of the coordinator waits without a notification.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The services that the embedding broker provides.
 #[derive(Clone)]
@@ -126,9 +128,10 @@ pub struct TransactionCoordinator {
     serving: Notify,
     pub(super) working: Notify,
     pub(super) following: Notify,
-    /// The times of the last periodic tasks of `run_maintenance`.
-    pub(super) aborted_ms: AtomicI64,
-    pub(super) removed_ms: AtomicI64,
+    /// When `run_maintenance` last checked for timed-out transactions, as Unix time in ms.
+    pub(super) last_timeout_check_ms: AtomicI64,
+    /// When `run_maintenance` last expired idle ids, as Unix time in ms.
+    pub(super) last_expiration_ms: AtomicI64,
     is_shut_down: AtomicBool,
 }
 
@@ -160,9 +163,10 @@ impl TransactionCoordinator {
         services: Services,
         owner: Option<Owner>,
     ) -> Self {
-        let serving =
-            owner.as_ref().map_or_else(Notify::new, |owner| Notify::Owner(Arc::clone(&owner.serve)));
-        let working = owner.as_ref().map_or_else(Notify::new, |owner| Notify::Owner(Arc::clone(&owner.load)));
+        let (serving, working) = match &owner {
+            Some(owner) => (Notify::Owner(Arc::clone(&owner.serve)), Notify::Owner(Arc::clone(&owner.load))),
+            None => (Notify::new(), Notify::new()),
+        };
         let producer_ids = Arc::clone(&services.producer_ids);
         let now_ms = services.clock.now_ms();
         Self {
@@ -174,8 +178,8 @@ impl TransactionCoordinator {
             serving,
             working,
             following: Notify::new(),
-            aborted_ms: AtomicI64::new(now_ms),
-            removed_ms: AtomicI64::new(now_ms),
+            last_timeout_check_ms: AtomicI64::new(now_ms),
+            last_expiration_ms: AtomicI64::new(now_ms),
             is_shut_down: AtomicBool::new(false),
         }
     }
@@ -198,6 +202,7 @@ impl TransactionCoordinator {
     /// The same as for that method.
     pub fn become_leader(&self, election: Election) -> Result<bool, Error> {
         let is_new = self.states.become_leader(election);
+        // An election during or after `shut_down` must not leave the partition led.
         if self.is_shut_down.load(Ordering::Acquire) {
             self.states.shut_down();
         }
@@ -217,13 +222,13 @@ impl TransactionCoordinator {
     /// # Errors
     /// TransactionalIdAuthorizationFailed, or an error from [`TransactionStateManager::shard`].
     pub fn shard(&self, principal: &str, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
-        self.check(id, |id| self.services.authorizer.may_write(principal, id))?;
+        self.authorize(id, |id| self.services.authorizer.may_write(principal, id))?;
         self.states.shard(id)
     }
 
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
     pub fn hold(&self, principal: &str, id: Option<&[u8]>) -> HeldRequest {
-        match self.check(id, |id| self.services.authorizer.may_write(principal, id)) {
+        match self.authorize(id, |id| self.services.authorizer.may_write(principal, id)) {
             Ok(()) => self.hold_authorized(id),
             Err(error) => HeldRequest::answered(Err(error)),
         }
@@ -244,7 +249,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// InvalidRequest; TransactionalIdAuthorizationFailed; CoordinatorNotAvailable if the partition has no leader.
     pub fn find_coordinator(&self, principal: &str, id: &[u8]) -> Result<i32, CoordinatorError> {
-        self.check(Some(id), |id| self.services.authorizer.may_describe(principal, id))?;
+        self.authorize(Some(id), |id| self.services.authorizer.may_describe(principal, id))?;
         let number = partition_for(id, self.config.partition_count);
         match self.services.markers.leader(&TopicPartition::new("__transaction_state", number)) {
             PartitionLeader::Broker(broker) => Ok(broker),
@@ -261,7 +266,7 @@ impl TransactionCoordinator {
     /// [`shut_down`](Self::shut_down), and the errors of [`TransactionStateManager::shard`].
     pub fn describe(&self, principal: &str, id: &[u8]) -> Result<TransactionStateMachine, CoordinatorError> {
         let authorizer = &self.services.authorizer;
-        self.check(Some(id), |id| authorizer.may_describe(principal, id))?;
+        self.authorize(Some(id), |id| authorizer.may_describe(principal, id))?;
         self.check_running()?;
 
         let described = self.states.shard(Some(id))?.describe(id)?;
@@ -298,8 +303,9 @@ impl TransactionCoordinator {
     ) -> Result<Listing, CoordinatorError> {
         let selection = Selection::new(filter, self.services.clock.now_ms())?;
         let mut listing = Listing { unknown_state_filters: selection.unknown_states(), ..Listing::default() };
-        for (partition, state) in self.states.partitions() {
-            if let Err(error) = state.and_then(|shard| shard.list(&selection, &mut listing.transactions)) {
+        for (partition, shard) in self.states.partitions() {
+            let listed = shard.and_then(|shard| shard.list(&selection, &mut listing.transactions));
+            if let Err(error) = listed {
                 listing.missing.insert(partition, error);
             }
         }
@@ -323,7 +329,7 @@ impl TransactionCoordinator {
     }
 
     /// Checks that a request has a transactional id, and is authorized for it.
-    fn check(
+    fn authorize(
         &self,
         id: Option<&[u8]>,
         is_allowed: impl FnOnce(&[u8]) -> bool,
@@ -345,8 +351,9 @@ impl TransactionCoordinator {
     /// due, unless the coordinator is [woken](Self::wake) first.
     pub fn poll(&self) -> Duration {
         let now_ms = self.services.clock.now_ms();
-        let Some(next_ms) = self.serve_once(now_ms) else { return IDLE };
-        Duration::from_millis(u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0)).min(IDLE)
+        let Some(next_ms) = self.serve_once(now_ms) else { return POLL_INTERVAL };
+        let wait_ms = u64::try_from(next_ms.saturating_sub(now_ms)).unwrap_or(0);
+        Duration::from_millis(wait_ms).min(POLL_INTERVAL)
     }
 
     /// The work of [`poll`](Self::poll). Returns the Unix time in ms of the next retry or timeout.
@@ -358,16 +365,18 @@ impl TransactionCoordinator {
         // Append the final records of transactions whose markers are written.
         shards.iter().for_each(|shard| self.append(shard, now_ms));
 
+        // A request can time out while it is held for a load, or while it waits for replication in a shard.
         self.states.answer_overdue(now_ms);
-        let late_ms = shards.iter().filter_map(|shard| shard.next_late_ms());
-        late_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
+        let request_timeouts_ms = shards.iter().filter_map(|shard| shard.next_request_timeout_ms());
+        request_timeouts_ms.chain(markers_ms).chain(self.states.next_overdue_ms()).min()
     }
 
     /// Appends a shard's queued records, and arranges for them to be acknowledged once they are durable and replicated.
     fn append(&self, shard: &Shard, now_ms: i64) {
-        // Check the ticket before raising the high watermark. If the sync ends between the two, the ticket still counts
-        // as pending, so its callback below causes another poll.
-        let pending = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
+        // An append's ticket completes when its records are durable. The high watermark cannot pass them before that,
+        // so a pending ticket gets a callback below, which causes another poll. Check the ticket before raising the
+        // high watermark. In the other order, a sync that ended between the two steps would cause no poll.
+        let pending_ticket = shard.append_waiting(now_ms).filter(|ticket| ticket.status().is_none());
         let log = shard.log();
 
         match &self.owner {
@@ -375,16 +384,17 @@ impl TransactionCoordinator {
                 let replication = &self.services.replication;
                 let replicated = catch_panic("Replication::replicated", || replication.replicated(log));
                 // After a panic, nothing counts as replicated.
-                if replicated
-                    .is_some_and(|offset| matches!(log.increment_high_watermark(offset), Ok(Some(_))))
-                {
-                    shard.acknowledge(now_ms);
+                if let Some(offset) = replicated {
+                    let has_advanced = matches!(log.increment_high_watermark(offset), Ok(Some(_)));
+                    if has_advanced {
+                        shard.acknowledge(now_ms);
+                    }
                 }
             }
             Some(owner) => _ = catch_panic("on_append", || (owner.appended)(log)),
         }
 
-        if let Some(ticket) = pending {
+        if let Some(ticket) = pending_ticket {
             let serving = self.serving.clone();
             ticket.on_done(move |_| serving.notify());
         }
@@ -396,10 +406,11 @@ impl TransactionCoordinator {
         let load = self.states.next_due(now_ms);
         let partition = load.map(|load| self.load(load));
         // Resume unfinished transactions only now, so that the partition already serves requests during that work.
-        self.states.take_over(now_ms, &mut |partition, error| self.refused(partition, error));
+        self.states.take_over(now_ms, &mut |partition, error| self.report_refusal(partition, error));
         partition
     }
 
+    /// Runs a load, tells the observer how it ended, and returns its partition number.
     fn load(&self, load: PartitionLoad<'_>) -> i32 {
         let partition = load.partition();
         match load.serve() {
@@ -409,12 +420,13 @@ impl TransactionCoordinator {
                 self.serving.notify();
             }
             Ok(None) => {}
-            Err(error) => self.refused(partition, &error),
+            Err(error) => self.report_refusal(partition, &error),
         }
         partition
     }
 
-    pub(super) fn refused(&self, partition: i32, error: &Error) {
+    /// Tells the observer that a partition is not served because of `error`.
+    pub(super) fn report_refusal(&self, partition: i32, error: &Error) {
         self.observe(|observer| observer.refused(partition, error));
     }
 
@@ -435,18 +447,20 @@ impl TransactionCoordinator {
     /// Runs loads and maintenance until [`shut_down`](Self::shut_down). A panic in an observer is logged and does not
     /// stop it.
     pub fn work(&self) {
-        let work = || match self.load_next() {
-            Some(_) => true,
-            None => {
+        let load_or_maintain = || {
+            let loaded_partition = self.load_next();
+            if loaded_partition.is_none() {
                 self.run_maintenance();
-                false
             }
+            loaded_partition
         };
         while !self.is_shut_down.load(Ordering::Acquire) {
-            match catch_panic("work", work) {
+            let has_loaded = catch_panic("work", load_or_maintain).flatten().is_some();
+            if has_loaded {
                 // More loads may be queued for other workers.
-                Some(true) => self.working.notify(),
-                Some(false) | None => self.working.wait(IDLE),
+                self.working.notify();
+            } else {
+                self.working.wait(POLL_INTERVAL);
             }
         }
         // A notification wakes one thread, so pass the shutdown on to the next worker.

@@ -3,6 +3,9 @@
 //! A record passes through three steps: `enqueue`, `append_waiting` and `acknowledge`. Only the last one changes the
 //! id's state and responds, so no client sees a state that a failover could lose. `truncate_to` rolls back records that
 //! were appended but not yet acknowledged.
+//!
+//! A *shard* serves one partition of `__transaction_state`. An id that requests use is *decoded* into a numbered *slot*
+//! in the shard's memory. While the id has a record in flight, it is *pending* and accepts no other change.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -47,24 +50,25 @@ impl Shard {
         replies: &mut Replies,
     ) -> bool {
         let version = self.leadership.transaction_version.value_version();
-        let Some(id) = inner.ids.get(change.slot).map(|known| known.id.clone()) else { return false };
+        let Some(id) = inner.ids.get(change.slot).map(|decoded| decoded.id.clone()) else { return false };
         inner.debug_assert_in_flight(&change);
 
+        // The coordinator must watch an open transaction for its timeout, and a prepared one for a failed completion.
         let state = change.transit.target().state();
         if state == Ongoing || state.is_pending_completion() {
             self.needs_timeout_check.store(true, Ordering::SeqCst);
         }
 
-        let is_first = inner.waiting.is_empty();
-        let refused = inner.waiting.push(&id, change, version, now_ms);
-        let is_queued = refused.is_none();
-        if is_first && is_queued {
+        let was_empty = inner.waiting.is_empty();
+        let unencodable = inner.waiting.push(&id, change, version, now_ms);
+        if let Some(change) = unencodable {
+            inner.fail(change, AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR), replies);
+            return false;
+        }
+        if was_empty {
             self.notify();
         }
-        if let Some(change) = refused {
-            inner.fail(change, AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR), replies);
-        }
-        is_queued
+        true
     }
 
     /// Appends the queued records, many per write, and [acknowledges](Self::acknowledge) those already replicated. Any
@@ -73,7 +77,7 @@ impl Shard {
     /// Returns the ticket of the last append, if any. With group commit, the high watermark cannot pass the records
     /// until the ticket completes.
     pub fn append_waiting(&self, now_ms: i64) -> Option<Ticket> {
-        let mut own = self.appending.lock();
+        let mut queue = self.appending.lock();
         let mut replies = Replies::default();
 
         // Swap the queue for an empty one, so that requests can keep queuing during the write.
@@ -82,28 +86,18 @@ impl Shard {
             if inner.has_ended {
                 return None;
             }
-            std::mem::swap(&mut *own, &mut inner.waiting);
+            std::mem::swap(&mut *queue, &mut inner.waiting);
         }
 
-        let mut last = None;
-        if !own.is_empty() {
-            let mut outcomes = Vec::new();
-            for piece in own.pieces(APPEND_BYTES_MAX.get()) {
-                match self.append(&own, piece.clone(), now_ms, &mut last) {
-                    // Retry one by one, so that a bad record fails only its own request.
-                    Err(_) if piece.len() > 1 && !self.log.is_poisoned() => {
-                        let each = |number| self.append(&own, number..number + 1, now_ms, &mut last);
-                        outcomes.extend(piece.map(each));
-                    }
-                    Ok(first) => outcomes.extend(piece.zip(first.0..).map(|(_, offset)| Ok(Offset(offset)))),
-                    Err(failure) => outcomes.extend(piece.map(|_| Err(failure))),
-                }
-            }
+        let mut last_ticket = None;
+        if !queue.is_empty() {
+            let outcomes = self.append_all(&queue, now_ms, &mut last_ticket);
 
             let mut inner = self.inner.lock();
-            for (change, outcome) in own.drain().zip(outcomes) {
+            for (change, outcome) in queue.drain().zip(outcomes) {
                 match outcome {
                     Ok(offset) => {
+                        // Each change is a batch of its own.
                         let record = AppendedRecord::Change(change);
                         inner.appended.push_back(UnacknowledgedRecord {
                             offset,
@@ -112,39 +106,75 @@ impl Shard {
                             record,
                         });
                     }
-                    Err(failure) => {
-                        if let Some(change) = inner.fail(change, failure, &mut replies) {
-                            // The CompleteCommit or CompleteAbort record must be retried.
-                            self.enqueue(&mut inner, change, now_ms, &mut replies);
-                        }
-                    }
+                    Err(failure) => self.fail_or_retry(&mut inner, change, failure, now_ms, &mut replies),
                 }
             }
         }
 
-        drop(own);
+        drop(queue);
         replies.send();
         self.acknowledge(now_ms);
-        last
+        last_ticket
     }
 
-    /// Appends a range of the queued records, and returns the offset of the first. Stores the append's ticket in
-    /// `last`.
+    /// Appends all records of `queue`, and returns the offset or the failure of each.
+    fn append_all(
+        &self,
+        queue: &AppendQueue,
+        now_ms: i64,
+        last_ticket: &mut Option<Ticket>,
+    ) -> Vec<Result<Offset, AppendFailure>> {
+        let mut outcomes = Vec::new();
+        for piece in queue.pieces(APPEND_BYTES_MAX.get()) {
+            match self.append(queue, piece.clone(), now_ms, last_ticket) {
+                Ok(first) => {
+                    outcomes.extend((first.0..first.0 + piece.len() as i64).map(|offset| Ok(Offset(offset))))
+                }
+                // Retry one by one, so that a bad record fails only its own request.
+                Err(_) if piece.len() > 1 && !self.log.is_poisoned() => {
+                    for number in piece {
+                        outcomes.push(self.append(queue, number..number + 1, now_ms, last_ticket));
+                    }
+                }
+                Err(failure) => outcomes.extend(piece.map(|_| Err(failure))),
+            }
+        }
+        outcomes
+    }
+
+    /// Rolls back a change whose record did not stay in the log. A CompleteCommit or CompleteAbort record that failed
+    /// for lack of replicas is queued again instead.
+    fn fail_or_retry(
+        &self,
+        inner: &mut ShardState,
+        change: IdChange,
+        failure: AppendFailure,
+        now_ms: i64,
+        replies: &mut Replies,
+    ) {
+        let to_retry = inner.fail(change, failure, replies);
+        if let Some(change) = to_retry {
+            self.enqueue(inner, change, now_ms, replies);
+        }
+    }
+
+    /// Appends a range of the queued records, and returns the offset of the first. Stores the append's ticket, which
+    /// completes when the records are durable, in `last_ticket`.
     fn append(
         &self,
-        waiting: &AppendQueue,
+        queue: &AppendQueue,
         numbers: Range<usize>,
         now_ms: i64,
-        last: &mut Option<Ticket>,
+        last_ticket: &mut Option<Ticket>,
     ) -> Result<Offset, AppendFailure> {
-        let records = waiting.records(numbers);
+        let records = queue.records(numbers);
         match self.log.append_as_coordinator(records, self.leadership.epoch, now_ms) {
             Ok(Some(appended)) => {
-                *last = Some(appended.ticket);
+                *last_ticket = Some(appended.ticket);
                 Ok(appended.info.first_offset)
             }
             Ok(None) => Err(AppendFailure::new(kafka::UNKNOWN_SERVER_ERROR)),
-            Err(error) => Err(failure(&error)),
+            Err(error) => Err(append_failure(&error)),
         }
     }
 
@@ -162,36 +192,37 @@ impl Shard {
             }
             let high_watermark = self.log.high_watermark();
 
-            // A deferred response depends on records that were loaded at the election. It is safe to send once they are
-            // replicated.
+            // A deferred response wrote no record, but depends on the records that were loaded at the election. It is
+            // safe to send once those are replicated.
             if high_watermark >= self.elected_at {
                 for DeferredAnswer { reply, answer, .. } in std::mem::take(&mut inner.deferred) {
                     replies.push(Some(reply), Ok(answer));
                 }
             }
 
-            // Limit the work under the lock. `count` weighs each record by its cost: the tombstone of a decoded id,
-            // which removes the id from memory, counts as several changes.
-            let mut count = 0;
-            while count < ACKNOWLEDGED_AT_ONCE.get()
+            // Limit the work under the lock. The tombstone of a decoded id also removes the id from memory, so it costs
+            // as much as several changes.
+            let mut cost = 0;
+            while cost < ACKNOWLEDGED_AT_ONCE.get()
                 && inner.appended.front().is_some_and(|appended| appended.offset < high_watermark)
-                && let Some(appended) = inner.appended.pop_front()
             {
-                inner.late = inner.late.saturating_sub(1);
+                let Some(appended) = inner.appended.pop_front() else { break };
+                inner.timed_out = inner.timed_out.saturating_sub(1);
                 inner.acknowledged_to = inner.acknowledged_to.max(appended.offset.next());
-                count += match appended.record {
+                cost += match appended.record {
                     AppendedRecord::Change(_) | AppendedRecord::Tombstones(_) => 1,
                     AppendedRecord::Tombstone { .. } => ACKNOWLEDGED_AT_ONCE.get() / DELETIONS_PER_CHUNK,
                 };
                 self.complete(&mut inner, appended, now_ms, &mut replies);
             }
-            if count < ACKNOWLEDGED_AT_ONCE.get() {
-                self.answer_late(&mut inner, now_ms, &mut replies);
+            let has_caught_up = cost < ACKNOWLEDGED_AT_ONCE.get();
+            if has_caught_up {
+                self.fail_timed_out_requests(&mut inner, now_ms, &mut replies);
             }
 
             drop(inner);
             replies.send();
-            if count < ACKNOWLEDGED_AT_ONCE.get() {
+            if has_caught_up {
                 return;
             }
             self.yield_to_requests();
@@ -199,19 +230,20 @@ impl Shard {
     }
 
     /// Fails the requests that have waited longer than `request.timeout.ms`. Their records stay in flight.
-    fn answer_late(&self, inner: &mut ShardState, now_ms: i64, replies: &mut Replies) {
+    fn fail_timed_out_requests(&self, inner: &mut ShardState, now_ms: i64, replies: &mut Replies) {
         let timeout_ms = self.leadership.config.request_timeout_ms.into();
-        let is_late = |at_ms| has_passed(at_ms, timeout_ms, now_ms);
-        let ShardState { appended, late, deferred, .. } = inner;
-        for DeferredAnswer { reply, .. } in deferred.extract_if(.., |deferred| is_late(deferred.at_ms)) {
+        let is_timed_out = |at_ms| has_passed(at_ms, timeout_ms, now_ms);
+        let ShardState { appended, timed_out, deferred, .. } = inner;
+        for DeferredAnswer { reply, .. } in deferred.extract_if(.., |deferred| is_timed_out(deferred.at_ms)) {
             replies.push(Some(reply), Err(CoordinatorError::CoordinatorNotAvailable));
         }
-        // `late` counts the records at the front of the queue whose requests have already been failed.
-        while let Some(appended) = appended.get_mut(*late).filter(|appended| is_late(appended.at_ms)) {
-            if let AppendedRecord::Change(change) = &mut appended.record {
+
+        // `timed_out` counts the records at the front of the queue whose requests have already been failed.
+        while let Some(oldest) = appended.get_mut(*timed_out).filter(|next| is_timed_out(next.at_ms)) {
+            if let AppendedRecord::Change(change) = &mut oldest.record {
                 replies.push(change.reply.take(), Err(CoordinatorError::CoordinatorNotAvailable));
             }
-            *late += 1;
+            *timed_out += 1;
         }
     }
 
@@ -235,16 +267,16 @@ impl Shard {
             }
         };
 
-        let Some(known) = inner.ids.get_mut(slot) else { return };
-        match known.transaction.complete(transit, now_ms) {
+        let Some(decoded) = inner.ids.get_mut(slot) else { return };
+        match decoded.transaction.complete(transit, now_ms) {
             Ok(Completed { answer, completion }) => {
-                known.offset = offset;
+                decoded.offset = offset;
                 replies.push(reply, answer);
                 if let Some(completion) = completion {
                     self.begin_completion(inner, slot, completion, now_ms);
                 }
             }
-            Err(fault) => replies.push(reply, Err(fault.into())),
+            Err(illegal) => replies.push(reply, Err(illegal.into())),
         }
     }
 
@@ -273,21 +305,20 @@ impl Shard {
         }
 
         // Roll back the unacknowledged records that the truncation removed.
-        let left = inner.appended.partition_point(|appended| appended.offset < offset);
-        let gone = inner.appended.split_off(left);
-        inner.late = inner.late.min(left);
-        for UnacknowledgedRecord { record, .. } in gone {
+        let kept_count = inner.appended.partition_point(|appended| appended.offset < offset);
+        let removed = inner.appended.split_off(kept_count);
+        inner.timed_out = inner.timed_out.min(kept_count);
+        let no_tombstone = None;
+        for UnacknowledgedRecord { record, .. } in removed {
             match record {
                 AppendedRecord::Change(change) => {
                     let failure = AppendFailure::new(kafka::NOT_ENOUGH_REPLICAS_AFTER_APPEND);
-                    if let Some(change) = inner.fail(change, failure, &mut replies) {
-                        self.enqueue(&mut inner, change, now_ms, &mut replies);
-                    }
+                    self.fail_or_retry(&mut inner, change, failure, now_ms, &mut replies);
                 }
                 AppendedRecord::Tombstone { slot, expiry } => {
-                    self.end_removal(&mut inner, slot, expiry, None);
+                    self.end_removal(&mut inner, slot, expiry, no_tombstone);
                 }
-                AppendedRecord::Tombstones(batch) => self.end_removals(&mut inner, batch, None),
+                AppendedRecord::Tombstones(batch) => self.end_removals(&mut inner, batch, no_tombstone),
             }
         }
 
@@ -301,7 +332,7 @@ impl ShardState {
     /// Checks that the id is pending on this change, as it must be from `enqueue` until the acknowledgement.
     fn debug_assert_in_flight(&self, change: &IdChange) {
         debug_assert_eq!(
-            self.ids.get(change.slot).and_then(|known| known.transaction.pending_state()),
+            self.ids.get(change.slot).and_then(|decoded| decoded.transaction.pending_state()),
             Some(change.transit.target().state()),
             "a record is not its id's change in flight"
         );
@@ -309,6 +340,6 @@ impl ShardState {
 }
 
 /// Maps a log error to Kafka's error.
-fn failure(error: &AppendError) -> AppendFailure {
+fn append_failure(error: &AppendError) -> AppendFailure {
     AppendFailure::new(error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR))
 }

@@ -41,9 +41,10 @@ impl AppendQueue {
         now_ms: i64,
     ) -> Option<IdChange> {
         let start = self.bytes.len();
-        let keyed = encode_key(id, &mut self.bytes).is_ok();
+        let is_key_encoded = encode_key(id, &mut self.bytes).is_ok();
         let key = start..self.bytes.len();
-        if !keyed || change.transit.target().encode(version, &mut self.bytes).is_err() {
+        let is_encoded = is_key_encoded && change.transit.target().encode(version, &mut self.bytes).is_ok();
+        if !is_encoded {
             self.bytes.truncate(start);
             return Some(change);
         }
@@ -62,14 +63,13 @@ impl AppendQueue {
     /// record gets its own range.
     pub(super) fn pieces(&self, bytes_max: usize) -> Vec<Range<usize>> {
         let mut pieces: Vec<Range<usize>> = Vec::new();
-        let mut start = 0;
+        let mut piece_start_byte = 0;
         for (number, record) in self.records.iter().enumerate() {
-            // Extend the last piece if this record still fits in it. `start` is that piece's first byte.
-            match pieces.last_mut().filter(|_| record.value.end - start <= bytes_max) {
-                Some(piece) => piece.end = number + 1,
-                None => {
+            match pieces.last_mut() {
+                Some(piece) if record.value.end - piece_start_byte <= bytes_max => piece.end = number + 1,
+                _ => {
                     pieces.push(number..number + 1);
-                    start = record.key.start;
+                    piece_start_byte = record.key.start;
                 }
             }
         }

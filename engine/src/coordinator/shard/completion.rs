@@ -2,6 +2,8 @@
 //!
 //! A transaction is *decided* once its PrepareCommit or PrepareAbort record is acknowledged. Its final record,
 //! CompleteCommit or CompleteAbort, may be written only after every partition has its marker.
+//!
+//! A *shard* serves one partition of `__transaction_state`, and keeps each id that is in use in a numbered *slot*.
 
 use std::sync::Arc;
 
@@ -31,37 +33,37 @@ impl Shard {
     /// [`markers_written`](Self::markers_written). Returns none until the loaded records are replicated.
     pub fn take_decided(&self, count_max: usize) -> Vec<DecidedTransaction> {
         let mut inner = self.inner.lock();
-        if inner.has_ended || self.log.high_watermark() < self.elected_at {
+        if inner.has_ended || !self.is_load_replicated() {
             return Vec::new();
         }
 
         let count = inner.decided.len().min(count_max);
-        let decided: Vec<usize> = inner.decided.drain(..count).collect();
-        let task = |slot: usize| {
-            let known = inner.ids.get(slot)?;
+        let slots: Vec<usize> = inner.decided.drain(..count).collect();
+        let decided_transaction = |slot: usize| {
+            let id_state = inner.ids.get(slot)?;
             let completion = inner.completions.get(&slot)?;
             let marker = completion.marker(self.leadership.epoch);
             // Assert this in release builds too, because a wrong marker cannot be undone.
             let decision = if marker.end.committed { PrepareCommit } else { PrepareAbort };
             assert_eq!(
-                known.transaction.state(),
+                id_state.transaction.state(),
                 decision,
                 "a marker does not match the acknowledged decision"
             );
             Some(DecidedTransaction {
-                transactional_id: Arc::clone(&known.id),
+                transactional_id: Arc::clone(&id_state.id),
                 marker,
                 transaction_version: completion.transaction_version(),
-                partitions: known.transaction.partitions().clone(),
+                partitions: id_state.transaction.partitions().clone(),
             })
         };
-        decided.into_iter().filter_map(task).collect()
+        slots.into_iter().filter_map(decided_transaction).collect()
     }
 
     /// Returns whether [`take_decided`](Self::take_decided) would return a transaction.
     pub fn has_decided(&self) -> bool {
         let inner = self.inner.lock();
-        !inner.has_ended && !inner.decided.is_empty() && self.log.high_watermark() >= self.elected_at
+        !inner.has_ended && !inner.decided.is_empty() && self.is_load_replicated()
     }
 
     /// Records that `partitions` have the marker or were deleted. Queues the transaction's final record once no
@@ -79,8 +81,9 @@ impl Shard {
             return;
         }
 
-        let known = inner.ids.get_mut(slot);
-        if known.is_some_and(|known| known.transaction.remove_partitions(partitions).is_ok()) {
+        let Some(id_state) = inner.ids.get_mut(slot) else { return };
+        let removed = id_state.transaction.remove_partitions(partitions);
+        if removed.is_ok() {
             self.try_complete(&mut inner, slot, now_ms);
         }
     }
@@ -96,7 +99,7 @@ impl Shard {
         let earlier = inner.completions.insert(slot, completion);
         debug_assert!(earlier.is_none(), "an id has two transactions that await markers");
         self.try_complete(inner, slot, now_ms);
-        // A transaction without partitions has been completed already.
+        // If the transaction has no partitions, `try_complete` has just queued its final record and removed it.
         if inner.completions.contains_key(&slot) {
             inner.decided.push_back(slot);
             // Any thread may acknowledge the decision, but only the serving thread sends markers. Wake it when the
@@ -109,15 +112,13 @@ impl Shard {
 
     /// Queues the final record if all markers are written.
     fn try_complete(&self, inner: &mut ShardState, slot: usize, now_ms: i64) {
-        let completion = inner.completions.get(&slot);
-        let known = inner.ids.get(slot);
-        let transit =
-            completion.zip(known).and_then(|(completion, known)| completion.transit(&known.transaction));
-        if let Some(transit) = transit {
-            inner.completions.remove(&slot);
-            let change = IdChange { slot, transit, reply: None };
-            // No request waits for this record.
-            self.enqueue(inner, change, now_ms, &mut Replies::default());
-        }
+        let Some(completion) = inner.completions.get(&slot) else { return };
+        let Some(id_state) = inner.ids.get(slot) else { return };
+        let Some(transit) = completion.transit(&id_state.transaction) else { return };
+
+        inner.completions.remove(&slot);
+        let change = IdChange { slot, transit, reply: None };
+        // No request waits for this record.
+        self.enqueue(inner, change, now_ms, &mut Replies::default());
     }
 }

@@ -3,7 +3,10 @@
 //! A shard has two kinds of ids. The *decoded* ones, which requests have used, are in memory, each in a slot. The
 //! others are only in the *loaded map*, the index that the partition's replay built. Expiration visits the decoded ids
 //! first and then the map, whose ids it expires without giving them slots. It holds the shard's lock only briefly.
+//!
+//! From before its tombstone is appended until that is acknowledged, an id is *pending* and accepts no other change.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -35,6 +38,7 @@ struct Removal {
 
 /// The result of an expiration.
 pub(crate) struct Expired {
+    /// The number of tombstones that were appended.
     count: usize,
     /// The Unix time in ms at which the next of the remaining ids may expire.
     pub(crate) next_ms: Option<i64>,
@@ -45,8 +49,8 @@ pub(crate) struct Expired {
 struct ExpirationProgress {
     /// The number of tombstones that were appended.
     count: usize,
-    /// The first batch that the log rejected.
-    refused: Option<AppendError>,
+    /// The error of the first batch that the log rejected.
+    first_rejection: Option<AppendError>,
     /// The earliest time at which an id that was visited expires.
     next_ms: Option<i64>,
 }
@@ -56,15 +60,15 @@ impl ExpirationProgress {
     fn add(&mut self, appended: Result<usize, AppendError>) -> Result<(), AppendError> {
         match appended {
             Ok(count) => self.count += count,
-            Err(error @ AppendError::Rejected(_)) => _ = self.refused.get_or_insert(error),
+            Err(error @ AppendError::Rejected(_)) => _ = self.first_rejection.get_or_insert(error),
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Schedules the next check for the time at which this id expires. For an id that expires now, that time has
-    /// passed, so another check follows. It catches the case that the id's tombstone is lost.
-    fn visit(&mut self, transaction: &TransactionStateMachine, expiration_ms: i32) {
+    /// Schedules the next check for the time at which this id expires. For an id that is being expired now, that time
+    /// has passed, so another check is due at once. That check expires the id again if its tombstone gets lost.
+    fn schedule_check(&mut self, transaction: &TransactionStateMachine, expiration_ms: i32) {
         // An unfinished transaction must change before its id can expire.
         if transaction.state() == Ongoing || transaction.state().is_pending_completion() {
             return;
@@ -82,7 +86,10 @@ impl ExpirationProgress {
     }
 
     fn result(self) -> Result<Expired, AppendError> {
-        self.refused.map_or(Ok(Expired { count: self.count, next_ms: self.next_ms }), Err)
+        match self.first_rejection {
+            Some(error) => Err(error),
+            None => Ok(Expired { count: self.count, next_ms: self.next_ms }),
+        }
     }
 }
 
@@ -105,38 +112,65 @@ impl Shard {
         now_ms: i64,
         interrupt: &dyn Fn(),
     ) -> Result<Expired, AppendError> {
+        // This lock keeps a standby, which updates an index of the log in the background, from replacing the map.
         let _scanning = self.scanning.read_recursive();
-        let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         let mut progress = ExpirationProgress::default();
 
-        // Expire the decoded ids.
+        let flow = self.expire_decoded_ids(&mut progress, now_ms, interrupt)?;
+        if flow.is_break() {
+            return progress.interrupted(now_ms);
+        }
+        self.expire_loaded_ids(progress, now_ms, interrupt)
+    }
+
+    /// Expires the decoded ids, a chunk at a time. Breaks if it gave up waiting for replication.
+    fn expire_decoded_ids(
+        &self,
+        progress: &mut ExpirationProgress,
+        now_ms: i64,
+        interrupt: &dyn Fn(),
+    ) -> Result<ControlFlow<()>, AppendError> {
+        let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         for (inner, slots) in self.chunks() {
+            // `chunks` has taken the lock, but it must not be held during the interruption or the wait.
             drop(inner);
             interrupt();
             if !self.wait_for_replication() {
-                return progress.interrupted(now_ms);
+                return Ok(ControlFlow::Break(()));
             }
 
             let mut inner = self.inner.lock();
-            for known in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
-                progress.visit(&known.transaction, expiration_ms);
-                // This id may be able to expire once its record is acknowledged, and nothing else would
-                // schedule a check then.
-                if known.transaction.pending_state().is_some() {
+            for decoded in slots.clone().filter_map(|slot| inner.ids.get(slot)) {
+                progress.schedule_check(&decoded.transaction, expiration_ms);
+                // The record in flight may end the id's transaction, after which the id can expire. Its acknowledgement
+                // does not schedule a check, so schedule one here.
+                if decoded.transaction.pending_state().is_some() {
                     progress.check_again_at(now_ms);
                 }
             }
             let removals: Vec<_> = slots.filter_map(|slot| self.expire(&mut inner, slot, now_ms)).collect();
             drop(inner);
-            self.remove_decoded(&removals, now_ms, &mut progress)?;
+            self.remove_decoded(&removals, now_ms, progress)?;
         }
+        Ok(ControlFlow::Continue(()))
+    }
 
-        // Expire the ids of the loaded map, a chunk at a time.
+    /// Expires the ids of the loaded map, a chunk at a time, and returns the result of the whole expiration.
+    fn expire_loaded_ids(
+        &self,
+        mut progress: ExpirationProgress,
+        now_ms: i64,
+        interrupt: &dyn Fn(),
+    ) -> Result<Expired, AppendError> {
+        let expiration_ms = self.leadership.config.transactional_id_expiration_ms;
         let inner = self.inner.lock();
         let loaded = inner.ids.loaded().cloned();
         let hasher = inner.ids.hasher().clone();
         drop(inner);
-        let Some(loaded) = loaded.filter(|_| !self.has_resigned()) else { return progress.result() };
+        let Some(loaded) = loaded else { return progress.result() };
+        if self.has_resigned() {
+            return progress.result();
+        }
 
         let mut idle = Vec::new();
         for (number, entry) in loaded.map().into_iter().flat_map(|map| map.iter()).enumerate() {
@@ -148,10 +182,10 @@ impl Shard {
             }
             self.yield_to_requests();
             let entry = entry?;
-            if let Ok(mut transaction) =
-                entry.metadata().map(|metadata| TransactionStateMachine::from(&metadata))
-            {
-                progress.visit(&transaction, expiration_ms);
+            if let Ok(metadata) = entry.metadata() {
+                // This is a temporary copy of the id's state, so `expire` only tests whether the id can expire.
+                let mut transaction = TransactionStateMachine::from(&metadata);
+                progress.schedule_check(&transaction, expiration_ms);
                 if transaction.expire(&self.leadership.config, now_ms).is_some() {
                     idle.push(entry);
                 }
@@ -186,9 +220,9 @@ impl Shard {
 
     /// Marks a decoded id as pending removal, if it has been idle long enough.
     fn expire(&self, inner: &mut ShardState, slot: usize, now_ms: i64) -> Option<Removal> {
-        let known = inner.ids.get_mut(slot)?;
-        let expiry = known.transaction.expire(&self.leadership.config, now_ms)?;
-        Some(Removal { slot, id: Arc::clone(&known.id), expiry })
+        let decoded = inner.ids.get_mut(slot)?;
+        let expiry = decoded.transaction.expire(&self.leadership.config, now_ms)?;
+        Some(Removal { slot, id: Arc::clone(&decoded.id), expiry })
     }
 
     /// Appends tombstones for `idle`, which are entries of the loaded map, and clears it.
@@ -206,7 +240,7 @@ impl Shard {
             ids.truncate(self.batch_len(ids.iter().map(|id| id.len())));
             let (entries, after) = rest.split_at(ids.len());
             rest = after;
-            let mut records: Vec<_> = entries.iter().map(TransactionEntry::offset).collect();
+            let mut offsets: Vec<_> = entries.iter().map(TransactionEntry::offset).collect();
 
             // Requests stall if this thread is preempted with the lock held, so as little as possible is done under it.
             let hashes: Vec<_> = ids.iter().map(|id| hasher.hash(id)).collect();
@@ -216,23 +250,30 @@ impl Shard {
             }
 
             // Skip the ids that were decoded, deleted or expired after the load, because their entries are outdated.
-            let may_be_expired = inner.ids.expired.reaches(records[0]);
+            // The offsets ascend, so one check of the first shows whether any of these ids can be in an earlier batch.
+            let may_be_expired = inner.ids.expired.has_record_at_or_after(offsets[0]);
             for (at, hash) in hashes.iter().enumerate().rev() {
-                if !inner.ids.is_untouched(&ids[at], *hash)
-                    || may_be_expired && inner.ids.expired.find(records[at]).is_some()
-                {
-                    records.remove(at);
+                let is_outdated = !inner.ids.is_untouched(&ids[at], *hash)
+                    || (may_be_expired && inner.ids.expired.find(offsets[at]).is_some());
+                if is_outdated {
+                    offsets.remove(at);
                     ids.remove(at);
                 }
             }
 
-            let Some(key) = inner.ids.expired.begin(records) else { continue };
+            let Some(batch_key) = inner.ids.expired.begin(offsets) else { continue };
             drop(inner);
             self.yield_to_requests();
-            // One queue entry, at the batch's last record, stands for all of its tombstones.
-            let last = [(ids.len() - 1, AppendedRecord::Tombstones(key))];
-            let appended = self.append_batch(ids.iter().map(|id| &**id), last, now_ms);
-            progress.add(appended.inspect_err(|_| self.end_removals(&mut self.inner.lock(), key, None)))?;
+
+            // One entry in the queue of unacknowledged records, at the batch's last record, stands for all tombstones.
+            let last_index = ids.len() - 1;
+            let queue_entries = [(last_index, AppendedRecord::Tombstones(batch_key))];
+            let appended = self.append_batch(ids.iter().map(|id| &**id), queue_entries, now_ms);
+            if appended.is_err() {
+                let no_tombstone = None;
+                self.end_removals(&mut self.inner.lock(), batch_key, no_tombstone);
+            }
+            progress.add(appended)?;
         }
         idle.clear();
         Ok(())
@@ -247,9 +288,10 @@ impl Shard {
     ) -> Result<(), AppendError> {
         let roll_back = |removals: &[Removal]| {
             let mut inner = self.inner.lock();
-            removals
-                .iter()
-                .for_each(|removal| self.end_removal(&mut inner, removal.slot, removal.expiry, None));
+            let no_tombstone = None;
+            for removal in removals {
+                self.end_removal(&mut inner, removal.slot, removal.expiry, no_tombstone);
+            }
         };
         while !rest.is_empty() {
             let (batch, after) = rest.split_at(self.batch_len(rest.iter().map(|removal| removal.id.len())));
@@ -257,8 +299,14 @@ impl Shard {
                 batch.iter().map(|&Removal { slot, expiry, .. }| AppendedRecord::Tombstone { slot, expiry });
             let appended =
                 self.append_batch(batch.iter().map(|removal| &*removal.id), records.enumerate(), now_ms);
-            // A failed append rolls back its own batch. An error that ends the expiration also rolls back the rest.
-            progress.add(appended.inspect_err(|_| roll_back(batch))).inspect_err(|_| roll_back(after))?;
+            if appended.is_err() {
+                roll_back(batch);
+            }
+            if let Err(error) = progress.add(appended) {
+                // This error ends the expiration, so the later batches will not be written either.
+                roll_back(after);
+                return Err(error);
+            }
             rest = after;
         }
         Ok(())
@@ -269,15 +317,22 @@ impl Shard {
     fn batch_len(&self, lens: impl Iterator<Item = usize>) -> usize {
         let config = self.log.config();
         let mut bytes = HEADER_LEN;
-        let fitting = lens.take_while(|len| {
+        let mut count = 0;
+        for len in lens {
             bytes += len + TOMBSTONE_BYTES;
-            bytes <= config.max_message_bytes.min(config.segment_bytes) as usize
-        });
-        fitting.count().max(1)
+            if bytes > config.max_message_bytes.min(config.segment_bytes) as usize {
+                break;
+            }
+            count += 1;
+        }
+        usize::max(count, 1)
     }
 
-    /// Appends one batch of tombstones for `ids`. Each of `records` is acknowledged with the tombstone at its index in
-    /// the batch. Returns the number of tombstones written: all, or none if the shard has resigned.
+    /// Appends one batch of tombstones for `ids`. Returns the number of tombstones written: all, or none if the shard
+    /// has resigned.
+    ///
+    /// Each of `records` is the index of a tombstone in the batch, and the entry to apply when that tombstone is
+    /// acknowledged.
     fn append_batch<'i>(
         &self,
         ids: impl ExactSizeIterator<Item = &'i [u8]>,
@@ -340,11 +395,10 @@ impl Shard {
         expiry: Expiry,
         tombstone: Option<Offset>,
     ) {
-        let Some(known) = inner.ids.get_mut(slot) else { return };
-        if known.transaction.end_expiry(expiry, tombstone.is_some())
-            && let Some(offset) = tombstone
-        {
-            let id = Arc::clone(&known.id);
+        let Some(decoded) = inner.ids.get_mut(slot) else { return };
+        let is_removed = decoded.transaction.end_expiry(expiry, tombstone.is_some());
+        if is_removed && let Some(offset) = tombstone {
+            let id = Arc::clone(&decoded.id);
             inner.ids.remove(&id, offset);
         }
     }

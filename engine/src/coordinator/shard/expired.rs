@@ -11,8 +11,14 @@ use std::collections::BTreeMap;
 use crate::coordinator::state_machine::Expiry;
 use crate::types::Offset;
 
-/// Identifies a batch by its index in `ExpiredRecords::levels` and its lowest record offset.
-pub(super) type BatchKey = (usize, Offset);
+/// Identifies a batch.
+#[derive(Clone, Copy)]
+pub(super) struct BatchKey {
+    /// An index into `ExpiredRecords::levels`.
+    level: usize,
+    /// The batch's lowest record offset, which is its key within the level.
+    first: Offset,
+}
 
 /// The ids of one batch of tombstones.
 struct ExpiredBatch {
@@ -42,19 +48,19 @@ impl ExpiredRecords {
     pub(super) fn find(&self, record: Offset) -> Option<BatchKey> {
         self.levels.iter().enumerate().find_map(|(level, batches)| {
             let (first, batch) = batches.range(..=record).next_back()?;
-            batch.records.binary_search(&record).is_ok().then_some((level, *first))
+            batch.records.binary_search(&record).is_ok().then_some(BatchKey { level, first: *first })
         })
     }
 
     /// Whether any batch has a record at or after this offset.
-    pub(super) fn reaches(&self, record: Offset) -> bool {
-        let mut lasts = self.levels.iter().filter_map(BTreeMap::last_key_value);
-        lasts.any(|(_, last)| Some(&record) <= last.records.last())
+    pub(super) fn has_record_at_or_after(&self, record: Offset) -> bool {
+        let mut last_batches = self.levels.iter().filter_map(BTreeMap::last_key_value);
+        last_batches.any(|(_, batch)| batch.records.last().is_some_and(|last| *last >= record))
     }
 
     /// Whether the id whose latest record is at this offset has an acknowledged tombstone.
     pub(super) fn is_deleted(&self, record: Offset) -> bool {
-        self.find(record).is_some_and(|(level, first)| self.levels[level][&first].tombstone.is_some())
+        self.find(record).is_some_and(|key| self.levels[key.level][&key.first].tombstone.is_some())
     }
 
     /// Adds a pending batch, unless it is empty. `records` must be ascending.
@@ -62,29 +68,33 @@ impl ExpiredRecords {
         let first = *records.first()?;
         let last = *records.last()?;
 
-        // Use the first level in which the batch overlaps no other, or else a new level.
-        let free = self.levels.iter().position(|batches| {
-            batches.range(..=last).next_back().is_none_or(|(_, before)| before.records.last() < Some(&first))
-        });
-        let level = free.unwrap_or(self.levels.len());
-        if free.is_none() {
-            self.levels.push(BTreeMap::new());
-        }
+        // Within a level, only the last batch that starts at or before `last` can overlap the new one.
+        let overlaps = |batches: &BTreeMap<Offset, ExpiredBatch>| {
+            let Some((_, nearest)) = batches.range(..=last).next_back() else { return false };
+            nearest.records.last().is_some_and(|nearest_last| *nearest_last >= first)
+        };
+        let level = match self.levels.iter().position(|batches| !overlaps(batches)) {
+            Some(level) => level,
+            None => {
+                self.levels.push(BTreeMap::new());
+                self.levels.len() - 1
+            }
+        };
 
         self.pending += records.len();
         self.levels[level].insert(first, ExpiredBatch { records, tombstone: None, decoded: Vec::new() });
-        Some((level, first))
+        Some(BatchKey { level, first })
     }
 
     /// Notes that an id of a pending batch was decoded.
-    pub(super) fn attach(&mut self, (level, first): BatchKey, slot: usize, expiry: Expiry) {
+    pub(super) fn attach(&mut self, BatchKey { level, first }: BatchKey, slot: usize, expiry: Expiry) {
         self.levels[level].entry(first).and_modify(|batch| batch.decoded.push((slot, expiry)));
     }
 
     /// Acknowledges a pending batch, or rolls it back if there is no `tombstone`. Returns its decoded ids.
     pub(super) fn end(
         &mut self,
-        (level, first): BatchKey,
+        BatchKey { level, first }: BatchKey,
         tombstone: Option<Offset>,
     ) -> Vec<(usize, Expiry)> {
         let Some(batch) = self.levels[level].get_mut(&first) else { return Vec::new() };
@@ -103,10 +113,16 @@ impl ExpiredRecords {
         for batches in &mut self.levels {
             batches.retain(|_, batch| {
                 let is_covered = batch.tombstone.is_some_and(|offset| offset < end);
-                self.deleted -= if is_covered { batch.records.len() } else { 0 };
+                if is_covered {
+                    self.deleted -= batch.records.len();
+                }
                 !is_covered
             });
         }
-        while self.levels.pop_if(|batches| batches.is_empty()).is_some() {}
+
+        // The keys of the remaining batches contain their level's index, so only trailing levels can be dropped.
+        while self.levels.last().is_some_and(BTreeMap::is_empty) {
+            self.levels.pop();
+        }
     }
 }

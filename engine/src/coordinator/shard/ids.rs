@@ -32,24 +32,36 @@ pub(super) struct DecodedId {
 
 /// The ids of a partition. Active ids are decoded; the others are read from the log through the loaded map.
 pub(super) struct TransactionalIds {
-    /// The loaded map and its end offset, or `None` if every id is decoded.
-    loaded: Option<(Arc<ReplayedPartition>, Offset)>,
+    /// The loaded map, or `None` if every id is decoded.
+    loaded: Option<LoadedIdMap>,
     hasher: SlotHasher,
-    /// Pairs of a slot, which is an index into `known`, and the hash of its id. With the hash stored, growing the table
-    /// reads no id.
-    slots: HashTable<(u32, u32)>,
-    /// The decoded ids, by slot.
-    known: Vec<Option<DecodedId>>,
+    /// Finds the slot of a decoded id.
+    slots: HashTable<HashedSlot>,
+    /// The decoded ids. A slot is an index into this.
+    by_slot: Vec<Option<DecodedId>>,
     /// Unused slots.
     free: Vec<u32>,
     /// Deleted ids that the loaded map still contains, with their tombstone offsets. A B-tree avoids long rehash
     /// pauses.
     removed: BTreeMap<Arc<[u8]>, Offset>,
-    /// The position at which [`prune_removed`](Self::prune_removed) resumes.
-    removed_at: Option<Arc<[u8]>>,
+    /// The id after which [`prune_removed`](Self::prune_removed) resumes.
+    pruned_to: Option<Arc<[u8]>>,
     /// The entries of the loaded map that have expired since the load. Every use of an entry must check this.
     pub(super) expired: ExpiredRecords,
+    /// For evicted ids, the producer epoch before the latest bump. It identifies a retry, and records may lack it.
     last_epochs: LastEpochs,
+}
+
+/// A loaded map, and the offset after the last record that it includes.
+struct LoadedIdMap {
+    partition: Arc<ReplayedPartition>,
+    end: Offset,
+}
+
+/// A slot, and the hash of its id. With the hash stored, growing the table reads no id.
+struct HashedSlot {
+    slot: u32,
+    hash: u32,
 }
 
 /// Hashes canonical ids for the table of slots. It needs no lock.
@@ -73,8 +85,8 @@ pub(super) enum IdStatus {
 }
 
 impl IdStatus {
-    /// Whether the id's entry in the loaded map, if it has one, is still its state.
-    pub(super) fn is_left_to_map(&self) -> bool {
+    /// Whether the id was neither decoded nor deleted since the load, so that the loaded map still has its state.
+    pub(super) fn is_untouched_since_load(&self) -> bool {
         matches!(self, Self::AskMap(_))
     }
 }
@@ -90,14 +102,15 @@ impl LookUp {
 
 impl TransactionalIds {
     pub(super) fn new(loaded: Arc<ReplayedPartition>, loaded_to: Offset) -> Self {
+        let has_digests = false;
         Self {
-            loaded: Some((loaded, loaded_to)),
-            hasher: SlotHasher(Arc::new(IdHasher::new(false, CpuKind::detect()))),
+            loaded: Some(LoadedIdMap { partition: loaded, end: loaded_to }),
+            hasher: SlotHasher(Arc::new(IdHasher::new(has_digests, CpuKind::detect()))),
             slots: HashTable::new(),
-            known: Vec::new(),
+            by_slot: Vec::new(),
             free: Vec::new(),
             removed: BTreeMap::new(),
-            removed_at: None,
+            pruned_to: None,
             expired: ExpiredRecords::default(),
             last_epochs: LastEpochs::default(),
         }
@@ -105,14 +118,14 @@ impl TransactionalIds {
 
     /// Decodes every id and releases the loaded map.
     pub(super) fn decode_all(&mut self) -> Result<(), Error> {
-        let Some((loaded, _)) = self.loaded.take() else { return Ok(()) };
-        let Some(map) = loaded.map() else { return Ok(()) };
-        self.known.reserve_exact(map.len());
-        self.slots.reserve(map.len(), |(_, hash)| spread(*hash));
+        let Some(loaded) = self.loaded.take() else { return Ok(()) };
+        let Some(map) = loaded.partition.map() else { return Ok(()) };
+        self.by_slot.reserve_exact(map.len());
+        self.slots.reserve(map.len(), |entry| spread(entry.hash));
         for entry in map.iter() {
             let entry = entry?;
-            let is_known = matches!(self.find(entry.stored_id()), IdStatus::Decoded(_));
-            if !is_known && !self.removed.contains_key(&*canonical(entry.stored_id())) {
+            let is_decoded = matches!(self.find(entry.stored_id()), IdStatus::Decoded(_));
+            if !is_decoded && !self.removed.contains_key(&*canonical(entry.stored_id())) {
                 self.load(&entry)?;
             }
         }
@@ -122,11 +135,12 @@ impl TransactionalIds {
 
     /// Returns the loaded map, unless all ids are decoded.
     pub(super) fn loaded(&self) -> Option<&Arc<ReplayedPartition>> {
-        self.loaded.as_ref().map(|(loaded, _)| loaded)
+        self.loaded.as_ref().map(|loaded| &loaded.partition)
     }
 
+    /// Returns the offset after the last record of the loaded map.
     pub(super) fn loaded_to(&self) -> Option<Offset> {
-        self.loaded.as_ref().map(|(_, end)| *end)
+        self.loaded.as_ref().map(|loaded| loaded.end)
     }
 
     /// Returns whether `loaded` is the current map. An older map may be stale even for an id that is not decoded,
@@ -142,8 +156,8 @@ impl TransactionalIds {
             return IdStatus::Decoded(slot);
         }
         match &self.loaded {
-            Some((loaded, _)) if !self.removed.contains_key(id) => {
-                IdStatus::AskMap(LookUp(Arc::clone(loaded)))
+            Some(loaded) if !self.removed.contains_key(id) => {
+                IdStatus::AskMap(LookUp(Arc::clone(&loaded.partition)))
             }
             _ => IdStatus::Absent,
         }
@@ -172,45 +186,46 @@ impl TransactionalIds {
     }
 
     fn slot_by_hash(&self, id: &[u8], hash: u32) -> Option<usize> {
-        let is_same = |(slot, _): &(u32, u32)| self.get(*slot as usize).is_some_and(|known| *known.id == *id);
-        self.slots.find(spread(hash), is_same).map(|(slot, _)| *slot as usize)
+        let is_same =
+            |entry: &HashedSlot| self.get(entry.slot as usize).is_some_and(|decoded| *decoded.id == *id);
+        self.slots.find(spread(hash), is_same).map(|entry| entry.slot as usize)
     }
 
     /// Inserts or replaces an id and returns its slot.
     pub(super) fn set(&mut self, id: &[u8], transaction: TransactionStateMachine, offset: Offset) -> usize {
         let id = canonical(id);
         let hash = self.hash(&id);
-        let Self { known, slots, free, removed, .. } = self;
+        let Self { by_slot, slots, free, removed, .. } = self;
         if !removed.is_empty() {
             removed.remove(&*id);
         }
 
-        let is_same =
-            |(slot, _): &(u32, u32)| known[*slot as usize].as_ref().is_some_and(|known| *known.id == *id);
-        let entry = slots.entry(spread(hash), is_same, |(_, hash)| spread(*hash));
-        let entry = match entry {
-            Entry::Occupied(slot) => {
-                let slot = slot.get().0 as usize;
-                if let Some(known) = &mut known[slot] {
+        let is_same = |entry: &HashedSlot| {
+            by_slot[entry.slot as usize].as_ref().is_some_and(|decoded| *decoded.id == *id)
+        };
+        let vacant = match slots.entry(spread(hash), is_same, |entry| spread(entry.hash)) {
+            Entry::Occupied(occupied) => {
+                let slot = occupied.get().slot as usize;
+                if let Some(decoded) = &mut by_slot[slot] {
                     debug_assert_eq!(
-                        known.transaction.pending_state(),
+                        decoded.transaction.pending_state(),
                         None,
                         "a load replaces a change in flight"
                     );
-                    known.transaction = transaction;
-                    known.offset = offset;
+                    decoded.transaction = transaction;
+                    decoded.offset = offset;
                 }
                 return slot;
             }
-            Entry::Vacant(entry) => entry,
+            Entry::Vacant(vacant) => vacant,
         };
 
-        let slot = free.pop().unwrap_or(known.len() as u32);
-        entry.insert((slot, hash));
+        let slot = free.pop().unwrap_or(by_slot.len() as u32);
+        vacant.insert(HashedSlot { slot, hash });
         let new = Some(DecodedId { id: Arc::from(&*id), transaction, offset });
-        match known.get_mut(slot as usize) {
-            Some(known) => *known = new,
-            None => known.push(new),
+        match by_slot.get_mut(slot as usize) {
+            Some(unused) => *unused = new,
+            None => by_slot.push(new),
         }
         slot as usize
     }
@@ -221,8 +236,8 @@ impl TransactionalIds {
     /// [`Error::Corrupt`] for a value that cannot be decoded.
     pub(super) fn load(&mut self, entry: &TransactionEntry) -> Result<usize, Error> {
         let metadata = entry.decode(self.loaded().map_or(Path::new(""), |loaded| &loaded.directory))?;
-        let transaction =
-            TransactionStateMachine::restore(&metadata, self.last_epochs.contains(entry.offset()));
+        let is_last_epoch_previous = self.last_epochs.contains(entry.offset());
+        let transaction = TransactionStateMachine::restore(&metadata, is_last_epoch_previous);
         Ok(self.set(entry.stored_id(), transaction, entry.offset()))
     }
 
@@ -240,20 +255,20 @@ impl TransactionalIds {
 
     /// Drops the decoded state of an id.
     fn evict_one(&mut self, slot: usize) {
-        let Some(known) = self.known.get_mut(slot).and_then(Option::take) else { return };
-        let hash = spread(self.hash(&known.id));
-        if let Ok(entry) = self.slots.find_entry(hash, |(other, _)| *other as usize == slot) {
+        let Some(decoded) = self.by_slot.get_mut(slot).and_then(Option::take) else { return };
+        let hash = spread(self.hash(&decoded.id));
+        if let Ok(entry) = self.slots.find_entry(hash, |entry| entry.slot as usize == slot) {
             entry.remove();
             self.free.push(slot as u32);
         }
     }
 
     pub(super) fn get(&self, slot: usize) -> Option<&DecodedId> {
-        self.known.get(slot)?.as_ref()
+        self.by_slot.get(slot)?.as_ref()
     }
 
     pub(super) fn get_mut(&mut self, slot: usize) -> Option<&mut DecodedId> {
-        self.known.get_mut(slot)?.as_mut()
+        self.by_slot.get_mut(slot)?.as_mut()
     }
 
     /// The number of decoded ids.
@@ -268,7 +283,7 @@ impl TransactionalIds {
 
     /// Returns the range of all slots, used or not.
     pub(super) fn slots(&self) -> Range<usize> {
-        0..self.known.len()
+        0..self.by_slot.len()
     }
 
     /// Replaces the loaded map with a newer one, and returns the old one. Does nothing if the new map ends at a lower
@@ -278,24 +293,25 @@ impl TransactionalIds {
         loaded: Arc<ReplayedPartition>,
         loaded_to: Offset,
     ) -> Option<Arc<ReplayedPartition>> {
-        let current = self.loaded.as_mut().filter(|(_, known_to)| *known_to <= loaded_to)?;
+        let current = self.loaded.as_mut().filter(|current| current.end <= loaded_to)?;
         self.expired.prune(loaded_to);
-        Some(std::mem::replace(current, (loaded, loaded_to)).0)
+        let old = std::mem::replace(current, LoadedIdMap { partition: loaded, end: loaded_to });
+        Some(old.partition)
     }
 
     /// Checks up to `count_max` deleted ids and drops those whose tombstone the map includes. Returns whether more may
     /// remain.
     pub(super) fn prune_removed(&mut self, count_max: usize) -> bool {
-        let Some((_, loaded_to)) = self.loaded else { return false };
-        let after = self.removed_at.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let Some(loaded_to) = self.loaded_to() else { return false };
+        let after = self.pruned_to.take().map_or(Bound::Unbounded, Bound::Excluded);
 
-        let some = self.removed.range((after, Bound::Unbounded)).take(count_max);
-        let some: Vec<_> = some.map(|(id, tombstone)| (Arc::clone(id), *tombstone)).collect();
-        for (id, _) in some.iter().filter(|(_, tombstone)| *tombstone < loaded_to) {
+        let next_ids = self.removed.range((after, Bound::Unbounded)).take(count_max);
+        let chunk: Vec<_> = next_ids.map(|(id, tombstone)| (Arc::clone(id), *tombstone)).collect();
+        for (id, _) in chunk.iter().filter(|(_, tombstone)| *tombstone < loaded_to) {
             self.removed.remove(id);
         }
-        self.removed_at = some.into_iter().next_back().map(|(id, _)| id);
-        self.removed_at.is_some()
+        self.pruned_to = chunk.into_iter().next_back().map(|(id, _)| id);
+        self.pruned_to.is_some()
     }
 
     /// Evicts the idle ids in `slots` whose latest record is in the loaded map. An id's *last epoch*, the one before
@@ -307,13 +323,13 @@ impl TransactionalIds {
         retries_since_ms: i64,
         is_idle: impl Fn(&TransactionStateMachine) -> bool,
     ) {
-        let Some((_, loaded_to)) = self.loaded else { return };
-        let loaded = Offset(0)..loaded_to;
+        let Some(loaded_to) = self.loaded_to() else { return };
+        let offsets_in_map = Offset(0)..loaded_to;
         self.last_epochs.prune(retries_since_ms);
 
         for slot in slots {
-            let Some(DecodedId { transaction, offset, .. }) = &self.known[slot] else { continue };
-            if !loaded.contains(offset) || !is_idle(transaction) {
+            let Some(DecodedId { transaction, offset, .. }) = &self.by_slot[slot] else { continue };
+            if !offsets_in_map.contains(offset) || !is_idle(transaction) {
                 continue;
             }
             debug_assert_eq!(transaction.pending_state(), None, "an eviction drops a change in flight");

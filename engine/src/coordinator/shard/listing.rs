@@ -1,7 +1,8 @@
 //! Answers ListTransactions for one partition, while requests continue.
 //!
 //! The listing combines the *loaded map*, the index that the partition's replay built, with the ids that requests have
-//! *decoded* into memory since. A decoded id has the newer state.
+//! *decoded* into memory since. A decoded id has the newer state. When a newer map replaces the loaded one, the idle
+//! decoded ids are *evicted*: they are then only in the new map.
 
 use std::sync::Arc;
 
@@ -93,8 +94,10 @@ impl<'f> Selection<'f> {
     /// Applies every filter except the state.
     fn matches(&self, id: &[u8], producer_id: ProducerId, start_ms: i64) -> bool {
         let TransactionFilter { producer_ids, duration_ms, .. } = self.filter;
-        (producer_ids.is_empty() || producer_ids.contains(&producer_id))
-            && (*duration_ms < 0 || self.now_ms.saturating_sub(start_ms) > *duration_ms)
+        let has_producer_id = producer_ids.is_empty() || producer_ids.contains(&producer_id);
+        let is_old_enough = *duration_ms < 0 || self.now_ms.saturating_sub(start_ms) > *duration_ms;
+        has_producer_id
+            && is_old_enough
             && self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&decode_utf8(id)))
     }
 }
@@ -123,15 +126,15 @@ impl Shard {
         selection: &Selection<'_>,
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
-        let before = rows.len();
-        let mut scanning = None;
+        let earlier_row_count = rows.len();
+        let mut scan_guard = None;
         loop {
-            rows.truncate(before);
+            rows.truncate(earlier_row_count);
             let loaded = self.inner.lock().ids.loaded().cloned();
             self.list_loaded(loaded.as_deref(), selection, rows)?;
             for (inner, slots) in self.chunks() {
-                for known in slots.filter_map(|slot| inner.ids.get(slot)) {
-                    selection.add(known, rows);
+                for decoded in slots.filter_map(|slot| inner.ids.get(slot)) {
+                    selection.add(decoded, rows);
                 }
             }
 
@@ -140,13 +143,14 @@ impl Shard {
                 return Err(CoordinatorError::NotCoordinator);
             }
             // If the map was replaced during the listing, an id may have been evicted to the new map and missed. Retry.
-            if loaded.is_none_or(|loaded| inner.ids.is_newest(&loaded)) {
+            let is_map_replaced = loaded.is_some_and(|loaded| !inner.ids.is_newest(&loaded));
+            if !is_map_replaced {
                 return Ok(());
             }
             drop(inner);
             // Block the next replacement of the map, so that the retry finishes. The first attempt does not block it,
             // because constant listing could then prevent eviction.
-            scanning.get_or_insert_with(|| self.scanning.read_recursive());
+            scan_guard.get_or_insert_with(|| self.scanning.read_recursive());
         }
     }
 
@@ -158,17 +162,13 @@ impl Shard {
         rows: &mut Vec<ListedTransaction>,
     ) -> Result<(), CoordinatorError> {
         let Some(map) = loaded.and_then(ReplayedPartition::map) else { return Ok(()) };
-        // Select by the stored records, on one thread. An id that has changed since the load is decoded, so `list`
-        // finds it even if its old record is filtered out. An unreadable record is selected, so that the loop below
-        // reports it.
-        let selected = map.select_on(1, &selection.states, &|entry| {
-            entry.view().map_or(true, |view| {
-                selection.matches(
-                    entry.stored_id(),
-                    view.fields().producer_id,
-                    view.fields().start_timestamp_ms,
-                )
-            })
+        // Filter by the stored records. An id that has changed since the load may be filtered out by mistake here, but
+        // such an id is decoded, so `list` finds it among the decoded ids.
+        let threads = 1;
+        let selected = map.select_on(threads, &selection.states, &|entry| {
+            // Select an unreadable record, so that the loop below reports it.
+            let Ok(view) = entry.view() else { return true };
+            selection.matches(entry.stored_id(), view.fields().producer_id, view.fields().start_timestamp_ms)
         });
         let selected = selected.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
 
@@ -182,12 +182,14 @@ impl Shard {
             for entry in selected.range(start..selected.len().min(start + ENTRIES_PER_CHUNK.get())) {
                 match inner.ids.find(entry.stored_id()) {
                     IdStatus::Decoded(slot) => {
-                        if let Some(known) = inner.ids.get(slot) {
-                            selection.add(known, rows);
+                        if let Some(decoded) = inner.ids.get(slot) {
+                            selection.add(decoded, rows);
                         }
                         continue;
                     }
+                    // The id was deleted after the load.
                     IdStatus::Absent => continue,
+                    // The id is not decoded, so the entry is its current state, unless the id has expired.
                     IdStatus::AskMap(_) => {}
                 }
                 if inner.ids.expired.is_deleted(entry.offset()) {

@@ -1,8 +1,11 @@
 //! Marker re-drive: a new leader resumes the transactions that its predecessor left unfinished.
 //!
 //! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers
-//! are resent under the new coordinator epoch. Open transactions are decoded from the loaded map (the replayed index)
-//! into memory, so that they can time out.
+//! are resent under the new coordinator epoch. Open transactions are *decoded* from the *loaded map* (the replayed
+//! index) into memory, so that they can time out.
+//!
+//! A *standby* keeps an index of the log current before the election, and also tracks the prepared transactions. A
+//! leader that starts from a standby therefore need not read them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,28 +40,38 @@ impl Shard {
 
         let prepared = self.prepared.lock().take();
         if !self.defers_ongoing.load(Ordering::Relaxed) {
-            self.resume_loaded(|state| state == Ongoing || state.is_pending_completion())
-        } else if prepared.is_some_and(|prepared| self.resume_prepared(&prepared)) {
-            Ok(())
-        } else {
-            self.resume_loaded(TransactionState::is_pending_completion)
+            return self.resume_loaded(|state| state == Ongoing || state.is_pending_completion());
         }
+
+        // The open transactions are left to the first timeout check. For the prepared ones, try the standby's list
+        // before searching the map.
+        if let Some(prepared) = prepared {
+            let is_done = self.resume_prepared(&prepared);
+            if is_done {
+                return Ok(());
+            }
+        }
+        self.resume_loaded(TransactionState::is_pending_completion)
     }
 
-    /// Resumes the transactions that a standby found. Returns `false` if `prepared` is outdated, because it was taken
-    /// at another offset than the end of the shard's map. The caller must then search the map.
+    /// Resumes the transactions that a standby found, and returns whether the take-over is done. It is not done if
+    /// `prepared` describes the log at another offset than the loaded map does. The caller must then search the map.
     fn resume_prepared(&self, prepared: &PreparedTransactions) -> bool {
         let mut entries = prepared.by_id.iter();
         while entries.len() > 0 {
             self.yield_to_requests();
             let mut inner = self.inner.lock();
-            if inner.has_ended || inner.ids.loaded_to() != Some(prepared.end) {
-                // A shard that has ended has nothing left to resume, which counts as done.
-                return inner.has_ended;
+            if inner.has_ended {
+                // A shard that has stopped serving has nothing left to resume.
+                return true;
             }
+            if inner.ids.loaded_to() != Some(prepared.end) {
+                return false;
+            }
+
             for (id, (transaction, offset)) in entries.by_ref().take(ENTRIES_PER_CHUNK.get()) {
                 // Skip ids that a request or a later record has already decoded.
-                if inner.ids.find(id).is_left_to_map() {
+                if inner.ids.find(id).is_untouched_since_load() {
                     let slot = inner.ids.set(id, transaction.clone(), *offset);
                     self.resume(&mut inner, slot, self.elected_ms);
                 }
@@ -69,14 +82,15 @@ impl Shard {
 
     /// Decodes and resumes the ids of the loaded map whose state `is_wanted`.
     pub(super) fn resume_loaded(&self, is_wanted: fn(TransactionState) -> bool) -> Result<(), Error> {
+        // This lock keeps a standby from replacing the map during the scan.
         let _scanning = self.scanning.read_recursive();
         let Some(loaded) = self.inner.lock().ids.loaded().cloned() else { return Ok(()) };
         let Some(map) = loaded.map() else { return Ok(()) };
 
         let mut entries = map.entries(is_wanted);
         loop {
-            let some = entries.by_ref().take(ENTRIES_PER_CHUNK.get()).collect::<Result<Vec<_>, _>>()?;
-            if some.is_empty() {
+            let chunk = entries.by_ref().take(ENTRIES_PER_CHUNK.get()).collect::<Result<Vec<_>, _>>()?;
+            if chunk.is_empty() {
                 return Ok(());
             }
 
@@ -85,14 +99,15 @@ impl Shard {
                 return Ok(());
             }
             if !inner.ids.is_newest(&loaded) {
-                // The map was renewed concurrently, so these entries may be stale.
+                // A caller of `Shard::renew` need not take the `scanning` lock, and one has replaced the map. These
+                // entries may be stale, so start again with the new map.
                 drop(inner);
                 return self.resume_loaded(is_wanted);
             }
 
-            for entry in &some {
+            for entry in &chunk {
                 // Skip ids that a request or a later record has already decoded.
-                if inner.ids.find(entry.stored_id()).is_left_to_map() {
+                if inner.ids.find(entry.stored_id()).is_untouched_since_load() {
                     self.load(&mut inner, entry)?;
                 }
             }

@@ -5,8 +5,12 @@
 //! must be durable before the next step. A store's journal keeps the appends of all logs in order, so here they can
 //! all be queued at once.
 //!
-//! The id stays pending from the first step to the last, so no request, timeout or expiration can touch it. The steps
-//! run on a copy of its state, which replaces the original once all three records are durable.
+//! An id with a change in flight is *pending*, and no request, timeout or expiration can touch it. Here the id stays
+//! pending from the first step to the last. The steps run on a copy of its state, which replaces the original once all
+//! three records are durable.
+//!
+//! The store calls `begin_ordered`, `decide` and `complete`, each followed by `queue_ordered`, and then
+//! `finish_ordered`.
 
 use std::sync::Arc;
 
@@ -14,7 +18,7 @@ use super::shard::Shard;
 use crate::coordinator::state_machine::TransactionVersion::V2;
 use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step,
-    TransactionStateMachine, TransitMetadata, known,
+    TransactionStateMachine, TransitMetadata, known as require_known,
 };
 use crate::error::kafka;
 use crate::log::append::CoordinatorRecord;
@@ -28,15 +32,19 @@ const RECORD_OVERHEAD: usize = 128;
 /// A transaction between [`Shard::begin_ordered`] and [`Shard::finish_ordered`].
 #[derive(Debug)]
 pub(crate) struct OrderedTransaction {
+    /// The shard that serves the id's partition of `__transaction_state`.
     pub(crate) shard: Arc<Shard>,
+    /// The index of the id's original state in the shard's memory.
     slot: usize,
     /// The copy of the id's state on which the steps run.
     state: TransactionStateMachine,
     /// The next producer id, if this transaction exhausts the epoch.
     fresh: Option<ProducerId>,
+    /// The marker and the final record, once the transaction is decided.
     completion: Option<Completion>,
     /// The key and the value of the record for `state`.
     record: Vec<u8>,
+    /// The length of the key at the start of `record`.
     key_bytes: usize,
     /// The offset of the last record that was queued.
     offset: Offset,
@@ -56,10 +64,12 @@ impl Shard {
         now_ms: i64,
     ) -> Result<OrderedTransaction, CoordinatorError> {
         self.with_id(id, |inner, slot| {
-            let (slot, known) = known(slot.and_then(|slot| Some((slot, inner.ids.get_mut(slot)?))))?;
-            let mut state = known.transaction.clone();
-            let transit = appended(state.add_partitions(producer, partitions, V2, now_ms)?)?;
-            // `state` is now pending but still unchanged. The shard keeps this copy until `finish_ordered`.
+            let slot = require_known(slot)?;
+            let decoded = require_known(inner.ids.get_mut(slot))?;
+            let mut state = decoded.transaction.clone();
+            let transit = require_append(state.add_partitions(producer, partitions, V2, now_ms)?)?;
+            // `add_partitions` has only marked `state` as pending. The shard gets that version below, once nothing can
+            // fail any more, and keeps it until `finish_ordered`.
             let pending = state.clone();
 
             let mut record = Vec::with_capacity(RECORD_OVERHEAD);
@@ -88,7 +98,7 @@ impl Shard {
                     Some(self.producer_ids.next().ok_or(CoordinatorError::CoordinatorNotAvailable)?);
             }
 
-            known.transaction = pending;
+            decoded.transaction = pending;
             Ok(begun)
         })?
     }
@@ -104,12 +114,7 @@ impl Shard {
         let _appending = self.appending.lock();
         let mut end = Offset(0);
         while !transactions.is_empty() {
-            let mut bytes = 0;
-            let fit = transactions.iter().take_while(|transaction| {
-                bytes += transaction.record.len() + RECORD_OVERHEAD;
-                bytes <= bytes_max
-            });
-            let count = fit.count().max(1);
+            let count = count_fitting(transactions, bytes_max);
             let piece = transactions.split_off_mut(..count).unwrap_or_default();
 
             let records = piece.iter().map(|transaction| {
@@ -137,14 +142,14 @@ impl Shard {
                 "a commit ends before offset {offset} is durable"
             );
             inner.acknowledged_to = inner.acknowledged_to.max(offset.next());
-            if let Some(known) = inner.ids.get_mut(*slot) {
+            if let Some(decoded) = inner.ids.get_mut(*slot) {
                 debug_assert_eq!(
-                    known.transaction.pending_state(),
+                    decoded.transaction.pending_state(),
                     Some(TransactionState::Ongoing),
                     "an id has changed during its commit"
                 );
-                known.transaction = state.clone();
-                known.offset = *offset;
+                decoded.transaction = state.clone();
+                decoded.offset = *offset;
             }
         }
     }
@@ -153,7 +158,8 @@ impl Shard {
 impl OrderedTransaction {
     /// Moves to PrepareCommit or PrepareAbort, and returns the marker to write after that record.
     pub(crate) fn decide(&mut self, committed: bool, now_ms: i64) -> Result<MarkerRequest, CoordinatorError> {
-        let transit = appended(self.state.end(self.state.producer(), committed, V2, self.fresh, now_ms)?)?;
+        let transit =
+            require_append(self.state.end(self.state.producer(), committed, V2, self.fresh, now_ms)?)?;
         self.advance(transit, now_ms)?;
         let completion = self.completion.as_ref().ok_or(CoordinatorError::InvalidTxnState)?;
         Ok(MarkerRequest {
@@ -190,8 +196,20 @@ impl OrderedTransaction {
     }
 }
 
+/// The number of leading `transactions` whose records fit in one append of `bytes_max`. It is at least one.
+fn count_fitting(transactions: &[&mut OrderedTransaction], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    for (index, transaction) in transactions.iter().enumerate() {
+        bytes += transaction.record.len() + RECORD_OVERHEAD;
+        if bytes > bytes_max {
+            return index.max(1);
+        }
+    }
+    transactions.len().max(1)
+}
+
 /// The transition of a step that must append a record.
-fn appended(step: Step) -> Result<TransitMetadata, CoordinatorError> {
+fn require_append(step: Step) -> Result<TransitMetadata, CoordinatorError> {
     match step {
         Step::Append(transit) => Ok(transit),
         Step::Answer(_) | Step::AllocateProducerId => Err(CoordinatorError::InvalidTxnState),

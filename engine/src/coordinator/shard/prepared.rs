@@ -1,5 +1,5 @@
-//! The prepared transactions, which a new leader must complete. A standby tracks them while it follows the log, so that
-//! it need not read them after its election.
+//! The prepared transactions, which a new leader must complete. A *standby*, which keeps an index of the log current
+//! before an election, also tracks these transactions, so that the new leader need not read them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,12 +37,17 @@ impl PreparedTransactions {
     /// Returns the set after applying the records up to `end`. The log must have had only appends since `self.end`.
     pub(crate) fn advanced(&self, log: &Log, end: Offset) -> Result<Self, Error> {
         let mut by_id = self.by_id.clone();
-        read_from(log, self.end, |offset, id, metadata| match metadata {
-            _ if offset >= end => {}
-            Some(metadata) if metadata.state.is_pending_completion() => {
-                by_id.insert(canonical(id).into(), (TransactionStateMachine::from(&metadata), offset));
+        read_from(log, self.end, |offset, id, metadata| {
+            if offset >= end {
+                return;
             }
-            _ => _ = by_id.remove(&*canonical(id)),
+            match metadata {
+                Some(metadata) if metadata.state.is_pending_completion() => {
+                    by_id.insert(canonical(id).into(), (TransactionStateMachine::from(&metadata), offset));
+                }
+                // Any other state, or a tombstone, means that the id is no longer prepared.
+                _ => _ = by_id.remove(&*canonical(id)),
+            }
         })?;
         Ok(Self { end, by_id })
     }

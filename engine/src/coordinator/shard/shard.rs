@@ -3,6 +3,9 @@
 //! A shard serves one partition of `__transaction_state`. It starts with only the *loaded map*: the index from each id
 //! to its latest record, which the partition's replay built. The first request for an id *decodes* that record into a
 //! numbered *slot* in memory. [`Shard::renew`] later adopts a newer map, and frees the slots of idle ids.
+//!
+//! An id with a record in flight is *pending*, and accepts no other change. A *standby* keeps an index of the log
+//! current in the background, and hands it to the shard as a newer map.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
@@ -24,7 +27,7 @@ use crate::coordinator::producer_ids::ProducerIds;
 use crate::coordinator::state_machine::{
     AppendFailure, Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId,
     InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine,
-    TransactionVersion, is_valid_transition, known, transactional_id,
+    TransactionVersion, is_valid_transition, known as require_known, transactional_id,
 };
 use crate::durability::Ticket;
 use crate::error::Error;
@@ -132,7 +135,7 @@ pub(super) struct ShardState {
     /// The records that are appended but not acknowledged, in offset order.
     pub(super) appended: VecDeque<UnacknowledgedRecord>,
     /// The number of leading entries of `appended` whose requests timed out.
-    pub(super) late: usize,
+    pub(super) timed_out: usize,
     /// Clients may have observed any record below this offset.
     pub(super) acknowledged_to: Offset,
     /// The responses that wait until the high watermark reaches `Shard::elected_at`.
@@ -170,6 +173,15 @@ pub(super) enum AppendedRecord {
     },
     /// A whole batch of tombstones for ids that are not decoded. Its offset is that of the last one.
     Tombstones(BatchKey),
+}
+
+/// What a request does if the shard does not know its id.
+#[derive(Clone, Copy)]
+enum IfIdUnknown<'a> {
+    /// Fails with InvalidProducerIdMapping.
+    Fail,
+    /// Creates the id's state with this function, from a new producer id.
+    Create(&'a dyn Fn(ProducerId) -> TransactionStateMachine),
 }
 
 impl fmt::Debug for Shard {
@@ -237,7 +249,7 @@ impl Shard {
             ids,
             waiting: AppendQueue::default(),
             appended: VecDeque::new(),
-            late: 0,
+            timed_out: 0,
             acknowledged_to: elected_at,
             deferred: Vec::new(),
             completions: HashMap::new(),
@@ -273,25 +285,34 @@ impl Shard {
     /// Decodes an id of the loaded map.
     pub(super) fn load(&self, inner: &mut ShardState, entry: &TransactionEntry) -> Result<usize, Error> {
         let slot = inner.ids.load(entry)?;
+        // If the id's tombstone is in flight, the id must be pending until that batch of tombstones is acknowledged.
         if let Some(batch) = inner.ids.expired.find(entry.offset())
-            && let Some(known) = inner.ids.get_mut(slot)
-            && let Some(expiry) = known.transaction.expire(&self.leadership.config, i64::MAX)
+            && let Some(decoded) = inner.ids.get_mut(slot)
         {
-            // The id's tombstone is in flight, so the id must be pending until that batch is acknowledged. The time
-            // `i64::MAX` above makes `expire` mark it whatever its age.
-            inner.ids.expired.attach(batch, slot, expiry);
+            // At this time, `expire` marks the id as pending whatever its age.
+            let end_of_time_ms = i64::MAX;
+            let expiry = decoded.transaction.expire(&self.leadership.config, end_of_time_ms);
+            if let Some(expiry) = expiry {
+                inner.ids.expired.attach(batch, slot, expiry);
+            }
         }
         self.resume(inner, slot, self.elected_ms);
         Ok(slot)
     }
 
-    /// Starts completing a prepared transaction that was loaded, or whose final record was rejected.
+    /// Starts completing a prepared transaction that was loaded, or whose final record was rejected. For any other id,
+    /// it does nothing.
     pub(super) fn resume(&self, inner: &mut ShardState, slot: usize, now_ms: i64) {
-        let begun = inner.ids.get_mut(slot).map(|known| known.transaction.begin_completion(now_ms));
-        if let Some(Ok(completion)) = begun {
+        let Some(decoded) = inner.ids.get_mut(slot) else { return };
+        if let Ok(completion) = decoded.transaction.begin_completion(now_ms) {
             self.begin_completion(inner, slot, completion, now_ms);
             self.notify();
         }
+    }
+
+    /// Whether the records that were loaded at the election are replicated, so that a failover cannot lose them.
+    pub(super) fn is_load_replicated(&self) -> bool {
+        self.log.high_watermark() >= self.elected_at
     }
 
     /// Yields the slots of the decoded ids in chunks, each with the lock held, until the shard resigns.
@@ -305,7 +326,7 @@ impl Shard {
     }
 
     /// Takes the lock for a request. Background work sees that the request is waiting, and yields to it.
-    fn lock_first(&self) -> MutexGuard<'_, ShardState> {
+    fn lock_for_request(&self) -> MutexGuard<'_, ShardState> {
         self.inner.try_lock().unwrap_or_else(|| {
             self.lock_waiters.fetch_add(1, Ordering::Relaxed);
             let inner = (0..LOCK_SPINS).find_map(|_| {
@@ -323,7 +344,10 @@ impl Shard {
     /// It sleeps instead of yielding the CPU or waiting to be woken. Both alternatives could let this thread take the
     /// request's core for a whole time slice.
     pub(super) fn yield_to_requests(&self) {
-        for _ in (0..YIELD_STEPS_MAX).take_while(|_| self.lock_waiters.load(Ordering::Relaxed) > 0) {
+        for _ in 0..YIELD_STEPS_MAX {
+            if self.lock_waiters.load(Ordering::Relaxed) == 0 {
+                return;
+            }
             std::thread::sleep(YIELD_STEP);
         }
     }
@@ -374,8 +398,8 @@ impl Shard {
             Ok(request) => request,
             Err(error) => return reply(Err(error)),
         };
-        let new = |fresh| TransactionStateMachine::new(fresh, &request, now_ms);
-        self.request(id, Some(&new), now_ms, reply, |transaction, fresh| {
+        let create = |fresh| TransactionStateMachine::new(fresh, &request, now_ms);
+        self.request(id, IfIdUnknown::Create(&create), now_ms, reply, |transaction, fresh| {
             transaction.init_producer_id(&request, *server, fresh, now_ms)
         });
     }
@@ -390,7 +414,7 @@ impl Shard {
         now_ms: i64,
         reply: Reply,
     ) {
-        self.request(id, None, now_ms, reply, |transaction, _| {
+        self.request(id, IfIdUnknown::Fail, now_ms, reply, |transaction, _| {
             transaction.add_partitions(producer, partitions, client, now_ms)
         });
     }
@@ -405,7 +429,7 @@ impl Shard {
         now_ms: i64,
         reply: Reply,
     ) {
-        self.request(id, None, now_ms, reply, |transaction, fresh| {
+        self.request(id, IfIdUnknown::Fail, now_ms, reply, |transaction, fresh| {
             transaction.end(producer, committed, client, fresh, now_ms)
         });
     }
@@ -422,11 +446,13 @@ impl Shard {
         producer: ProducerIdAndEpoch,
         partitions: &PartitionSet,
     ) -> Result<PartitionSet, CoordinatorError> {
-        let missing = self.with_id(transactional_id(Some(id))?, |inner, slot| {
-            let known = known(slot.and_then(|slot| inner.ids.get(slot)))?;
-            known.transaction.verify_partitions(producer, partitions)
-        })??;
-        if self.log.high_watermark() < self.elected_at {
+        let id = transactional_id(Some(id))?;
+        let verified = self.with_id(id, |inner, slot| {
+            let decoded = require_known(slot.and_then(|slot| inner.ids.get(slot)))?;
+            decoded.transaction.verify_partitions(producer, partitions)
+        })?;
+        let missing = verified?;
+        if !self.is_load_replicated() {
             return Err(CoordinatorError::CoordinatorLoadInProgress);
         }
         Ok(missing)
@@ -437,9 +463,9 @@ impl Shard {
     /// # Errors
     /// NotCoordinator after [`resign`](Self::resign); CoordinatorNotAvailable if the log cannot be read.
     pub fn describe(&self, id: &[u8]) -> Result<Option<TransactionStateMachine>, CoordinatorError> {
-        let transaction = |known: &DecodedId| known.transaction.clone();
+        let id = transactional_id(Some(id))?;
         let transaction =
-            self.with_id(transactional_id(Some(id))?, |inner, slot| inner.ids.get(slot?).map(transaction))?;
+            self.with_id(id, |inner, slot| inner.ids.get(slot?).map(|decoded| decoded.transaction.clone()))?;
         Ok(transaction.filter(|transaction| transaction.state() != Dead))
     }
 
@@ -450,7 +476,7 @@ impl Shard {
         id: &[u8],
         act: impl FnOnce(&mut ShardState, Option<usize>) -> T,
     ) -> Result<T, CoordinatorError> {
-        let mut inner = self.lock_first();
+        let mut inner = self.lock_for_request();
         loop {
             if inner.has_ended {
                 return Err(CoordinatorError::NotCoordinator);
@@ -463,47 +489,43 @@ impl Shard {
 
             drop(inner);
             let found = look_up.find(id).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
-            inner = self.lock_first();
+            inner = self.lock_for_request();
 
             // While the lock was released, the shard may have ended or adopted a newer map, or another request may have
             // decoded and changed the id. The entry may then be outdated, so start again.
-            if inner.has_ended || !inner.ids.is_current(&look_up) || !inner.ids.find(id).is_left_to_map() {
+            if inner.has_ended
+                || !inner.ids.is_current(&look_up)
+                || !inner.ids.find(id).is_untouched_since_load()
+            {
                 continue;
             }
 
+            // The map still has the ids that have expired since the load.
             let found = found.filter(|entry| !inner.ids.expired.is_deleted(entry.offset()));
-            let slot = found.map(|entry| self.load(&mut inner, &entry)).transpose();
-            let slot = slot.map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
-            return Ok(act(&mut inner, slot));
+            let Some(entry) = found else { return Ok(act(&mut inner, None)) };
+            let slot =
+                self.load(&mut inner, &entry).map_err(|_| CoordinatorError::CoordinatorNotAvailable)?;
+            return Ok(act(&mut inner, Some(slot)));
         }
     }
 
-    /// Handles a request by running `decide` on the id's state. `new` creates the state of an unknown id. If it is
-    /// `None`, a request for an unknown id fails.
+    /// Handles a request by running `decide` on the id's state.
     fn request(
         &self,
         id: &[u8],
-        new: Option<&dyn Fn(ProducerId) -> TransactionStateMachine>,
+        if_unknown: IfIdUnknown<'_>,
         now_ms: i64,
         reply: Reply,
         decide: impl FnMut(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
     ) {
+        // `step` takes the reply. If an error occurs before that, the reply is still here to receive it.
         let mut reply = Some(reply);
         let mut replies = Replies::default();
         let done = transactional_id(Some(id)).and_then(|id| {
             self.with_id(id, |inner, slot| {
-                let slot = match (slot, new) {
-                    // The id is too long for a record key. Neither a record nor a tombstone could be written for it,
-                    // so it would stay in memory forever.
-                    (None, Some(_)) if canonical(id).len() > STRING_BYTES_MAX => {
-                        return Err(CoordinatorError::InvalidRequest);
-                    }
-                    (None, Some(new)) => {
-                        let fresh = self.producer_ids.next();
-                        let fresh = fresh.ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
-                        inner.ids.set(id, new(fresh), Offset(-1))
-                    }
-                    (slot, _) => known(slot)?,
+                let slot = match (slot, if_unknown) {
+                    (None, IfIdUnknown::Create(create)) => self.create_id(inner, id, create)?,
+                    (slot, _) => require_known(slot)?,
                 };
                 self.step(inner, slot, decide, now_ms, reply.take(), &mut replies);
                 Ok(())
@@ -514,6 +536,23 @@ impl Shard {
             replies.push(reply, Err(error));
         }
         replies.send();
+    }
+
+    /// Gives an unknown id a new producer id and a slot, and returns the slot.
+    fn create_id(
+        &self,
+        inner: &mut ShardState,
+        id: &[u8],
+        create: &dyn Fn(ProducerId) -> TransactionStateMachine,
+    ) -> Result<usize, CoordinatorError> {
+        // If the id is too long for a record key, neither a record nor a tombstone can be written for it, so it would
+        // stay in memory forever.
+        if canonical(id).len() > STRING_BYTES_MAX {
+            return Err(CoordinatorError::InvalidRequest);
+        }
+        let fresh = self.producer_ids.next().ok_or(CoordinatorError::CoordinatorLoadInProgress)?;
+        let no_record = Offset(-1);
+        Ok(inner.ids.set(id, create(fresh), no_record))
     }
 
     /// Runs a state machine step, and returns whether it queued a record. If `decide` asks for a new producer id, it is
@@ -542,7 +581,7 @@ impl Shard {
                 return self.enqueue(inner, change, now_ms, replies);
             }
             // The response depends on a record that may still be lost.
-            Ok(Step::Answer(answer)) if self.log.high_watermark() < self.elected_at => {
+            Ok(Step::Answer(answer)) if !self.is_load_replicated() => {
                 inner.deferred.extend(reply.map(|reply| DeferredAnswer { reply, answer, at_ms: now_ms }));
                 // Wake the serving thread, so that it schedules the request's timeout.
                 self.notify();
@@ -578,34 +617,43 @@ impl Shard {
     ///
     /// Returns `false` with [`IdleValues::Decoded`], or while some of the loaded records are unacknowledged.
     pub fn renew(&self, loaded: &Arc<ReplayedPartition>, now_ms: i64) -> bool {
-        let Some(stats) = loaded.stats().filter(|_| self.leadership.idle_values == IdleValues::InLog) else {
+        let Some(stats) = loaded.stats() else { return false };
+        if self.leadership.idle_values != IdleValues::InLog || !self.has_acknowledged(loaded) {
             return false;
-        };
-        if !self.has_acknowledged(loaded) || loaded.pin(self.log.view().pinned_segments()).is_err() {
+        }
+        // Pin the segments that the map points into, so that it can still read them after a compaction.
+        if loaded.pin(self.log.view().pinned_segments()).is_err() {
             return false;
         }
 
-        let since = now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
-        let active_since = now_ms.saturating_sub(ACTIVE_MS);
+        // A client may retry a request for as long as the maximum transaction timeout.
+        let retries_since_ms =
+            now_ms.saturating_sub(self.leadership.config.transaction_timeout_ms_max.into());
+        let active_since_ms = now_ms.saturating_sub(ACTIVE_MS);
         let version = self.leadership.transaction_version.value_version();
-        // An id is idle if it has no change in flight and no unfinished transaction (it could expire), and it is old
-        // enough. If eviction would lose state that a retry needs, old enough means the maximum transaction timeout.
-        // If it would not, `ACTIVE_MS` is enough.
         let is_idle = |transaction: &TransactionStateMachine| {
+            // Only an id without an unfinished transaction may become Dead.
+            let is_finished = is_valid_transition(transaction.state(), Dead);
+            if transaction.pending_state().is_some() || !is_finished {
+                return false;
+            }
             let updated_ms = transaction.last_update_timestamp_ms();
-            transaction.pending_state().is_none()
-                && is_valid_transition(transaction.state(), Dead)
-                && (updated_ms < since || updated_ms < active_since && transaction.is_restorable(version))
+            if updated_ms < retries_since_ms {
+                return true;
+            }
+            // The client may still retry, so evict the id only if its whole state can be restored.
+            updated_ms < active_since_ms && transaction.is_restorable(version)
         };
 
         let outdated = self.inner.lock().ids.renew(Arc::clone(loaded), stats.log_end_offset);
         // Free the old map outside the lock, because unmapping is slow.
         drop(outdated);
+        // Forget the deleted ids whose tombstones the new map includes, a chunk per lock acquisition.
         while self.inner.lock().ids.prune_removed(DELETIONS_PER_CHUNK) {
             self.yield_to_requests();
         }
 
-        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, since, is_idle));
+        self.chunks().for_each(|(mut inner, slots)| inner.ids.evict(slots, retries_since_ms, is_idle));
         true
     }
 
@@ -633,15 +681,16 @@ impl Shard {
         let mut replies = Replies::default();
 
         let ShardState { waiting, appended, deferred, .. } = &mut *inner;
-        let appended = appended.drain(..).filter_map(|appended| match appended.record {
+        let appended_changes = appended.drain(..).filter_map(|appended| match appended.record {
             AppendedRecord::Change(change) => Some(change),
             AppendedRecord::Tombstone { .. } | AppendedRecord::Tombstones(_) => None,
         });
-        let changes = waiting.drain().chain(appended);
-        let waiting = changes
-            .filter_map(|change| change.reply)
-            .chain(deferred.drain(..).map(|deferred| deferred.reply));
-        waiting.for_each(|reply| replies.push(Some(reply), Err(CoordinatorError::NotCoordinator)));
+        for change in waiting.drain().chain(appended_changes) {
+            replies.push(change.reply, Err(CoordinatorError::NotCoordinator));
+        }
+        for DeferredAnswer { reply, .. } in deferred.drain(..) {
+            replies.push(Some(reply), Err(CoordinatorError::NotCoordinator));
+        }
 
         drop((inner, appending));
         replies.send();
@@ -651,8 +700,8 @@ impl Shard {
 impl ShardState {
     /// Returns the base offset of the unacknowledged batch that contains `offset`, or else `offset`.
     pub(super) fn batch_of(&self, offset: Offset) -> Offset {
-        let slot = self.appended.partition_point(|appended| appended.offset < offset);
-        let appended = self.appended.get(slot).filter(|appended| appended.batch <= offset);
+        let index = self.appended.partition_point(|appended| appended.offset < offset);
+        let appended = self.appended.get(index).filter(|appended| appended.batch <= offset);
         appended.map_or(offset, |appended| appended.batch)
     }
 
@@ -663,9 +712,10 @@ impl ShardState {
         failure: AppendFailure,
         replies: &mut Replies,
     ) -> Option<IdChange> {
-        let known = self.ids.get_mut(change.slot)?;
-        let error = known.transaction.fail(&change.transit, failure);
-        if known.transaction.pending_state().is_some() {
+        let decoded = self.ids.get_mut(change.slot)?;
+        let error = decoded.transaction.fail(&change.transit, failure);
+        // The state machine keeps a transition pending if its record must be appended again.
+        if decoded.transaction.pending_state().is_some() {
             return Some(change);
         }
         replies.push(change.reply, Err(error));

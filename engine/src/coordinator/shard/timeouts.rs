@@ -1,4 +1,7 @@
 //! Aborts transactions that have timed out, and tells the coordinator when a shard's next timeout is due.
+//!
+//! A *shard* serves one partition of `__transaction_state`. Only the ids that it has *decoded* from its index into
+//! memory are checked, so every open transaction must be decoded first.
 
 use std::sync::atomic::Ordering;
 
@@ -25,14 +28,16 @@ impl Shard {
         // Cleared first, so that a transaction which begins during the scan sets it again.
         self.needs_timeout_check.store(false, Ordering::SeqCst);
 
-        // A shard that started from a standby's index has not decoded its open transactions: they are only in the
-        // index. The scan below sees only decoded ids, so decode them now.
-        if self.defers_ongoing.swap(false, Ordering::Relaxed)
-            && self.resume_loaded(|state| state == Ongoing).is_err()
-        {
-            // The state manager tries again, and refuses the partition if that fails.
-            self.needs_take_over.store(true, Ordering::Relaxed);
-            self.needs_timeout_check.store(true, Ordering::SeqCst);
+        // A shard that started from the index of a warm standby has not decoded its open transactions yet. The scan
+        // below sees only decoded ids, so decode them now.
+        let has_undecoded_ongoing = self.defers_ongoing.swap(false, Ordering::Relaxed);
+        if has_undecoded_ongoing {
+            let resumed = self.resume_loaded(|state| state == Ongoing);
+            if resumed.is_err() {
+                // Leave them to `take_over`. The state manager calls it, and refuses the partition if it fails too.
+                self.needs_take_over.store(true, Ordering::Relaxed);
+                self.needs_timeout_check.store(true, Ordering::SeqCst);
+            }
         }
 
         let server = self.leadership.transaction_version;
@@ -43,13 +48,17 @@ impl Shard {
             for slot in slots {
                 // If the log rejected a transaction's final record, this starts the transaction's completion again.
                 self.resume(&mut inner, slot, now_ms);
-                let Some(known) = inner.ids.get(slot) else { continue };
-                next_ms = next_ms.into_iter().chain(next_check_ms(&known.transaction, now_ms)).min();
-                if known.transaction.is_timed_out(now_ms) {
+                let Some(decoded) = inner.ids.get(slot) else { continue };
+                next_ms = next_ms.into_iter().chain(next_check_ms(&decoded.transaction, now_ms)).min();
+                if decoded.transaction.is_timed_out(now_ms) {
                     let decide = |transaction: &mut TransactionStateMachine, fresh| {
                         transaction.abort(server, fresh, now_ms)
                     };
-                    aborted += usize::from(self.step(&mut inner, slot, decide, now_ms, None, &mut replies));
+                    let no_reply = None;
+                    let is_queued = self.step(&mut inner, slot, decide, now_ms, no_reply, &mut replies);
+                    if is_queued {
+                        aborted += 1;
+                    }
                 }
             }
             drop(inner);
@@ -71,12 +80,14 @@ impl Shard {
     }
 
     /// The Unix time in ms at which the next request that waits for replication times out.
-    pub(crate) fn next_late_ms(&self) -> Option<i64> {
+    pub(crate) fn next_request_timeout_ms(&self) -> Option<i64> {
         let inner = self.inner.lock();
         if inner.has_ended {
             return None;
         }
-        let appended_ms = inner.appended.get(inner.late).map(|appended| appended.at_ms);
+        // A request waits either for its own record or, if its answer is deferred, for the loaded records. The first
+        // `timed_out` records belong to requests that have been failed already.
+        let appended_ms = inner.appended.get(inner.timed_out).map(|appended| appended.at_ms);
         let oldest_ms = inner.deferred.iter().map(|deferred| deferred.at_ms).chain(appended_ms).min()?;
         Some(oldest_ms.saturating_add(self.leadership.config.request_timeout_ms.into()))
     }
