@@ -100,6 +100,7 @@ impl Broker {
     ) -> Result<ProducerIdAndEpoch> {
         self.engine.context().check_process()?;
         if let Some(id) = id {
+            // If one of the store's own producers has this id, a successful request fences it.
             let init = self.requests.init(id, request);
             return crate::store::producer::holder::replace(&self.engine.context().holders, id, init).await;
         }
@@ -108,8 +109,8 @@ impl Broker {
         Ok(ProducerIdAndEpoch::first(fresh))
     }
 
-    /// Adds partitions to a transaction, with one result for all. The partitions must be in this store, unless it has its own
-    /// [marker transport](crate::store::StoreOptions::markers). For a client's request, use
+    /// Adds partitions to a transaction, with one result for all. The partitions must be in this store, unless it has
+    /// its own [marker transport](crate::store::StoreOptions::markers). For a client's request, use
     /// [`add_partitions_to_txn`](Self::add_partitions_to_txn).
     pub async fn add_partitions(
         &self,
@@ -124,6 +125,7 @@ impl Broker {
                     self.engine.context().check()?;
                     return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
                 }
+                // An unknown partition is an error, unless the user's own marker transport can reach another store.
                 Err(unknown) if self.engine.context().options.markers.is_none() => return Err(unknown),
                 _ => {}
             }
@@ -142,8 +144,9 @@ impl Broker {
         self.requests.retry(id, |shard| ready(shard.verify_partitions(id, producer, partitions))).await
     }
 
-    /// Handles EndTxn, whose `version` is [`TransactionVersion::of_end_txn`]. It returns the producer's next id and epoch once the
-    /// decision is final, and the markers follow. As in Kafka, the client must wait for the [`Ack`] of every batch before it commits.
+    /// Handles EndTxn, whose `version` is [`TransactionVersion::of_end_txn`]. It returns the producer's next id and
+    /// epoch once the decision is final, and the markers follow. As in Kafka, the client must wait for the [`Ack`] of
+    /// every batch before it commits.
     pub async fn end_transaction(
         &self,
         id: &[u8],
@@ -167,8 +170,9 @@ impl Broker {
         }
     }
 
-    /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load. Kafka's response cannot say
-    /// that it is incomplete, so answer COORDINATOR_NOT_AVAILABLE (15) if the listing has [`missing`](Listing::missing) partitions.
+    /// Handles ListTransactions. It blocks while it reads the matching ids, and fails during a load. Kafka's response
+    /// cannot say that it is incomplete, so answer COORDINATOR_NOT_AVAILABLE (15) if the listing has
+    /// [`missing`](Listing::missing) partitions.
     pub fn list_transactions(&self, filter: &TransactionFilter) -> Result<Listing> {
         self.engine.context().check_process()?;
         Ok(self.coordinator().list(&self.requests.principal, filter)?)
@@ -187,11 +191,12 @@ impl Broker {
         transaction: Option<(&[u8], TransactionVersion)>,
     ) -> Result<Ack> {
         partition.check_writable()?;
-        let frame =
-            BatchFrame::parse(batch).ok().map(|(frame, _)| frame).filter(BatchFrame::is_transactional);
+        let frame = BatchFrame::parse(batch).ok().map(|(frame, _)| frame);
         // Only a transactional batch with a transactional id needs the coordinator.
-        let Some((frame, (id, version))) = frame.zip(transaction) else {
-            return partition.append(batch, None);
+        let (Some(frame), Some((id, version))) = (frame.filter(BatchFrame::is_transactional), transaction)
+        else {
+            let no_guard = None;
+            return partition.append(batch, no_guard);
         };
         let producer =
             ProducerIdAndEpoch { producer_id: frame.producer_id(), producer_epoch: frame.producer_epoch() };
@@ -210,17 +215,27 @@ impl Broker {
         version: TransactionVersion,
     ) -> Result<Option<VerificationGuard>> {
         let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
-        let adds = version == TransactionVersion::V2;
+        // With transaction version 2, the broker adds the partition. With older versions, the client must have done so.
+        let broker_adds_partition = version == TransactionVersion::V2;
         let now_ms = self.engine.context().now_ms();
-        let guard = partition.log().start_verification(producer_id, sequence, producer_epoch, adds, now_ms);
+        let guard = partition.log().start_verification(
+            producer_id,
+            sequence,
+            producer_epoch,
+            broker_adds_partition,
+            now_ms,
+        );
         let guard = guard.map_err(AppendError::from)?;
         if guard.is_some() {
             let name = partition.topic_partition();
             let partitions = PartitionSet::from_iter([(&name.topic, name.partition)]);
-            if adds {
+            if broker_adds_partition {
                 self.add_partitions(id, producer, &partitions, version).await?;
-            } else if !self.verify_partitions(id, producer, &partitions).await?.is_empty() {
-                return Err(CoordinatorError::TransactionAbortable.into());
+            } else {
+                let not_in_transaction = self.verify_partitions(id, producer, &partitions).await?;
+                if !not_in_transaction.is_empty() {
+                    return Err(CoordinatorError::TransactionAbortable.into());
+                }
             }
         }
         Ok(guard)

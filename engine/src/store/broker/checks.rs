@@ -1,4 +1,5 @@
-//! Kafka's rules for the partitions that a request names: whether each exists, who leads it, and what a client may do with it.
+//! Kafka's rules for the partitions that a request names: whether each exists, who leads it, and what a client may do
+//! with it.
 
 use super::broker::Broker;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
@@ -18,13 +19,14 @@ const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 const HIGH_WATERMARK: i64 = -1;
 
 impl Broker {
-    /// Whether a topic is `__transaction_state` or `__consumer_offsets`. A client must not create, grow or delete these, or
-    /// write to them.
+    /// Whether a topic is `__transaction_state` or `__consumer_offsets`. A client must not create, grow or delete
+    /// these, or write to them.
     pub fn is_internal(topic: &str) -> bool {
         is_internal(topic)
     }
 
-    /// Returns a partition that this store leads in the client's `current_leader_epoch`. A negative epoch matches any (KIP-320).
+    /// Returns a partition that this store leads in the client's `current_leader_epoch`. A negative epoch matches any
+    /// (KIP-320).
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::NotLeader`]; [`StoreError::Protocol`] for another epoch.
@@ -49,8 +51,8 @@ impl Broker {
         Ok(partition)
     }
 
-    /// Handles a client's AddPartitionsToTxn, of `version` 0 to 3, and returns a result for each topic and partition index, in
-    /// order. If a partition is unknown, none is added, and the others get OPERATION_NOT_ATTEMPTED.
+    /// Handles a client's AddPartitionsToTxn, of `version` 0 to 3, and returns a result for each topic and partition
+    /// index, in order. If a partition is unknown, none is added, and the others get OPERATION_NOT_ATTEMPTED.
     ///
     /// # Errors
     /// Those of [`add_partitions`](Self::add_partitions); [`StoreError::Protocol`].
@@ -95,8 +97,8 @@ impl Broker {
         partition: i32,
         commit: OffsetCommit,
     ) -> Result<(TopicPartition, OffsetCommit)> {
-        // Use a `Protocol` error. For these requests, `UnknownPartition` would be taken to mean that the coordinator
-        // lacks its own topic.
+        // Use a `Protocol` error. In the response to these requests, `UnknownPartition` would be reported as if the
+        // partition of `__consumer_offsets` were missing.
         if self.partition(topic, partition).is_err() {
             let reason = "the offset is for a partition that does not exist";
             return Err(StoreError::Protocol { code: kafka::UNKNOWN_TOPIC_OR_PARTITION, reason });
@@ -129,8 +131,8 @@ impl Broker {
 }
 
 impl Partition {
-    /// Handles OffsetForLeaderEpoch on a [leader](Broker::leader_partition): returns the highest epoch up to `epoch`, and the
-    /// offset at which it ends. `None` is Kafka's (−1, −1), for an epoch that is negative or in the future.
+    /// Handles OffsetForLeaderEpoch on a [leader](Broker::leader_partition): returns the highest epoch up to `epoch`,
+    /// and the offset at which it ends. `None` is Kafka's (−1, −1), for an epoch that is negative or in the future.
     pub fn epoch_end(&self, epoch: i32) -> Option<EpochEndOffset> {
         let current = self.leader_epoch()?;
         let log_end = self.log().log_end_offset();
@@ -143,28 +145,31 @@ impl Partition {
     }
 
     /// Checks one partition of DeleteRecords on a [leader](Broker::leader_partition), and returns the offset for
-    /// [`Topic::delete_records`](crate::Topic::delete_records) on every replica. An `offset` of −1 means the high watermark.
+    /// [`Topic::delete_records`](crate::Topic::delete_records) on every replica. An `offset` of −1 means the high
+    /// watermark.
     ///
     /// # Errors
-    /// [`StoreError::InvalidName`] for an internal topic; [`StoreError::Protocol`] unless the cleanup policy includes `delete`; a
-    /// storage error, which is `offset-out-of-range`, below −1 or above the high watermark.
+    /// [`StoreError::InvalidName`] for an internal topic; [`StoreError::Protocol`] unless the cleanup policy includes
+    /// `delete`; a storage error, which is `offset-out-of-range`, below −1 or above the high watermark.
     pub fn check_delete_records(&self, offset: i64) -> Result<i64> {
         let topic = &self.topic_partition().topic;
         if is_internal(topic) {
             return Err(StoreError::coordinator_only(topic));
         }
-        // This also refuses a topic that Kafka created. The store knows no cleanup policy for it, and it may be a
-        // compacted one.
+        // This also refuses a topic that Kafka has created and no store has configured. The store does not know that
+        // topic's cleanup policy, so it could be a compacted one.
         if !self.log().config().cleanup_policy.delete {
             let reason = "records can be deleted only from a topic with cleanup.policy=delete";
             return Err(StoreError::Protocol { code: kafka::POLICY_VIOLATION, reason });
         }
 
         let high_watermark = self.offsets().high_watermark.0;
-        match offset {
-            HIGH_WATERMARK => Ok(high_watermark),
-            _ if (0..=high_watermark).contains(&offset) => Ok(offset),
-            _ => Err(self.log().out_of_range(Offset(offset)).into()),
+        if offset == HIGH_WATERMARK {
+            Ok(high_watermark)
+        } else if (0..=high_watermark).contains(&offset) {
+            Ok(offset)
+        } else {
+            Err(self.log().out_of_range(Offset(offset)).into())
         }
     }
 }

@@ -24,8 +24,8 @@ pub struct FetchParams {
     pub isolation_level: i8,
     /// The bytes of records to wait for.
     pub min_bytes: i32,
-    /// The most bytes of records for all partitions together. The first batch is returned whole even if it is larger. The client
-    /// chooses this value, so lower it to the size of the largest response that you want to encode.
+    /// The most bytes of records for all partitions together. The first batch is returned whole even if it is larger.
+    /// The client chooses this value, so lower it to the size of the largest response that you want to encode.
     pub max_bytes: i32,
 }
 
@@ -52,7 +52,8 @@ pub struct FetchPartition<'a> {
 pub struct FetchedPartition {
     /// The high watermark, last stable offset and log start offset for the response.
     pub offsets: LogOffsets,
-    /// The batches as stored, of which the last may be incomplete. `bytes::Bytes::from_owner` takes them without a copy.
+    /// The batches as stored, of which the last may be incomplete. `bytes::Bytes::from_owner` takes them without a
+    /// copy.
     pub records: Region,
     /// The transactions whose records the client must skip, by ascending first offset. `None` for `read_uncommitted`.
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
@@ -63,12 +64,13 @@ pub struct FetchedPartition {
 impl Broker {
     /// Handles a consumer's Fetch, and returns a result for each partition, in order.
     ///
-    /// It waits for `min_bytes` until `max_wait` is ready: pass your runtime's sleep for the request's `max_wait_ms`. It returns
-    /// sooner if a partition has an error or a diverging epoch, or if a read has stopped at the end of an older segment.
+    /// It waits for `min_bytes` until `max_wait` is ready: pass your runtime's sleep for the request's `max_wait_ms`.
+    /// It returns sooner if a partition has an error or a diverging epoch, or if a read has stopped at the end of an
+    /// older segment.
     ///
-    /// For a partition with an error, respond with [its code](StoreError::error_code_for) and with −1 for every offset. There are no
-    /// fetch sessions (KIP-227). Respond with session id 0, and fail a request that continues a session (`session_id != 0` and
-    /// `session_epoch > 0`) with FETCH_SESSION_ID_NOT_FOUND (70).
+    /// For a partition with an error, respond with [its code](StoreError::error_code_for) and with −1 for every offset.
+    /// There are no fetch sessions (KIP-227). Respond with session id 0, and fail a request that continues a session
+    /// (`session_id != 0` and `session_epoch > 0`) with FETCH_SESSION_ID_NOT_FOUND (70).
     ///
     /// ```
     /// use redrive::store::{FetchParams, FetchPartition};
@@ -97,8 +99,8 @@ impl Broker {
     /// during the wait.
     ///
     /// # Errors
-    /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an unknown
-    /// isolation level or `last_fetched_epoch`.
+    /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an
+    /// unknown isolation level or `last_fetched_epoch`.
     pub async fn fetch(
         &self,
         params: &FetchParams,
@@ -118,7 +120,8 @@ impl Broker {
             drop(results);
             // Wait for growth, unless `max_wait` ends first. After the timeout, and after an error such as a change of
             // leader, one more pass gives the response.
-            may_wait = unless(&mut max_wait, pass.wait_for_growth()).await.is_some_and(|grown| grown.is_ok());
+            let growth = unless(&mut max_wait, pass.wait_for_growth()).await;
+            may_wait = matches!(growth, Some(Ok(())));
         }
     }
 }
@@ -130,8 +133,15 @@ struct FetchPass {
     bytes: usize,
     /// Whether to respond even with less than `min_bytes`.
     is_final: bool,
-    /// For each partition, the first offset that was not yet readable.
-    ends: Vec<(Partition, Offset, Isolation)>,
+    /// Where the readable records of each partition ended in this pass.
+    ends: Vec<ReadEnd>,
+}
+
+struct ReadEnd {
+    partition: Partition,
+    /// The first offset that was not yet readable at `isolation`.
+    offset: Offset,
+    isolation: Isolation,
 }
 
 impl FetchPass {
@@ -183,9 +193,10 @@ impl FetchPass {
             Isolation::ReadCommitted => fetch.offsets.last_stable_offset,
             Isolation::ReadUncommitted => fetch.offsets.high_watermark,
         };
-        self.ends.push((partition, end, isolation));
+        self.ends.push(ReadEnd { partition, offset: end, isolation });
 
-        // A client takes a partial first batch to mean that the batch can never be fetched.
+        // Send no records rather than a part of the first batch. A client would conclude from such a part that the
+        // batch is too large ever to be fetched.
         if fetch.is_first_batch_incomplete {
             return Ok(without_records(fetch.offsets, None));
         }
@@ -202,16 +213,18 @@ impl FetchPass {
 
     /// Whether the response need not wait.
     fn is_enough(&self) -> bool {
-        // No wait could bring more than `max_bytes`, apart from the first batch.
-        let wanted_bytes = self.params.min_bytes.min(self.params.max_bytes.max(1)).max(0) as usize;
+        // Do not wait for more than `max_bytes`, because the response could not hold it. The first batch is returned
+        // even if `max_bytes` is 0, so one byte is always possible.
+        let possible_bytes = self.params.max_bytes.max(1);
+        let wanted_bytes = self.params.min_bytes.clamp(0, possible_bytes) as usize;
         self.is_final || self.bytes >= wanted_bytes || self.ends.is_empty()
     }
 
     /// Waits until any partition has more to read than in this pass.
     async fn wait_for_growth(&self) -> Result<()> {
         let mut waits = Vec::with_capacity(self.ends.len());
-        for (partition, end, isolation) in &self.ends {
-            waits.push(partition.wait_for(*end, *isolation));
+        for ReadEnd { partition, offset, isolation } in &self.ends {
+            waits.push(partition.wait_for(*offset, *isolation));
         }
         first_ready(waits).await.map(drop)
     }

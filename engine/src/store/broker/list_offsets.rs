@@ -44,7 +44,8 @@ pub struct ListOffsetsPartition<'a> {
     pub partition: i32,
     /// The leader epoch that the client knows, or −1 (KIP-320).
     pub current_leader_epoch: i32,
-    /// A Unix time in ms; or −1 for the latest offset, −2 for the earliest, and −3 for the record with the largest timestamp.
+    /// A Unix time in ms; or −1 for the latest offset, −2 for the earliest, and −3 for the record with the largest
+    /// timestamp.
     pub timestamp: i64,
 }
 
@@ -57,13 +58,13 @@ impl ListOffsetsPartition<'_> {
 }
 
 impl Broker {
-    /// Handles ListOffsets, and returns a result for each partition, in order. `None` means that no record matches: respond with
-    /// −1 for the offset and the timestamp. A search by time blocks while it reads the log.
+    /// Handles ListOffsets, and returns a result for each partition, in order. `None` means that no record matches:
+    /// respond with −1 for the offset and the timestamp. A search by time blocks while it reads the log.
     ///
     /// # Errors
-    /// Those of [`leader_partition`](Self::leader_partition) and [`Log::find_by_timestamp`](crate::log::Log::find_by_timestamp);
-    /// [`StoreError::Protocol`] for a repeated partition, an unknown isolation level, or a negative timestamp that the version
-    /// does not have.
+    /// Those of [`leader_partition`](Self::leader_partition) and
+    /// [`Log::find_by_timestamp`](crate::log::Log::find_by_timestamp); [`StoreError::Protocol`] for a repeated
+    /// partition, an unknown isolation level, or a negative timestamp that the version does not have.
     pub fn list_offsets(
         &self,
         params: &ListOffsetsParams,
@@ -104,10 +105,14 @@ impl Broker {
         let log = partition.log();
         let offsets = partition.offsets();
         let start = offsets.log_start_offset;
-        let end = match isolation_of(params.isolation_level)? {
-            _ if is_debugging => offsets.log_end_offset,
-            Isolation::ReadCommitted => offsets.last_stable_offset,
-            Isolation::ReadUncommitted => offsets.high_watermark,
+        let isolation = isolation_of(params.isolation_level)?;
+        let end = if is_debugging {
+            offsets.log_end_offset
+        } else {
+            match isolation {
+                Isolation::ReadCommitted => offsets.last_stable_offset,
+                Isolation::ReadUncommitted => offsets.high_watermark,
+            }
         };
 
         let boundary =

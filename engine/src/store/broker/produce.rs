@@ -42,12 +42,13 @@ struct CheckedBatch<'a> {
 }
 
 impl Broker {
-    /// Handles Produce. It writes all batches, so that they share a sync, and returns a result for each partition, in order.
+    /// Handles Produce. It writes all batches, so that they share a sync, and returns a result for each partition, in
+    /// order.
     ///
-    /// Await each [`Ack`] before you respond, for the offsets of the response. With `acks=-1`, answer REQUEST_TIMED_OUT (7) if that
-    /// takes longer than the request's timeout. With `acks=0`, send no response, and close the connection after an error.
-    /// An `Ack` waits for the high watermark with `acks=1` too, so limit that wait as well. Dropping an `Ack` does not undo its
-    /// append, but then nothing slows a client that is faster than the disk or the replicas.
+    /// Await each [`Ack`] before you respond, for the offsets of the response. With `acks=-1`, answer REQUEST_TIMED_OUT
+    /// (7) if that takes longer than the request's timeout. With `acks=0`, send no response, and close the connection
+    /// after an error. An `Ack` waits for the high watermark with `acks=1` too, so limit that wait as well. Dropping an
+    /// `Ack` does not undo its append, but then nothing slows a client that is faster than the disk or the replicas.
     ///
     /// ```
     /// use redrive::store::{ProduceParams, ProducePartition};
@@ -81,8 +82,8 @@ impl Broker {
     ///
     /// # Errors
     /// Those of [`append`](Self::append); [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an
-    /// [internal topic](Self::is_internal); [`StoreError::Protocol`] for invalid `acks`, an incomplete batch, zstd before
-    /// version 7, and for every partition if a transactional batch comes without a transactional id.
+    /// [internal topic](Self::is_internal); [`StoreError::Protocol`] for invalid `acks`, an incomplete batch, zstd
+    /// before version 7, and for every partition if a transactional batch comes without a transactional id.
     pub async fn produce(
         &self,
         params: &ProduceParams<'_>,
@@ -100,6 +101,7 @@ impl Broker {
 
         let mut batches = Vec::from_iter(partitions.iter().map(|wanted| self.check_batch(params, wanted)));
         let version = TransactionVersion::of_produce(params.version);
+        // With several partitions, one request to the coordinator replaces one for each append.
         if let Some(id) = params.transactional_id
             && batches.len() > 1
         {

@@ -1,7 +1,8 @@
 //! The coordinator's requests as futures.
 //!
 //! A request is held, and repeated, while its partition of `__transaction_state` loads or its transactional id is
-//! *busy* with an earlier change. A *shard* is the part of the coordinator that serves one such partition.
+//! *busy* with an earlier change. A *shard* is the part of the coordinator that serves one such partition. In this
+//! file, `id` is a transactional id, and `state_partition` is the number of its partition of `__transaction_state`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,10 +75,15 @@ impl Requests {
             let started = Instant::now();
             send(shard, context.now_ms(), reply);
             async move {
-                match pending.answer() {
-                    Some(answer) => answer,
-                    None => pending.await.inspect(|_| context.state_appends.lock().record(started.elapsed())),
+                // An immediate answer has not waited for an append, so its time is not recorded.
+                if let Some(answer) = pending.answer() {
+                    return answer;
                 }
+                let answer = pending.await;
+                if answer.is_ok() {
+                    context.state_appends.lock().record(started.elapsed());
+                }
+                answer
             }
         })
         .await
@@ -91,15 +97,16 @@ impl Requests {
     {
         let context = &self.catalog.context;
         let started = Instant::now();
-        let number = partition_for(id, context.settings.coordinator.partition_count);
-        let mut progress = None;
+        let state_partition = partition_for(id, context.settings.coordinator.partition_count);
+        // Listens for a change of the id's partition. It is `None` during the first attempt.
+        let mut listener = None;
         loop {
             context.check()?;
             let result = match self.coordinator.hold(&self.principal, Some(id)).await {
                 Ok(shard) => {
-                    if progress.is_some() {
-                        // This is a retry. The notification can arrive before the background job `Serve` has shown the
-                        // shard the new high watermark, so do that here.
+                    if listener.is_some() {
+                        // This is a retry, probably because the high watermark has risen. The background job that shows
+                        // the new high watermark to the shard may not have run yet, so do that here.
                         shard.acknowledge(context.now_ms());
                     }
                     attempt(&shard).await
@@ -108,35 +115,38 @@ impl Requests {
             };
 
             match result {
+                // There is time left, so retry below.
                 Err(ConcurrentTransactions | CoordinatorLoadInProgress)
                     if started.elapsed() < self.retry_timeout => {}
+                // The id was busy for the whole timeout. If stalled replication is the cause, report that instead.
                 Err(ConcurrentTransactions) if !self.retry_timeout.is_zero() => {
-                    self.check_replicating(id, number, started)?;
+                    self.check_replicating(id, state_partition, started)?;
                     return Err(ConcurrentTransactions.into());
                 }
-                result => return result.map_err(|error| self.explain(number, error)),
+                result => return result.map_err(|error| self.explain(state_partition, error)),
             }
 
             // The first retry does not wait. It only starts listening, so that no progress during an attempt is missed.
-            if let Some(progress) = progress.take() {
-                // Have a job wake the request too. Some causes of an error end without a notification, and nothing
-                // notifies when the timeout has passed.
+            if let Some(listener) = listener.take() {
+                // Have a job wake the request soon in any case. Some causes of an error end without a notification, and
+                // nothing notifies when the timeout has passed.
                 context.scheduler.schedule(&Job::WakeRequests, context.next_tick());
-                progress.await;
+                listener.await;
             }
-            progress = Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, number)?.0.changed.listen());
+            listener =
+                Some(self.catalog.partition(TRANSACTION_STATE_TOPIC, state_partition)?.0.changed.listen());
         }
     }
 
     /// Fails if a busy id waits for a high watermark that has not moved since `since`. It checks the id's partition of
-    /// `__transaction_state`, which has this `number`, and each partition that gets one of the transaction's markers.
-    fn check_replicating(&self, id: &[u8], number: i32, since: Instant) -> Result<()> {
+    /// `__transaction_state`, and each partition that gets one of the transaction's markers.
+    fn check_replicating(&self, id: &[u8], state_partition: i32, since: Instant) -> Result<()> {
         let check = |topic: &str, number| match self.catalog.partition(topic, number) {
             Ok(partition) => partition.check_replicating(since),
             // The partition is in another store, or was deleted.
             Err(_) => Ok(()),
         };
-        check(TRANSACTION_STATE_TOPIC, number)?;
+        check(TRANSACTION_STATE_TOPIC, state_partition)?;
 
         let described = self.coordinator.states().shard(Some(id)).and_then(|shard| shard.describe(id));
         let Ok(Some(transaction)) = described else { return Ok(()) };
@@ -153,21 +163,26 @@ impl Requests {
         if !context.has_refused.load(Ordering::Acquire) {
             return Ok(());
         }
-        let number = partition_for(id, context.settings.coordinator.partition_count);
-        self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable).map_or(Ok(()), Err)
+        let state_partition = partition_for(id, context.settings.coordinator.partition_count);
+        self.refusal(state_partition).map_or(Ok(()), Err)
     }
 
-    /// Replaces a generic error with its cause, if the store has stopped or has refused partition `number` of
-    /// `__transaction_state`.
-    pub(crate) fn explain(&self, number: i32, error: CoordinatorError) -> StoreError {
+    /// The reason why the coordinator has refused to serve a partition, if it has.
+    fn refusal(&self, state_partition: i32) -> Option<StoreError> {
+        let mut reasons = self.coordinator.states().refused();
+        reasons.remove(&state_partition).map(StoreError::Unavailable)
+    }
+
+    /// Replaces a generic error with its cause, if the store has stopped or the coordinator has refused the partition.
+    pub(crate) fn explain(&self, state_partition: i32, error: CoordinatorError) -> StoreError {
         if !matches!(error, NotCoordinator | CoordinatorNotAvailable) {
             return error.into();
         }
         let context = &self.catalog.context;
-        if let Ok(partition) = self.catalog.partition(TRANSACTION_STATE_TOPIC, number) {
+        if let Ok(partition) = self.catalog.partition(TRANSACTION_STATE_TOPIC, state_partition) {
+            // This stops the store if the log has failed.
             context.watch(partition.log());
         }
-        let refusal = || self.coordinator.states().refused().remove(&number).map(StoreError::Unavailable);
-        context.stopped.get().or_else(refusal).unwrap_or(error.into())
+        context.stopped.get().or_else(|| self.refusal(state_partition)).unwrap_or(error.into())
     }
 }

@@ -30,21 +30,25 @@ use crate::store::topic::partition::{Partition, Role};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, ProducerId, TopicPartition};
 
-/// The number of broker ids under which the store receives markers. The coordinator keeps one marker request in flight
-/// per broker id. Rotating through several ids lets new markers join the next sync instead of waiting for the previous
-/// request.
+/// The number of made-up broker ids under which the store receives markers. The coordinator keeps one marker request in
+/// flight per broker id. Rotating through several ids lets new markers join the next sync instead of waiting for the
+/// previous request.
 const MARKER_CHANNELS: u32 = 8;
+/// The name of the file from which the store hands out producer ids.
 pub(crate) const PRODUCER_IDS: &str = "redrive-producer-ids";
 
 /// Reads the file of producer ids.
 pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Result<ProducerIdFile, Error> {
-    // The first id if there is no file. It is far above the ids of a Kafka controller, which counts from 0. It grows
-    // with the clock, so it is also above the ids that a lost file had handed out.
-    let first = ProducerId((options.clock.now_ms().clamp(0, 1 << 50) << 10).max(OWN_IDS_FROM));
+    // If there is no file, the first id is the Unix time in ms times 1,024. That is far above the ids of a Kafka
+    // controller, which counts from 0. It grows with the clock, so it is also above the ids that a lost file had
+    // handed out. The clamp keeps the product from overflowing.
+    let now_ms = options.clock.now_ms().clamp(0, 1 << 50);
+    let first = ProducerId((now_ms << 10).max(OWN_IDS_FROM));
     ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
 }
 
-/// Builds the coordinator's services. The ids below `next_producer_id` are in use, whatever the file of producer ids says.
+/// Builds the coordinator's services. The ids below `next_producer_id` are in use, whatever the file of producer ids
+/// says.
 pub(crate) fn services(
     catalog: &Arc<Catalog>,
     directory: &Path,
@@ -58,7 +62,7 @@ pub(crate) fn services(
         None => {
             let file = producer_id_file(&context.options, directory)?;
             file.skip_to(next_producer_id);
-            Arc::new(LocalProducerIds(file, Arc::clone(context)))
+            Arc::new(LocalProducerIds { file, context: Arc::clone(context) })
         }
     };
     let markers = options.markers.unwrap_or_else(|| local.clone());
@@ -70,17 +74,24 @@ pub(crate) fn services(
     })
 }
 
-struct LocalProducerIds(ProducerIdFile, Arc<Context>);
+/// Hands out producer ids from the store's file, and notes in the store's journal which ids are used.
+struct LocalProducerIds {
+    file: ProducerIdFile,
+    context: Arc<Context>,
+}
 
 impl ProducerIds for LocalProducerIds {
     fn next(&self) -> Option<ProducerId> {
-        let id = self.0.try_next().unwrap_or_else(|error| {
-            if !error.is_transient() {
-                self.1.stopped.set(error.into());
+        let id = match self.file.try_next() {
+            Ok(id) => id?,
+            Err(error) => {
+                if !error.is_transient() {
+                    self.context.stopped.set(error.into());
+                }
+                return None;
             }
-            None
-        })?;
-        if let Some(journal) = &self.1.journal {
+        };
+        if let Some(journal) = &self.context.journal {
             journal.note_producer_id(ProducerId(id.0.saturating_add(1)));
         }
         Some(id)
@@ -90,7 +101,7 @@ impl ProducerIds for LocalProducerIds {
 /// Writes the coordinator's markers to this store's partitions, and receives the coordinator's events.
 struct LocalServices {
     catalog: Arc<Catalog>,
-    /// The marker requests so far, which selects the next channel.
+    /// The number of marker requests so far, which selects the broker id for the next one.
     requests: AtomicU32,
 }
 
@@ -102,12 +113,14 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
     };
     let serve = waker(Job::Serve);
     let load = waker(Job::LoadIds);
-    // After the coordinator appends, let the `Partition` raise the high watermark. Only it may do so, because it may
-    // have become a follower that is truncating the log.
+    // After the coordinator appends, the high watermark must rise. Leave that to the store's `Partition`, because only
+    // it knows whether it has become a follower that is truncating the log.
     let appended = Box::new(move |log: &Log| {
-        if (log.high_watermark() < log.log_end_offset() || log.is_poisoned())
+        let has_work = log.high_watermark() < log.log_end_offset() || log.is_poisoned();
+        if has_work
             && let Ok(partition) = catalog.partition(TRANSACTION_STATE_TOPIC, log.topic_partition().partition)
         {
+            // Call the user's `on_append`. Then raise the high watermark, or stop the store if the log is poisoned.
             partition.announce();
             partition.advance();
         }
@@ -127,7 +140,8 @@ impl CoordinatorObserver for LocalServices {
 
     fn refused(&self, partition: i32, error: &Error) {
         let context = &self.catalog.context;
-        // Stop the store, because no other broker will write the markers that its commits are waiting for.
+        // If the log is corrupt, a store that ends its own transactions must stop. No other broker will write the
+        // markers that its commits are waiting for.
         if !context.options.keeps_open_transactions && matches!(error, Error::Corrupt(_)) {
             context.stopped.set(StoreError::Unavailable(error.to_string()));
         }
@@ -153,57 +167,81 @@ impl MarkerSender for LocalServices {
         }
     }
 
-    fn send(&self, _: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+    fn send(&self, _broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         let written = write_markers(&self.catalog, transactions);
         self.catalog.context.executor.spawn(async move { response.answer(written.await) });
     }
 }
 
-/// Appends markers now, with one write per partition. The future returns their error codes once they are acknowledged.
+/// The place of one marker's error code in the result of `write_markers`.
+struct CodePosition {
+    transaction: usize,
+    /// The index among the transaction's partitions.
+    partition: usize,
+}
+
+/// The markers for one partition, and the place of each one's error code.
+#[derive(Default)]
+struct PartitionMarkers {
+    markers: Vec<MarkerRequest>,
+    code_positions: Vec<CodePosition>,
+}
+
+fn markers_by_partition(transactions: &[EndedTransaction]) -> BTreeMap<&TopicPartition, PartitionMarkers> {
+    let mut by_partition: BTreeMap<_, PartitionMarkers> = BTreeMap::new();
+    for (transaction, ended) in transactions.iter().enumerate() {
+        for (partition, name) in ended.partitions.iter().enumerate() {
+            let PartitionMarkers { markers, code_positions } = by_partition.entry(name).or_default();
+            code_positions.push(CodePosition { transaction, partition });
+            markers
+                .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
+        }
+    }
+    by_partition
+}
+
+/// Appends markers now, with one write per partition. Once they are acknowledged, the future returns an error code for
+/// each partition of each transaction.
 pub(crate) fn write_markers(
     catalog: &Catalog,
     transactions: &[EndedTransaction],
 ) -> impl Future<Output = Vec<Vec<i16>>> + use<> {
     let context = Arc::clone(&catalog.context);
     let started = Instant::now();
+    let by_partition = markers_by_partition(transactions);
 
-    // Group the markers by partition. A cell is the row and column of a marker's code in the result.
-    let mut by_partition: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-    for (row, ended) in transactions.iter().enumerate() {
-        for (column, name) in ended.partitions.iter().enumerate() {
-            let (cells, markers) = by_partition.entry(name).or_default();
-            cells.push((row, column));
-            markers
-                .push(MarkerRequest { marker: ended.marker, transaction_version: ended.transaction_version });
-        }
-    }
-
-    // Hold the `roles` lock once for all partitions. A snapshot that takes it exclusively then finds all of a
-    // transaction's markers or none.
+    // Every append shares the store's `roles` lock. Hold it once for all partitions. A snapshot that takes it
+    // exclusively then finds all of a transaction's markers or none. The child of a `fork` must not take a lock, and
+    // its appends fail anyway.
     let roles = context.check_process().is_ok().then(|| context.roles.read());
     let partitions =
         Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
-    // A *marking* tells readers that a transaction's markers may so far be visible in only some of its partitions.
+    // A *marking* is a note in a partition. It warns readers that a transaction's markers may so far be visible in only
+    // some of its partitions.
     let markings =
         if context.orders_commits() { Marking::begin(partitions.iter().flatten()) } else { Vec::new() };
     let mut appends = Vec::with_capacity(partitions.len());
-    for (partition, (cells, markers)) in partitions.into_iter().zip(by_partition.into_values()) {
-        appends.push((cells, partition.and_then(|partition| append_markers(partition, &markers))));
+    for (partition, PartitionMarkers { markers, code_positions }) in
+        partitions.into_iter().zip(by_partition.into_values())
+    {
+        let appended = partition.and_then(|partition| append_markers(partition, &markers));
+        appends.push((code_positions, appended));
     }
     drop(roles);
 
     if !markings.is_empty() {
-        // The markings end on the store's thread, because the caller may drop the future while the markers become visible.
+        // End the markings in a task of the store. The future below cannot do it, because the caller may drop that
+        // future before the markers are visible.
         let last_markers = appends.iter().map(|(_, appended)| appended.as_ref().ok()?.last());
         context.executor.spawn(end_markings(Arc::clone(&context), markings, last_markers.collect()));
     }
 
     let mut codes: Vec<_> = transactions.iter().map(|ended| vec![0; ended.partitions.len()]).collect();
     async move {
-        for (cells, appended) in appends {
-            for (index, (row, column)) in cells.into_iter().enumerate() {
-                codes[row][column] = match &appended {
+        for (code_positions, appended) in appends {
+            for (index, CodePosition { transaction, partition }) in code_positions.into_iter().enumerate() {
+                codes[transaction][partition] = match &appended {
                     Ok(appended) => appended.code(index).await,
                     Err(error) => error.error_code(),
                 };
@@ -217,6 +255,7 @@ pub(crate) fn write_markers(
 }
 
 /// Ends the markings once each partition shows its last marker. If the store stops before that, they are never ended.
+/// `last_markers` has `None` for a partition to which no marker was appended.
 async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_markers: Vec<Option<LastMarker>>) {
     let mut are_all_visible = true;
     for last in last_markers {
@@ -227,7 +266,8 @@ async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_marker
             None => false,
         };
     }
-    // In a store that still runs, a marker is missing only if its partition has rejected it or was deleted.
+    // In a store that still runs, a marker is missing only if its partition has rejected it or was deleted. That marker
+    // will never come, so end the markings then too.
     if are_all_visible || context.check().is_ok() {
         markings.into_iter().for_each(Marking::end);
     }
@@ -235,12 +275,15 @@ async fn end_markings(context: Arc<Context>, markings: Vec<Marking>, last_marker
 
 struct LastMarker {
     partition: Partition,
+    /// The partition's leadership at the time of the append.
     role: Role,
     offset: Offset,
 }
 
+/// The result of appending one partition's markers.
 struct AppendedMarkers {
     partition: Partition,
+    /// The partition's leadership at the time of the append.
     role: Role,
     results: Vec<Result<Offset, ProducerRejection>>,
 }
@@ -251,15 +294,13 @@ impl AppendedMarkers {
         Some(LastMarker { partition: self.partition.clone(), role: self.role, offset })
     }
 
+    /// Waits until the marker with this index is acknowledged, and returns its error code.
     async fn code(&self, index: usize) -> i16 {
         match &self.results[index] {
-            Ok(offset) => self
-                .partition
-                .acknowledged(self.role, *offset)
-                .await
-                .as_ref()
-                .err()
-                .map_or(kafka::NONE, StoreError::error_code),
+            Ok(offset) => match self.partition.acknowledged(self.role, *offset).await {
+                Ok(()) => kafka::NONE,
+                Err(error) => error.error_code(),
+            },
             Err(rejection) => rejection.error_code(),
         }
     }
@@ -269,12 +310,10 @@ impl AppendedMarkers {
 fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<AppendedMarkers> {
     let role = partition.role();
     let epoch = partition.check_writable()?;
-    let appended = partition.watch(partition.log().append_markers_unguarded(
-        markers,
-        epoch,
-        partition.0.context.now_ms(),
-    ))?;
+    let now_ms = partition.0.context.now_ms();
+    let appended = partition.watch(partition.log().append_markers_unguarded(markers, epoch, now_ms))?;
     if let Some(ticket) = appended.ticket {
+        // Call the user's `on_append` now, and raise the high watermark once the markers are durable.
         partition.announce();
         partition.advance_after(ticket);
     }
