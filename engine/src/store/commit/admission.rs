@@ -43,8 +43,8 @@ impl Access {
         )
     }
 
-    /// Of any two accesses that exclude each other, at least one is large or exclusive.
-    fn is_large_or_exclusive(self) -> bool {
+    /// Whether a claim with this access is *long*. Of any two accesses that exclude each other, at least one is long.
+    fn is_long(self) -> bool {
         matches!(self, Self::Large | Self::Exclusive)
     }
 }
@@ -78,24 +78,31 @@ struct ClaimEntry {
 
 impl Claims {
     fn map_for(&mut self, access: Access) -> &mut BTreeMap<u64, ClaimEntry> {
-        if access.is_large_or_exclusive() { &mut self.long } else { &mut self.short }
+        if access.is_long() { &mut self.long } else { &mut self.short }
     }
 
     /// Whether a claim must wait for a *rival*: a claim that excludes it and shares a topic with it.
     ///
-    /// Every earlier claim can be a rival. A later claim counts only if it is already admitted. That happens if it was
-    /// admitted first, and the claim `number` was then [widened](Claim::widen) to its topics.
+    /// Every earlier claim can be a rival. A later claim counts only if it is already admitted. For example, claim 1
+    /// has topic A, and claim 2 is admitted for topic B. If claim 1 is then [widened](Claim::widen) to B, it must wait.
     fn has_rival(&self, number: u64) -> bool {
         let ClaimEntry { access, topics } = self.long.get(&number).unwrap_or_else(|| &self.short[&number]);
+        let has_precedence = |other_number: u64| {
+            let is_earlier = other_number < number;
+            let is_later = other_number > number;
+            is_earlier || (is_later && !self.waiting.contains_key(&other_number))
+        };
         let is_rival = |(other_number, other): (&u64, &ClaimEntry)| {
             other.access.excludes(*access)
                 && !other.topics.is_disjoint(topics)
-                && (*other_number < number
-                    || *other_number > number && !self.waiting.contains_key(other_number))
+                && has_precedence(*other_number)
         };
 
+        if self.long.iter().any(is_rival) {
+            return true;
+        }
         // Two short claims never exclude each other, so only a long claim is compared with the short ones.
-        self.long.iter().any(is_rival) || access.is_large_or_exclusive() && self.short.iter().any(is_rival)
+        access.is_long() && self.short.iter().any(is_rival)
     }
 
     /// Admits the waiting claims that have no rival. The caller wakes their tasks once it has released the lock.

@@ -1,8 +1,8 @@
 //! Appends the records of a large or replicated commit, which is step 2 of a [commit](super::commit).
 //!
 //! The next step, PrepareCommit, must never survive a crash that loses one of the records. So this step ends only when
-//! every record batch is durable or has its place in the store's *journal*, a queue that makes appends durable in their
-//! order. A large batch may *bypass* the journal, and then needs a sync of its segment.
+//! every record batch is *settled*: it is durable, or has its place in the store's *journal*, a queue that makes
+//! appends durable in their order. A large batch may *bypass* the journal, and then needs a sync of its segment.
 
 use std::collections::VecDeque;
 
@@ -26,21 +26,23 @@ const UNACKNOWLEDGED_BYTES_MAX: Threshold<usize> = Threshold::new(4 << 20, &[0, 
 pub(crate) enum SyncBy {
     /// Each batch asks for a sync, and is acknowledged by the high watermark.
     GroupCommit,
-    /// The committing thread syncs. One sync of a segment covers several batches, and batches in the journal need no
-    /// sync before step 3. This mode needs a journal and [`Verified::Exclusive`].
+    /// The committing thread syncs the batches that have bypassed the journal, with one sync for several of them.
+    /// Batches in the journal need no sync before PrepareCommit. This mode needs a journal and [`Verified::Exclusive`].
     ThisThread,
 }
 
 /// A batch that was appended, but that a crash could still lose while keeping a later step.
 enum UnsettledAppend {
+    /// It is settled when its acknowledgement arrives.
     Ack(Ack),
+    /// No sync was requested for it. It is settled when this thread has synced what bypassed the journal.
     Unsynced(Partition, AppendInfo),
 }
 
 impl UnsettledAppend {
     fn append(partition: &Partition, batch: &mut [u8], verified: Verified, sync_by: SyncBy) -> Result<Self> {
-        // Committed offsets always ask for a sync, which advances the high watermark. Their readers wait until that has
-        // reached the end of the log.
+        // An append to `__consumer_offsets` always asks for a sync, because only a sync raises the high watermark.
+        // Readers of committed offsets wait until the high watermark has reached the end of that log.
         if sync_by == SyncBy::GroupCommit || partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
             return partition.append_built(batch, verified).map(Self::Ack);
         }
@@ -63,6 +65,7 @@ impl UnsettledAppend {
 
 /// The result of [`append_records`].
 pub(crate) struct AppendedRecords {
+    /// The partition and offsets of each append.
     pub(crate) placed: Placed,
     /// The caller must hold these until the commit's markers are visible.
     pub(crate) written: Vec<PartitionPresence>,
@@ -71,6 +74,8 @@ pub(crate) struct AppendedRecords {
 }
 
 /// Appends and frees the record batches. Waits for each appended batch as `sync_by` says, also after an error.
+///
+/// Each item of `writes` has one partition's records, and the proof that they belong to an open transaction.
 pub(crate) async fn append_records(
     producer: ProducerIdAndEpoch,
     writes: impl Iterator<Item = (&mut Write, Verified)>,
@@ -79,8 +84,8 @@ pub(crate) async fn append_records(
     let mut placed = Placed::new();
     let mut written = Vec::new();
     let mut result = Ok(());
-    let mut acks = VecDeque::<UnsettledAppend>::new();
-    let mut unacknowledged = 0;
+    let mut unsettled = VecDeque::<UnsettledAppend>::new();
+    let mut unsettled_bytes = 0;
 
     for (write, verified) in writes {
         let partition = write.partition.clone();
@@ -91,48 +96,52 @@ pub(crate) async fn append_records(
                 break;
             }
 
+            // Sealing compresses the batch and fills in its header.
             let batch = write.seal(index, producer, sequence);
             sequence = increment_sequence(sequence, batch.count);
 
             // Register in the partition first, because the append starts to hide later records from readers.
             let presence = presence.get_or_insert_with(|| PartitionPresence::new(&partition));
-            let append = || {
-                UnsettledAppend::append(&partition, &mut std::mem::take(&mut batch.bytes), verified, sync_by)
+            let try_append = || {
+                let mut bytes = std::mem::take(&mut batch.bytes);
+                UnsettledAppend::append(&partition, &mut bytes, verified, sync_by)
             };
             // A panic must stop the store at once. Unwinding drops `presence`, and that wakes the commits that wait for
             // this one. They must then find the store stopped.
-            let appended = partition.0.context.stop_on_panic(append);
+            let appended = partition.0.context.stop_on_panic(try_append);
             match appended {
-                Ok(ack) => {
-                    let info = ack.info();
-                    presence.extend(info);
+                Ok(append) => {
+                    let info = append.info();
+                    presence.note_batch(info);
                     placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
-                    unacknowledged += info.bytes;
-                    acks.push_back(ack);
+                    unsettled_bytes += info.bytes;
+                    unsettled.push_back(append);
                 }
                 Err(error) => result = Err(error),
             }
 
-            let bytes_max = match UNACKNOWLEDGED_BYTES_MAX.get() {
-                // One sync covers all batches of a segment, so wait for all of them at once.
-                limit if sync_by == SyncBy::ThisThread && unacknowledged > limit => 0,
-                limit => limit,
-            };
-            while unacknowledged > bytes_max
-                && let Some(ack) = acks.pop_front()
+            // Wait for the oldest appends until the rest are within the limit. If this thread syncs, one sync covers
+            // all batches of a segment, so settle all of them as soon as the limit is exceeded.
+            let limit = UNACKNOWLEDGED_BYTES_MAX.get();
+            let settles_all = sync_by == SyncBy::ThisThread && unsettled_bytes > limit;
+            let bytes_allowed = if settles_all { 0 } else { limit };
+            while unsettled_bytes > bytes_allowed
+                && let Some(oldest) = unsettled.pop_front()
             {
-                unacknowledged -= ack.info().bytes;
-                result = result.and(ack.wait().await);
+                unsettled_bytes -= oldest.info().bytes;
+                result = result.and(oldest.wait().await);
             }
             yield_now().await;
         }
 
-        written.extend(presence);
+        if let Some(presence) = presence {
+            written.push(presence);
+        }
         write.batches.clear();
     }
 
-    for ack in acks {
-        result = result.and(ack.wait().await);
+    for append in unsettled {
+        result = result.and(append.wait().await);
     }
     AppendedRecords { placed, written, result }
 }
@@ -143,7 +152,9 @@ pub(crate) async fn append_records(
 /// value is dropped.
 pub(crate) struct PartitionPresence {
     pub(crate) partition: Partition,
+    /// The partition's leadership when the commit began to append to it.
     pub(crate) role: Role,
+    /// This commit's entry in the partition's list of open commits: the offset of its first record, or a lower bound.
     first: FirstOffset,
     /// The offset of the last record so far.
     pub(crate) last: Offset,
@@ -157,27 +168,29 @@ impl PartitionPresence {
     }
 
     /// Notes an appended batch. The first batch tells the exact offset at which the commit starts.
-    fn extend(&mut self, batch: &AppendInfo) {
+    fn note_batch(&mut self, batch: &AppendInfo) {
         self.last = batch.last_offset;
         if let FirstOffset::AtLeast(_) = self.first {
-            self.replace(Some(FirstOffset::At(batch.first_offset)));
+            self.replace_entry(Some(FirstOffset::At(batch.first_offset)));
         }
     }
 
     /// Replaces this commit's entry in the partition's list of open commits. `None` removes the entry.
-    fn replace(&mut self, first: Option<FirstOffset>) {
+    fn replace_entry(&mut self, first: Option<FirstOffset>) {
         let mut committing = self.partition.0.committing.lock();
         if let Some(index) = committing.iter().position(|other| *other == self.first) {
             committing.swap_remove(index);
         }
-        committing.extend(first);
-        self.first = first.unwrap_or(self.first);
+        if let Some(first) = first {
+            committing.push(first);
+            self.first = first;
+        }
     }
 }
 
 impl Drop for PartitionPresence {
     fn drop(&mut self) {
-        self.replace(None);
+        self.replace_entry(None);
         self.partition.notify();
     }
 }

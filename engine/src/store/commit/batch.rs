@@ -7,6 +7,10 @@
 //!
 //! Each step *queues* its appends in the store's *journal*, which makes appends durable in their order. A *shard* is
 //! the part of the coordinator that serves one partition of `__transaction_state`.
+//!
+//! A *small* commit takes all five steps here. A *large* commit has taken step 1 alone and appended its own records,
+//! and joins a batch for steps 3 to 5. A commit may have *reads*: keys and offsets that must be unchanged when it
+//! commits.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -50,14 +54,14 @@ pub(crate) struct BegunCommit {
     pub(crate) placed: Placed,
     /// An error aborts the transaction.
     pub(crate) result: Result<()>,
-    /// The number of partitions that step 4 has not reached.
-    markers_due: usize,
+    /// The number of partitions that still need their marker in step 4.
+    missing_markers: usize,
 }
 
 /// A commit that waits for a batch.
 pub(crate) enum Submission {
     /// A commit that needs all five steps. Its record batches are [sealed](NewCommit::seal), and their size is at most
-    /// `bytes`.
+    /// `bytes`. `has_claim` says whether it holds an admission claim, which is a lock on its topics.
     Small { commit: NewCommit, bytes: usize, has_claim: bool },
     /// A commit that has already taken steps 1 and 2.
     Large(Box<BegunCommit>),
@@ -70,11 +74,12 @@ pub(crate) enum Submission {
 pub(crate) enum CommitVerdict {
     /// All steps are durable. The commit's `result` says whether it was committed or aborted.
     Ended(BegunCommit),
+    /// Step 1 did not accept the commit.
     Refused(Box<RefusedCommit>),
     /// The answer to [`Submission::Check`]. All commits that precede the check are durable.
     Checked(Box<TransactionReads>, Result<()>),
-    /// The commit must take an [admission claim](super::admission) and be submitted again, because an exclusive claim
-    /// exists.
+    /// Another commit holds an exclusive [admission claim](super::admission), or waits for one. So this commit must
+    /// take a claim too, and be submitted again.
     NeedsClaim(Box<NewCommit>),
 }
 
@@ -82,6 +87,13 @@ pub(crate) enum CommitVerdict {
 pub(crate) struct RefusedCommit {
     pub(crate) commit: NewCommit,
     pub(crate) error: StoreError,
+}
+
+/// The result of step 1 for a large commit.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
+pub(crate) enum OngoingResult {
+    Begun(BegunCommit),
+    Refused(Box<RefusedCommit>),
 }
 
 /// Runs the steps. Commits keep their order of arrival in every log.
@@ -131,8 +143,9 @@ impl<'a> CommitBatch<'a> {
         self.stop_on_error(|| {
             let started = Instant::now();
 
-            // Holding the `roles` lock keeps partitions from being deleted or closed between the steps. Holding it
-            // exclusively also keeps out other appends, which could invalidate the check of a commit's reads.
+            // Holding the store's `roles` lock keeps partitions from being deleted or closed between the steps. Every
+            // append shares that lock. So if a commit has reads, take it exclusively, to keep out the appends that
+            // could change those reads after their check.
             let has_reads = submitted.iter().any(|submission| submission.reads().is_some());
             let exclusive_roles = has_reads.then(|| self.context.roles.write());
             let shared_roles = (!has_reads).then(|| self.context.roles.read());
@@ -164,15 +177,14 @@ impl<'a> CommitBatch<'a> {
         })
     }
 
-    /// Takes step 1 for a large commit. The outer error means that the store has stopped.
-    pub(crate) fn queue_ongoing_alone(
-        self,
-        commit: NewCommit,
-    ) -> Result<Result<BegunCommit, Box<RefusedCommit>>> {
-        self.stop_on_error(|| {
-            let mut begun = self.begin(commit);
-            self.queue_states(begun.iter_mut())?;
-            Ok(begun)
+    /// Takes step 1 for a large commit. An error means that the store has stopped.
+    pub(crate) fn queue_ongoing_alone(self, commit: NewCommit) -> Result<OngoingResult> {
+        self.stop_on_error(|| match self.begin(commit) {
+            Ok(mut begun) => {
+                self.queue_states(std::iter::once(&mut begun))?;
+                Ok(OngoingResult::Begun(begun))
+            }
+            Err(refusal) => Ok(OngoingResult::Refused(refusal)),
         })
     }
 
@@ -183,8 +195,10 @@ impl<'a> CommitBatch<'a> {
     fn queue_ongoing(&self, submitted: Vec<Submission>) -> Result<(Vec<BegunCommit>, EarlyVerdicts)> {
         let mut commits = Vec::with_capacity(submitted.len());
         let mut early = EarlyVerdicts::new();
-        let last_reader = submitted.iter().rposition(|submission| submission.reads().is_some());
-        let mut checker = last_reader.map(|_| Checker::new(submitted.iter().filter_map(Submission::reads)));
+        // The checker exists only if a submission has reads.
+        let last_with_reads = submitted.iter().rposition(|submission| submission.reads().is_some());
+        let mut checker =
+            last_with_reads.map(|_| Checker::new(submitted.iter().filter_map(Submission::reads)));
 
         for (index, submission) in submitted.into_iter().enumerate() {
             let checked = match (&checker, submission.reads()) {
@@ -200,9 +214,9 @@ impl<'a> CommitBatch<'a> {
                     };
                     match begun {
                         Ok(begun) => {
-                            // The filter keeps the checker only if a later submission has reads.
-                            if let Some(checker) = checker.as_mut().filter(|_| Some(index) < last_reader) {
-                                // Later commits of this batch must see these writes when their reads are checked.
+                            // When the reads of later commits of this batch are checked, these writes count as changes.
+                            let has_later_reads = last_with_reads.is_some_and(|last| index < last);
+                            if has_later_reads && let Some(checker) = &mut checker {
                                 checker.add(&begun.writes);
                             }
                             commits.push(begun);
@@ -218,6 +232,7 @@ impl<'a> CommitBatch<'a> {
             }
         }
 
+        // Queue Ongoing for the commits that have no record yet, which are the small ones.
         self.queue_states(commits.iter_mut().filter(|commit| commit.transaction.queued_state().is_none()))?;
         Ok((commits, early))
     }
@@ -232,8 +247,8 @@ impl<'a> CommitBatch<'a> {
             if commit.result.is_ok() {
                 commit.result = queue_write(&mut commit.writes[index.write], &mut commit.placed, self.now_ms);
             }
-            // A rejected record batch aborts only its own transaction. But if the log has failed, it has stopped the
-            // store, and the whole batch ends here.
+            // A rejected record batch aborts only its own transaction. But a failure of the log has stopped the store,
+            // and then the whole batch ends here.
             if commit.result.is_err() {
                 self.context.check()?;
             }
@@ -246,7 +261,7 @@ impl<'a> CommitBatch<'a> {
         let mut markers = Vec::with_capacity(commits.len());
         for commit in commits.iter_mut() {
             let is_committed = commit.result.is_ok();
-            // After PrepareCommit, recovery commits whichever records it finds.
+            // After PrepareCommit, recovery commits whichever records it finds, so all of them must be there.
             assert!(!is_committed || commit.placed.len() == commit.batch_count, "a record batch is missing");
             markers.push(commit.transaction.decide(is_committed, self.now_ms)?);
         }
@@ -264,19 +279,21 @@ impl<'a> CommitBatch<'a> {
     ) -> Result<Vec<QueuedEnd>> {
         let mut ends = Vec::with_capacity(writes.len());
         let mut partition_markers = Vec::new();
-        for writes in writes.chunk_by(|one, other| one.partition_serial == other.partition_serial) {
+        for partition_writes in writes.chunk_by(|one, other| one.partition_serial == other.partition_serial) {
             partition_markers.clear();
-            for index in writes {
+            for index in partition_writes {
                 let commit = &mut commits[index.commit];
-                let marker = markers[index.commit];
-                // Without PrepareCommit, recovery would abort in the partitions that lack their COMMIT marker.
-                let decision = if marker.marker.end.committed { PrepareCommit } else { PrepareAbort };
+                let request = markers[index.commit];
+                // The decision must be queued before any marker. If a crash left a COMMIT marker without PrepareCommit,
+                // recovery would abort the transaction in its other partitions.
+                let decision = if request.marker.end.committed { PrepareCommit } else { PrepareAbort };
                 assert_eq!(commit.transaction.queued_state(), Some(decision));
-                partition_markers.push(marker);
-                commit.markers_due -= 1;
+                partition_markers.push(request);
+                commit.missing_markers -= 1;
             }
 
-            let partition = &commits[writes[0].commit].writes[writes[0].write].partition;
+            let first = partition_writes[0];
+            let partition = &commits[first.commit].writes[first.write].partition;
             if let Some(end) = self.queue_markers_in(partition, &partition_markers)? {
                 ends.push(QueuedEnd { partition: partition.clone(), end });
             }
@@ -289,7 +306,7 @@ impl<'a> CommitBatch<'a> {
     fn queue_complete(&self, commits: &mut [BegunCommit]) -> Result<Vec<QueuedEnd>> {
         for commit in commits.iter_mut() {
             // After this record, recovery writes no more markers.
-            assert_eq!(commit.markers_due, 0);
+            assert_eq!(commit.missing_markers, 0);
             commit.transaction.complete(self.now_ms)?;
         }
         self.queue_states(commits.iter_mut())
@@ -297,14 +314,16 @@ impl<'a> CommitBatch<'a> {
 
     /// Shows the durable transactions to readers, and then frees their transactional ids for the next commit.
     fn publish(&self, commits: &mut [BegunCommit], marker_ends: &[QueuedEnd], state_ends: &[QueuedEnd]) {
+        // `confirm` raises a partition's high watermark, and `notify` wakes the calls that wait for it.
         for QueuedEnd { partition, end } in marker_ends {
             partition.confirm(*end);
             partition.notify();
         }
 
-        let mut transactions = by_shard(commits.iter_mut());
+        // `state_ends` has one entry for each shard, in the order of `by_shard`.
+        let mut all_transactions = by_shard(commits.iter_mut());
         for (transactions, QueuedEnd { partition, end }) in
-            transactions.chunk_by_mut(is_same_shard).zip(state_ends)
+            all_transactions.chunk_by_mut(is_same_shard).zip(state_ends)
         {
             let shard = Arc::clone(&transactions[0].shard);
             debug_assert_eq!(shard.partition(), partition.topic_partition().partition);
@@ -340,7 +359,7 @@ impl<'a> CommitBatch<'a> {
                     batch_count,
                     placed: Placed::with_capacity(batch_count),
                     result: Ok(()),
-                    markers_due: commit.writes.len(),
+                    missing_markers: commit.writes.len(),
                     writes: commit.writes,
                     reads: commit.reads,
                 })
@@ -467,6 +486,7 @@ fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
     indexes
 }
 
+/// Queues the record batches of one commit for one partition, and adds their offsets to `placed`.
 fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
     for batch in batches {
         let info = partition.queue_built(&mut batch.bytes, now_ms)?;
@@ -475,8 +495,9 @@ fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed
     Ok(())
 }
 
-/// Announces that the commits with several partitions are about to get their markers. Snapshots and reading
-/// transactions wait for the returned guards, so that they never see such a commit in only some partitions.
+/// Announces that the commits with several partitions are about to get their markers. Each returned *marking* is a note
+/// in one partition. Snapshots and reading transactions wait until it is ended, so that they never see such a commit in
+/// only some of its partitions.
 fn begin_markings(commits: &[BegunCommit]) -> Vec<Marking> {
     let mut markings = Vec::new();
     for commit in commits.iter().filter(|commit| commit.writes.len() > 1) {

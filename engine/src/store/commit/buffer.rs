@@ -2,6 +2,9 @@
 //!
 //! Everything that a log could reject is checked here, when a record is added, so that a commit does not fail halfway.
 //! The batch headers are filled in last, which is called *sealing*.
+//!
+//! A `Write` has the records for one partition, as a list of *runs*. A run is one buffer, which the log gets in one
+//! append. It holds several small batches, or a single batch if the topic is compressed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,8 +34,8 @@ const RECORD_OVERHEAD: usize = 36;
 const HEADER_OVERHEAD: usize = 10;
 /// The bit of a batch's attributes that marks it as transactional.
 const TRANSACTIONAL: i16 = 0x10;
-/// An uncompressed batch ends once it has this size. It is small, because a reader of one record checks the CRC of its
-/// whole batch. At this size, the headers and index entries add less than 1 %. Compressed batches stay large, since
+/// An uncompressed batch ends once it has this size. The size is small, because a reader of one record checks the CRC
+/// of its whole batch. Even so, the headers and index entries add less than 1 %. Compressed batches stay large, since
 /// small ones compress worse.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
 
@@ -45,6 +48,7 @@ pub(crate) struct Write {
     pub(crate) partition: Partition,
     /// The topic's settings at the time when the first record was added.
     config: Arc<LogConfig>,
+    /// The runs of batches, in their order.
     pub(crate) batches: Vec<BatchRun>,
 }
 
@@ -57,6 +61,7 @@ pub(crate) struct BatchRun {
     pub(crate) count: i32,
     /// The batches before `last`.
     full: Vec<BufferedBatch>,
+    /// The batch to which new records are added.
     last: BufferedBatch,
     /// `None` until the topic's codec was applied.
     codec: Option<Compression>,
@@ -75,6 +80,7 @@ struct BufferedBatch {
 /// Where a record is in a [`Write`] that is not sealed yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordLocation {
+    /// The index of the run.
     run: u32,
     /// The byte position in the run. The size limit of a batch fits in 31 bits.
     byte: u32,
@@ -86,6 +92,7 @@ pub(crate) struct BufferedRecord<'a> {
     pub(crate) timestamp: i64,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
+    /// The encoded size in bytes.
     size: usize,
 }
 
@@ -133,21 +140,24 @@ impl Write {
         spare: usize,
     ) -> Result<RecordLocation> {
         let is_compressed = self.config.compression_type.target(Compression::None) != Compression::None;
-        let starts_batch =
+        let is_last_batch_full =
             |run: &BatchRun| !is_compressed && run.bytes.len() - run.last.start >= BATCH_BYTES.get();
-        let mut needs_header = self.batches.last().is_some_and(starts_batch);
+        // Whether the record starts another batch in the last run.
+        let mut needs_header = self.batches.last().is_some_and(is_last_batch_full);
         let size = size_bound(record) + if needs_header { HEADER_LEN } else { 0 };
         let limit = self.config.batch_bytes_max();
 
         let has_timestamp = record.timestamp > 0;
+        // A record without a timestamp gets the partition's time, which may be kept from going back with the clock.
         let now_ms = if has_timestamp { now_ms } else { self.partition.0.clock.at(now_ms) };
         let timestamp = if has_timestamp { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
 
-        // Start a new run if the record would make the last run too large for one append.
-        if self.batches.last().is_none_or(|last| last.bytes.len() + size > limit) {
-            // Shrink the full run only if more than a sixteenth is unused. glibc reuses a freed block only for a
-            // request that is no larger, so a slightly shrunk block could not serve a later run.
+        // Start a new run if there is none, or if the record would make the last run too large for one append.
+        let needs_run = self.batches.last().is_none_or(|last| last.bytes.len() + size > limit);
+        if needs_run {
+            // Give back the full run's unused capacity, but only beyond a sixteenth of its size. glibc reuses a freed
+            // block only for a request that is no larger, so a slightly shrunk block could not serve a later run.
             if let Some(BatchRun { bytes, .. }) = self.batches.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
@@ -155,6 +165,7 @@ impl Write {
             bytes.resize(HEADER_LEN, 0);
             let last = BufferedBatch::new(0, timestamp);
             self.batches.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
+            // The new run already has space for its first header.
             needs_header = false;
         }
 
@@ -162,8 +173,9 @@ impl Write {
         let run = &mut self.batches[index];
         let len = run.bytes.len();
         if len + size > run.bytes.capacity() {
-            // Add `spare`, but at least a sixteenth and at most three times the current size, and stay within `limit`.
-            run.bytes.reserve_exact((size + spare.clamp(len / 16, 3 * len)).min(limit - len));
+            // The extra capacity is `spare`, but at least a sixteenth and at most three times the current size.
+            let extra = spare.clamp(len / 16, 3 * len);
+            run.bytes.reserve_exact((size + extra).min(limit - len));
         }
 
         if needs_header {
@@ -178,25 +190,26 @@ impl Write {
         Ok(location)
     }
 
-    /// The positions of all records, in the order in which they were added.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = RecordLocation> {
+    /// The locations of all records, in the order in which they were added.
+    pub(crate) fn locations(&self) -> impl Iterator<Item = RecordLocation> {
         (0..).zip(&self.batches).flat_map(move |(index, run)| {
             run.full.iter().chain([&run.last]).flat_map(move |batch| {
                 let mut byte = (batch.start + HEADER_LEN) as u32;
                 (0..batch.count).map(move |_| {
-                    let position = RecordLocation { run: index, byte };
-                    byte += self.record_at(position).size as u32;
-                    position
+                    let location = RecordLocation { run: index, byte };
+                    byte += self.record_at(location).size as u32;
+                    location
                 })
             })
         })
     }
 
-    pub(crate) fn record_at(&self, position: RecordLocation) -> BufferedRecord<'_> {
-        let run = &self.batches[position.run as usize];
+    pub(crate) fn record_at(&self, location: RecordLocation) -> BufferedRecord<'_> {
+        let run = &self.batches[location.run as usize];
         debug_assert!(run.codec.is_none(), "a sealed batch may be compressed");
-        let batch = run.batch_at(position.byte as usize);
-        let record = Records::first_of(None, &run.bytes[position.byte as usize..]);
+        let batch = run.batch_at(location.byte as usize);
+        // Without the batch's header, the parsed record's timestamp is its delta from the batch's base timestamp.
+        let record = Records::first_of(None, &run.bytes[location.byte as usize..]);
         let record = record.expect("this process has encoded the record");
         BufferedRecord {
             partition: self.partition.topic_partition().partition,
@@ -235,8 +248,8 @@ impl Write {
         })
     }
 
-    /// Compresses a run and writes its batch headers for `producer`, which may be `NONE`. The run can be sealed again
-    /// for another producer.
+    /// Compresses the run with this index, and writes its batch headers for `producer`, which may be `NONE`. `sequence`
+    /// is the sequence number of its first record. The run can be sealed again for another producer.
     pub(crate) fn seal(
         &mut self,
         index: usize,
@@ -250,6 +263,7 @@ impl Write {
 
         let codec = run.codec.unwrap_or(Compression::None);
         let batches = run.full.iter().chain([&run.last]);
+        // Each batch ends where the next one starts, and the last one at the end of the run.
         let ends = batches.clone().skip(1).map(|next| next.start).chain([run.bytes.len()]);
         for (batch, end) in batches.zip(ends) {
             batch.write_header(&mut run.bytes[batch.start..end], codec, producer, sequence);
@@ -313,7 +327,7 @@ impl BufferedBatch {
         // A record starts with the length of its body.
         let delta = timestamp - self.base_timestamp;
         let headers = record.headers;
-        // The size of the timestamp delta as a varint, which has seven bits in each byte.
+        // The size of the timestamp delta as a varint: its zigzag encoding, with seven bits in each byte.
         let zigzag = (delta << 1 ^ delta >> 63).cast_unsigned();
         let delta_len = (zigzag | 1).ilog2() as usize / 7 + 1;
         let body = ATTRIBUTES_LEN
@@ -325,7 +339,7 @@ impl BufferedBatch {
             + headers.iter().map(|(name, value)| field_len(Some(name)) + field_len(*value)).sum::<usize>();
 
         write_varint(body as i32, out);
-        out.push(0);
+        out.push(0); // attributes
         write_varlong(delta, out);
         write_varint(self.count, out);
         write_field(record.key, out);

@@ -2,7 +2,7 @@
 //!
 //! The check runs in the commit's [batch](super::batch), the group of commits that are written together. That batch
 //! holds the store's `roles` lock exclusively until the commit's records and markers are in their logs. Every append
-//! needs that lock, so none comes between the check and the commit.
+//! needs that lock, so no append comes between the check and the commit.
 //!
 //! A transaction reads keys from a *table*, the latest value of each key in a topic. It may also expect a partition to
 //! have no records at or after an offset. The check must find every record that precedes the commit:
@@ -31,7 +31,7 @@ use crate::store::error::{Result, StoreError};
 use crate::store::topic::partition::Partition;
 use crate::types::Offset;
 
-/// The offsets of the batches that a commit has appended before its check.
+/// The offsets of the record batches that a commit has appended before its check. Only a large commit has any.
 type OwnBatches = [(Partition, Range<i64>)];
 
 /// Checks the commits of one batch, in their order.
@@ -87,9 +87,13 @@ impl Checker {
         for (topic, table_reads) in &reads.tables {
             self.check_table(*topic, table_reads, own)?;
         }
-        reads.ends.values().try_for_each(|(partition, end)| self.check_end(partition, *end, own))
+        for (partition, end) in reads.ends.values() {
+            self.check_end(partition, *end, own)?;
+        }
+        Ok(())
     }
 
+    /// Checks that no key that was read from a table has changed. `topic` is the serial number of the table's topic.
     fn check_table(&self, topic: usize, reads: &TableReads, own: &OwnBatches) -> Result<()> {
         let TableReads { table, keys, .. } = reads;
         let Some(first_key) = keys.keys().next() else { return Ok(()) };
@@ -98,7 +102,8 @@ impl Checker {
         }
 
         // The table does not show the records after a log's last stable offset, so search those in the log first. The
-        // table is read afterwards, and then has every record below the offset at which that search began.
+        // last stable offset only rises. So when the table is read afterwards, it has every record that the search did
+        // not cover.
         for partition in &table.unsettled_partitions()? {
             partition.check_deletions_are_durable()?;
             partition.flush_appends()?;
@@ -126,21 +131,24 @@ impl Checker {
 
         partition.check_deletions_are_durable()?;
         partition.flush_appends()?;
-        let found = visit_records(partition, end, own, |_, _| ControlFlow::Break(()))?;
+        let stop_at_first_record = |_: Offset, _: Option<&[u8]>| ControlFlow::Break(());
+        let has_record = visit_records(partition, end, own, stop_at_first_record)?.is_break();
         // Check for lost offsets last, because records may have been deleted just before the search reached them.
-        if found.is_break() || has_lost_offsets(partition, end, own)? {
+        if has_record || has_lost_offsets(partition, end, own)? {
             return Err(conflict());
         }
         Ok(())
     }
 }
 
-/// Whether expecting no records at or after `end` will conflict in every later commit, however the open transactions
-/// end.
+/// Whether a transaction that expects no records at or after `end` is certain to conflict, now and in any retry. That
+/// is so if the cause does not depend on how an open transaction ends.
 pub(crate) fn is_outdated_for_good(partition: &Partition, end: Offset) -> Result<bool> {
-    Ok(partition.is_deleted()
-        || partition.log().records(end, ReadCommitted).next()?.is_some()
-        || has_lost_offsets(partition, end, &[])?)
+    if partition.is_deleted() {
+        return Ok(true);
+    }
+    let has_committed_record = partition.log().records(end, ReadCommitted).next()?.is_some();
+    Ok(has_committed_record || has_lost_offsets(partition, end, &[])?)
 }
 
 /// Whether compaction or a deletion has removed an offset at or after `start`. That counts as a conflict, because the
@@ -151,8 +159,10 @@ fn has_lost_offsets(partition: &Partition, start: Offset, own: &OwnBatches) -> R
         let limits = view.limits.clone();
         let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
         let mut records = view.into_records(Offset(range.start), ReadUncommitted).options(options);
+        // This read includes markers and aborted records, so each offset must have a record unless it was removed.
         for offset in range {
-            if records.next()?.is_none_or(|record| record.offset.0 != offset) {
+            let is_present = records.next()?.is_some_and(|record| record.offset.0 == offset);
+            if !is_present {
                 return Ok(true);
             }
         }
@@ -165,17 +175,21 @@ fn check_hidden_records(partition: &Partition, reads: &TableReads, own: &OwnBatc
     let number = partition.topic_partition().partition;
     let found = visit_records(partition, partition.log().last_stable_offset(), own, |offset, key| {
         match key.and_then(|key| reads.keys.get_key_value(key)) {
-            // The read has already seen this record: a table shows all of a transaction that begins below the last
-            // stable offset.
+            // The transaction's read has already seen this record. That can happen above the last stable offset,
+            // because a table shows all records of a transaction that begins below that offset.
             Some((_, version)) if version.covers(number, offset) => ControlFlow::Continue(()),
             Some((key, _)) => ControlFlow::Break(reads.table.conflict(key)),
             None => ControlFlow::Continue(()),
         }
     })?;
-    found.break_value().map_or(Ok(()), Err)
+    match found {
+        ControlFlow::Break(conflict) => Err(conflict),
+        ControlFlow::Continue(()) => Ok(()),
+    }
 }
 
-/// Visits the offset and key of each record from `start` to the high watermark, except for aborted records and those in `own`.
+/// Visits the offset and key of each record from `start` to the high watermark, except for aborted records and those
+/// in `own`.
 fn visit_records<B>(
     partition: &Partition,
     start: Offset,

@@ -39,7 +39,9 @@ use std::sync::atomic::Ordering;
 
 use super::admission::{Access, Claim, Topics};
 use super::append::{PartitionPresence, SyncBy, append_records};
-use super::batch::{BegunCommit, CommitBatch, CommitVerdict, NewCommit, RefusedCommit, Submission};
+use super::batch::{
+    BegunCommit, CommitBatch, CommitVerdict, NewCommit, OngoingResult, RefusedCommit, Submission,
+};
 use super::buffer::{Placed, Write, partition_set};
 use super::gate::Pass;
 use super::own_writes::Writes;
@@ -86,8 +88,11 @@ impl Buffered {
         self.bytes >= LARGE_BYTES.get()
     }
 
-    /// The topics that the transaction reads or writes, except for `__consumer_offsets`. No transaction can read that
-    /// topic, and an admission claim on it would hold up every commit that sets a position.
+    /// The topics that the transaction reads or writes, on which it may need an *admission claim*: a lock that keeps
+    /// conflicting commits from overlapping.
+    ///
+    /// `__consumer_offsets` is left out. No transaction can read that topic, and a claim on it would hold up every
+    /// commit that sets a position.
     pub(crate) fn topics(&self) -> Topics {
         let partitions = self.writes.values().map(|write| &write.partition);
         let written =
@@ -99,11 +104,13 @@ impl Buffered {
     /// Takes an [admission](super::admission) claim, which waits for the commits that must come first. Returns `None`
     /// for a small commit without reads, which needs a claim only if the queue asks for one.
     async fn claim(&self, queue: &CommitQueue) -> Option<Claim> {
-        let access = match (&self.reads, self.is_large()) {
-            (None, false) => return None,
-            (None, true) => Access::Large,
-            (Some(_), false) => Access::Checked,
-            (Some(_), true) => Access::Exclusive,
+        let has_reads = self.reads.is_some();
+        let access = if self.is_large() {
+            if has_reads { Access::Exclusive } else { Access::Large }
+        } else if has_reads {
+            Access::Checked
+        } else {
+            return None;
         };
         Some(queue.admission.claim(access, self.topics()).await)
     }
@@ -112,6 +119,7 @@ impl Buffered {
 /// How a commit has ended, for its caller and for the producer's next commit.
 #[derive(Debug)]
 pub(crate) struct CommitOutcome {
+    /// The partitions and offsets of the committed records.
     pub(crate) result: Result<Placed>,
     /// The producer id and epoch for the next transaction, or why the producer cannot continue.
     pub(crate) next: Result<ProducerIdAndEpoch>,
@@ -128,10 +136,11 @@ impl CommitOutcome {
     }
 }
 
-/// Commits a transaction, by one of the three routes above.
+/// Commits a transaction, by one of the three routes in the table at the top of this file.
 ///
-/// While `passes` are held, no topic in which the transaction sets a position can be deleted. `claim` is given if the
-/// transaction already holds an exclusive admission claim, because it has run with priority.
+/// `holder` is the state of the producer that has the transactional id. While `passes` are held, no topic in which the
+/// transaction sets a position can be deleted. `claim` is given if the transaction already holds an exclusive admission
+/// claim, which it gets when it is retried after repeated conflicts.
 ///
 /// # Errors
 /// It returns `Err` only if the producer cannot continue. Any other error is in the [`CommitOutcome`]. The functions of
@@ -150,9 +159,10 @@ pub(crate) async fn commit(
     }
     holder.check()?;
 
-    let orders_commits = queue.requests.catalog.context.orders_commits();
+    // This is false with replicas or a marker transport.
+    let is_ordered_by_journal = queue.requests.catalog.context.orders_commits();
     let claim = match claim {
-        None if orders_commits => buffered.claim(queue).await,
+        None if is_ordered_by_journal => buffered.claim(queue).await,
         None => None,
         Some(claim) => Some(claim.widen(buffered.topics()).await),
     };
@@ -160,9 +170,11 @@ pub(crate) async fn commit(
     let is_large = buffered.is_large();
     let Buffered { writes, bytes, mut reads } = buffered;
 
-    // Check the reads now if there is nothing to write. Check a large commit now too, so that it rarely writes its
-    // records in vain. The check also waits for the small commits that were queued before the claim.
-    if let Some(unchecked) = reads.take_if(|_| writes.is_empty() || is_large) {
+    // Usually the batch checks the reads, but there are two reasons to check them now. A commit without writes joins no
+    // later batch. And a large commit should not write its records in vain. This check also waits for the small commits
+    // that were queued before the claim.
+    let checks_reads_now = writes.is_empty() || is_large;
+    if checks_reads_now && let Some(unchecked) = reads.take() {
         match queue.check(unchecked, caller).await? {
             ReadCheck::Unchanged(checked) => reads = Some(checked),
             ReadCheck::Failed(error) => return Ok(CommitOutcome::refused(error, producer)),
@@ -174,7 +186,7 @@ pub(crate) async fn commit(
 
     let writes = Vec::from_iter(writes.into_values());
     let commit = NewCommit { id: Arc::clone(&holder.id), producer, writes, reads };
-    if !orders_commits {
+    if !is_ordered_by_journal {
         assert!(commit.reads.is_none(), "such a store refuses reads");
         commit_replicated(&queue.requests, holder, commit, passes).await
     } else if is_large {
@@ -196,7 +208,8 @@ async fn commit_small(
     let mut attempts = 0;
     loop {
         let producer = commit.producer;
-        // Seal on the caller's task, so that the thread that runs the batch for all commits does not have to.
+        // Compress and checksum the records on the caller's task, so that the thread that runs the batch for all
+        // commits does not have to.
         commit.seal();
         let submission = Submission::Small { commit, bytes, has_claim: claim.is_some() };
         let refusal = match queue.submit(submission, caller).await? {
@@ -232,8 +245,8 @@ async fn commit_large(
         attempts += 1;
         let producer = commit.producer;
         let refusal = match CommitBatch::new(&queue.requests)?.queue_ongoing_alone(commit)? {
-            Ok(begun) => break begun,
-            Err(refusal) => refusal,
+            OngoingResult::Begun(begun) => break begun,
+            OngoingResult::Refused(refusal) => refusal,
         };
         commit = match prepare_retry(&queue.requests, holder, *refusal, attempts).await {
             Ok(commit) => commit,
@@ -255,14 +268,16 @@ async fn commit_large(
         begun.result.is_err()
             || begun.placed.iter().all(|(partition, offsets)| {
                 let end = Offset(offsets.end);
-                partition.log().durable_offset() >= end
-                    || sync_by == SyncBy::ThisThread && partition.log().is_covered_by_journal(end)
+                let log = partition.log();
+                log.durable_offset() >= end
+                    || (sync_by == SyncBy::ThisThread && log.is_covered_by_journal(end))
             })
     );
     let CommitVerdict::Ended(ended) = queue.submit(Submission::Large(Box::new(begun)), caller).await? else {
         unreachable!("only step 1 refuses a commit");
     };
-    // The commit's markers are visible, so later commits need not wait for it any longer.
+    // The commit's markers are visible. Dropping these entries tells later commits in the same partitions that they
+    // need not wait for this one any longer.
     drop(appended.written);
     Ok(wait_until_visible(ended).await)
 }
@@ -291,10 +306,11 @@ async fn commit_replicated(
     drop(passes);
 
     // Step 3. The decision is to commit only if every record was acknowledged.
+    // `next` is `None` if the coordinator has ended the transaction by itself.
     let next = match decide(requests, id, producer, appended.result.is_ok()).await {
         Ok(next) => Some(next),
-        // The coordinator is aborting the transaction. Later commits on these partitions must keep waiting for its
-        // markers.
+        // The coordinator is aborting the transaction. Do not return yet, because later commits on these partitions
+        // must keep waiting until its markers are written.
         Err(StoreError::Coordinator(ProducerFenced | InvalidTxnState)) => None,
         Err(error) => return Err(error),
     };
@@ -307,8 +323,8 @@ async fn commit_replicated(
             Ok(CommitOutcome { result, next: Ok(next) })
         }
         None => {
-            // Get a producer id and epoch for the next transaction. If it was a timeout that aborted this one, the
-            // coordinator still accepts the producer's old epoch for that.
+            // Get a producer id and epoch for the next transaction. If a timeout has aborted this transaction, the
+            // coordinator still accepts the producer's old epoch in that request.
             let next = renew(requests, holder, producer).await?;
             Ok(CommitOutcome { result: Err(TransactionAbortable.into()), next: Ok(next) })
         }
@@ -323,9 +339,12 @@ async fn prepare_retry(
     attempts: usize,
 ) -> Result<NewCommit> {
     match error {
-        // Return a conflict, unless the producer was fenced during the commit. It must then learn that instead, because
-        // after a conflict it would repeat its transaction.
-        error if error.is_conflict() => return holder.check().and(Err(error)),
+        // A conflict goes to the caller, who then repeats the transaction. A producer that was fenced during the commit
+        // must not do that, so `holder.check` gives it the error for being fenced instead.
+        error if error.is_conflict() => {
+            holder.check()?;
+            return Err(error);
+        }
         error if attempts > ATTEMPTS => return Err(error),
 
         // The transactional id has expired.
@@ -345,9 +364,10 @@ async fn prepare_retry(
 async fn wait_until_visible(ended: BegunCommit) -> CommitOutcome {
     let next = Ok(ended.producer());
     let mut result = ended.result;
+    let no_further_check = || Ok(());
     for (partition, offsets) in &ended.placed {
         let last = Offset(offsets.end - 1);
-        result = result.and(partition.wait_visible(partition.role(), last, || Ok(())).await);
+        result = result.and(partition.wait_visible(partition.role(), last, no_further_check).await);
     }
     CommitOutcome { result: result.map(|()| ended.placed), next }
 }
@@ -371,13 +391,22 @@ async fn add_partitions(
 async fn try_add_partitions(requests: &Requests, commit: &NewCommit) -> Result<Vec<Verified>> {
     let ProducerIdAndEpoch { producer_id, producer_epoch } = commit.producer;
     let now_ms = requests.catalog.context.now_ms();
+    let first_sequence = 0;
+    // This is a feature of transaction version 2, which the store's producers use.
+    let supports_epoch_bump = true;
 
     // Take the guards before adding the partitions. A marker that arrives later voids them, so no record can follow an
-    // abort. The arguments 0 and `true` are the first sequence number, and the use of transaction version 2.
+    // abort.
     let mut guards = Vec::with_capacity(commit.writes.len());
     for Write { partition, .. } in &commit.writes {
         partition.check_writable()?;
-        let guard = partition.log().start_verification(producer_id, 0, producer_epoch, true, now_ms);
+        let guard = partition.log().start_verification(
+            producer_id,
+            first_sequence,
+            producer_epoch,
+            supports_epoch_bump,
+            now_ms,
+        );
         guards.push(Verified::By(guard.map_err(|_| ProducerFenced)?));
     }
 
@@ -398,6 +427,7 @@ async fn decide(
         return Err(ProducerFenced.into());
     }
 
+    // An attempt that times out gets CoordinatorNotAvailable, although its record may have been written.
     let may_be_written = AtomicBool::new(false);
     let end = || async {
         let answer = requests.end(id, producer, is_committed, V2).await;

@@ -22,12 +22,12 @@ pub(crate) struct OwnWrites {
 #[derive(Debug)]
 struct OwnRecord {
     partition_serial: usize,
-    position: RecordLocation,
+    location: RecordLocation,
 }
 
 impl OwnRecord {
     fn record<'a>(&self, writes: &'a Writes) -> BufferedRecord<'a> {
-        writes[&self.partition_serial].record_at(self.position)
+        writes[&self.partition_serial].record_at(self.location)
     }
 }
 
@@ -38,14 +38,14 @@ impl OwnWrites {
         for (serial, write) in
             writes.iter().filter(|(_, write)| write.partition.0.topic_serial == topic_serial)
         {
-            write.positions().for_each(|position| own.add(writes, *serial, position));
+            write.locations().for_each(|location| own.add(writes, *serial, location));
         }
         own
     }
 
     /// Indexes a record, which replaces any earlier record of its key in its partition.
-    pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, position: RecordLocation) {
-        let new = OwnRecord { partition_serial, position };
+    pub(crate) fn add(&mut self, writes: &Writes, partition_serial: usize, location: RecordLocation) {
+        let new = OwnRecord { partition_serial, location };
         let Some(key) = new.record(writes).key else { return };
 
         let hash = |entry: &OwnRecord| self.hasher.hash_one(entry.record(writes).key.unwrap_or_default());

@@ -39,7 +39,9 @@ pub(crate) enum ReadCheck {
 /// The queue through which all commits of a store pass.
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
+    /// The *claims* of commits: locks on topics, which keep conflicting commits from overlapping.
     pub(crate) admission: Arc<Admission>,
+    /// Finds out which of the transactions that wait for an exclusive claim are still being polled.
     pub(crate) roll_call: RollCall,
     waiting: Mutex<WaitingCommits>,
     /// Held while a batch has transactions open in the logs.
@@ -75,8 +77,9 @@ impl CommitQueue {
     ) -> Result<CommitVerdict> {
         let receiver = {
             let mut waiting = self.waiting.lock();
-            // While a commit holds an exclusive admission claim, others need claims too. Test that under the lock. A
-            // commit without a claim is then either sent back, or queued before everything that the holder submits.
+            // While a commit holds an exclusive admission claim, all other commits need claims too. Test for that under
+            // the lock. A commit without a claim is then either sent back, or queued before everything that the holder
+            // of the exclusive claim submits.
             let commit = match commit {
                 Submission::Small { commit, has_claim: false, .. } if self.admission.has_exclusive() => {
                     return Ok(CommitVerdict::NeedsClaim(Box::new(commit)));
@@ -135,7 +138,7 @@ impl CommitQueue {
         context.stop_on_panic(|| batch.run(commits))
     }
 
-    /// Has the `Commit` job run the waiting commits, or else marks the queue as idle.
+    /// Has the store's `commit` thread run the waiting commits, or marks the queue as idle if there are none.
     fn schedule_next(self: &Arc<Self>) {
         let mut waiting = self.waiting.lock();
         if waiting.commits.is_empty() {
@@ -145,7 +148,8 @@ impl CommitQueue {
 
         drop(waiting);
         let queue = Arc::clone(self);
-        if !self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() }) {
+        let is_spawned = self.requests.catalog.context.executor.spawn(async move { queue.run_waiting() });
+        if !is_spawned {
             // The store is closed. Dropping the senders makes the waiting commits fail.
             *self.waiting.lock() = WaitingCommits::default();
         }

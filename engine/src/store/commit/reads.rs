@@ -13,8 +13,8 @@ use crate::types::Offset;
 pub(crate) struct TransactionReads {
     /// The keys that were read from each table, by the serial number of its topic.
     pub(crate) tables: BTreeMap<usize, TableReads>,
-    /// By the serial number of a partition: an offset. The transaction expects that partition to have no records at or
-    /// after the offset.
+    /// The partitions that the transaction expects to have no records at or after an offset, each with that offset. The
+    /// key is the partition's serial number.
     pub(crate) ends: BTreeMap<usize, (Partition, Offset)>,
     /// Set if the commit is already certain to fail, for example because a key has changed between two reads.
     pub(crate) conflict: Option<StoreError>,
@@ -60,8 +60,9 @@ impl TransactionReads {
             Some(version) if !version.is_only_in(number) => table.timestamp_outside(key, number)?,
             _ => None,
         };
-        let own = own_writes.of_key(writes, key).filter(|record| record.partition != number);
-        // The highest timestamp among the transaction's own records and the stored ones. `None` compares lowest.
-        Ok(own.map(|record| record.timestamp).max().max(stored))
+        let own_records = own_writes.of_key(writes, key).filter(|record| record.partition != number);
+        let own = own_records.map(|record| record.timestamp).max();
+        // Take the higher of the two. `None` compares lowest.
+        Ok(own.max(stored))
     }
 }
