@@ -24,7 +24,10 @@ pub(crate) type Properties = BTreeMap<String, String>;
 
 /// Partition numbers stay below this. With the longest topic name, a six-digit number would not fit in a file name.
 const PARTITIONS_MAX: i32 = 100_000;
+/// The default segment size of `__transaction_state`.
 const STATE_SEGMENT_BYTES: u32 = 100 << 20;
+/// The longest value of a property.
+const VALUE_BYTES_MAX: usize = 64;
 const UNKNOWN: &str = "unknown property; see docs/reference/configuration.md for the supported ones";
 
 /// The settings of a topic. Defaults are Kafka's, except that `retention.ms` is unlimited, and that disk space is
@@ -80,6 +83,7 @@ impl TopicConfig {
 
     /// Validates the topic's name and properties, and returns the settings for its logs.
     pub(crate) fn log_config(&self, name: &str, settings: &Settings) -> Result<LogConfig> {
+        // A topic name is valid if it gives a valid name for a partition's directory.
         if DirectoryName::parse(&format!("{name}-0")).is_none() {
             let rule =
                 "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'";
@@ -119,17 +123,19 @@ impl TopicConfig {
         let is_set = |property: &str| self.properties.contains_key(property);
         let config = log.config();
         let is_state = log.topic_partition().topic == TRANSACTION_STATE_TOPIC;
-        let is_scheduled =
-            ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set)
-                || config.min_compaction_lag_ms > 0
-                || is_state && settings.state_segment_bytes.is_some();
+        // Each of these settings says when compaction is to run.
+        let sets_compaction_timing =
+            ["segment.bytes", "segment.ms", "min.cleanable.dirty.ratio"].into_iter().any(is_set);
+        let sets_state_segment_bytes = is_state && settings.state_segment_bytes.is_some();
+        let has_own_schedule =
+            sets_compaction_timing || config.min_compaction_lag_ms > 0 || sets_state_segment_bytes;
         // Early compaction would delay retention: each pass merges old records with new ones, and retention deletes
         // only whole segments.
         let has_retention =
             config.cleanup_policy.delete && (config.retention_ms >= 0 || config.retention_bytes >= 0);
 
         Reclaim {
-            compacts_dead_data: config.cleanup_policy.compact && !is_scheduled && !has_retention,
+            compacts_dead_data: config.cleanup_policy.compact && !has_own_schedule && !has_retention,
             drops_markers: !may_be_copied && !is_set("delete.retention.ms"),
             skips_delete_delay: !is_set("file.delete.delay.ms"),
         }
@@ -175,7 +181,7 @@ fn set_topic(config: &mut LogConfig, property: &str, value: &str) -> Result<(), 
     Ok(())
 }
 
-/// The parsed store properties.
+/// The parsed store properties. `set` shows which property gives each field. *State* means `__transaction_state`.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) state_partitions: Option<i32>,
@@ -233,8 +239,9 @@ impl Settings {
     }
 
     fn set(&mut self, property: &str, value: &str) -> Result<(), String> {
-        let int = || within(value, 1, i32::MAX);
-        let long = || within(value, 1, i64::MAX);
+        let positive_int = || within(value, 1, i32::MAX);
+        let positive_long = || within(value, 1, i64::MAX);
+        // Check the range, and then parse the value again as a `NonZero`.
         let threads = || within(value, 1, 256).and_then(|_| parse(value));
         let Self { leadership, coordinator, cleaner, standby, .. } = self;
 
@@ -249,26 +256,28 @@ impl Settings {
                 leadership.transaction_version =
                     TransactionVersion::from_level(parse(value)?).ok_or("use 0, 1 or 2")?;
             }
-            "transaction.max.timeout.ms" => leadership.config.transaction_timeout_ms_max = int()?,
+            "transaction.max.timeout.ms" => leadership.config.transaction_timeout_ms_max = positive_int()?,
             "transaction.two.phase.commit.enable" => {
                 leadership.config.two_phase_commit_enable = parse(value)?
             }
-            "transactional.id.expiration.ms" => leadership.config.transactional_id_expiration_ms = int()?,
+            "transactional.id.expiration.ms" => {
+                leadership.config.transactional_id_expiration_ms = positive_int()?
+            }
             "transaction.abort.timed.out.transaction.cleanup.interval.ms" => {
-                coordinator.abort_interval_ms = long()?
+                coordinator.abort_interval_ms = positive_long()?
             }
             "transaction.remove.expired.transaction.cleanup.interval.ms" => {
-                coordinator.remove_interval_ms = long()?
+                coordinator.remove_interval_ms = positive_long()?
             }
             "request.timeout.ms" => {
-                leadership.config.request_timeout_ms = int()?;
-                coordinator.markers.request_timeout_ms = long()?;
+                leadership.config.request_timeout_ms = positive_int()?;
+                coordinator.markers.request_timeout_ms = positive_long()?;
             }
-            "producer.id.expiration.ms" => self.producer_id_expiration_ms = int()?.into(),
+            "producer.id.expiration.ms" => self.producer_id_expiration_ms = positive_int()?.into(),
             "log.index.size.max.bytes" => self.index_bytes = within(value, 24, u32::MAX / 2)?,
             "log.cleaner.threads" => cleaner.threads = within(value, 0, 256)?,
             "log.cleaner.backoff.ms" => {
-                cleaner.backoff_ms = int()?.unsigned_abs().into();
+                cleaner.backoff_ms = positive_int()?.unsigned_abs().into();
                 self.dead_data_interval_ms = cleaner.backoff_ms;
             }
             "log.cleaner.dedupe.buffer.size" => {
@@ -277,15 +286,15 @@ impl Settings {
             "log.cleaner.io.max.bytes.per.second" => {
                 cleaner.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
             }
-            "log.retention.check.interval.ms" => self.retention_interval_ms = long()?,
-            "log.flush.offset.checkpoint.interval.ms" => self.checkpoint_interval_ms = long()?,
+            "log.retention.check.interval.ms" => self.retention_interval_ms = positive_long()?,
+            "log.flush.offset.checkpoint.interval.ms" => self.checkpoint_interval_ms = positive_long()?,
             "num.recovery.threads.per.data.dir" => self.recovery_threads = threads()?,
             "num.io.threads" => self.sync_threads = threads()?,
             "buffer.memory" => self.transaction_bytes_max = within(value, 1, usize::MAX)?,
             "redrive.checkpoint.enable" => {
                 standby.checkpoints = if parse(value)? { Checkpoints::Auto } else { Checkpoints::Off }
             }
-            "redrive.checkpoint.min.bytes" => standby.checkpoint_bytes_min = long()?.unsigned_abs(),
+            "redrive.checkpoint.min.bytes" => standby.checkpoint_bytes_min = positive_long()?.unsigned_abs(),
             "redrive.checkpoint.io.max.bytes.per.second" => {
                 standby.io_max_bytes_per_second = within(value, 1.0, f64::INFINITY)?
             }
@@ -322,13 +331,15 @@ fn apply(
     properties: &Properties,
     mut set: impl FnMut(&str, &str) -> Result<(), String>,
 ) -> Result<(), String> {
-    properties.iter().try_for_each(|(property, value)| {
-        let result = match value.len() > 64 || value.contains(char::is_control) {
-            true => Err("a value is one line of at most 64 bytes".to_owned()),
-            false => set(property, value.trim()),
+    for (property, value) in properties {
+        let result = if value.len() > VALUE_BYTES_MAX || value.contains(char::is_control) {
+            Err(format!("a value is one line of at most {VALUE_BYTES_MAX} bytes"))
+        } else {
+            set(property, value.trim())
         };
-        result.map_err(|reason| format!("cannot set {property:?} to {value:?}: {reason}"))
-    })
+        result.map_err(|reason| format!("cannot set {property:?} to {value:?}: {reason}"))?;
+    }
+    Ok(())
 }
 
 fn parse<T: FromStr<Err: Display>>(value: &str) -> Result<T, String> {

@@ -86,22 +86,28 @@ impl ConfigFile {
         let mut file = Self::default();
         let mut topic = None;
         for (number, line) in (1..).zip(text.lines()).skip(1).filter(|(_, line)| !line.is_empty()) {
-            let parsed = match line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            let section_name = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            let is_valid = match section_name {
                 Some(name) => {
                     topic = Some(name);
-                    file.topics.insert(name.to_owned(), TopicConfig::partitions(0)).is_none()
+                    // A later line sets the partition count. If there is none, validation rejects the count of 0.
+                    let earlier_section = file.topics.insert(name.to_owned(), TopicConfig::partitions(0));
+                    earlier_section.is_none()
                 }
                 None => file.parse_property(topic, line).is_some(),
             };
-            if !parsed {
+            if !is_valid {
                 return Err(format!("line {number} is neither a new [topic] nor a valid name=value"));
             }
         }
 
-        Settings::parse(&file.properties)
-            .and_then(|_| file.topics.iter().try_for_each(|(name, config)| config.validate(name)))
-            .map_err(|error| error.to_string())?;
+        file.validate().map_err(|error| error.to_string())?;
         Ok(file)
+    }
+
+    fn validate(&self) -> Result<()> {
+        Settings::parse(&self.properties)?;
+        self.topics.iter().try_for_each(|(name, config)| config.validate(name))
     }
 
     /// Returns the sections of a malformed file that are valid on their own. Returns `None` for a file that belongs to
@@ -112,6 +118,8 @@ impl ConfigFile {
             return None;
         }
 
+        // Blank lines separate the sections. The first section has the header and the store's properties. Each of the
+        // others is parsed as a file of its own, and is skipped if that fails.
         let mut sections = text.split_inclusive("\n\n");
         let mut file = Self::parse(sections.next().unwrap_or_default()).unwrap_or_default();
         for section in sections {
@@ -120,6 +128,7 @@ impl ConfigFile {
         Some(file)
     }
 
+    /// Applies a `name=value` line to a topic, or to the store if there is no topic. Returns `None` if it is malformed.
     fn parse_property(&mut self, topic: Option<&str>, line: &str) -> Option<()> {
         let (name, value) = line.split_once('=')?;
         match (topic.and_then(|topic| self.topics.get_mut(topic)), name) {
@@ -163,9 +172,11 @@ impl ConfigFile {
 
         // Replace only the topic's section of the text. A new topic goes at the end.
         let mut text = self.text.take().unwrap_or_else(|| self.encode());
-        let encode = |config: Option<_>| config.map(|config| section(name, config)).unwrap_or_default();
+        let section_of = |config: Option<_>| config.map(|config| section(name, config)).unwrap_or_default();
+        let old_section = section_of(old);
+        let new_section = section_of(config);
         let start = old.and_then(|_| text.find(&format!("\n[{name}]\n"))).unwrap_or(text.len());
-        text.replace_range(start..start + encode(old).len(), &encode(config));
+        text.replace_range(start..start + old_section.len(), &new_section);
 
         write(storage, directory, &text)?;
         self.text = Some(text);

@@ -30,8 +30,8 @@ pub struct StoreOptions {
     pub(crate) is_read_only: bool,
     pub(crate) accepts_data_loss: bool,
     pub(crate) has_strict_offsets: bool,
-    /// Overrides the number of producers that always stay active. A simulation lowers it, so that producers become idle
-    /// although there are only a few.
+    /// Overrides how many producers a log always keeps decoded in memory. The others may be kept in an encoded form. A
+    /// simulation lowers the number, so that it reaches that code with only a few producers.
     pub(crate) active_producers_min: Option<usize>,
     pub(crate) on_append: Option<Arc<OnAppend>>,
     pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
@@ -39,6 +39,7 @@ pub struct StoreOptions {
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) observer: Arc<dyn CoordinatorObserver>,
     pub(crate) clock: Arc<dyn Clock>,
+    /// Whether the user has replaced the system clock.
     pub(crate) has_own_clock: bool,
     pub(crate) storage: Arc<dyn Storage>,
 }
@@ -155,8 +156,8 @@ impl StoreOptions {
         self
     }
 
-    /// Sets the clock for timestamps, timeouts, retention and expiration. While work is scheduled for a later time, the store
-    /// reads such a clock ten times a second, because it cannot know when the clock moves.
+    /// Sets the clock for timestamps, timeouts, retention and expiration. While work is scheduled for a later time, the
+    /// store reads such a clock ten times a second, because it cannot know when the clock moves.
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
         self.has_own_clock = true;
