@@ -4,8 +4,8 @@
 //!    a state that a crash could have left.
 //! 2. Copy the batches of those views. A view keeps its segments readable during retention and compaction.
 //! 3. Run crash recovery on the copy, which checks every CRC and builds the indexes and producer snapshots.
-//! 4. Write a closed journal, which records the logs' sizes and the values that have no checksum elsewhere. Damage to
-//!    the copy is then detected as it is in a closed store.
+//! 4. Write the copy's *journal*, the store's write-ahead log, as a clean shutdown would leave it. It records the logs'
+//!    sizes and the values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
 //! 5. Replace the last producer snapshots with the store's producer state. Recovery built them from the copied batches,
 //!    so they lack what retention and compaction have removed.
 //! 6. Write the settings file. Until then it is a placeholder, which keeps stores from opening the copy.
@@ -40,6 +40,10 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 /// The most files of the copy that are open at once. It is low, because the store's own files may already take half of
 /// the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
+/// The most bytes that are read from the file of producer ids, which holds one number.
+const PRODUCER_IDS_BYTES_MAX: usize = 4096;
+/// The broker epoch for the copy's clean shutdown marker. A store is not registered as a broker, so it has none.
+const NO_BROKER_EPOCH: i64 = -1;
 
 /// The store at the moment of the backup.
 struct BackupMoment {
@@ -50,6 +54,13 @@ struct BackupMoment {
     sources: Vec<Source>,
 }
 
+/// A log that belongs in the backup, with the values that must be read before its view is taken.
+struct SelectedLog {
+    log: Arc<Log>,
+    topic_id: Option<Uuid>,
+    first_dirty: Option<Offset>,
+}
+
 /// One partition at the moment of the backup.
 struct Source {
     log: Arc<Log>,
@@ -58,9 +69,10 @@ struct Source {
     topic_id: Option<Uuid>,
     /// The cleaner's checkpoint: the first offset that has not been compacted.
     first_dirty: Option<Offset>,
-    /// The end of the compaction passes that may have changed the view, if that is after `first_dirty`.
+    /// The offset up to which compaction may have changed the view's records, if that is after `first_dirty`.
     compacting_below: Option<Offset>,
-    /// Where the topic's logs ended when this partition was added, if it was the first of an addition.
+    /// When a topic gains partitions, the first new partition stores where the topic's logs ended at that time. This is
+    /// that list of offsets, if the partition has one.
     addition: Option<OffsetCheckpoint>,
 }
 
@@ -70,8 +82,8 @@ impl Store {
     /// rest. To restore it, open it, or copy it to an empty directory. A copy that is unfinished, or has lost records
     /// since, cannot be opened.
     ///
-    /// It also works on a [read-only](super::StoreOptions::read_only) store, and on one that has stopped, as on a full disk. The copy
-    /// may then lack a commit that has returned an error.
+    /// It also works on a [read-only](super::StoreOptions::read_only) store, and on one that has stopped, as on a full
+    /// disk. The copy may then lack a commit that has returned an error.
     ///
     /// Cost: writes every segment and reads it back. Segments that are deleted during the call keep their disk space.
     ///
@@ -102,16 +114,18 @@ impl Store {
         let target = &std::path::absolute(target).map_err(Error::io("open", target))?;
         let storage = &*self.0.disk;
         // Report even a full target disk as `Storage`. The advice in `DiskFull` is about the store's own disk.
-        let failed = |error| StoreError::Storage(Arc::new(error));
+        let storage_error = |error| StoreError::Storage(Arc::new(error));
         check_target(storage, &self.0.path, target)?;
-        create_directory(storage, target).map_err(failed)?;
-        write(storage, &target.join(config_file::NAME), config_file::UNFINISHED_BACKUP).map_err(failed)?;
+        create_directory(storage, target).map_err(storage_error)?;
+        let settings_path = target.join(config_file::NAME);
+        write(storage, &settings_path, config_file::UNFINISHED_BACKUP).map_err(storage_error)?;
 
         let had_stopped = context.check().is_err();
-        let moment = self.moment()?;
-        // A copy must not have commits that the store itself could still lose.
+        let moment = self.capture_moment()?;
+        // Sync the logs first, because a copy must not have commits that the store itself could still lose.
         for source in &moment.sources {
             let synced = source.log.sync();
+            // This stops the store if the sync has poisoned the log.
             context.watch(&source.log);
             match synced {
                 // The log's topic has been deleted since the view was taken.
@@ -122,15 +136,15 @@ impl Store {
             }
         }
 
-        self.copy(&moment, target).map_err(failed)?;
-        write(storage, &target.join(config_file::NAME), moment.settings.encode()).map_err(failed)
+        self.write_copy(&moment, target).map_err(storage_error)?;
+        write(storage, &settings_path, moment.settings.encode()).map_err(storage_error)
     }
 
     /// Step 1: takes the views, and everything else that the copy needs from the running store.
-    fn moment(&self) -> Result<BackupMoment> {
+    fn capture_moment(&self) -> Result<BackupMoment> {
         let catalog = self.0.catalog();
         let mut logs = Vec::new();
-        // Exclude topic changes, so that no deletion has removed a topic but not yet its positions.
+        // Exclude topic changes. Otherwise a deletion could have removed a topic, but not yet its consumer offsets.
         let _changing = catalog.changing.lock();
         let directory = catalog.directory()?;
         for log in directory.root.logs() {
@@ -138,32 +152,37 @@ impl Store {
             let stored = directory.file.topics.get(&name.topic);
             // A topic change that has failed may have left a log that neither the settings nor the readers know.
             let is_stored = stored.is_some_and(|topic| name.partition < topic.partitions);
-            if !is_stored && catalog.partition(&name.topic, name.partition).is_err() {
+            let is_left_over = !is_stored && catalog.partition(&name.topic, name.partition).is_err();
+            if is_left_over {
                 continue;
             }
             let topic_id =
                 stored.and_then(|topic| topic.id).or_else(|| catalog.topic(&name.topic)?.config.read().id);
-            // Read the cleaner's checkpoint before taking the view. A later one could count records as compacted that
-            // the view still has uncompacted.
-            logs.push((directory.root.cleaner_offset(name), topic_id, log));
+            // Read the cleaner's checkpoint before taking the view. If it were read later, it could count records as
+            // compacted that the view still has uncompacted.
+            let first_dirty = directory.root.cleaner_offset(name);
+            logs.push(SelectedLog { log, topic_id, first_dirty });
         }
 
+        // Every write shares the `roles` lock, so holding it exclusively gives all views the same moment.
         let roles = catalog.context.roles.write();
-        let mut sources = Vec::from_iter(logs.into_iter().map(|(first_dirty, topic_id, log)| Source {
-            view: log.view(),
-            producers: log.clone_producers_without_io(),
-            log,
-            topic_id,
-            first_dirty,
-            compacting_below: None,
-            addition: None,
-        }));
+        let mut sources =
+            Vec::from_iter(logs.into_iter().map(|SelectedLog { log, topic_id, first_dirty }| Source {
+                view: log.view(),
+                producers: log.clone_producers_without_io(),
+                log,
+                topic_id,
+                first_dirty,
+                compacting_below: None,
+                addition: None,
+            }));
         drop(roles);
 
         for source in &mut sources {
+            // The copy of the producer state was made without I/O. Now read the producers that were not in memory.
             source.producers.read_all_idle()?;
             // Find how far compaction may have changed the view. A running pass has a marker file with its end offset.
-            // It stores that end in the checkpoint before it removes the marker, so one of the two has it.
+            // The pass stores that end in the checkpoint before it removes the marker, so take the higher of the two.
             let path = source.log.directory();
             let entries = catalog.context.options.storage.list(&path).map_err(Error::io("list", path))?;
             let end = compacting_below(&entries).max(directory.root.cleaner_offset(source.name()));
@@ -177,31 +196,52 @@ impl Store {
     }
 
     /// Steps 2 to 5: writes everything but the settings file.
-    fn copy(&self, moment: &BackupMoment, target: &Path) -> Result<(), Error> {
+    fn write_copy(&self, moment: &BackupMoment, target: &Path) -> Result<(), Error> {
         let BackupMoment { settings, deletions, sources } = moment;
         let context = self.0.context();
-        let from = self.0.path.join(PRODUCER_IDS);
+
+        // Step 2.
         let storage = FileCache::new(Arc::clone(&self.0.disk), OPEN_FILES_MAX);
         sources.iter().try_for_each(|source| source.copy(&storage, target))?;
         if !deletions.is_empty() {
             change_file::write(&storage, target, deletions)?;
         }
-
-        let mut next_producer_id = ProducerId(0);
-        match read_small(&storage, &from, 4096) {
-            Ok(bytes) => {
-                next_producer_id = ProducerId(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0));
-                write(&storage, &target.join(PRODUCER_IDS), bytes)?;
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(Error::io("read", from)(error)),
-        }
-
+        let next_producer_id = copy_producer_ids(&storage, &self.0.path, target)?;
         let checkpoint = |name, offset| write_checkpoint(&storage, &target.join(name), sources, offset);
         checkpoint(LOG_STARTS, Source::raised_log_start)?;
         checkpoint(HIGH_WATERMARKS, |source| Some(source.view.offsets().log_end_offset))?;
         checkpoint(CLEANER_OFFSETS, |source| source.first_dirty)?;
 
+        // Step 3.
+        let copy = self.recover_copy(storage, sources, target)?;
+
+        // Step 4.
+        let files = JournalFiles::list(&self.0.disk, copy.path())?;
+        let is_synced = true;
+        let journal = Journal::new(files, is_synced, context.settings.journal_file_bytes, next_producer_id);
+        let topic_ids = sources.iter().map(|source| (&*source.name().topic, source.topic_id));
+        let topic_ids: BTreeMap<_, _> = topic_ids.cold_collect();
+        new_journal::write_closed(journal, &copy, settings, &|topic| *topic_ids.get(topic)?)?;
+
+        // Step 5. A source has the producer state at the end of its view. The copy of a stopped store may end earlier,
+        // so use that state only for the logs that were copied whole.
+        let is_whole = |source: &&Source| {
+            copy.log(source.name())
+                .is_some_and(|log| log.log_end_offset() == source.view.offsets().log_end_offset)
+        };
+        let whole = Vec::from_iter(sources.iter().filter(is_whole));
+        copy.close(NO_BROKER_EPOCH)?;
+        whole.into_iter().try_for_each(|source| source.write_producers(&*self.0.disk, target))
+    }
+
+    /// Step 3: opens the copy, which runs crash recovery on it. Fails if that recovery has dropped any record.
+    fn recover_copy(
+        &self,
+        storage: FileCache,
+        sources: &[Source],
+        target: &Path,
+    ) -> Result<LogManager, Error> {
+        let context = self.0.context();
         let logs = sources.iter().map(|source| (source.name(), &source.log)).cold_collect::<BTreeMap<_, _>>();
         let options = OpenOptions {
             threads: context.settings.recovery_threads,
@@ -210,32 +250,32 @@ impl Store {
             now_ms: context.now_ms(),
             progress: None,
         };
-        let (root, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
-        let root = root.into_complete()?;
+        let (copy, recovery) = LogManager::open(Arc::new(storage), target, &options)?;
+        let copy = copy.into_complete()?;
         if let Some((name, _)) = recovery.partitions.iter().find(|(_, log)| log.lost_records()) {
             let cause =
                 io::Error::new(ErrorKind::InvalidData, "it has a corrupt batch; run `redrive verify`");
             return Err(Error::io("back up", self.0.path.join(name.to_string()))(cause));
         }
-
-        let files = JournalFiles::list(&self.0.disk, root.path())?;
-        let journal = Journal::new(files, true, context.settings.journal_file_bytes, next_producer_id);
-        let topic_ids = sources.iter().map(|source| (&*source.name().topic, source.topic_id));
-        let topic_ids: BTreeMap<_, _> = topic_ids.cold_collect();
-        new_journal::write_closed(journal, &root, settings, &|topic| *topic_ids.get(topic)?)?;
-        // The producer state is that at the view's end. The copy of a stopped store may end earlier, so use the state
-        // only for the logs that were copied whole.
-        let is_whole = |source: &&Source| {
-            root.log(source.name())
-                .is_some_and(|log| log.log_end_offset() == source.view.offsets().log_end_offset)
-        };
-        let whole = Vec::from_iter(sources.iter().filter(is_whole));
-        // −1 is the broker epoch.
-        root.close(-1)?;
-        whole.into_iter().try_for_each(|source| source.write_producers(&*self.0.disk, target))
+        Ok(copy)
     }
 }
 
+/// Copies the store's file of producer ids, and returns the id that it holds. Returns 0 if there is no file.
+fn copy_producer_ids(storage: &dyn Storage, store: &Path, target: &Path) -> Result<ProducerId, Error> {
+    let from = store.join(PRODUCER_IDS);
+    match read_small(storage, &from, PRODUCER_IDS_BYTES_MAX) {
+        Ok(bytes) => {
+            let next_producer_id = ProducerId(String::from_utf8_lossy(&bytes).trim().parse().unwrap_or(0));
+            write(storage, &target.join(PRODUCER_IDS), bytes)?;
+            Ok(next_producer_id)
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(ProducerId(0)),
+        Err(error) => Err(Error::io("read", from)(error)),
+    }
+}
+
+/// Writes one of Kafka's offset checkpoint files, with an entry for each source for which `offset` returns a value.
 fn write_checkpoint(
     storage: &dyn Storage,
     path: &Path,
@@ -254,13 +294,15 @@ impl Source {
     /// The log start offset if it is above the first segment's base offset. Only then must a checkpoint record it.
     fn raised_log_start(&self) -> Option<Offset> {
         let start = self.view.offsets().log_start_offset;
-        self.view.pinned_segments().first().filter(|first| first.base_offset() < start).map(|_| start)
+        let first_segment = self.view.pinned_segments().first()?;
+        (first_segment.base_offset() < start).then_some(start)
     }
 
     /// Step 5 for one partition: writes the producer state as a snapshot at the end of the copied log.
     fn write_producers(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
         let offset = self.view.offsets().log_end_offset;
-        // The two differ if the caller has appended to the log directly since the view was taken.
+        // The producer state ends at another offset if the user has appended directly to the log, and not through the
+        // store, just after the view was taken.
         if self.producers.is_empty() || self.producers.map_end_offset() != offset {
             return Ok(());
         }
@@ -270,8 +312,9 @@ impl Source {
             target.join(self.name().to_string()).join(name.to_string())
         };
         let snapshot = self.producers.snapshot();
-        let mut open = snapshot.entries.iter().filter_map(|entry| entry.current_txn_first_offset);
-        if open.any(|first| first < self.view.offsets().log_start_offset) {
+        let mut transaction_starts =
+            snapshot.entries.iter().filter_map(|entry| entry.current_txn_first_offset);
+        if transaction_starts.any(|start| start < self.view.offsets().log_start_offset) {
             // An open transaction began below the log start offset. The snapshots that recovery has rebuilt lack that
             // transaction and would contradict this one, so remove them.
             for segment in self.view.pinned_segments() {
@@ -284,6 +327,7 @@ impl Source {
         write(storage, &path, bytes.map_err(Error::io("write", &path))?)
     }
 
+    /// Step 2 for one partition: creates its directory, with its small files and its segments.
     fn copy(&self, storage: &dyn Storage, target: &Path) -> Result<(), Error> {
         let directory = target.join(self.name().to_string());
         storage.create_dir(&directory).map_err(Error::io("create", &directory))?;
@@ -310,15 +354,16 @@ impl Source {
         let bytes = segment.bytes()?;
         let end = self.view.offsets().log_end_offset;
         let mut walk = segment.walk_at(&bytes, 0);
-        let mut next = segment.base_offset();
-        let mut len = 0;
-        while next < end
+        let mut next_offset = segment.base_offset();
+        let mut copied_len = 0;
+        while next_offset < end
             && let Some(found) = walk.next()?
         {
-            // The recovery of the copy would take a corrupt batch for a torn tail, and truncate the log there.
+            // Check the CRC here, because the recovery of the copy would take a corrupt batch for a torn tail, and
+            // truncate the log there.
             segment.check_crc(&found)?;
-            next = found.frame.last_offset().next();
-            len = (found.position + found.size) as usize;
+            next_offset = found.frame.last_offset().next();
+            copied_len = (found.position + found.size) as usize;
         }
 
         let kind = SegmentFileKind::Log;
@@ -326,27 +371,34 @@ impl Source {
         let path = directory.join(SegmentFileName { offset: segment.base_offset(), kind, state }.to_string());
         let modified_ms = segment.modified_ms()?;
         let file = storage.create_file(&path).map_err(Error::io("create", &path))?;
-        file.write_at(0, &bytes[..len])
+        file.write_at(0, &bytes[..copied_len])
             .and_then(|()| file.set_modified_ms(modified_ms))
             .map_err(Error::io("write", &path))?;
         file.sync_data().map_err(Error::sync(path))
     }
 }
 
+/// Fails unless `target` is outside the store, and is missing or empty.
 fn check_target(storage: &dyn Storage, store: &Path, target: &Path) -> Result<()> {
-    let existing = target.ancestors().find_map(|path| storage.resolve(path).ok());
+    // The target may not exist yet, so resolve its closest ancestor that does.
+    let resolved = target.ancestors().find_map(|path| storage.resolve(path).ok());
+    let is_inside_store = resolved.is_some_and(|path| path.starts_with(store));
+    let listing = storage.list(target);
     // The root of a new ext4 volume has this directory, and still counts as empty.
     let is_lost_and_found = |entry: &Entry| entry.name == "lost+found" && entry.kind == EntryKind::Directory;
-    let fault = match storage.list(target) {
-        _ if existing.is_some_and(|path| path.starts_with(store)) => "is inside the store",
-        Ok(entries) if !entries.iter().all(is_lost_and_found) => "is not empty",
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(Error::io("list", target)(error).into());
+
+    let problem = if is_inside_store {
+        "is inside the store"
+    } else {
+        match listing {
+            Ok(entries) if entries.iter().all(is_lost_and_found) => return Ok(()),
+            Ok(_) => "is not empty",
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(Error::io("list", target)(error).into()),
         }
-        _ => return Ok(()),
     };
     Err(StoreError::InvalidConfig(format!(
-        "the backup directory {} {fault}; choose another",
+        "the backup directory {} {problem}; choose another",
         target.display()
     )))
 }

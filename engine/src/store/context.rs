@@ -1,5 +1,8 @@
-//! State shared by all parts of a store: its settings, scheduler and journal, and whether it has stopped. This is also
-//! the reference for the order of the store's locks.
+//! State shared by all parts of a store: its settings, its scheduler of background jobs, its *journal* (a write-ahead
+//! log for all partitions), and whether it has stopped. A *stopped* store has failed or was closed, and accepts no
+//! writes.
+//!
+//! The rest of this header is the reference for the locks of the whole store. Of those, only `roles` is in this file.
 //!
 //! # The order of locks
 //!
@@ -31,8 +34,8 @@
 //! - A topic's `table_files` is held while a checkpoint is written, so a deletion and a close wait for that write.
 //! - Ticket callbacks run after the log's locks are released. No callback runs under the coordinator's `partitions`.
 //!
-//! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the process, because any two
-//! handles may refer to one file.
+//! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the
+//! process, because any two handles may refer to one file.
 
 use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -59,20 +62,23 @@ use crate::machine::sync::{AtomicBool, AtomicUsize, Event, Mutex, OnceLock, RwLo
 use crate::scheduler::{Due, Scheduler, WallClock};
 use crate::throttle::Throttle;
 
-/// The longest *tick*. Background work that a change of a log causes starts at the next tick.
+/// The longest *tick*. Ticks come at a fixed interval. When a log changes, the background work that follows from the
+/// change starts at the next tick.
 const TICK_MS_MAX: i64 = 100;
 
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
-    /// The storage that `options` has. It checks that the directory is still the store's.
+    /// Checks that the store's directory has not been removed or replaced. It is also the storage in `options`.
     guard: Arc<DirectoryGuard>,
     /// The storage of the logs.
     pub(crate) files: FileCache,
     /// The process that opened the store.
     pub(crate) process: Process,
     pub(crate) scheduler: Scheduler<Job>,
+    /// Polls the store's own futures.
     pub(crate) executor: Executor,
+    /// Large values that a background job is going to free.
     pub(crate) garbage: Garbage,
     /// When the store was opened.
     pub(crate) opened: Instant,
@@ -84,27 +90,32 @@ pub(crate) struct Context {
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
-    /// Shared by writes, and exclusive for what no write may overlap: a role change, the check of a transaction's reads, or
-    /// a snapshot that has stopped the writers.
+    /// Every write shares this lock. It is held exclusively for work that no write may overlap: making a partition a
+    /// leader or a follower (its *role*), checking a transaction's reads, and taking a consistent snapshot.
     pub(crate) roles: RwLock<()>,
     pub(crate) stopped: Stopped,
     /// Notified by [`Job::WakeRequests`], and when the store stops.
     pub(crate) alarm: Event,
-    /// The serial number of the next topic or partition.
+    /// The serial number of the next topic or partition. Such a number identifies it in memory.
     pub(crate) next_serial: AtomicUsize,
     /// The number of commits in flight.
     pub(crate) commits: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
     pub(crate) is_closing: AtomicBool,
-    /// Whether a partition of `__transaction_state` was ever refused. Until then, commits need not check for that.
+    /// Whether the coordinator has ever refused to serve a partition of `__transaction_state`, because its load or its
+    /// log failed. While this is false, commits can skip the check for a refused partition.
     pub(crate) has_refused: AtomicBool,
     /// Whether a reader has found the [recovered commits](super::topic::recovered_commits) complete.
     pub(crate) has_completed_recovered_commits: AtomicBool,
+    /// The duration of each phase of opening the store, for the metrics.
     pub(crate) open_phases: OnceLock<Vec<(&'static str, Duration)>>,
-    /// Shared by the jobs that merge and write committed offsets and id offsets.
+    /// Limits the I/O of the jobs that merge and write two kinds of checkpoints: committed consumer offsets, and the
+    /// offset of each transactional id's newest record.
     pub(crate) checkpoint_throttle: Throttle,
     cores: OnceLock<NonZero<usize>>,
+    /// The time from writing markers until they are acknowledged, for the metrics.
     pub(crate) marker_appends: Mutex<Durations>,
+    /// The time from a request until its `__transaction_state` record is acknowledged, for the metrics.
     pub(crate) state_appends: Mutex<Durations>,
 }
 
@@ -142,9 +153,9 @@ impl Context {
         files: FileCache,
         journal: Option<Journal>,
     ) -> Self {
-        let policies = settings.clone();
+        let job_settings = settings.clone();
         let scheduler =
-            Scheduler::new(move |job: &Job| job.policy(&policies), wall_clock(&options, &settings));
+            Scheduler::new(move |job: &Job| job.policy(&job_settings), wall_clock(&options, &settings));
         if let Some(journal) = &journal {
             let scheduler = scheduler.clone();
             journal.on_due(move || scheduler.schedule(&Job::SwitchJournal, Due::Now));
@@ -202,18 +213,23 @@ impl Context {
         self.journal.is_some() && self.options.markers.is_none()
     }
 
-    /// Fails in the child of a `fork`, which could neither write nor see the parent's writes. A public call makes this check
-    /// before it takes a lock, which a thread of the parent may have held. A read-only store has no writes to miss.
+    /// Fails in the child of a `fork`, which could neither write nor see the parent's writes. A read-only store passes,
+    /// because it has no writes to miss.
+    ///
+    /// A public call makes this check before it takes a lock, because a thread of the parent may have held that lock
+    /// at the fork.
     #[inline]
     pub(crate) fn check_process(&self) -> Result<()> {
         if self.process.is_forked() && !self.options.is_read_only { Err(StoreError::Forked) } else { Ok(()) }
     }
 
+    /// Fails if the store has stopped, or in the child of a `fork`.
     pub(crate) fn check(&self) -> Result<()> {
         self.check_process()?;
         self.stopped.get().map_or(Ok(()), Err)
     }
 
+    /// Like `check`, but also fails once a close has begun.
     pub(crate) fn check_accepting(&self) -> Result<()> {
         self.check()?;
         if self.is_closing.load(Ordering::Acquire) { Err(StoreError::Closed) } else { Ok(()) }
@@ -228,17 +244,22 @@ impl Context {
     /// Waits until the journal has space. The caller must not hold `roles`.
     pub(crate) fn admit(&self) -> Result<()> {
         self.check_process()?;
-        self.journal.as_ref().map_or(Ok(()), |journal| self.stop_on(journal.admit()))
+        match &self.journal {
+            Some(journal) => self.stop_on(journal.admit()),
+            None => Ok(()),
+        }
     }
 
-    /// Stops the store after a failure of its journal.
+    /// Converts the result of a journal operation, and stops the store if it is an error.
     pub(crate) fn stop_on(&self, result: Result<(), Error>) -> Result<()> {
         result.map_err(StoreError::from).inspect_err(|error| self.stopped.set(error.clone()))
     }
 
-    /// Runs steps of a commit, and stops the store if they panic, because their open transaction would hide all later
-    /// records. It catches the panic instead of testing `thread::panicking` in a guard. That test would also be true
-    /// for a destructor that commits while an unrelated panic unwinds.
+    /// Runs steps of a commit, and stops the store if they panic. The commit's transaction would stay open, and hide
+    /// all later records.
+    ///
+    /// This catches the panic instead of testing `thread::panicking` in a guard. That test would also be true for a
+    /// destructor that commits while an unrelated panic unwinds.
     pub(crate) fn stop_on_panic<T>(&self, steps: impl FnOnce() -> T) -> T {
         catch_unwind(AssertUnwindSafe(steps)).unwrap_or_else(|panic| {
             self.stopped.set(StoreError::Background { task: "commit", reason: "a panic".to_owned() });
@@ -266,7 +287,8 @@ impl Context {
         tick(&self.settings)
     }
 
-    /// The next tick. It is the time for work that a change has caused, or that has found its partition busy.
+    /// The time of the next tick. Work that follows from a change starts then, and so does the retry of a job that has
+    /// found its partition busy.
     pub(crate) fn next_tick(&self) -> Due {
         next_tick(self.opened, self.tick())
     }
@@ -277,14 +299,15 @@ impl Context {
             if Instant::now() >= deadline || self.stopped.get().is_some() {
                 return Some(());
             }
-            // Schedule the job after every wake-up. It keeps only its earliest deadline, which may be another caller's.
+            // Schedule the job again after every wake-up. The scheduler keeps only the job's earliest deadline, so this
+            // wake-up may have been for another caller.
             self.scheduler.schedule(&Job::WakeRequests, Due::At(deadline));
             None
         })
         .await;
     }
 
-    /// The time for a job whose first interval starts with the store.
+    /// The time `interval_ms` after the store was opened, which is when a periodic job may first run.
     pub(crate) fn after_opening(&self, interval_ms: i64) -> Due {
         // A clock that was set back does not postpone the job.
         Due::WallClock(self.opened_ms.min(self.now_ms()).saturating_add(interval_ms))
@@ -298,11 +321,14 @@ impl Context {
     }
 }
 
+/// The time between two ticks: `TICK_MS_MAX`, or the shortest of three configured intervals if that is less.
 fn tick(settings: &Settings) -> Duration {
-    let intervals = [settings.retention_interval_ms, settings.checkpoint_interval_ms, TICK_MS_MAX];
-    Duration::from_millis(
-        intervals.map(i64::unsigned_abs).into_iter().fold(settings.dead_data_interval_ms, u64::min),
-    )
+    let tick_ms = TICK_MS_MAX
+        .unsigned_abs()
+        .min(settings.retention_interval_ms.unsigned_abs())
+        .min(settings.checkpoint_interval_ms.unsigned_abs())
+        .min(settings.dead_data_interval_ms);
+    Duration::from_millis(tick_ms)
 }
 
 /// The next multiple of `tick` after `opened`, so that the changes of all partitions share one wake-up.
@@ -312,13 +338,15 @@ pub(crate) fn next_tick(opened: Instant, tick: Duration) -> Due {
     Due::At(now + tick - Duration::from_nanos(into_tick as u64))
 }
 
+/// The scheduler's clock, with the longest time that the scheduler may sleep before it reads that clock again.
 fn wall_clock(options: &StoreOptions, settings: &Settings) -> WallClock {
     let coordinator = &settings.coordinator;
     let sleep_max = if options.has_own_clock {
         // The user's clock may run at any speed, so read it at every tick.
         tick(settings)
     } else {
-        // Read the clock at least once per interval. If it jumps, the work that becomes due still starts that soon.
+        // Read the clock at least once per interval of retention and of id expiration. If the clock jumps forward, the
+        // work that has become due then still starts within its interval.
         let interval_ms = settings.retention_interval_ms.min(coordinator.remove_interval_ms);
         WallClock::SYSTEM_SLEEP_MAX.min(Duration::from_millis(interval_ms.unsigned_abs()))
     };

@@ -47,10 +47,11 @@ impl DirectoryGuard {
     /// Fails if `path` is in the store's directory, and that directory was removed or replaced.
     fn admit(&self, path: &Path) -> io::Result<()> {
         use ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
-        let Some((directory, id)) = self.directory.get().filter(|(directory, _)| path.starts_with(directory))
-        else {
+        let Some((directory, id)) = self.directory.get() else { return Ok(()) };
+        if !path.starts_with(directory) {
             return Ok(());
-        };
+        }
+
         let is_gone = match self.storage.file_id(directory) {
             Ok(found) => found.as_ref() != Some(id),
             // Any other error shows nothing about the directory, and the access itself reports it.

@@ -2,7 +2,11 @@
 //!
 //! `Engine::open` recovers the log directory, builds the coordinator and the cleaner, and starts the background jobs.
 //! `shut_down` waits for the commits in flight, gives some jobs a last run, and closes the files.
+//!
+//! The *journal* is the store's write-ahead log for all partitions. The *catalog* has the topics and their partitions.
+//! The `root` is the manager of the logs in the store's directory.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,14 +42,18 @@ use crate::scheduler::{Due, Occasion};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::ProducerId;
 
-/// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files alone.
+/// The broker epoch for the clean shutdown marker. A store is not registered as a broker, so it has none.
+const NO_BROKER_EPOCH: i64 = -1;
+
+/// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files
+/// alone.
 pub(crate) type SharedEngine = Arc<ProcessBound<Engine>>;
 
 /// The parts of an open store. Only the public handles own it, so that dropping the last handle closes the store.
 pub(crate) struct Engine {
     pub(crate) path: PathBuf,
-    /// The storage to which backups are written. A read-only store cannot use the storage in its options for that,
-    /// because that one keeps all writes in memory.
+    /// The storage to which backups are written. It is the one in the store's options, except in a read-only store,
+    /// whose options have a storage that keeps all writes in memory.
     pub(crate) disk: Arc<dyn Storage>,
     pub(crate) requests: Requests,
     pub(crate) commits: Arc<CommitQueue>,
@@ -54,6 +62,7 @@ pub(crate) struct Engine {
     pub(crate) tables: Arc<Tables>,
     /// Shared by the calls that roll, compact or trim logs on a caller's thread. A close waits for them.
     pub(crate) maintaining: RwLock<()>,
+    /// The result of the first close, which later calls return too.
     closed: OnceLock<Result<()>>,
 }
 
@@ -103,15 +112,16 @@ impl Engine {
         }
         if let Some(count) = topics.new_state_partitions {
             let config = TopicConfig::partitions(count).compacted();
-            engine.catalog().configure(TRANSACTION_STATE_TOPIC, config, false)?;
+            let must_be_new = false;
+            engine.catalog().configure(TRANSACTION_STATE_TOPIC, config, must_be_new)?;
         }
 
         if let Some(journal) = &engine.context().journal {
             let directory = engine.catalog().directory()?;
             new_journal::start(journal, &directory.root, &directory.file)?;
         }
-        // Start the jobs only now. They change segments, and if this open were interrupted before the new journal
-        // starts, the segments would still have to match the old one.
+        // Start the jobs only after the new journal, because they change segments. If this open is interrupted before
+        // the new journal has started, the segments must still match the old journal.
         engine.start(syncer, phases, leftovers)?;
         Ok(engine)
     }
@@ -161,12 +171,14 @@ impl Engine {
         })
     }
 
+    /// Starts the background jobs, and ends the transactions that the last run has left unfinished. `leftovers` are
+    /// open handles of large files that recovery has unlinked.
     fn start(&self, syncer: Arc<Syncer>, mut phases: Phases, leftovers: Leftovers) -> Result<()> {
         let context = self.context();
         let root = Arc::clone(&self.catalog().directory()?.root);
 
-        // After a crash, do overdue compaction and retention during the open. A broker needs no such catch-up, because
-        // it runs long enough for its background jobs.
+        // After a crash, do overdue compaction and retention during the open. A store that serves as a broker needs no
+        // such catch-up, because it runs long enough for its background jobs.
         let needs_catch_up =
             !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
         if needs_catch_up {
@@ -185,9 +197,10 @@ impl Engine {
         }))?;
 
         if !leftovers.is_empty() {
-            let served = context.opened + STARTUP_DELAY;
-            context.garbage.push(Arc::new(leftovers), served);
-            context.scheduler.schedule(&Job::Free, Due::At(served));
+            // Closing these files frees their disk space, which is slow. So leave it until the startup is over.
+            let free_at = context.opened + STARTUP_DELAY;
+            context.garbage.push(Arc::new(leftovers), free_at);
+            context.scheduler.schedule(&Job::Free, Due::At(free_at));
         }
         if !context.options.is_read_only {
             context.scheduler.schedule(&Job::RemoveTopics, context.next_tick());
@@ -214,14 +227,18 @@ impl Engine {
         Ok(())
     }
 
-    /// Compacts overdue logs and schedules retention. This bounds the disk use of a program that always exits without a
-    /// close, and so soon that no background job has run.
+    /// Compacts overdue logs and schedules retention. A program may always exit without a close, and before any
+    /// background job has run. This bounds the disk use of such a program.
     fn catch_up_after_crash(&self) {
         let logs =
             Vec::from_iter(self.catalog().partitions().iter().map(|partition| Arc::clone(partition.log())));
-        // Expire ids first. A compaction pass can drop only the ids that already have their tombstones.
-        if self.catalog().state_partitions().iter().any(|partition| self.cleaner.is_overdue(partition.log()))
-        {
+        // Expire transactional ids first. A compaction pass can drop only the ids that already have their tombstones.
+        let is_state_log_overdue = self
+            .catalog()
+            .state_partitions()
+            .iter()
+            .any(|partition| self.cleaner.is_overdue(partition.log()));
+        if is_state_log_overdue {
             self.context().scheduler.run_here(&Job::ExpireIds, Occasion::Closing);
         }
         self.cleaner.after_crash(&logs);
@@ -243,22 +260,33 @@ impl Engine {
     /// The store's health. Fails if the store has stopped, or if the coordinator or a background task has failed.
     pub(crate) fn check(&self) -> Result<()> {
         let context = self.context();
+        // These calls stop the store if its directory is gone or a log is poisoned.
         context.watch_directory();
         self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
         context.check()?;
         // The journal also stores values such as log start offsets. Such a write can fail without poisoning any log.
-        context.journal.as_ref().map_or(Ok(()), |journal| context.stop_on(journal.check()))?;
+        if let Some(journal) = &context.journal {
+            context.stop_on(journal.check())?;
+        }
         if let Some((_, reason)) = self.requests.coordinator.states().refused().pop_first() {
             return Err(StoreError::Unavailable(reason));
         }
+        self.check_background_work()
+    }
+
+    /// Fails if a job has failed, a log cannot be compacted, or a log of `__transaction_state` was found corrupt.
+    fn check_background_work(&self) -> Result<()> {
         let uncleanable = self.cleaner.metrics().uncleanable.pop_first();
-        let compaction =
+        let compaction_failure =
             uncleanable.map(|(partition, why)| ("compaction", format!("{partition}: {}", why.reason)));
-        let followed = self.requests.coordinator.states().all_followed();
-        let corruption = followed.iter().find_map(|followed| followed.corruption());
-        let corruption = corruption.map(|reason| ("index maintenance", reason));
-        let failure = context.scheduler.failure().or(compaction).or(corruption);
-        failure.map_or(Ok(()), |(task, reason)| Err(StoreError::Background { task, reason }))
+        let state_logs = self.requests.coordinator.states().all_followed();
+        let corruption = state_logs.iter().find_map(|state_log| state_log.corruption());
+        let index_failure = corruption.map(|reason| ("index maintenance", reason));
+
+        match self.context().scheduler.failure().or(compaction_failure).or(index_failure) {
+            Some((task, reason)) => Err(StoreError::Background { task, reason }),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn close(&self) -> Result<()> {
@@ -268,7 +296,7 @@ impl Engine {
     fn shut_down(&self) -> Result<()> {
         let context = self.context();
         context.watch_directory();
-        self.drain();
+        self.wait_for_commits();
         context.is_closing.store(true, Ordering::Release);
 
         if context.check().is_ok() {
@@ -278,41 +306,21 @@ impl Engine {
         let refused = self.requests.coordinator.states().refused();
 
         self.stop_jobs();
+        // The store keeps the first reason for which it has stopped. If that is this close, it has not failed before,
+        // and may still write checkpoints.
         let may_write = matches!(context.check(), Err(StoreError::Closed));
-        let partitions = if may_write { self.catalog().partitions() } else { Vec::new() };
+        let partitions_to_checkpoint = if may_write { self.catalog().partitions() } else { Vec::new() };
         self.tables.close(self.catalog(), may_write);
-        for partition in partitions.iter().filter(|one| one.topic_partition().topic == CONSUMER_OFFSETS_TOPIC)
-        {
-            self.run_last(partition, Work::CheckpointOffsets);
-        }
+        self.checkpoint_consumer_offsets(&partitions_to_checkpoint);
         self.requests.offsets.stop(context);
 
         let directory = self.catalog().directory.lock().take().expect("only a close takes the directory");
-        // Remove the files of deleted topics now. Their partitions were not closed cleanly, but after this shutdown a
-        // broker would load them as if they had been.
-        if !context.options.is_read_only
-            && let Err(error) = maintenance::remove_deleted_topics(self.catalog(), &directory, i64::MAX)
-        {
-            tracing::warn!(%error, "cannot remove the files of deleted topics");
-        }
+        self.remove_deleted_topics(&directory);
         let Directory { root, syncer, .. } = directory;
 
         // Taking the lock waits for the appends in progress.
         drop(context.roles.write());
-        for partition in &partitions {
-            if partition.is_state() && !refused.contains_key(&partition.topic_partition().partition) {
-                self.run_last(partition, Work::CheckpointIds);
-            }
-            let log = partition.log();
-            if maintenance::may_checkpoint_log(
-                context,
-                log,
-                log.needs().has_many_producers,
-                Occasion::Closing,
-            ) {
-                self.run_last(partition, Work::CheckpointLog);
-            }
-        }
+        self.checkpoint_ids_and_logs(&partitions_to_checkpoint, &refused);
 
         context.scheduler.close();
         context.garbage.clear();
@@ -321,7 +329,8 @@ impl Engine {
 
         let logs = root.logs();
         let closed = self.close_files(root);
-        // Handles may outlive the store, and must not keep the directory locked.
+        // Handles may outlive the store, and keep its logs alive. Those logs must not keep the directory locked, or
+        // touch their files after a failed close.
         for log in logs {
             if closed.is_err() {
                 log.retire();
@@ -333,26 +342,67 @@ impl Engine {
         health.and(closed.map_err(StoreError::from))
     }
 
+    fn checkpoint_consumer_offsets(&self, partitions: &[Partition]) {
+        for partition in partitions {
+            if partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
+                self.run_last(partition, Work::CheckpointOffsets);
+            }
+        }
+    }
+
+    /// Removes the files of all deleted topics, without waiting for their delay. Their partitions were not closed
+    /// cleanly, but after this shutdown a broker would load them as if they had been.
+    fn remove_deleted_topics(&self, directory: &Directory) {
+        if self.context().options.is_read_only {
+            return;
+        }
+        let after_all_delays_ms = i64::MAX;
+        if let Err(error) = maintenance::remove_deleted_topics(self.catalog(), directory, after_all_delays_ms)
+        {
+            tracing::warn!(%error, "cannot remove the files of deleted topics");
+        }
+    }
+
+    /// Writes the checkpoints that shorten the next open: the indexes of transactional ids, and the logs' recovery
+    /// checkpoints. `refused` has the partitions of `__transaction_state` whose load or log has failed.
+    fn checkpoint_ids_and_logs(&self, partitions: &[Partition], refused: &BTreeMap<i32, String>) {
+        for partition in partitions {
+            if partition.is_state() && !refused.contains_key(&partition.topic_partition().partition) {
+                self.run_last(partition, Work::CheckpointIds);
+            }
+            let log = partition.log();
+            let has_many_producers = log.needs().has_many_producers;
+            if maintenance::may_checkpoint_log(self.context(), log, has_many_producers, Occasion::Closing) {
+                self.run_last(partition, Work::CheckpointLog);
+            }
+        }
+    }
+
     /// Closes the journal and the logs, and marks a clean shutdown.
     fn close_files(&self, root: Arc<LogManager>) -> Result<(), Error> {
         let context = self.context();
-        // Once the logs are synced, they and the journal can be closed in either order.
         let journal = context.journal.as_ref();
-        // Queue for the journal each log's values that have no checksum elsewhere.
-        let vouched = journal.map_or(Ok(()), |_| root.vouch());
-        let synced = journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
+        // Have the journal record the values of each log that have no checksum elsewhere, such as its start offset.
+        let values_queued = journal.map_or(Ok(()), |_| root.vouch());
+        let logs_synced =
+            journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
         let close_journal = || journal.map_or(Ok(()), |journal| journal.close());
+
         match Arc::into_inner(root) {
-            Some(root) if synced.is_ok() && vouched.is_ok() => root.close_beside(-1, &close_journal),
-            // The error of a failed sync is not lost: closing the journal repeats it. The directory stays locked until
-            // the journal is closed.
-            _ => close_journal().and(vouched),
+            // Once the logs are synced, they and the journal can be closed concurrently.
+            Some(root) if logs_synced.is_ok() && values_queued.is_ok() => {
+                root.close_beside(NO_BROKER_EPOCH, &close_journal)
+            }
+            // Close only the journal, and mark no clean shutdown. If the sync has failed, closing the journal returns
+            // that error again. The directory stays locked until the journal is closed.
+            _ => close_journal().and(values_queued),
         }
     }
 
     /// Gives the jobs that free disk space a last run, for the logs that have grown. The store must still be running.
     fn reclaim_disk_space(&self) {
         let scheduler = &self.context().scheduler;
+        // First end the background runs of these jobs. A *retired* job no longer starts in the background.
         scheduler.retire(Job::frees_disk_space);
         self.cleaner.interrupt(|| scheduler.wait_for_retired());
         let partitions = self.catalog().partitions();
@@ -365,7 +415,7 @@ impl Engine {
                 self.run_last(partition, Work::Retention);
             }
         }
-        // A broker leaves expiry and compaction to its background jobs, because it runs long enough for them.
+        // A store that serves as a broker runs long enough to leave id expiration and compaction to its jobs.
         if !self.context().options.is_broker() {
             if partitions.iter().any(maintenance::is_expiration_due) {
                 scheduler.retire(|job| job.frees_disk_space() || *job == Job::ExpireIds);
@@ -394,30 +444,31 @@ impl Engine {
         context.scheduler.wait_for_retired();
     }
 
+    /// Runs one of a partition's jobs for the last time, on this thread.
     fn run_last(&self, partition: &Partition, work: Work) {
         self.context().scheduler.run_here(&partition.job(work), Occasion::Closing);
     }
 
-    /// Waits for the commits in flight and, without replicas, for their final records.
-    fn drain(&self) {
+    /// Waits for the commits in flight, for at most the request timeout. If the store writes its own markers and has no
+    /// replicas, this also waits for those markers, and appends the coordinator's records that follow them.
+    fn wait_for_commits(&self) {
         let context = self.context();
         let started = Instant::now();
         let coordinator = &self.requests.coordinator;
         let is_local = !context.options.is_replicated && context.options.markers.is_none();
-        while context.check().is_ok()
-            && started.elapsed() < context.request_timeout()
-            && (context.commits.load(Ordering::Acquire) > 0
-                || is_local && coordinator.marker_channels().stats().in_flight > 0)
-        {
+        let may_wait = || context.check().is_ok() && started.elapsed() < context.request_timeout();
+        let has_commits = || context.commits.load(Ordering::Acquire) > 0;
+        let has_local_markers = || is_local && coordinator.marker_channels().stats().in_flight > 0;
+
+        while may_wait() && (has_commits() || has_local_markers()) {
+            // Refuse new transactions, so that the wait can end.
             context.is_closing.store(true, Ordering::Release);
             thread::sleep(Duration::from_micros(200));
         }
         if is_local && context.check().is_ok() {
-            coordinator
-                .states()
-                .served()
-                .values()
-                .for_each(|shard| _ = shard.append_waiting(context.now_ms()));
+            for shard in coordinator.states().served().values() {
+                _ = shard.append_waiting(context.now_ms());
+            }
         }
     }
 }

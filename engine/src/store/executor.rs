@@ -33,8 +33,14 @@ struct ExecutorState {
 }
 
 struct Task {
-    future: Mutex<Option<(BoxFuture<()>, Unfinished)>>,
+    /// `None` once the task has ended.
+    future: Mutex<Option<UnfinishedTask>>,
     shared: Arc<ExecutorState>,
+}
+
+struct UnfinishedTask {
+    future: BoxFuture<()>,
+    _count: Unfinished,
 }
 
 /// Keeps a task counted in `unfinished`. It is dropped together with the task's future.
@@ -42,8 +48,10 @@ struct Unfinished(Arc<ExecutorState>);
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        if self.0.unfinished.fetch_sub(1, Ordering::SeqCst) == 1 && self.0.is_closed.load(Ordering::SeqCst) {
-            self.0.finished.notify(usize::MAX);
+        let shared = &self.0;
+        let was_last = shared.unfinished.fetch_sub(1, Ordering::SeqCst) == 1;
+        if was_last && shared.is_closed.load(Ordering::SeqCst) {
+            shared.finished.notify(usize::MAX);
         }
     }
 }
@@ -51,13 +59,14 @@ impl Drop for Unfinished {
 impl Wake for Task {
     fn wake(self: Arc<Self>) {
         let shared = &self.shared;
-        // If all tasks have ended, this wake-up is late. After the close, nothing would take the task out of the queue.
-        // The queue and the task refer to each other, so both would leak.
+        // If all tasks have ended, this wake-up is late, and the executor may be closed. Nothing would then take the
+        // task out of the queue. The queue and the task refer to each other, so both would leak.
         if shared.unfinished.load(Ordering::SeqCst) == 0 {
             return;
         }
         shared.woken.push(Arc::clone(&self));
-        if !shared.is_scheduled.swap(true, Ordering::SeqCst) {
+        let was_scheduled = shared.is_scheduled.swap(true, Ordering::SeqCst);
+        if !was_scheduled {
             shared.scheduler.schedule(&Job::Commit, Due::Now);
         }
     }
@@ -84,8 +93,8 @@ impl Executor {
         if self.0.is_closed.load(Ordering::SeqCst) {
             return false;
         }
-        let future: BoxFuture<()> = Box::pin(future);
-        Arc::new(Task { future: Mutex::new(Some((future, unfinished))), shared: Arc::clone(&self.0) }).wake();
+        let task = UnfinishedTask { future: Box::pin(future), _count: unfinished };
+        Arc::new(Task { future: Mutex::new(Some(task)), shared: Arc::clone(&self.0) }).wake();
         true
     }
 
@@ -94,19 +103,24 @@ impl Executor {
         let shared = &self.0;
         *shared.thread.lock() = Some(thread::current().id());
         loop {
-            while let Some(task) = self.next_soon() {
+            while let Some(task) = self.next_woken() {
                 let waker = Waker::from(Arc::clone(&task));
                 let mut slot = task.future.lock();
-                if let Some(mut pending) = slot.take()
-                    && pending.0.as_mut().poll(&mut Context::from_waker(&waker)).is_pending()
-                {
-                    *slot = Some(pending);
+                // Take the future out of the task, so that it is dropped if it is ready or panics.
+                let Some(mut unfinished) = slot.take() else { continue };
+                let poll = unfinished.future.as_mut().poll(&mut Context::from_waker(&waker));
+                if poll.is_pending() {
+                    *slot = Some(unfinished);
                 }
             }
             shared.is_scheduled.swap(false, Ordering::SeqCst);
             // A task that was woken just before the flag was cleared has not scheduled the job. So look at the queue
             // again, and continue here, unless a later wake-up has already scheduled another run.
-            if shared.woken.is_empty() || shared.is_scheduled.swap(true, Ordering::SeqCst) {
+            if shared.woken.is_empty() {
+                break;
+            }
+            let is_another_run_scheduled = shared.is_scheduled.swap(true, Ordering::SeqCst);
+            if is_another_run_scheduled {
                 break;
             }
         }
@@ -114,7 +128,7 @@ impl Executor {
     }
 
     /// Takes a woken task. It spins briefly, because under load the next commit comes sooner than a thread wakes up.
-    fn next_soon(&self) -> Option<Arc<Task>> {
+    fn next_woken(&self) -> Option<Arc<Task>> {
         let backoff = Backoff::new();
         while self.0.woken.is_empty() && !backoff.is_completed() {
             backoff.snooze();
@@ -129,7 +143,8 @@ impl Executor {
         shared.is_closed.store(true, Ordering::SeqCst);
         // This call may be inside a task, which has dropped the store's last handle. Waiting would then deadlock,
         // because the other tasks run on this thread after that task.
-        if *shared.thread.lock() != Some(thread::current().id()) {
+        let is_inside_task = *shared.thread.lock() == Some(thread::current().id());
+        if !is_inside_task {
             block_on(until(&shared.finished, || {
                 (shared.unfinished.load(Ordering::SeqCst) == 0).then_some(())
             }));

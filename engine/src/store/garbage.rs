@@ -20,6 +20,7 @@ pub(crate) struct Garbage(Mutex<Vec<Item>>);
 
 struct Item {
     value: Arc<dyn Send + Sync>,
+    /// The item is not freed before this time, and its age counts from it.
     not_before: Instant,
 }
 
@@ -31,15 +32,19 @@ impl Garbage {
     /// Frees what no reader holds, and returns when to look at the rest again.
     pub(crate) fn collect(&self) -> Option<Instant> {
         let now = Instant::now();
+        // An item has no age until its `not_before` has come.
         let age = |item: &Item| now.checked_duration_since(item.not_before);
-        let is_over = |item: &mut Item| {
-            age(item).is_some_and(|age| Arc::strong_count(&item.value) == 1 || age > WAIT_MAX)
+        let can_drop = |item: &mut Item| {
+            let Some(age) = age(item) else { return false };
+            let has_no_reader = Arc::strong_count(&item.value) == 1;
+            has_no_reader || age > WAIT_MAX
         };
         let mut items = self.0.lock();
-        let freed = Vec::from_iter(items.extract_if(.., is_over));
+        let freed = Vec::from_iter(items.extract_if(.., can_drop));
         // Wait for as long as the item has waited so far, so that the checks back off exponentially.
         let next_look = |item: &Item| age(item).map_or(item.not_before, |age| now + age.max(WAIT_MIN));
         let next = items.iter().map(next_look).min();
+        // Freeing is slow, so release the lock first.
         drop(items);
         drop(freed);
         next

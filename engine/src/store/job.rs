@@ -1,7 +1,10 @@
 //! The background jobs of a store, and the policy with which the scheduler runs each.
 //!
-//! A *lane* is a queue of jobs with threads of its own, so a long job delays only the jobs of its lane. *Ids* are
-//! transactional ids. The *id offsets* are a file that maps each id to the offset of its newest record.
+//! A *lane* is a queue of jobs with threads of its own, so a long job delays only the jobs of its lane. The table below
+//! calls each lane by the name of its threads, and the code by a variant of `Lane`.
+//!
+//! *Ids* are transactional ids. The *id offsets* are a file that maps each id to the offset of its newest record. A
+//! *table* is an index of the latest value of each key in a topic. The *journal* is the store's write-ahead log.
 //!
 //! A job also has one of three roles. A `Queue` job empties a queue of its own. A `Duty` keeps a promise to the user,
 //! so its failure is reported. A `Cache` job only makes later work faster, so its failure is only logged.
@@ -52,7 +55,8 @@ pub(crate) enum Job {
     SwitchJournal,
     /// Appends the coordinator's records, and sends responses and markers.
     Serve,
-    /// Lets the requests that wait for the coordinator try again, and notice their timeouts. Also ends sleeps.
+    /// Wakes the requests that wait for the coordinator, so that they try again or notice their timeouts. Also wakes
+    /// the futures that sleep until a deadline.
     WakeRequests,
     /// Loads the partitions of `__transaction_state` that the store was elected for.
     LoadIds,
@@ -60,8 +64,8 @@ pub(crate) enum Job {
     ExpireIds,
     /// Writes Kafka's files of recovery points, log start offsets and high watermarks.
     CheckpointDirectory,
-    /// Writes recovery checkpoints for the logs with the most bytes since their last one, if those bytes add up to too
-    /// many in all logs together.
+    /// Bounds the bytes that crash recovery has to scan in all logs together. If there are too many, it writes recovery
+    /// checkpoints for the logs that have grown the most since their last one.
     CheckpointLongestLogs,
     /// Removes the directories of deleted topics.
     RemoveTopics,
@@ -77,12 +81,14 @@ pub(crate) enum Job {
 /// The jobs that each partition can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Work {
-    /// Applies new records to the ids, offsets and tables that follow the log, and schedules the other work that is due.
+    /// Applies new records to the ids, offsets and tables that follow the log, and schedules the other work that is
+    /// due.
     Follow,
     /// Loads the index of transactional ids again.
     RebuildIds,
-    /// Checks the CRCs that a checkpoint has let a load skip.
+    /// Checks the CRCs of the batches that a load has skipped, because a checkpoint covered them.
     VerifyIds,
+    /// Writes a checkpoint of the index of transactional ids.
     CheckpointIds,
     /// Adds the new records to the file of id offsets, which shortens the load after a crash.
     CheckpointIdOffsets,
@@ -217,7 +223,7 @@ fn flush_policy(name: &'static str, settings: &Settings) -> Policy {
     )
 }
 
-/// The policy for a job that runs at most once in an interval.
+/// Limits a job to at most one run in each interval.
 fn every(interval_ms: i64, policy: Policy) -> Policy {
     Policy { interval_ms: Some(interval_ms), ..policy }
 }

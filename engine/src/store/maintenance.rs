@@ -19,10 +19,11 @@ use crate::scheduler::{Due, Occasion};
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// A running store writes a recovery checkpoint only once the tail has this multiple of the minimum, because the
+/// A running store writes a recovery checkpoint only once the tail is this many times the minimum, because the
 /// checkpoint delays commits by several syncs.
-const RECOVERY_STEP: u64 = 4;
-/// The tails of all logs may add up to this multiple of the minimum. Beyond it, the longest get a checkpoint sooner.
+const RUNNING_TAIL_FACTOR: u64 = 4;
+/// The tails of all logs may add up to this many times the minimum. Beyond that, the logs with the longest tails get an
+/// *early* checkpoint.
 const ALL_TAILS_FACTOR: Threshold<u64> = Threshold::new(16, &[1]);
 /// A tail below the minimum divided by this gets no early checkpoint. Scanning it takes less time than opening its log.
 const SHORT_TAIL_DIVISOR: u64 = 4;
@@ -41,27 +42,31 @@ pub(crate) fn apply_retention(
     log: &Log,
 ) -> Result<Option<Due>, Error> {
     let delete = || log.delete_old_segments(context.now_ms());
-    // Retention must not overlap a compaction pass.
-    let deleted = if log.config().cleanup_policy.compact {
+    // Retention must not overlap a compaction pass. If a pass is running, the result is `None`.
+    let result = if log.config().cleanup_policy.compact {
         cleaner.between_passes(log, delete)
     } else {
         Some(delete())
     };
-    let Some(deleted) = deleted else { return Ok(Some(context.next_tick())) };
-    deleted?;
-    Ok(log.next_retention_ms()?.map(Due::WallClock))
+    match result {
+        Some(Ok(_)) => Ok(log.next_retention_ms()?.map(Due::WallClock)),
+        Some(Err(error)) => Err(error),
+        // Retry after a short delay.
+        None => Ok(Some(context.next_tick())),
+    }
 }
 
 /// When to run the job that removes the files of a log's deleted segments. `next_removal_ms` is the earliest time at
 /// which the `file.delete.delay.ms` of such a segment ends.
 pub(crate) fn removal_due(log: &Log, next_removal_ms: Option<i64>) -> Option<Due> {
     let due_ms = next_removal_ms?;
-    // Readers hold their files open, and so need no delay.
+    // A store may skip the delay, because its readers hold their files open and so are not affected by an unlink.
     Some(if log.reclaim().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
 }
 
 /// Unlinks the files of the deleted segments that are due, and leaves freeing their disk space to another job.
 pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due>, Error> {
+    // Without a delay, use a time at which every deleted segment is due.
     let now_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
     let result = log.unlink_deleted(now_ms, &mut unlinked);
@@ -86,8 +91,9 @@ pub(crate) fn expire_producers(context: &Context, log: &Log) -> Option<Due> {
 /// Whether a close has to expire transactional ids. A store that is only ever open for a short time would never run the
 /// background job for that.
 ///
-/// It is due if the log end offset has passed a multiple of a step since the store was opened. This rule spaces the
-/// expirations out without storing when the last one happened.
+/// Expiration is due if the log end offset has passed a multiple of `step` since the store was opened. With a step of
+/// 1,024, a log that has grown from 1,000 to 1,030 is due, and one that has grown from 1,030 to 2,000 is not. This rule
+/// spaces the expirations out without storing when the last one happened.
 pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
     let log = partition.log();
     let step =
@@ -102,9 +108,11 @@ pub(crate) fn remove_deleted_topics(
     directory: &Directory,
     now_ms: i64,
 ) -> Result<Option<Due>, Error> {
-    // The `-delete` directories may have been left by a broker, and are then not ours to remove. They stay until
-    // the caller has configured every topic, or has deleted a topic itself.
-    if !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len() {
+    // The `-delete` directories may have been left by a broker, and are then not the store's to remove. They stay until
+    // the user has configured every topic, or has deleted a topic through this store.
+    let may_belong_to_broker =
+        !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len();
+    if may_belong_to_broker {
         return Ok(None);
     }
     directory.root.remove_deleted(now_ms)?;
@@ -113,8 +121,8 @@ pub(crate) fn remove_deleted_topics(
 
 /// The growth of a log that justifies a recovery checkpoint.
 fn recovery_bytes_min(context: &Context, occasion: Occasion) -> u64 {
-    let step = if occasion == Occasion::Closing { 1 } else { RECOVERY_STEP };
-    context.settings.standby.checkpoint_bytes_min.saturating_mul(step)
+    let factor = if occasion == Occasion::Closing { 1 } else { RUNNING_TAIL_FACTOR };
+    context.settings.standby.checkpoint_bytes_min.saturating_mul(factor)
 }
 
 /// Whether [`checkpoint_log`] may have work. It does no I/O.
@@ -128,7 +136,7 @@ pub(crate) fn may_checkpoint_log(
         && (has_many_producers || log.appended_size() >= recovery_bytes_min(context, occasion))
 }
 
-/// Bounds the bytes that crash recovery has to scan.
+/// Writes a recovery checkpoint if one is due, which bounds the bytes that crash recovery has to scan.
 pub(crate) fn checkpoint_log(context: &Context, log: &Log, occasion: Occasion) -> Result<(), Error> {
     let bytes_min = context.settings.standby.checkpoint_bytes_min;
     log.checkpoint_recovery_if_due(occasion, bytes_min, recovery_bytes_min(context, occasion)).map(drop)
@@ -155,6 +163,7 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
     let mut total_bytes: u64 = tails.iter().map(|(bytes, _)| bytes).sum();
     tails.retain(|(bytes, _)| *bytes >= bytes_min);
     tails.cold_sort_by_key(|(bytes, _)| Reverse(*bytes));
+
     let mut written = 0;
     // One log's failure must not keep the others from their checkpoints.
     let mut failure = None;
@@ -162,19 +171,25 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
         if total_bytes <= allowed_bytes || written == EARLY_CHECKPOINTS_MAX || context.check().is_err() {
             break;
         }
-        match log.checkpoint_recovery_if_due(Occasion::Running, bytes_min, bytes_min) {
-            Ok(true) => {
-                written += 1;
-                total_bytes -= bytes;
+        let cost_bytes = bytes_min;
+        match log.checkpoint_recovery_if_due(Occasion::Running, bytes_min, cost_bytes) {
+            Ok(is_written) => {
+                if is_written {
+                    written += 1;
+                    total_bytes -= bytes;
+                }
             }
-            Ok(false) => {}
-            // Its topic was deleted.
+            // The log's topic was deleted.
             Err(_) if log.compaction.is_closed() => {}
-            Err(error) => _ = failure.get_or_insert(error),
+            Err(error) => failure = failure.or(Some(error)),
         }
     }
+
+    if let Some(error) = failure {
+        return Err(error);
+    }
     // If this run has stopped at its limit of checkpoints, run again at once.
-    failure.map_or(Ok((written == EARLY_CHECKPOINTS_MAX).then_some(Due::Now)), Err)
+    Ok((written == EARLY_CHECKPOINTS_MAX).then_some(Due::Now))
 }
 
 /// Writes Kafka's checkpoint files of the log directory. It writes nothing if no offset has changed.

@@ -19,7 +19,8 @@ const BUCKETS: [f64; 13] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
-    /// `txnlog_open_phase_seconds`, by `phase`: the consecutive phases of opening the store. Each is also a tracing event.
+    /// `txnlog_open_phase_seconds`, by `phase`: the consecutive phases of opening the store. Each is also a tracing
+    /// event.
     ///
     /// | phase | work |
     /// |---|---|
@@ -70,11 +71,11 @@ pub struct Metrics {
     pub last_stable_offset_lag: u64,
     /// The `txnlog_cleaner_` metrics.
     pub cleaner: CleanerMetrics,
-    /// `txnlog_cleaner_backlog_bytes`: the bytes that wait for a compaction pass that is due, or that the cleaner has yet to
-    /// examine for dead data. It keeps growing if the cleaner falls behind.
+    /// `txnlog_cleaner_backlog_bytes`: the bytes that wait for a compaction pass that is due, or that the cleaner has
+    /// yet to examine for dead data. It keeps growing if the cleaner falls behind.
     pub cleaner_backlog_bytes: u64,
-    /// `txnlog_pinned_bytes`: the disk space of deleted or replaced segments that are still in use. A value, a record or a
-    /// snapshot keeps its whole segment, so copy what you keep for long. It is 0 for a storage without real files.
+    /// `txnlog_pinned_bytes`: the disk space of deleted or replaced segments that are still in use. A value, a record
+    /// or a snapshot keeps its whole segment, so copy what you keep for long. It is 0 for a storage without real files.
     pub pinned_bytes: u64,
     /// `txnlog_marker_append_seconds`: from writing a group of markers until it is acknowledged.
     pub marker_append: Durations,
@@ -82,22 +83,44 @@ pub struct Metrics {
     pub state_append: Durations,
 }
 
-/// One metric. The fields are its name without the `txnlog_` prefix, its Prometheus type, and its samples.
-struct Family(&'static str, &'static str, Vec<Sample>);
+/// One metric, with all its lines.
+struct Family {
+    /// The name without the `txnlog_` prefix.
+    name: &'static str,
+    /// The Prometheus type: `gauge`, `counter` or `histogram`.
+    kind: &'static str,
+    samples: Vec<Sample>,
+}
 
-/// One line of a metric. The fields are a suffix for its name such as `_sum`, a label's name and value, and the number.
-struct Sample(&'static str, Option<(&'static str, String)>, f64);
+/// One line of a metric.
+struct Sample {
+    /// Follows the metric's name, as `_sum` does in a histogram.
+    suffix: &'static str,
+    /// A label's name and value.
+    label: Option<(&'static str, String)>,
+    value: f64,
+}
+
+impl Sample {
+    fn plain(value: f64) -> Self {
+        Self { suffix: "", label: None, value }
+    }
+
+    fn labelled(label_name: &'static str, label_value: &str, value: f64) -> Self {
+        Self { suffix: "", label: Some((label_name, label_value.to_owned())), value }
+    }
+}
 
 impl Metrics {
     pub(crate) fn collect(requests: &Requests, cleaner: &StoreCleaner) -> Self {
         let context = &requests.catalog.context;
         let states = requests.coordinator.states();
-        let windows = states.windows();
+        let load_times = states.windows();
         let now_ms = context.now_ms();
         let mut metrics = Self {
             open_phases: context.open_phases.get().cloned().unwrap_or_default(),
-            partition_load: windows.elected,
-            load_queue_wait: windows.queued,
+            partition_load: load_times.elected,
+            load_queue_wait: load_times.queued,
             cleaner: cleaner.metrics(),
             cleaner_backlog_bytes: cleaner.backlog_bytes(),
             pinned_bytes: context.files.unlinked_bytes(),
@@ -106,13 +129,19 @@ impl Metrics {
             ..Self::default()
         };
 
+        // The coordinator has an index for each partition of `__transaction_state` that it leads or follows. For a
+        // partition that it leads, it also has a *shard*, which serves the requests, or the reason why there is none.
         let led = states.partitions();
-        for followed in states.all_followed() {
-            metrics.ids += followed.ids() as u64;
-            metrics.add_index(&followed.status(), led.contains_key(&followed.partition()));
+        for state_log in states.all_followed() {
+            metrics.ids += state_log.ids() as u64;
+            metrics.add_index(&state_log.status(), led.contains_key(&state_log.partition()));
         }
         for shard in led.into_values() {
-            match shard.and_then(|shard| metrics.add_shard(&shard, now_ms)) {
+            let added = match shard {
+                Ok(shard) => metrics.add_shard(&shard, now_ms),
+                Err(error) => Err(error),
+            };
+            match added {
                 Ok(()) => metrics.partitions_ready += 1,
                 Err(CoordinatorError::CoordinatorLoadInProgress) => metrics.partitions_loading += 1,
                 Err(CoordinatorError::NotCoordinator) => {}
@@ -123,10 +152,12 @@ impl Metrics {
         let timeout_ms = context.settings.leadership.config.transaction_timeout_ms_max.into();
         for partition in requests.catalog.partitions() {
             let offsets = partition.offsets();
-            let open = partition.log().ongoing_transactions();
+            let ongoing = partition.log().ongoing_transactions();
             let lag = offsets.high_watermark.0.abs_diff(offsets.last_stable_offset.0);
             metrics.last_stable_offset_lag = metrics.last_stable_offset_lag.max(lag);
-            metrics.late_transactions += u64::from(open.iter().any(|open| open.is_late(now_ms, timeout_ms)));
+            if ongoing.iter().any(|transaction| transaction.is_late(now_ms, timeout_ms)) {
+                metrics.late_transactions += 1;
+            }
         }
         metrics
     }
@@ -136,12 +167,15 @@ impl Metrics {
         self.load_bytes += status.bytes_replayed;
         self.map_bytes += status.index_bytes as u64;
         self.checkpoint_bytes += status.checkpoint_bytes_written;
-        self.partitions_unverified += u64::from(!status.is_verified);
+        if !status.is_verified {
+            self.partitions_unverified += 1;
+        }
         if !is_leader {
             self.standby_lag = self.standby_lag.max(status.lag);
         }
     }
 
+    /// Counts a shard's unfinished transactions, and notes the age of the oldest.
     fn add_shard(&mut self, shard: &Shard, now_ms: i64) -> Result<(), CoordinatorError> {
         for row in shard.list_matching(&unfinished(), now_ms)? {
             let Some(transaction) = shard.describe(&row.transactional_id)? else { continue };
@@ -158,22 +192,19 @@ impl Metrics {
     }
 
     fn families(&self) -> Vec<Family> {
-        let gauge = |name, value| Family(name, "gauge", vec![Sample("", None, value)]);
-        let counter = |name, count: u64| Family(name, "counter", vec![Sample("", None, count as f64)]);
+        let gauge = |name, value| Family { name, kind: "gauge", samples: vec![Sample::plain(value)] };
+        let counter =
+            |name, count: u64| Family { name, kind: "counter", samples: vec![Sample::plain(count as f64)] };
         let by_state = |name, counts: [(&str, u64); 3]| {
-            Family(
-                name,
-                "gauge",
-                counts
-                    .map(|(state, count)| Sample("", Some(("state", state.to_owned())), count as f64))
-                    .into(),
-            )
+            let samples = counts.map(|(state, count)| Sample::labelled("state", state, count as f64));
+            Family { name, kind: "gauge", samples: samples.into() }
         };
-        let phases = self.open_phases.iter();
-        let phases =
-            phases.map(|&(phase, time)| Sample("", Some(("phase", phase.to_owned())), time.as_secs_f64()));
+        let phases = self
+            .open_phases
+            .iter()
+            .map(|&(phase, time)| Sample::labelled("phase", phase, time.as_secs_f64()));
         vec![
-            Family("open_phase_seconds", "gauge", phases.collect()),
+            Family { name: "open_phase_seconds", kind: "gauge", samples: phases.collect() },
             histogram("partition_load_seconds", &self.partition_load),
             histogram("load_queue_wait_seconds", &self.load_queue_wait),
             by_state(
@@ -215,20 +246,25 @@ impl Metrics {
 }
 
 fn histogram(name: &'static str, durations: &Durations) -> Family {
-    let bucket = |bound, count| Sample("_bucket", Some(("le", bound)), count);
-    let below =
+    let bucket = |bound, count| Sample { suffix: "_bucket", label: Some(("le", bound)), value: count };
+    let bucket_up_to =
         |bound: f64| bucket(bound.to_string(), durations.count_up_to(Duration::from_secs_f64(bound)) as f64);
     let count = durations.count() as f64;
     let sum = durations.mean().unwrap_or_default().as_secs_f64() * count;
-    let totals = [bucket("+Inf".to_owned(), count), Sample("_sum", None, sum), Sample("_count", None, count)];
-    Family(name, "histogram", BUCKETS.into_iter().map(below).chain(totals).collect())
+    let totals = [
+        bucket("+Inf".to_owned(), count),
+        Sample { suffix: "_sum", label: None, value: sum },
+        Sample { suffix: "_count", label: None, value: count },
+    ];
+    Family { name, kind: "histogram", samples: BUCKETS.into_iter().map(bucket_up_to).chain(totals).collect() }
 }
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Family(name, kind, samples) in self.families() {
+        for Family { name, kind, samples } in self.families() {
             writeln!(f, "# TYPE txnlog_{name} {kind}")?;
-            for Sample(suffix, label, value) in samples {
+            for Sample { suffix, label, value } in samples {
+                // A line looks like `txnlog_partition_state{state="ready"} 50`.
                 let label = label.map(|(key, value)| format!("{{{key}=\"{value}\"}}")).unwrap_or_default();
                 writeln!(f, "txnlog_{name}{suffix}{label} {value}")?;
             }
@@ -240,14 +276,16 @@ impl fmt::Display for Metrics {
 /// Publishes to the global recorder. Histograms are already aggregated, so their buckets are published as counters.
 #[cfg(feature = "metrics")]
 pub(crate) fn publish(requests: &Requests, cleaner: &StoreCleaner, directory: &std::path::Path) {
-    for Family(name, kind, samples) in Metrics::collect(requests, cleaner).families() {
-        for Sample(suffix, label, value) in samples {
+    for Family { name, kind, samples } in Metrics::collect(requests, cleaner).families() {
+        for Sample { suffix, label, value } in samples {
             let name = format!("txnlog_{name}{suffix}");
             let labels: Vec<_> =
                 label.into_iter().chain([("log_dir", directory.display().to_string())]).collect();
-            match kind == "gauge" || suffix == "_sum" {
-                true => ::metrics::gauge!(name, &labels).set(value),
-                false => ::metrics::counter!(name, &labels).absolute(value as u64),
+            // A histogram's sum has a fraction, which a counter cannot hold.
+            if kind == "gauge" || suffix == "_sum" {
+                ::metrics::gauge!(name, &labels).set(value);
+            } else {
+                ::metrics::counter!(name, &labels).absolute(value as u64);
             }
         }
     }

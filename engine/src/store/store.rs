@@ -24,29 +24,30 @@ use crate::machine::fork::ProcessBound;
 
 /// A transactional log store in a Kafka log directory. The [crate documentation](crate) has an example.
 ///
-/// It runs group commit, the transaction coordinator, compaction, retention, expiration and checkpoints in the background, on
-/// threads that exist only while they have work. An idle store has one sleeping thread.
-/// Clones share the store. It closes when its last handle is dropped, or with [`close`](Self::close).
+/// It runs group commit, the transaction coordinator, compaction, retention, expiration and checkpoints in the
+/// background, on threads that exist only while they have work. An idle store has one sleeping thread. Clones share the
+/// store. It closes when its last handle is dropped, or with [`close`](Self::close).
 ///
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 ///
-/// The store also stops if its directory is removed, moved or replaced, and writes nothing to a directory that has taken the path. It
-/// notices that within about 0.1 s of its next write, and at once in `check`, [`sync`](Self::sync) and `close`.
+/// The store also stops if its directory is removed, moved or replaced, and writes nothing to a directory that has
+/// taken the path. It notices that within about 0.1 s of its next write, and at once in `check`, [`sync`](Self::sync)
+/// and `close`.
 ///
 /// # Host processes
 ///
 /// Every call works from rayon tasks, tokio tasks and scoped threads. The store never starts rayon's global pool.
 ///
 /// Open a store after a `fork`. In the child, every call on an inherited store that returns a `Result` fails with
-/// [`StoreError::Forked`], except the reads of a read-only store. [`metrics`](Self::metrics) is empty there, and dropping the handles
-/// changes no file. A call without a `Result`, such as [`topics`](Self::topics), can block if another thread was changing a topic at the
-/// fork. The child keeps the inherited descriptors, so if the parent dies without closing, the directory stays locked until the child
-/// exits or calls `exec`. The child may open a store of its own only if the parent had none open at the fork. A raw
-/// `clone` system call is not detected.
+/// [`StoreError::Forked`], except the reads of a read-only store. [`metrics`](Self::metrics) is empty there, and
+/// dropping the handles changes no file. A call without a `Result`, such as [`topics`](Self::topics), can block if
+/// another thread was changing a topic at the fork. The child keeps the inherited descriptors, so if the parent dies
+/// without closing, the directory stays locked until the child exits or calls `exec`. The child may open a store of its
+/// own only if the parent had none open at the fork. A raw `clone` system call is not detected.
 ///
-/// As in Kafka, the directory's lock holds only within one kernel. It does not hold between two gVisor sandboxes on one volume, or after
-/// an NFS lease has lapsed.
+/// As in Kafka, the directory's lock holds only within one kernel. It does not hold between two gVisor sandboxes on one
+/// volume, or after an NFS lease has lapsed.
 #[derive(Clone, Debug)]
 pub struct Store(pub(crate) SharedEngine);
 
@@ -61,6 +62,7 @@ impl StoreOptions {
         if self.is_read_only {
             return Ok(Store::new(read_only::open(directory, self)?));
         }
+        // On a full disk, this deletes the file that reserves space for recovery, and tries once more.
         let store = reserve::retry(&*self.storage, directory, || {
             let store = Store::new(Engine::open(directory, self.clone())?);
             store.finish_deletions().map(|()| store)
@@ -77,7 +79,8 @@ impl Store {
     /// A topic that no store has configured, such as a broker's, keeps all its records until [`topic`](Self::topic)
     /// sets a policy.
     ///
-    /// A partition that has lost flushed segments is refused, except in a replicated store, which can fetch them from its leader.
+    /// A partition that has lost flushed segments is refused, except in a replicated store, which can fetch them from
+    /// its leader.
     ///
     /// # Errors
     /// [`StoreError::Locked`]; [`StoreError::InvalidConfig`]; [`StoreError::Storage`] or [`StoreError::Unavailable`]
@@ -97,15 +100,16 @@ impl Store {
     /// Returns a topic, after durably creating it or applying `config` to it. Stored properties that `config` does
     /// not mention are kept, and the partition count can only grow. The change is atomic.
     ///
-    /// If a crash interrupts the change, a broker, an older release or the CLI may see only some of the topic's partitions until
-    /// the next [`open`](Self::open). If such a program opens a partition that has records, the store keeps the topic, without its
-    /// properties.
+    /// If a crash interrupts the change, a broker, an older release or the CLI may see only some of the topic's
+    /// partitions until the next [`open`](Self::open). If such a program opens a partition that has records, the store
+    /// keeps the topic, without its properties.
     ///
     /// # Errors
     /// [`StoreError::InvalidName`]; [`StoreError::InvalidConfig`]; a storage error, which stops the store. After
     /// reopening, the change has happened wholly or not at all.
     pub fn topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
-        Ok(self.handle(&self.0.catalog().configure(name, config, false)?))
+        let must_be_new = false;
+        Ok(self.handle(&self.0.catalog().configure(name, config, must_be_new)?))
     }
 
     /// Creates a topic that does not exist yet.
@@ -113,7 +117,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::TopicExists`], or those of [`topic`](Self::topic).
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
-        Ok(self.handle(&self.0.catalog().configure(name, config, true)?))
+        let must_be_new = true;
+        Ok(self.handle(&self.0.catalog().configure(name, config, must_be_new)?))
     }
 
     /// Returns an existing topic without changing it.
@@ -158,7 +163,8 @@ impl Store {
     }
 
     /// Returns the current metrics. Cost: visits every partition, unfinished transaction and recently used id, and
-    /// may read the tail of the transaction log. In the first second after a crash, it may replay all of that log to count the ids.
+    /// may read the tail of the transaction log. In the first second after a crash, it may replay all of that log to
+    /// count the ids.
     pub fn metrics(&self) -> Metrics {
         if self.0.context().process.is_forked() {
             return Metrics::default();
@@ -172,12 +178,14 @@ impl Store {
     /// # Errors
     /// A storage error.
     pub fn sync(&self) -> Result<()> {
-        self.0.context().check_process()?;
-        self.0.context().watch_directory();
-        self.0.context().check()?;
+        let context = self.0.context();
+        context.check_process()?;
+        context.watch_directory();
+        context.check()?;
 
-        if let Some(journal) = &self.0.context().journal {
-            self.0.context().stop_on(journal.checkpoint(true))?;
+        if let Some(journal) = &context.journal {
+            let is_forced = true;
+            context.stop_on(journal.checkpoint(is_forced))?;
         }
         let partitions = self.0.catalog().partitions();
         partitions.iter().for_each(|partition| partition.log().start_writeback());
@@ -213,7 +221,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Closed`], [`StoreError::ReadOnly`] or a storage error.
     pub fn remove_deleted(&self) -> Result<()> {
-        self.writable_directory()?.root.remove_deleted(i64::MAX)?;
+        let after_all_delays_ms = i64::MAX;
+        self.writable_directory()?.root.remove_deleted(after_all_delays_ms)?;
         Ok(())
     }
 

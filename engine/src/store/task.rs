@@ -26,7 +26,10 @@ pub(crate) fn block_for<F: IntoFuture>(future: F, timeout: Duration) -> Option<F
             return Some(output);
         }
         match deadline {
-            Some(deadline) => thread::park_timeout(deadline.checked_duration_since(Instant::now())?),
+            Some(deadline) => {
+                let time_left = deadline.checked_duration_since(Instant::now())?;
+                thread::park_timeout(time_left);
+            }
             None => thread::park(),
         }
     }
@@ -62,38 +65,46 @@ pub(crate) async fn unless<T>(interruption: impl Future, work: impl Future<Outpu
 pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     std::future::poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
+        if has_yielded {
             return Poll::Ready(());
         }
+        has_yielded = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-/// The sending half of [`oneshot`]. It shares a slot for the value, and a promise that is set when the sender is
-/// dropped. `send` consumes the sender, so it also wakes the receiver.
+/// The sending half of [`oneshot`]. Dropping it wakes the receiver. `send` consumes it, and so wakes the receiver too.
 #[derive(Debug)]
-pub(crate) struct Sender<T>(Arc<(Mutex<Option<T>>, Promise<()>)>);
+pub(crate) struct Sender<T>(Arc<OneshotState<T>>);
+
+#[derive(Debug)]
+struct OneshotState<T> {
+    value: Mutex<Option<T>>,
+    sender_dropped: Promise<()>,
+}
 
 /// Passes one value to a future, which returns `None` if the sender is dropped instead.
 pub(crate) fn oneshot<T>() -> (Sender<T>, impl Future<Output = Option<T>>) {
-    let shared = Arc::new((Mutex::new(None), Promise::new()));
-    (Sender(Arc::clone(&shared)), async move {
-        shared.1.wait().await;
-        shared.0.lock().take()
-    })
+    let shared = Arc::new(OneshotState { value: Mutex::new(None), sender_dropped: Promise::new() });
+    let sender = Sender(Arc::clone(&shared));
+    let receiver = async move {
+        shared.sender_dropped.wait().await;
+        shared.value.lock().take()
+    };
+    (sender, receiver)
 }
 
 impl<T> Sender<T> {
     pub(crate) fn send(self, value: T) {
-        *self.0.0.lock() = Some(value);
+        *self.0.value.lock() = Some(value);
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        self.0.1.set(());
+        self.0.sender_dropped.set(());
     }
 }
 

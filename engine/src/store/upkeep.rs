@@ -3,6 +3,9 @@
 //! Each change of a log schedules the partition's `Follow` job. That job applies the new records to the state in memory
 //! that depends on them, and schedules any longer job that is now due. A *tick* is the short interval at which such
 //! work is batched or retried.
+//!
+//! *Ids* are transactional ids. The coordinator keeps an index of them for each partition of `__transaction_state`,
+//! whether it leads that partition or not. A *standby task* keeps such an index up to date, verified and checkpointed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,14 +25,16 @@ use crate::error::Error;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::{Due, Failure, Occasion, Runner};
 
-/// Heavy work that can wait does not start until this long after the store has opened, so that the loads get the cores.
+/// Heavy work that can wait does not start until this long after the store has opened, so that the coordinator's loads
+/// get the cores.
 pub(crate) const STARTUP_DELAY: Duration = Duration::from_secs(1);
 #[cfg(feature = "metrics")]
 const METRICS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of a job: when it should run again, if at all.
-type Next = Result<Option<Due>, Failure>;
+type JobResult = Result<Option<Due>, Failure>;
 
+/// The parts of the store that its jobs work on.
 pub(crate) struct Upkeep {
     pub(crate) requests: Requests,
     pub(crate) cleaner: Arc<StoreCleaner>,
@@ -46,23 +51,25 @@ impl From<StoreError> for Failure {
 }
 
 impl Runner<Job> for Upkeep {
-    fn run(&self, job: &Job, occasion: Occasion) -> Next {
+    fn run(&self, job: &Job, occasion: Occasion) -> JobResult {
         let context = self.context();
-        let is_running = || occasion == Occasion::Closing || context.check().is_ok();
-        if !job.finishes_commits() && *job != Job::Stop && !is_running() {
+        // A close runs some jobs for a last time after it has stopped the store.
+        let may_work = || occasion == Occasion::Closing || context.check().is_ok();
+        let runs_after_stop = job.finishes_commits() || *job == Job::Stop;
+        if !runs_after_stop && !may_work() {
             return Ok(None);
         }
 
-        let next = self.run_job(job, occasion);
-        // Check that the store's directory still exists. Commits write to open files, and so cannot notice that it is
-        // gone. But `Follow` runs soon after each commit.
-        if next.is_err() || matches!(job, Job::Partition(Work::Follow, _)) {
+        let result = self.run_job(job, occasion);
+        // Check that the store's directory still exists. If it is gone, that may be why the job has failed. Commits
+        // cannot notice it, because they write to open files. So also check in `Follow`, which runs after each commit.
+        if result.is_err() || matches!(job, Job::Partition(Work::Follow, _)) {
             context.watch_directory();
         }
-        match next {
+        match result {
             // The store has stopped, and its own error explains this failure, so do not report another.
-            Err(_) if !is_running() => Ok(None),
-            next => next,
+            Err(_) if !may_work() => Ok(None),
+            result => result,
         }
     }
 
@@ -83,17 +90,20 @@ impl Upkeep {
         &self.catalog().context
     }
 
-    fn run_job(&self, job: &Job, occasion: Occasion) -> Next {
+    fn run_job(&self, job: &Job, occasion: Occasion) -> JobResult {
         let context = self.context();
         let catalog = self.catalog();
         let coordinator = &self.requests.coordinator;
+        // The coordinator calls this before each slow step. A store has nothing to do then.
+        let before_slow_step = || {};
 
         match job {
             Job::Commit => context.executor.run(),
             Job::Sync => self.syncer.sync_due(),
             Job::SwitchJournal => {
                 let journal = context.journal.as_ref().expect("only a journal schedules this job");
-                context.stop_on(journal.checkpoint(false))?;
+                let is_forced = false;
+                context.stop_on(journal.checkpoint(is_forced))?;
             }
             Job::Serve => return Ok(coordinator.serve_once(context.now_ms()).map(Due::WallClock)),
             Job::WakeRequests => {
@@ -101,17 +111,20 @@ impl Upkeep {
                 context.alarm.notify(usize::MAX);
             }
             Job::LoadIds => {
+                // Each call loads one queued partition, until there is none.
                 while coordinator.load_next().is_some() {}
                 return Ok(coordinator.states().next_retry_ms().map(Due::WallClock));
             }
             Job::AbortTimedOut => {
-                return Ok(coordinator.abort_timed_out(context.now_ms(), &|| {}).map(Due::WallClock));
+                return Ok(coordinator
+                    .abort_timed_out(context.now_ms(), &before_slow_step)
+                    .map(Due::WallClock));
             }
             Job::ExpireIds => {
-                let next_ms = coordinator.expire_ids(context.now_ms(), &|| {});
-                return Ok(next_ms
-                    .map_err(|reason| Failure { reason, is_disk_full: false })?
-                    .map(Due::WallClock));
+                return match coordinator.expire_ids(context.now_ms(), &before_slow_step) {
+                    Ok(next_ms) => Ok(next_ms.map(Due::WallClock)),
+                    Err(reason) => Err(Failure { reason, is_disk_full: false }),
+                };
             }
             Job::CheckpointDirectory => maintenance::checkpoint(catalog)?,
             Job::CheckpointLongestLogs => return Ok(maintenance::checkpoint_longest_logs(catalog)?),
@@ -136,16 +149,17 @@ impl Upkeep {
             Job::Partition(work, name) => {
                 // The topic may have been deleted.
                 let Ok(partition) = catalog.partition(&name.topic, name.partition) else { return Ok(None) };
-                return match self.work(*work, &partition, occasion) {
+                return match self.run_partition_job(*work, &partition, occasion) {
+                    // The log was closed during the job, as happens when its topic is deleted.
                     Err(_) if partition.log().compaction.is_closed() => Ok(None),
-                    next => next,
+                    result => result,
                 };
             }
         }
         Ok(None)
     }
 
-    fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Next {
+    fn run_partition_job(&self, work: Work, partition: &Partition, occasion: Occasion) -> JobResult {
         let context = self.context();
         let catalog = self.catalog();
         let offsets = &self.requests.offsets;
@@ -164,7 +178,8 @@ impl Upkeep {
             }
             Work::VerifyIds => {
                 let next = self.run_standby_task(partition, StandbyTask::Verify, occasion)?;
-                // The job may have replaced a provisional index. The coordinator uses the old one until `Follow` runs.
+                // The job may have replaced a provisional index, which a fast load had built, with a complete one. The
+                // coordinator keeps using the old index until `Follow` runs.
                 partition.follow_soon();
                 next
             }
@@ -178,16 +193,7 @@ impl Upkeep {
                 self.tables.work(work, partition, occasion)?
             }
             Work::Compact => self.compact(partition),
-            Work::Retention | Work::DeleteSegments => {
-                let next = maintenance::apply_retention(context, &self.cleaner, log)?;
-                if let Some(tick @ Due::At(_)) = next {
-                    // A compaction pass has the log. Retry with `DeleteSegments`, which does the same work but, unlike
-                    // `Retention`, has no minimum interval between runs.
-                    partition.schedule(Work::DeleteSegments, tick);
-                }
-                // Only `Retention` is scheduled again for the time at which the next segment expires.
-                next.filter(|_| work == Work::Retention)
-            }
+            Work::Retention | Work::DeleteSegments => self.apply_retention(work, partition)?,
             Work::RemoveSegments => maintenance::remove_segments(context, log)?,
             Work::ExpireProducers => maintenance::expire_producers(context, log),
             Work::CheckpointLog => maintenance::checkpoint_log(context, log, occasion).map(|()| None)?,
@@ -195,10 +201,23 @@ impl Upkeep {
         })
     }
 
+    /// The `Retention` and `DeleteSegments` jobs. Both do the same work, but `Retention` has a minimum interval between
+    /// its runs.
+    fn apply_retention(&self, work: Work, partition: &Partition) -> Result<Option<Due>, Error> {
+        let next = maintenance::apply_retention(self.context(), &self.cleaner, partition.log())?;
+        // `Due::At` means that a compaction pass was using the log. Retry with the job that can run again that soon.
+        if let Some(retry @ Due::At(_)) = next {
+            partition.schedule(Work::DeleteSegments, retry);
+        }
+        // Only `Retention` is scheduled again for the time at which the next segment expires.
+        Ok(if work == Work::Retention { next } else { None })
+    }
+
     fn compact(&self, partition: &Partition) -> Option<Due> {
         let context = self.context();
         let step = self.cleaner.step(partition.log());
-        // This log may have reduced the share of dead bytes that other logs are allowed, so look at those too.
+        // All logs share one allowance for *dead* bytes, those of superseded records. This log may have reduced the
+        // share of other logs, so schedule compaction for each log that is now larger than its share.
         for log in self.cleaner.take_crowded() {
             let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
             context.scheduler.schedule(&job, Due::Now);
@@ -216,6 +235,7 @@ impl Upkeep {
     /// The `Follow` job. It does only short work, because all partitions share one thread for it.
     fn follow(&self, partition: &Partition) {
         let context = self.context();
+        // Arm the log's listener first, so that any later change schedules this job again.
         partition.log().take_change();
         context.watch(partition.log());
         if context.check().is_err() {
@@ -232,11 +252,14 @@ impl Upkeep {
         }
     }
 
+    /// Brings the index of a partition of `__transaction_state` up to date. If the store serves the partition, this
+    /// also schedules the jobs for its timeouts and its expiring ids.
     fn follow_ids(&self, partition: &Partition) {
         let context = self.context();
         let coordinator = &self.requests.coordinator;
         let Some(followed) = coordinator.states().followed(partition.log()) else { return };
-        // If catching up is long work, leave it to `RebuildIds`. If not, do it here.
+        // `CatchUp` is due only if the index must be rebuilt or the last attempt has failed. That is long work, so
+        // leave it to `RebuildIds`. Applying new records is short, so do that here.
         if followed.is_due(StandbyTask::CatchUp) {
             partition.schedule(Work::RebuildIds, Due::Now);
         } else {
@@ -248,6 +271,7 @@ impl Upkeep {
             }
             self.schedule_index_upkeep(partition);
         }
+
         let Ok(shard) = coordinator.states().shard_of(partition.log()) else { return };
         let config = &context.settings.coordinator;
         if shard.needs_timeout_check() {
@@ -272,18 +296,21 @@ impl Upkeep {
         }
     }
 
+    /// Extends the *id offsets*, a file with the offset of each id's newest record, which shortens the next load.
     fn checkpoint_id_offsets(&self, partition: &Partition) -> Result<Option<Due>, Error> {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else {
             return Ok(None);
         };
-        let is_due_again = followed.checkpoint_id_offsets(&self.context().checkpoint_throttle);
+        let result = followed.checkpoint_id_offsets(&self.context().checkpoint_throttle);
         // If the id offsets could not be written, only an index checkpoint can shorten the next load.
         if followed.is_due(StandbyTask::Checkpoint) {
             partition.schedule(Work::CheckpointIds, Due::Now);
         }
-        Ok(is_due_again?.then_some(Due::Now))
+        let is_due_again = result?;
+        Ok(is_due_again.then_some(Due::Now))
     }
 
+    /// Runs a standby task. During a close, it writes a last checkpoint instead, whichever task is given.
     fn run_standby_task(
         &self,
         partition: &Partition,
@@ -293,7 +320,7 @@ impl Upkeep {
         let coordinator = &self.requests.coordinator;
         let Some(followed) = coordinator.states().followed(partition.log()) else { return Ok(None) };
         if occasion == Occasion::Closing {
-            // A checkpoint covers only the records below the high watermark.
+            // A checkpoint covers only the records below the high watermark, so sync and raise that first.
             partition.log().sync()?;
             partition.advance();
             return followed.checkpoint_now().map(|_| None);
@@ -308,18 +335,20 @@ impl Upkeep {
         let context = self.context();
         let log = partition.log();
         let needs = log.needs();
+        let may_checkpoint =
+            maintenance::may_checkpoint_log(context, log, needs.has_many_producers, Occasion::Running);
 
-        let is_due = [
-            (Work::DeleteSegments, needs.has_segment_below_start),
-            (Work::Retention, needs.has_retention),
-            (Work::ExpireProducers, needs.has_producers),
-            (
-                Work::CheckpointLog,
-                maintenance::may_checkpoint_log(context, log, needs.has_many_producers, Occasion::Running),
-            ),
-        ];
-        for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
-            partition.schedule(work, Due::Now);
+        if needs.has_segment_below_start {
+            partition.schedule(Work::DeleteSegments, Due::Now);
+        }
+        if needs.has_retention {
+            partition.schedule(Work::Retention, Due::Now);
+        }
+        if needs.has_producers {
+            partition.schedule(Work::ExpireProducers, Due::Now);
+        }
+        if may_checkpoint {
+            partition.schedule(Work::CheckpointLog, Due::Now);
         }
 
         if maintenance::may_have_long_tail(context, log) {
@@ -353,13 +382,12 @@ impl Upkeep {
         };
         let first_look = context.opened + STARTUP_DELAY.min(backoff);
         let now = Instant::now();
-        // Just after the store has opened, look at the log at `first_look`. Later, wait for `delay`, less the tick that
-        // has already passed between the change and this call.
-        Some(Due::At(if now <= first_look + context.tick() {
-            first_look
-        } else {
-            now + delay.saturating_sub(context.tick())
-        }))
+        let has_just_opened = now <= first_look + context.tick();
+        if has_just_opened {
+            return Some(Due::At(first_look));
+        }
+        // A tick of the delay has already passed between the change and this call.
+        Some(Due::At(now + delay.saturating_sub(context.tick())))
     }
 }
 
