@@ -1,5 +1,9 @@
 //! [`CrashStorage`], a test double that keeps two copies of every file and directory: what the page cache has, and what
 //! the disk has. A sync copies from the cache to the disk, and a simulated power loss reloads the cache from the disk.
+//!
+//! Every mutating operation takes the same three steps. `Machine::begin` records it, and returns its *outcome*:
+//! success, or an injected error. Then the operation is applied if the outcome allows that, as even some errors do.
+//! Last, the outcome is returned to the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -12,15 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nix::libc;
 use parking_lot::Mutex;
 
-use super::memory::{Operation, resize_zeroed};
+use super::memory::Operation;
 use super::storage::not_written;
 use super::{Entry, EntryKind, FileId, FileLock, Region, Storage, StorageFile, WritableFile};
 use crate::machine::mapping::borrowed_bytes;
+use content::{CrashContent, Random, Survival};
 
-/// The unit that a device writes atomically, in bytes.
-const SECTOR: usize = 512;
-/// The page cache's page size, in bytes.
-const PAGE: usize = 4096;
+mod content;
 
 /// An in-memory file system that simulates crashes, for durability tests. Reads see a page cache, and only synced
 /// data is certain to survive. It behaves as badly as a file system legally can, deterministically for a given seed.
@@ -76,11 +78,13 @@ pub enum Sabotage {
     KeepsOldBytes(&'static str),
 }
 
+/// The state of the simulated machine, apart from its directories and files.
 #[derive(Debug, Default)]
 struct Machine {
     /// The number of crashes so far, which numbers the current process. A handle from an earlier process fails.
-    life: u64,
+    process_number: u64,
     operations: Vec<Operation>,
+    /// The injected fault, and the number of the first operation that it affects.
     fault: Option<(usize, CrashFault)>,
     locked: BTreeSet<PathBuf>,
     sabotage: Option<Sabotage>,
@@ -91,10 +95,18 @@ struct Machine {
     random: Random,
 }
 
-/// An atomic change to directory entries.
+/// An atomic change to directory entries. A rename updates two entries, and any other change updates one.
 #[derive(Debug)]
 struct NameChange {
-    names: Vec<(Arc<CrashDir>, OsString, Option<CrashNode>)>,
+    updates: Vec<EntryUpdate>,
+}
+
+#[derive(Debug)]
+struct EntryUpdate {
+    dir: Arc<CrashDir>,
+    name: OsString,
+    /// The new target of the name. `None` removes the entry.
+    node: Option<CrashNode>,
 }
 
 #[derive(Clone, Debug)]
@@ -117,8 +129,9 @@ impl CrashDir {
         self.names.lock()[CACHE].get(name).cloned()
     }
 
-    fn set(&self, side: usize, name: &OsStr, node: Option<CrashNode>) {
-        let names = &mut self.names.lock()[side];
+    /// Sets or removes an entry in one copy, which is `CACHE` or `DISK`.
+    fn set(&self, copy: usize, name: &OsStr, node: Option<CrashNode>) {
+        let names = &mut self.names.lock()[copy];
         match node {
             Some(node) => drop(names.insert(name.to_owned(), node)),
             None => drop(names.remove(name)),
@@ -128,182 +141,58 @@ impl CrashDir {
 
 /// A file, independent of its names.
 #[derive(Debug, Default)]
-struct CrashInode(Mutex<CrashContent>);
-
-#[derive(Debug, Default)]
-struct CrashContent {
-    cache: Vec<u8>,
-    /// The copy on disk.
-    device: Vec<u8>,
-    /// The numbers of the dirty pages.
-    dirty: BTreeSet<usize>,
-    /// Lengths since the last sync.
-    lengths: Vec<usize>,
-    /// The end of the bytes that were returned as a `Region`.
-    shared: u64,
-    /// Cloned by each handle, to count them.
-    handles: Arc<()>,
-    birth: Option<u64>,
-    /// The number of changes. A file that has a birth time reports it as its modification time.
-    changes: i64,
-}
-
-impl CrashContent {
-    fn touch(&mut self, range: Range<usize>) {
-        self.changes += 1;
-        if !range.is_empty() {
-            self.dirty.extend(range.start / PAGE..=(range.end - 1) / PAGE);
-        }
-    }
-
-    fn set_len(&mut self, len: usize) {
-        if len != self.cache.len() {
-            let before = self.cache.len();
-            resize_zeroed(&mut self.cache, len);
-            self.lengths.push(len);
-            // Resizing dirties the page in which the change starts.
-            let from = before.min(len);
-            self.touch(from..(from + 1).min(len.max(before)));
-        }
-    }
-
-    fn write(&mut self, position: usize, bytes: &[u8]) {
-        let end = position + bytes.len();
-        if end > self.cache.len() {
-            self.set_len(end);
-        }
-        self.cache[position..end].copy_from_slice(bytes);
-        self.touch(position..end);
-    }
-
-    /// Copies a range from the cache to the disk, within the length of both.
-    fn store(&mut self, range: Range<usize>) {
-        let end = range.end.min(self.cache.len()).min(self.device.len());
-        if range.start < end {
-            self.device[range.start..end].copy_from_slice(&self.cache[range.start..end]);
-        }
-    }
-
-    fn sync(&mut self) {
-        let pages = std::mem::take(&mut self.dirty);
-        let reach = pages.last().map_or(0, |page| ((page + 1) * PAGE).min(self.cache.len()));
-        let is_len_dirty = !std::mem::take(&mut self.lengths).is_empty();
-        let len = if is_len_dirty { self.cache.len() } else { self.device.len().max(reach) };
-        resize_zeroed(&mut self.device, len);
-        pages.into_iter().for_each(|page| self.store(page * PAGE..(page + 1) * PAGE));
-    }
-
-    /// Writes the dirty sectors that survive according to `mood`, and marks all sectors clean.
-    fn sync_in_part(&mut self, random: &mut Random, mood: Survival) {
-        let pages = std::mem::take(&mut self.dirty);
-        let lengths = std::mem::take(&mut self.lengths);
-        let len = match mood {
-            Survival::Nothing => self.device.len(),
-            Survival::Everything => lengths.last().copied().unwrap_or(self.device.len()),
-            Survival::Something => match random.below(lengths.len() + 1) {
-                0 => self.device.len(),
-                some => lengths[some - 1],
-            },
-        };
-        resize_zeroed(&mut self.device, len);
-        for sector in pages.into_iter().flat_map(|page| page * PAGE / SECTOR..(page + 1) * PAGE / SECTOR) {
-            if mood.has_it(random) {
-                self.store(sector * SECTOR..(sector + 1) * SECTOR);
-            }
-        }
-    }
-}
-
-/// How much unsynced data survives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Survival {
-    Nothing,
-    Something,
-    Everything,
-}
-
-impl Survival {
-    fn by(random: &mut Random) -> Self {
-        [Self::Nothing, Self::Something, Self::Something, Self::Everything][random.below(4)]
-    }
-
-    fn has_it(self, random: &mut Random) -> bool {
-        match self {
-            Self::Nothing => false,
-            Self::Something => random.flip(),
-            Self::Everything => true,
-        }
-    }
-}
-
-/// SplitMix64.
-#[derive(Debug, Default)]
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
-
-    fn flip(&mut self) -> bool {
-        self.next().is_multiple_of(2)
-    }
+struct CrashInode {
+    content: Mutex<CrashContent>,
 }
 
 /// An injected failure.
 struct InjectedError {
     error: io::Error,
     /// Whether the operation may still be applied, partly or fully.
-    in_part: bool,
+    may_apply: bool,
     /// Whether the process has died, so that the operation never reached the cache.
     is_dead: bool,
 }
 
 impl Machine {
-    /// Records an operation and applies any injected fault.
-    fn begin(&mut self, life: u64, operation: Operation) -> Result<(), InjectedError> {
-        if life != self.life {
+    /// Records an operation of the process with this number, and returns the error that is injected into it, if any.
+    fn begin(&mut self, process_number: u64, operation: Operation) -> Result<(), InjectedError> {
+        if process_number != self.process_number {
             let error = io::Error::other("the process that had this file is gone");
-            return Err(InjectedError { error, in_part: false, is_dead: true });
+            return Err(InjectedError { error, may_apply: false, is_dead: true });
         }
         let number = self.operations.len();
         let needs_space =
             matches!(operation, Operation::Write { .. } | Operation::CreateFile(_) | Operation::CreateDir(_));
         let is_write = matches!(operation, Operation::Write { .. });
         self.operations.push(operation);
-        let is_dead = self.fault.is_some_and(|(_, fault)| fault == CrashFault::Stop);
 
-        let errno = |errno, in_part| {
-            let error = io::Error::from_raw_os_error(errno);
-            Err(InjectedError { error, in_part, is_dead })
-        };
-        match self.fault {
-            Some((at, fault)) if number >= at => match fault {
-                CrashFault::Stop => errno(libc::EIO, number == at),
-                CrashFault::Io if number == at => errno(libc::EIO, false),
-                CrashFault::ShortWrite if number == at => errno(libc::EIO, is_write),
-                CrashFault::IoFromHere => errno(libc::EIO, false),
-                CrashFault::ReadOnly => errno(libc::EROFS, false),
-                CrashFault::DiskFull if needs_space => errno(libc::ENOSPC, is_write),
-                _ => Ok(()),
-            },
-            _ => Ok(()),
+        let Some((fault_start, fault)) = self.fault else { return Ok(()) };
+        if number < fault_start {
+            return Ok(());
         }
+        let is_first_affected = number == fault_start;
+        let errno = match fault {
+            CrashFault::Stop | CrashFault::IoFromHere => libc::EIO,
+            CrashFault::Io | CrashFault::ShortWrite if is_first_affected => libc::EIO,
+            CrashFault::ReadOnly => libc::EROFS,
+            CrashFault::DiskFull if needs_space => libc::ENOSPC,
+            CrashFault::Io | CrashFault::ShortWrite | CrashFault::DiskFull => return Ok(()),
+        };
+        let may_apply = match fault {
+            CrashFault::Stop => is_first_affected,
+            CrashFault::ShortWrite | CrashFault::DiskFull => is_write,
+            CrashFault::Io | CrashFault::IoFromHere | CrashFault::ReadOnly => false,
+        };
+        let is_dead = fault == CrashFault::Stop;
+        Err(InjectedError { error: io::Error::from_raw_os_error(errno), may_apply, is_dead })
     }
 
     /// Decides whether an operation is applied. If its fault allows a failed operation to take effect, a coin decides.
-    fn is_made(&mut self, begun: &Result<(), InjectedError>) -> bool {
-        match begun {
+    fn decide_if_applied(&mut self, outcome: &Result<(), InjectedError>) -> bool {
+        match outcome {
             Ok(()) => true,
-            Err(refusal) => refusal.in_part && self.random.flip(),
+            Err(injected) => injected.may_apply && self.random.flip(),
         }
     }
 
@@ -314,31 +203,44 @@ impl Machine {
         }
     }
 
-    fn change_names(&mut self, names: Vec<(Arc<CrashDir>, OsString, Option<CrashNode>)>) {
-        for (dir, name, node) in &names {
-            dir.set(CACHE, name, node.clone());
+    /// Changes directory entries in the cache. The change stays pending until a directory sync or a power loss.
+    fn change_names(&mut self, updates: Vec<EntryUpdate>) {
+        for update in &updates {
+            update.dir.set(CACHE, &update.name, update.node.clone());
         }
-        self.pending.push(NameChange { names });
+        self.pending.push(NameChange { updates });
     }
 
     /// Makes a directory's pending changes durable.
-    fn make_pending(&mut self, dir: &Arc<CrashDir>) {
-        let touches =
-            |change: &NameChange| change.names.iter().any(|(touched, ..)| Arc::ptr_eq(touched, dir));
-        self.pending.extract_if(.., |change| touches(change)).for_each(NameChange::apply);
+    fn sync_names(&mut self, dir: &Arc<CrashDir>) {
+        for change in self.pending.extract_if(.., |change| change.affects(dir)) {
+            change.write_to_disk();
+        }
+    }
+
+    /// Ends the current process: its handles become invalid, its locks are released, and operations count from 0 again.
+    fn end_process(&mut self) {
+        self.process_number += 1;
+        self.locked.clear();
+        self.fault = None;
+        self.operations.clear();
     }
 }
 
 impl NameChange {
-    fn apply(self) {
-        for (dir, name, node) in self.names {
+    fn affects(&self, dir: &Arc<CrashDir>) -> bool {
+        self.updates.iter().any(|update| Arc::ptr_eq(&update.dir, dir))
+    }
+
+    fn write_to_disk(self) {
+        for EntryUpdate { dir, name, node } in self.updates {
             dir.set(DISK, &name, node);
         }
     }
 }
 
-fn done(begun: Result<(), InjectedError>) -> io::Result<()> {
-    begun.map_err(|refusal| refusal.error)
+fn to_io_result(outcome: Result<(), InjectedError>) -> io::Result<()> {
+    outcome.map_err(|injected| injected.error)
 }
 
 impl Default for CrashStorage {
@@ -353,7 +255,7 @@ impl std::panic::RefUnwindSafe for CrashStorage {}
 impl CrashStorage {
     /// Creates an empty storage. The seed determines the outcome of partial operations.
     pub fn new(seed: u64) -> Self {
-        let state = Machine { random: Random(seed), ..Machine::default() };
+        let state = Machine { random: Random::new(seed), ..Machine::default() };
         Self { state: Arc::new(Mutex::new(state)), root: Arc::default() }
     }
 
@@ -391,43 +293,42 @@ impl CrashStorage {
     pub fn kill(&self) {
         let mut state = self.state.lock();
         if let Some(Sabotage::Forget(name)) = state.sabotage {
-            forget(&self.root, OsStr::new(name));
+            forget_files(&self.root, OsStr::new(name));
         }
-        state.end_life();
+        state.end_process();
     }
 
     /// Simulates a power failure and reboot. The seed alone determines which unsynced data survives.
     pub fn power_loss(&self, seed: u64) {
         let mut state = self.state.lock();
-        let random = &mut Random(seed);
+        let random = &mut Random::new(seed);
 
-        // The pending directory changes survive as none, all, a prefix (`in_order`) or a random subset.
-        let in_order = random.flip();
-        let mood = Survival::by(random);
+        // Either none or all of the pending directory changes survive, or a prefix of them, or a random subset.
+        let keeps_order = random.flip();
+        let survival = Survival::choose(random);
+        let only_prefix_survives = survival == Survival::Something && keeps_order;
         let pending = std::mem::take(&mut state.pending);
-        let first = random.below(pending.len() + 1);
+        let prefix_len = random.below(pending.len() + 1);
         for (number, change) in pending.into_iter().enumerate() {
-            let is_there = match mood {
-                Survival::Something if in_order => number < first,
-                _ => mood.has_it(random),
-            };
-            if is_there {
-                change.apply();
+            let survives =
+                if only_prefix_survives { number < prefix_len } else { survival.keeps_next(random) };
+            if survives {
+                change.write_to_disk();
             }
         }
 
-        let rots = match state.sabotage {
+        let corrupted_suffix = match state.sabotage {
             Some(Sabotage::Rot(suffix)) => Some(suffix),
             _ => None,
         };
-        restart(&self.root, random, rots);
-        state.end_life();
+        reload_from_disk(&self.root, random, corrupted_suffix);
+        state.end_process();
     }
 
     /// The content of a file as reads see it, or `None` if it does not exist.
     pub fn content(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
         match self.find(path.as_ref()) {
-            Some(CrashNode::File(inode)) => Some(inode.0.lock().cache.clone()),
+            Some(CrashNode::File(inode)) => Some(inode.content.lock().cache.clone()),
             _ => None,
         }
     }
@@ -460,38 +361,48 @@ impl CrashStorage {
         }
     }
 
-    fn handle(&self, path: &Path, inode: Arc<CrashInode>, life: u64) -> CrashFile {
-        let handles = Arc::clone(&inode.0.lock().handles);
-        let written = AtomicU64::new(inode.0.lock().cache.len() as u64);
-        CrashFile { state: Arc::clone(&self.state), path: path.to_path_buf(), inode, life, written, handles }
+    fn handle(&self, path: &Path, inode: Arc<CrashInode>, process_number: u64) -> CrashFile {
+        let handles = Arc::clone(&inode.content.lock().handles);
+        let written = AtomicU64::new(inode.content.lock().cache.len() as u64);
+        CrashFile {
+            state: Arc::clone(&self.state),
+            path: path.to_path_buf(),
+            inode,
+            process_number,
+            written,
+            handles,
+        }
     }
 
     fn open_file(&self, path: &Path) -> io::Result<CrashFile> {
-        let life = self.state.lock().life;
+        let process_number = self.state.lock().process_number;
         match self.find(path).ok_or(io::ErrorKind::NotFound)? {
-            CrashNode::File(inode) => Ok(self.handle(path, inode, life)),
+            CrashNode::File(inode) => Ok(self.handle(path, inode, process_number)),
             CrashNode::Directory(_) => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
 
-    fn make(&self, path: &Path, operation: Operation, node: CrashNode) -> io::Result<()> {
+    /// Adds a new file or directory at `path`.
+    fn create(&self, path: &Path, operation: Operation, node: CrashNode) -> io::Result<()> {
         let mut state = self.state.lock();
-        let life = state.life;
-        let begun = state.begin(life, operation);
+        let process_number = state.process_number;
+        let outcome = state.begin(process_number, operation);
         let (dir, name) = self.parent_and_name(path)?;
         if dir.get(name).is_some() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
-        if state.is_made(&begun) {
-            state.change_names(vec![(dir, name.to_owned(), Some(node))]);
+        if state.decide_if_applied(&outcome) {
+            state.change_names(vec![EntryUpdate { dir, name: name.to_owned(), node: Some(node) }]);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
-    fn remove(&self, path: &Path, operation: Operation, wants_directory: bool) -> io::Result<()> {
+    /// Removes the file or the empty directory at `path`. The operation says which of the two the caller expects.
+    fn remove(&self, path: &Path, operation: Operation) -> io::Result<()> {
+        let wants_directory = matches!(operation, Operation::RemoveDir(_));
         let mut state = self.state.lock();
-        let life = state.life;
-        let begun = state.begin(life, operation);
+        let process_number = state.process_number;
+        let outcome = state.begin(process_number, operation);
         let (dir, name) = self.parent_and_name(path)?;
         match dir.get(name).ok_or(io::ErrorKind::NotFound)? {
             CrashNode::Directory(_) if !wants_directory => return Err(io::ErrorKind::IsADirectory.into()),
@@ -501,35 +412,28 @@ impl CrashStorage {
             }
             _ => {}
         }
-        if state.is_made(&begun) {
-            state.change_names(vec![(dir, name.to_owned(), None)]);
+        if state.decide_if_applied(&outcome) {
+            state.change_names(vec![EntryUpdate { dir, name: name.to_owned(), node: None }]);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 }
 
-impl Machine {
-    fn end_life(&mut self) {
-        self.life += 1;
-        self.locked.clear();
-        self.fault = None;
-        self.operations.clear();
-    }
-}
-
-fn forget(dir: &CrashDir, name: &OsStr) {
+/// Removes every file with this name from the cache's copy of `dir` and of the directories below it.
+fn forget_files(dir: &CrashDir, name: &OsStr) {
     let names = dir.names.lock()[CACHE].clone();
     for (found, node) in names {
         match node {
             CrashNode::File(_) if found == name => dir.set(CACHE, name, None),
-            CrashNode::Directory(inner) => forget(&inner, name),
+            CrashNode::Directory(inner) => forget_files(&inner, name),
             CrashNode::File(_) => {}
         }
     }
 }
 
-/// Reloads the cache from the disk.
-fn restart(dir: &CrashDir, random: &mut Random, rots: Option<&str>) {
+/// Applies a power loss to everything below `dir`: some unsynced data of each file reaches the disk, and then the cache
+/// is reloaded from the disk. One bit is flipped in each file whose name ends with `corrupted_suffix`.
+fn reload_from_disk(dir: &CrashDir, random: &mut Random, corrupted_suffix: Option<&str>) {
     let nodes = {
         let names = &mut dir.names.lock();
         names[CACHE] = names[DISK].clone();
@@ -537,18 +441,19 @@ fn restart(dir: &CrashDir, random: &mut Random, rots: Option<&str>) {
     };
     for (name, node) in nodes {
         match node {
-            CrashNode::Directory(inner) => restart(&inner, random, rots),
+            CrashNode::Directory(inner) => reload_from_disk(&inner, random, corrupted_suffix),
             CrashNode::File(inode) => {
-                let content = &mut *inode.0.lock();
-                let mood = Survival::by(random);
-                content.sync_in_part(random, mood);
-                let rots = rots.is_some_and(|suffix| name.to_string_lossy().ends_with(suffix));
-                if rots && !content.device.is_empty() {
-                    let at = random.below(content.device.len());
-                    content.device[at] ^= 1;
+                let content = &mut *inode.content.lock();
+                let survival = Survival::choose(random);
+                content.sync_in_part(random, survival);
+                let is_corrupted =
+                    corrupted_suffix.is_some_and(|suffix| name.to_string_lossy().ends_with(suffix));
+                if is_corrupted && !content.disk.is_empty() {
+                    let at = random.below(content.disk.len());
+                    content.disk[at] ^= 1;
                 }
-                content.cache = content.device.clone();
-                content.shared = 0;
+                content.cache = content.disk.clone();
+                content.shared_end = 0;
             }
         }
     }
@@ -561,7 +466,7 @@ impl Storage for CrashStorage {
         let entry = |(name, node): (&OsString, &CrashNode)| {
             let kind = match node {
                 CrashNode::Directory(_) => EntryKind::Directory,
-                CrashNode::File(inode) => EntryKind::File { len: inode.0.lock().cache.len() as u64 },
+                CrashNode::File(inode) => EntryKind::File { len: inode.content.lock().cache.len() as u64 },
             };
             Entry { name: name.clone(), kind }
         };
@@ -581,18 +486,18 @@ impl Storage for CrashStorage {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.make(path, Operation::CreateDir(path.to_path_buf()), CrashNode::Directory(Arc::default()))
+        self.create(path, Operation::CreateDir(path.to_path_buf()), CrashNode::Directory(Arc::default()))
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let inode = Arc::<CrashInode>::default();
         if let Some(last_birth) = &mut self.state.lock().last_birth {
             *last_birth += 1;
-            inode.0.lock().birth = Some(*last_birth);
+            inode.content.lock().birth = Some(*last_birth);
         }
-        self.make(path, Operation::CreateFile(path.to_path_buf()), CrashNode::File(Arc::clone(&inode)))?;
-        let life = self.state.lock().life;
-        Ok(Arc::new(self.handle(path, inode, life)))
+        self.create(path, Operation::CreateFile(path.to_path_buf()), CrashNode::File(Arc::clone(&inode)))?;
+        let process_number = self.state.lock().process_number;
+        Ok(Arc::new(self.handle(path, inode, process_number)))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
@@ -601,48 +506,54 @@ impl Storage for CrashStorage {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let life = state.life;
-        let begun = state.begin(life, Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() });
-        let (old, old_name) = self.parent_and_name(from)?;
-        let (new, new_name) = self.parent_and_name(to)?;
-        let node = old.get(old_name).ok_or(io::ErrorKind::NotFound)?;
-        match (&node, new.get(new_name)) {
+        let process_number = state.process_number;
+        let outcome =
+            state.begin(process_number, Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() });
+        let (old_dir, old_name) = self.parent_and_name(from)?;
+        let (new_dir, new_name) = self.parent_and_name(to)?;
+        let node = old_dir.get(old_name).ok_or(io::ErrorKind::NotFound)?;
+        // If the new name exists, both must be files.
+        match (&node, new_dir.get(new_name)) {
             (_, None) | (CrashNode::File(_), Some(CrashNode::File(_))) => {}
             (_, Some(_)) => return Err(io::ErrorKind::AlreadyExists.into()),
         }
-        if state.is_made(&begun) {
+        if state.decide_if_applied(&outcome) {
+            // This sabotage writes the replaced file's bytes over those of the new file.
             if state.keeps_old_bytes(to)
-                && let (CrashNode::File(inode), Some(CrashNode::File(replaced))) = (&node, new.get(new_name))
+                && let CrashNode::File(inode) = &node
+                && let Some(CrashNode::File(replaced)) = new_dir.get(new_name)
             {
-                let bytes = replaced.0.lock().cache.clone();
-                inode.0.lock().write(0, &bytes);
+                let bytes = replaced.content.lock().cache.clone();
+                inode.content.lock().write(0, &bytes);
             }
-            let names = vec![(old, old_name.to_owned(), None), (new, new_name.to_owned(), Some(node))];
-            state.change_names(names);
+            state.change_names(vec![
+                EntryUpdate { dir: old_dir, name: old_name.to_owned(), node: None },
+                EntryUpdate { dir: new_dir, name: new_name.to_owned(), node: Some(node) },
+            ]);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.remove(path, Operation::RemoveFile(path.to_path_buf()), false)
+        self.remove(path, Operation::RemoveFile(path.to_path_buf()))
     }
 
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.remove(path, Operation::RemoveDir(path.to_path_buf()), true)
+        self.remove(path, Operation::RemoveDir(path.to_path_buf()))
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let life = state.life;
-        let begun = state.begin(life, Operation::SyncDirectory(path.to_path_buf()));
+        let process_number = state.process_number;
+        let outcome = state.begin(process_number, Operation::SyncDirectory(path.to_path_buf()));
         let dir = self.dir(path)?;
         if state.sabotage == Some(Sabotage::NoDirectorySync) {
-            return done(begun);
+            return to_io_result(outcome);
         }
-        if state.is_made(&begun) {
-            state.make_pending(&dir);
+        if state.decide_if_applied(&outcome) {
+            state.sync_names(&dir);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
     fn lock_file(&self, path: &Path) -> io::Result<FileLock> {
@@ -653,12 +564,12 @@ impl Storage for CrashStorage {
         if !state.locked.insert(path.to_path_buf()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let life = state.life;
+        let process_number = state.process_number;
         let shared = Arc::clone(&self.state);
         let path = path.to_path_buf();
         Ok(FileLock::on_drop(move || {
             let mut state = shared.lock();
-            if state.life == life {
+            if state.process_number == process_number {
                 state.locked.remove(&path);
             }
         }))
@@ -671,19 +582,21 @@ struct CrashFile {
     /// The name when it was opened.
     path: PathBuf,
     inode: Arc<CrashInode>,
-    life: u64,
+    /// The number of the process that opened this handle.
+    process_number: u64,
     /// The end of the written bytes.
     written: AtomicU64,
+    /// A clone of the inode's `handles`, which counts this handle.
     handles: Arc<()>,
 }
 
 impl StorageFile for CrashFile {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.inode.0.lock().cache.len() as u64)
+        Ok(self.inode.content.lock().cache.len() as u64)
     }
 
     fn read_at(&self, position: u64, buffer: &mut [u8]) -> io::Result<usize> {
-        let content = self.inode.0.lock();
+        let content = self.inode.content.lock();
         let rest = content.cache.get(position as usize..).unwrap_or_default();
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
@@ -695,11 +608,11 @@ impl StorageFile for CrashFile {
     }
 
     fn id(&self) -> Option<FileId> {
-        Some(FileId::in_memory_since(&self.inode, self.inode.0.lock().birth))
+        Some(FileId::in_memory_since(&self.inode, self.inode.content.lock().birth))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
-        let content = self.inode.0.lock();
+        let content = self.inode.content.lock();
         Ok(if content.birth.is_some() { content.changes } else { 0 })
     }
 }
@@ -709,33 +622,33 @@ impl WritableFile for CrashFile {
         let mut state = self.state.lock();
         let path = self.path.clone();
         let len = bytes.len() as u64;
-        let begun = state.begin(self.life, Operation::Write { path, position, len });
-        let good = match &begun {
+        let outcome = state.begin(self.process_number, Operation::Write { path, position, len });
+        let applied_len = match &outcome {
             Ok(()) => bytes.len(),
-            Err(refusal) if refusal.in_part => state.random.below(bytes.len() + 1),
+            Err(injected) if injected.may_apply => state.random.below(bytes.len() + 1),
             Err(_) => 0,
         };
-        if good > 0 {
-            self.inode.0.lock().write(position as usize, &bytes[..good]);
+        if applied_len > 0 {
+            self.inode.content.lock().write(position as usize, &bytes[..applied_len]);
         }
-        if begun.is_ok() {
+        if outcome.is_ok() {
             self.written.fetch_max(position + len, Ordering::Release);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        let begun = state.begin(self.life, Operation::SetLen { path: self.path.clone(), len });
-        let mut content = self.inode.0.lock();
-        if len < self.written() && content.shared > 0 {
+        let outcome = state.begin(self.process_number, Operation::SetLen { path: self.path.clone(), len });
+        let mut content = self.inode.content.lock();
+        if len < self.written() && content.shared_end > 0 {
             return Err(borrowed_bytes());
         }
-        if state.is_made(&begun) && !state.keeps_old_bytes(&self.path) {
+        if state.decide_if_applied(&outcome) && !state.keeps_old_bytes(&self.path) {
             content.set_len(len as usize);
             self.written.fetch_min(len, Ordering::Release);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
     fn try_truncate(&self, len: u64) -> io::Result<bool> {
@@ -744,7 +657,7 @@ impl WritableFile for CrashFile {
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }
-        self.inode.0.lock().shared = 0;
+        self.inode.content.lock().shared_end = 0;
         self.set_len(len).map(|()| true)
     }
 
@@ -754,20 +667,21 @@ impl WritableFile for CrashFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        let begun = state.begin(self.life, Operation::SyncData(self.path.clone()));
+        let outcome = state.begin(self.process_number, Operation::SyncData(self.path.clone()));
         if state.sabotage == Some(Sabotage::NoSync) {
-            return done(begun);
+            return to_io_result(outcome);
         }
-        let is_made = state.is_made(&begun);
-        let is_dead = begun.as_ref().is_err_and(|refusal| refusal.is_dead);
-        let mut content = self.inode.0.lock();
-        if is_made {
+        let is_applied = state.decide_if_applied(&outcome);
+        let is_dead = outcome.as_ref().is_err_and(|injected| injected.is_dead);
+        let mut content = self.inode.content.lock();
+        if is_applied {
             content.sync();
         } else if !is_dead {
-            let mood = Survival::by(&mut state.random);
-            content.sync_in_part(&mut state.random, mood);
+            // The sync has failed. It writes only some sectors, and yet marks all pages clean.
+            let survival = Survival::choose(&mut state.random);
+            content.sync_in_part(&mut state.random, survival);
         }
-        done(begun)
+        to_io_result(outcome)
     }
 
     fn written(&self) -> u64 {
@@ -775,11 +689,11 @@ impl WritableFile for CrashFile {
     }
 
     fn region(&self, range: Range<u64>) -> io::Result<Region> {
-        let mut content = self.inode.0.lock();
+        let mut content = self.inode.content.lock();
         if range.start > range.end || range.end > self.written().min(content.cache.len() as u64) {
             return Err(not_written());
         }
-        content.shared = content.shared.max(range.end);
+        content.shared_end = content.shared_end.max(range.end);
         Ok(Region::from(content.cache[range.start as usize..range.end as usize].to_vec()))
     }
 }

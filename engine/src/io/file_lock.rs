@@ -64,7 +64,8 @@ impl Drop for LockedFile {
     }
 }
 
-/// Whether a broker or a [`LockedFile`] holds the open file. It takes no lock, and so cannot block a broker that is starting.
+/// Whether a broker or a [`LockedFile`] holds the open file. It takes no lock, and so cannot block a broker that is
+/// starting.
 pub(super) fn is_file_locked(file: &File) -> io::Result<bool> {
     Ok(conflicts(file, whole_file(libc::F_RDLCK))?)
 }
@@ -74,6 +75,7 @@ pub(super) fn is_name_locked(path: &Path) -> bool {
     open_parent(path).is_some_and(|directory| has_holder(&directory, path))
 }
 
+/// Whether another handle of `directory` has locked the byte that stands for the name of `path`. An error counts as no.
 fn has_holder(directory: &File, path: &Path) -> bool {
     conflicts(directory, byte_of_name(path, libc::F_WRLCK)) == Ok(true)
 }
@@ -91,6 +93,7 @@ fn set_lock(file: &File, lock: libc::flock) -> nix::Result<()> {
     Ok(())
 }
 
+/// Whether another holder's lock would prevent `lock`. It only asks the kernel, and takes no lock.
 fn conflicts(file: &File, mut lock: libc::flock) -> nix::Result<bool> {
     #[cfg(target_os = "linux")]
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;

@@ -43,9 +43,12 @@ impl Storage for FileSystem {
             let entry = entry?;
             let name = entry.file_name();
             // Most file systems list the types, so only a length needs a `stat`.
-            let found = entry.file_type().and_then(|kind| match kind.is_file() && needs_len(&name) {
-                true => entry.metadata().map(|metadata| (metadata.file_type(), metadata.len())),
-                false => Ok((kind, 0)),
+            let found = entry.file_type().and_then(|kind| {
+                if kind.is_file() && needs_len(&name) {
+                    entry.metadata().map(|metadata| (metadata.file_type(), metadata.len()))
+                } else {
+                    Ok((kind, 0))
+                }
             });
             // A running broker may rename or remove a file between the listing and the `stat`.
             let kind = match found {
@@ -66,7 +69,8 @@ impl Storage for FileSystem {
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn StorageFile>> {
-        Ok(Box::new(SystemFile::new(open_at_once(path, OpenOptions::new().read(true))?, false)?))
+        let file = open_without_hanging(path, OpenOptions::new().read(true))?;
+        Ok(Box::new(SystemFile::read_only(file)?))
     }
 
     fn file_id(&self, path: &Path) -> io::Result<Option<FileId>> {
@@ -74,7 +78,7 @@ impl Storage for FileSystem {
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        let has_file_lock = match open_at_once(path, OpenOptions::new().read(true)) {
+        let has_file_lock = match open_without_hanging(path, OpenOptions::new().read(true)) {
             // No broker locks a pipe or a directory.
             Ok(file) => file.metadata()?.is_file() && is_file_locked(&file)?,
             Err(e) if e.kind() == io::ErrorKind::NotFound => false,
@@ -93,12 +97,12 @@ impl Storage for FileSystem {
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
-        Ok(Arc::new(SystemFile::new(file, true)?))
+        Ok(Arc::new(SystemFile::writable(file)?))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        let file = open_at_once(path, OpenOptions::new().read(true).write(true))?;
-        Ok(Arc::new(SystemFile::new(file, true)?))
+        let file = open_without_hanging(path, OpenOptions::new().read(true).write(true))?;
+        Ok(Arc::new(SystemFile::writable(file)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -122,15 +126,17 @@ impl Storage for FileSystem {
     }
 }
 
-/// Opens a file without blocking if the path is a pipe.
-fn open_at_once(path: &Path, options: &OpenOptions) -> io::Result<File> {
+/// Opens a file. Unlike a plain `open`, it does not block if the path is a pipe.
+fn open_without_hanging(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.clone().custom_flags(libc::O_NONBLOCK).open(path) {
-        // Another process has a lease on the file, so it is a regular file. Wait for the lease; the kernel limits that time.
+        // Another process has a lease on the file, which is possible only for a regular file. So a blocking open is
+        // safe: it waits until the lease is released, and the kernel limits that time.
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => options.open(path),
         opened => opened,
     }
 }
 
+/// An open regular file. Its regions are borrowed from a memory mapping.
 #[derive(Debug)]
 struct SystemFile {
     mapped: MappedFile,
@@ -144,7 +150,7 @@ struct SystemFile {
 }
 
 impl SystemFile {
-    fn new(file: File, is_writable: bool) -> io::Result<Self> {
+    fn read_only(file: File) -> io::Result<Self> {
         let (mapped, metadata) = MappedFile::new(file)?;
         if !metadata.is_file() {
             return Err(not_regular());
@@ -152,10 +158,14 @@ impl SystemFile {
         Ok(Self {
             mapped,
             id: FileId::from(&metadata),
-            is_writable,
+            is_writable: false,
             written: Arc::new(metadata.len().into()),
             process: Process::current(),
         })
+    }
+
+    fn writable(file: File) -> io::Result<Self> {
+        Ok(Self { is_writable: true, ..Self::read_only(file)? })
     }
 
     /// Whether disk space is allocated ahead of appends, which is done only on ext4. XFS allocates ahead by itself, and
@@ -189,8 +199,8 @@ impl SystemFile {
 
         let len = len.min(self.size()?);
         if let Some(written) = self.mapped.preallocated_from().filter(|written| *written < len) {
-            // A writer is going to fill the preallocated space, and a region must never change. So return a copy
-            // instead of the file's mapping. The copy's untouched pages take no memory.
+            // The prefix includes space that another handle has preallocated, and is going to fill. A region must never
+            // change, so return a copy instead of the file's mapping. The copy's untouched pages take no memory.
             let mut copy = memmap2::MmapMut::map_anon(len as usize)?;
             let end = self.data_end().unwrap_or(len).clamp(written, len);
             read_full_at(self, 0, &mut copy[..end as usize])?;
@@ -228,13 +238,21 @@ impl StorageFile for SystemFile {
     }
 
     fn data_end(&self) -> Option<u64> {
+        // Step from one range of data to the next. `end` is the end of the last range found.
         let mut end = 0;
         loop {
-            let data = match lseek(self.mapped.file(), end, Whence::SeekData) {
+            let data_start = match lseek(self.mapped.file(), end, Whence::SeekData) {
+                Ok(position) => position,
+                // No data follows `end`.
                 Err(Errno::ENXIO) => return u64::try_from(end).ok(),
-                data => data.ok()?,
+                Err(_) => return None,
             };
-            end = lseek(self.mapped.file(), data, Whence::SeekHole).ok().filter(|hole| *hole > end)?;
+            let hole_start = lseek(self.mapped.file(), data_start, Whence::SeekHole).ok()?;
+            // Without progress, the loop would never end.
+            if hole_start <= end {
+                return None;
+            }
+            end = hole_start;
         }
     }
 
@@ -274,13 +292,15 @@ impl WritableFile for SystemFile {
             return Ok(false);
         }
         match self.mapped.set_len(len, &self.written) {
+            // A live region covers some of the bytes that would be removed.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(false),
             result => result.map(|()| true),
         }
     }
 
     fn set_written(&self, len: u64) {
-        if self.written.fetch_min(len, Ordering::Release) > len {
+        let previous = self.written.fetch_min(len, Ordering::Release);
+        if previous > len {
             self.mapped.set_preallocated(Some(&self.written));
         }
     }

@@ -1,4 +1,7 @@
 //! Identifies a file independently of its name, so that readers and checkpoints notice when it was replaced.
+//!
+//! An identity can be compared only within one process. A checkpoint instead stores the *persistent* identity, which is
+//! the inode number and the birth time in ns, and which survives a reboot.
 
 use std::any::Any;
 use std::fs::Metadata;
@@ -19,31 +22,43 @@ pub struct FileId {
 
 #[derive(Clone, Debug)]
 enum FileIdKind {
-    /// Device, inode number and birth time. The birth time detects inode reuse.
-    Inode((u64, u64, Option<SystemTime>)),
-    /// A file of an in-memory storage. The weak reference keeps its address from being reused. The second field is the
-    /// [persistent](FileId::persistent) identity of a file that has the same bytes, such as an overlay's base file.
-    Memory(Weak<dyn Any + Send + Sync>, Option<[u64; 2]>),
+    /// A file of the operating system.
+    Inode(InodeIdentity),
+    /// A file of an in-memory storage, identified by the address of its inode.
+    Memory {
+        /// The weak reference keeps the address from being reused.
+        inode: Weak<dyn Any + Send + Sync>,
+        /// The persistent identity of a file that has the same bytes, such as an overlay's base file.
+        content_id: Option<[u64; 2]>,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct InodeIdentity {
+    device: u64,
+    number: u64,
+    /// The birth time, if the file system records one. It tells apart two files that had the same inode number.
+    birth: Option<SystemTime>,
 }
 
 impl FileId {
     pub(super) fn in_memory<T: Any + Send + Sync>(inode: &Arc<T>) -> Self {
-        Self::in_overlay(inode, None)
+        let kind = FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id: None };
+        Self { kind, len: None }
     }
 
     /// The identity of an in-memory file with a simulated birth time, which must be unique within the storage.
     pub(super) fn in_memory_since<T: Any + Send + Sync>(inode: &Arc<T>, birth: Option<u64>) -> Self {
-        Self {
-            kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), birth.map(|birth| [birth, birth])),
-            len: None,
-        }
+        // There is no inode number, so the unique birth time serves as one too.
+        let content_id = birth.map(|birth| [birth, birth]);
+        Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
     }
 
     /// The identity of an overlay's file. `base` identifies the file below the overlay, if the overlay's file is an
     /// unchanged prefix of it.
     pub(super) fn in_overlay<T: Any + Send + Sync>(inode: &Arc<T>, base: Option<Self>) -> Self {
-        let content = base.and_then(|base| base.of_content());
-        Self { kind: FileIdKind::Memory(Arc::<T>::downgrade(inode), content), len: None }
+        let content_id = base.and_then(|base| base.of_content());
+        Self { kind: FileIdKind::Memory { inode: Arc::<T>::downgrade(inode), content_id }, len: None }
     }
 
     /// The [persistent](Self::persistent) identity of the file that holds the bytes: this file, or the file below an
@@ -51,7 +66,7 @@ impl FileId {
     pub(crate) fn of_content(&self) -> Option<[u64; 2]> {
         match self.kind {
             FileIdKind::Inode(_) => self.persistent(),
-            FileIdKind::Memory(_, base) => base,
+            FileIdKind::Memory { content_id, .. } => content_id,
         }
     }
 
@@ -59,22 +74,22 @@ impl FileId {
     /// number alone usually tells a copy from its original, but a copy may reuse the inode of a deleted original.
     pub(crate) fn of_original(&self) -> Option<[u64; 2]> {
         match self.kind {
-            FileIdKind::Inode((_, inode, _)) => self.persistent().or(Some([inode, 0])),
-            FileIdKind::Memory(_, base) => base,
+            FileIdKind::Inode(inode) => self.persistent().or(Some([inode.number, 0])),
+            FileIdKind::Memory { content_id, .. } => content_id,
         }
     }
 
     /// The inode number and the birth time in ns, if known. Unlike the device number, they survive a reboot.
     pub(crate) fn persistent(&self) -> Option<[u64; 2]> {
-        let FileIdKind::Inode((_, inode, Some(born))) = self.kind else { return None };
-        let nanos = born.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
-        (nanos > 0).then_some([inode, nanos])
+        let FileIdKind::Inode(inode) = self.kind else { return None };
+        let nanos = inode.birth?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_nanos() as u64;
+        (nanos > 0).then_some([inode.number, nanos])
     }
 
-    /// Watches an open file of the operating system.
+    /// Returns a watch, which tells whether this process still has the file open or mapped. An in-memory file has none.
     pub(super) fn watch(&self) -> Option<InodeWatch> {
-        let FileIdKind::Inode((device, inode, _)) = self.kind else { return None };
-        Some(InodeWatch::new((device, inode)))
+        let FileIdKind::Inode(inode) = self.kind else { return None };
+        Some(InodeWatch::new((inode.device, inode.number)))
     }
 
     /// The file's length when the identity was read, if that is known.
@@ -84,14 +99,18 @@ impl FileId {
 
     /// Whether a later file cannot have the same identity.
     pub(crate) fn is_unique(&self) -> bool {
-        !matches!(self.kind, FileIdKind::Inode((_, _, None)))
+        match self.kind {
+            FileIdKind::Inode(inode) => inode.birth.is_some(),
+            FileIdKind::Memory { .. } => true,
+        }
     }
 }
 
 impl From<&Metadata> for FileId {
     fn from(metadata: &Metadata) -> Self {
-        let kind = FileIdKind::Inode((metadata.dev(), metadata.ino(), metadata.created().ok()));
-        Self { kind, len: Some(metadata.len()) }
+        let birth = metadata.created().ok();
+        let inode = InodeIdentity { device: metadata.dev(), number: metadata.ino(), birth };
+        Self { kind: FileIdKind::Inode(inode), len: Some(metadata.len()) }
     }
 }
 
@@ -99,7 +118,9 @@ impl PartialEq for FileId {
     fn eq(&self, other: &Self) -> bool {
         match (&self.kind, &other.kind) {
             (FileIdKind::Inode(one), FileIdKind::Inode(other)) => one == other,
-            (FileIdKind::Memory(one, _), FileIdKind::Memory(other, _)) => one.ptr_eq(other),
+            (FileIdKind::Memory { inode: one, .. }, FileIdKind::Memory { inode: other, .. }) => {
+                one.ptr_eq(other)
+            }
             _ => false,
         }
     }

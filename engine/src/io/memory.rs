@@ -92,8 +92,10 @@ struct Volume {
     directories: BTreeSet<PathBuf>,
     faults: BTreeMap<PathBuf, Fault>,
     locked: BTreeSet<PathBuf>,
+    /// The page cache state that each file reports, if a test has set one.
     cached: BTreeMap<PathBuf, Cache>,
     operations: Vec<Operation>,
+    /// The number of the first operation that fails, and the error for it and all later ones.
     refused_from: Option<(usize, io::ErrorKind)>,
 }
 
@@ -118,8 +120,8 @@ struct MemoryInode {
 #[derive(Debug, Default)]
 struct MemoryContent {
     bytes: FileBytes,
-    /// The end of the bytes that were returned as a `Region`.
-    shared: u64,
+    /// The end of the bytes that were returned as a `Region`, or 0 if none were.
+    shared_end: u64,
     /// Cloned by each handle, to count them.
     handles: Arc<()>,
     modified_ms: i64,
@@ -128,7 +130,9 @@ struct MemoryContent {
 /// Copy-on-write file content.
 #[derive(Debug)]
 enum FileBytes {
+    /// The initial bytes, which regions share. The first change copies them.
     Frozen(Region),
+    /// Bytes that may change, so each region is a copy.
     Own(Vec<u8>),
 }
 
@@ -306,17 +310,18 @@ impl Storage for MemoryStorage {
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin(Operation::CreateDir(path.to_path_buf()))?;
-        state.parent_of(path)?;
-        if state.files.contains_key(path) || !state.directories.insert(path.to_path_buf()) {
+        state.check_parent(path)?;
+        if state.files.contains_key(path) || state.directories.contains(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
+        state.directories.insert(path.to_path_buf());
         Ok(())
     }
 
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
         let mut state = self.state.lock();
         state.begin(Operation::CreateFile(path.to_path_buf()))?;
-        state.parent_of(path)?;
+        state.check_parent(path)?;
         if state.files.contains_key(path) || state.directories.contains(path) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -331,7 +336,7 @@ impl Storage for MemoryStorage {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin(Operation::Rename { from: from.to_path_buf(), to: to.to_path_buf() })?;
-        state.parent_of(to)?;
+        state.check_parent(to)?;
         if let Some(inode) = state.files.remove(from) {
             state.files.insert(to.to_path_buf(), inode);
             return Ok(());
@@ -339,12 +344,15 @@ impl Storage for MemoryStorage {
         if !state.directories.contains(from) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let moved = |path: &Path| path.strip_prefix(from).map(|rest| to.join(rest)).ok();
+        // `from` is a directory, so every path below it changes too.
+        let renamed = |path: PathBuf| match path.strip_prefix(from) {
+            Ok(rest) => to.join(rest),
+            Err(_) => path,
+        };
         let files = std::mem::take(&mut state.files);
-        state.files =
-            files.into_iter().map(|(path, inode)| (moved(&path).unwrap_or(path), inode)).cold_collect();
+        state.files = files.into_iter().map(|(path, inode)| (renamed(path), inode)).cold_collect();
         let directories = std::mem::take(&mut state.directories);
-        state.directories = directories.into_iter().map(|path| moved(&path).unwrap_or(path)).cold_collect();
+        state.directories = directories.into_iter().map(renamed).cold_collect();
         Ok(())
     }
 
@@ -357,8 +365,8 @@ impl Storage for MemoryStorage {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         state.begin(Operation::RemoveDir(path.to_path_buf()))?;
-        let is_above = |other: &PathBuf| other != path && other.starts_with(path);
-        if state.files.keys().chain(&state.directories).any(is_above) {
+        let is_inside = |other: &PathBuf| other != path && other.starts_with(path);
+        if state.files.keys().chain(&state.directories).any(is_inside) {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
         if state.directories.remove(path) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
@@ -374,7 +382,7 @@ impl Storage for MemoryStorage {
         let mut state = self.state.lock();
         if !state.files.contains_key(path) {
             state.begin(Operation::CreateFile(path.to_path_buf()))?;
-            state.parent_of(path)?;
+            state.check_parent(path)?;
             state.files.insert(path.to_path_buf(), Arc::default());
         }
         if !state.locked.insert(path.to_path_buf()) {
@@ -387,9 +395,8 @@ impl Storage for MemoryStorage {
 }
 
 impl Volume {
-    /// # Errors
-    /// `NotFound` if the parent directory does not exist.
-    fn parent_of(&self, path: &Path) -> io::Result<()> {
+    /// Fails with `NotFound` if the parent directory does not exist.
+    fn check_parent(&self, path: &Path) -> io::Result<()> {
         match path.parent() {
             Some(parent) if !self.directories.contains(parent) => Err(io::ErrorKind::NotFound.into()),
             _ => Ok(()),
@@ -408,6 +415,7 @@ struct MemoryFile {
     limit: Mutex<u64>,
     /// The end of the written bytes.
     written: AtomicU64,
+    /// A clone of the inode's `handles`, which counts this handle.
     handles: Arc<()>,
     cache: Cache,
 }
@@ -439,10 +447,13 @@ impl StorageFile for MemoryFile {
             Some(Fault::ShortReads(most)) => end = end.min(position.saturating_add(most as u64)),
             _ => {}
         }
-        let Some(count) = end.checked_sub(position).filter(|&count| count > 0) else { return Ok(0) };
+        if end <= position {
+            return Ok(0);
+        }
+        let count = (end - position) as usize;
         let from = position as usize;
-        buffer[..count as usize].copy_from_slice(&content.bytes()[from..from + count as usize]);
-        Ok(count as usize)
+        buffer[..count].copy_from_slice(&content.bytes()[from..from + count]);
+        Ok(count)
     }
 
     fn map(&self) -> io::Result<Region> {
@@ -475,21 +486,21 @@ impl WritableFile for MemoryFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         self.begin(Operation::Write { path: self.path.clone(), position, len: bytes.len() as u64 })?;
         let end = position.saturating_add(bytes.len() as u64);
-        let (good, result) = match self.fault {
+        let (accepted, result) = match self.fault {
             Some(Fault::WriteAt(bad)) if bad < end => {
-                let good = bad.saturating_sub(position).min(bytes.len() as u64) as usize;
-                (&bytes[..good], Err(io::Error::from_raw_os_error(nix::libc::ENOSPC)))
+                let accepted_len = bad.saturating_sub(position).min(bytes.len() as u64) as usize;
+                (&bytes[..accepted_len], Err(io::Error::from_raw_os_error(nix::libc::ENOSPC)))
             }
             _ => (bytes, Ok(())),
         };
         let mut content = self.inode.content.lock();
         let from = position as usize;
-        let to = position as usize + good.len();
+        let to = position as usize + accepted.len();
         let own = content.bytes_mut();
         if own.len() < to {
             resize_zeroed(own, to);
         }
-        own[from..to].copy_from_slice(good);
+        own[from..to].copy_from_slice(accepted);
         if result.is_ok() {
             self.written.fetch_max(end, Ordering::Release);
         }
@@ -500,7 +511,7 @@ impl WritableFile for MemoryFile {
         self.begin(Operation::SetLen { path: self.path.clone(), len })?;
         let mut content = self.inode.content.lock();
         // The regions of this storage would survive a truncation, but every storage must follow the same rule.
-        if len < self.written() && content.shared > 0 {
+        if len < self.written() && content.shared_end > 0 {
             return Err(borrowed_bytes());
         }
         self.written.fetch_min(len, Ordering::Release);
@@ -514,7 +525,7 @@ impl WritableFile for MemoryFile {
         if Arc::strong_count(&self.handles) > 2 {
             return Ok(false);
         }
-        self.inode.content.lock().shared = 0;
+        self.inode.content.lock().shared_end = 0;
         self.set_len(len).map(|()| true)
     }
 
@@ -549,7 +560,7 @@ impl WritableFile for MemoryFile {
         {
             return Err(io::Error::from_raw_os_error(nix::libc::EIO));
         }
-        content.shared = content.shared.max(range.end);
+        content.shared_end = content.shared_end.max(range.end);
         Ok(content.region(range.start as usize..range.end as usize))
     }
 }

@@ -1,5 +1,8 @@
 //! [`Overlay`], a storage that reads from a base storage and keeps every change in memory. A dry run of recovery or
 //! compaction runs the real code on an overlay, and so changes no file.
+//!
+//! The overlay is a map from paths to *overrides*. A path that has no override, and no ancestor with one, is looked up
+//! in the base storage. A file in the overlay refers to its *base file* for the bytes that it has not changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -35,6 +38,7 @@ pub struct Overlay {
 
 #[derive(Debug, Default)]
 struct OverlayState {
+    /// The paths for which the overlay answers instead of the base storage.
     nodes: BTreeMap<PathBuf, Override>,
     locked: BTreeSet<PathBuf>,
 }
@@ -43,74 +47,82 @@ struct OverlayState {
 #[derive(Debug)]
 enum Override {
     /// A removed entry.
-    Gone,
+    Removed,
     /// A created or renamed directory. All its entries are in the overlay.
     Directory,
     /// A regular file that was created or opened.
     File(Arc<OverlayInode>),
     /// A renamed link, pipe, socket or device. Reads go through to this path in the base storage.
-    Through(PathBuf, EntryKind),
+    PassThrough(PathBuf, EntryKind),
 }
 
 /// The result of a path lookup.
 #[derive(Debug)]
 enum PathKind {
-    Nothing,
+    Missing,
     Directory,
     File(Arc<OverlayInode>),
-    /// An entry that is read from this base path.
-    Through(PathBuf, EntryKind),
+    /// A link, pipe, socket or device. Reads go through to this path in the base storage.
+    PassThrough(PathBuf, EntryKind),
 }
 
 /// A file, independent of its names.
 #[derive(Debug)]
 struct OverlayInode {
-    /// The path and identity of the file in the base storage, if there is one.
+    /// The file in the base storage, if there is one.
     base: Option<BaseFile>,
     content: Mutex<OverlayContent>,
 }
 
-type BaseFile = (PathBuf, Option<FileId>);
+#[derive(Clone, Debug)]
+struct BaseFile {
+    path: PathBuf,
+    /// The file's identity at the first lookup. It shows whether the file was replaced since.
+    id: Option<FileId>,
+}
 
-/// A file's content: the first `kept` bytes of the base file, then the written bytes `own`, then zeros up to `len`.
+/// A file's content has three parts: a prefix of the base file, then `new_bytes`, and then zeros up to `len`.
 #[derive(Debug, Default)]
 struct OverlayContent {
-    kept: u64,
-    own: Vec<u8>,
+    /// The length of the prefix that is still read from the base file.
+    base_len: u64,
+    new_bytes: Vec<u8>,
     len: u64,
+    /// The modification time, or `None` while it is still that of the base file.
     changed_ms: Option<i64>,
     /// The last region that had to be copied, with its range.
-    copied: Option<(Range<u64>, Region)>,
+    last_copy: Option<(Range<u64>, Region)>,
 }
 
 impl OverlayInode {
     fn new(base: Option<BaseFile>, len: u64) -> Arc<Self> {
-        let content = Mutex::new(OverlayContent { kept: len, len, ..OverlayContent::default() });
+        let content = Mutex::new(OverlayContent { base_len: len, len, ..OverlayContent::default() });
         Arc::new(Self { base, content })
     }
 }
 
 impl OverlayContent {
+    /// Records a change: drops the outdated copy, and sets the modification time.
     fn touch(&mut self) {
-        self.copied = None;
+        self.last_copy = None;
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.changed_ms = Some(i64::try_from(since.as_millis()).unwrap_or(i64::MAX));
     }
 
     /// The content of the first `len` bytes. The file must be at least that long.
-    fn start(&self, len: u64) -> Self {
-        let kept = self.kept.min(len);
-        let own = usize::try_from(len - kept).unwrap_or(usize::MAX).min(self.own.len());
-        Self { kept, own: self.own[..own].to_vec(), len, ..Self::default() }
+    fn prefix(&self, len: u64) -> Self {
+        let base_len = self.base_len.min(len);
+        let new_len = usize::try_from(len - base_len).unwrap_or(usize::MAX).min(self.new_bytes.len());
+        Self { base_len, new_bytes: self.new_bytes[..new_len].to_vec(), len, ..Self::default() }
     }
 
     fn set_len(&mut self, len: u64) {
         self.touch();
-        self.kept = self.kept.min(len);
-        let own = usize::try_from(len - self.kept).unwrap_or(usize::MAX);
-        if own < self.own.len() {
-            self.own.truncate(own);
-            self.own.shrink_to_fit();
+        self.base_len = self.base_len.min(len);
+        let new_len = usize::try_from(len - self.base_len).unwrap_or(usize::MAX);
+        if new_len < self.new_bytes.len() {
+            self.new_bytes.truncate(new_len);
+            self.new_bytes.shrink_to_fit();
         }
         self.len = len;
     }
@@ -125,27 +137,28 @@ impl Overlay {
     /// Bytes of files that are held in memory.
     pub fn held_bytes(&self) -> u64 {
         let held = |node: &Override| match node {
-            Override::File(inode) => inode.content.lock().own.capacity() as u64,
+            Override::File(inode) => inode.content.lock().new_bytes.capacity() as u64,
             _ => 0,
         };
         self.state.lock().nodes.values().map(held).sum()
     }
 
-    /// Looks up a path. A regular file is registered on first use.
+    /// Looks up a path, first among the overrides and then in the base storage. A regular file of the base storage gets
+    /// an override on first use, so that all its handles share one inode.
     fn lookup(&self, state: &mut OverlayState, path: &Path) -> io::Result<PathKind> {
         match state.nodes.get(path) {
-            Some(Override::Gone) => return Ok(PathKind::Nothing),
+            Some(Override::Removed) => return Ok(PathKind::Missing),
             Some(Override::Directory) => return Ok(PathKind::Directory),
             Some(Override::File(inode)) => return Ok(PathKind::File(Arc::clone(inode))),
-            Some(Override::Through(base, kind)) => return Ok(PathKind::Through(base.clone(), *kind)),
-            None if state.hides(path) => return Ok(PathKind::Nothing),
+            Some(Override::PassThrough(base, kind)) => return Ok(PathKind::PassThrough(base.clone(), *kind)),
+            None if state.hides(path) => return Ok(PathKind::Missing),
             None => {}
         }
 
         let resolved = match self.base.resolve(path) {
             Ok(resolved) => resolved,
             Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                return Ok(PathKind::Nothing);
+                return Ok(PathKind::Missing);
             }
             Err(e) => return Err(e),
         };
@@ -154,25 +167,27 @@ impl Overlay {
         if let (Some(parent), Some(name)) = (path.parent(), path.file_name())
             && self.base.resolve(&parent.join("."))?.join(name) != resolved
         {
-            return Ok(PathKind::Through(path.to_path_buf(), EntryKind::Link));
+            return Ok(PathKind::PassThrough(path.to_path_buf(), EntryKind::Link));
         }
 
         match self.base.open(path) {
             Ok(file) => {
-                let inode = OverlayInode::new(Some((path.to_path_buf(), file.id())), file.size()?);
+                let base = BaseFile { path: path.to_path_buf(), id: file.id() };
+                let inode = OverlayInode::new(Some(base), file.size()?);
                 state.nodes.insert(path.to_path_buf(), Override::File(Arc::clone(&inode)));
                 Ok(PathKind::File(inode))
             }
+            // Only a regular file can be opened. A path that can be listed instead is a directory, and `InvalidInput`
+            // for any other path means a pipe, socket or device.
             Err(_) if self.base.list(path).is_ok() => Ok(PathKind::Directory),
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                Ok(PathKind::Through(path.to_path_buf(), EntryKind::Other))
+                Ok(PathKind::PassThrough(path.to_path_buf(), EntryKind::Other))
             }
             Err(e) => Err(e),
         }
     }
 
-    /// # Errors
-    /// `NotFound` if the path is not a directory.
+    /// Fails with `NotFound` if the path is not a directory.
     fn check_directory(&self, state: &OverlayState, path: &Path) -> io::Result<()> {
         match state.nodes.get(path) {
             Some(Override::Directory) => Ok(()),
@@ -187,9 +202,11 @@ impl Overlay {
         path.parent().map_or(Ok(()), |parent| self.check_directory(state, parent))
     }
 
-    fn list_with(&self, state: &OverlayState, directory: &Path) -> io::Result<Vec<Entry>> {
+    /// Lists a directory: the entries of the base storage, with the overrides applied.
+    fn list_entries(&self, state: &OverlayState, directory: &Path) -> io::Result<Vec<Entry>> {
         self.check_directory(state, directory)?;
         let mut entries = match state.nodes.get(directory) {
+            // The overlay has created or renamed this directory, and so holds all its entries.
             Some(_) => Vec::new(),
             None => self.base.list(directory)?,
         };
@@ -197,47 +214,51 @@ impl Overlay {
         entries.retain(|entry| !children.contains_key(&*entry.name));
         entries.extend(children.into_iter().filter_map(|(name, node)| {
             let kind = match node {
-                Override::Gone => return None,
+                Override::Removed => return None,
                 Override::Directory => EntryKind::Directory,
                 Override::File(inode) => EntryKind::File { len: inode.content.lock().len },
-                Override::Through(_, kind) => *kind,
+                Override::PassThrough(_, kind) => *kind,
             };
             Some(Entry { name: name.to_owned(), kind })
         }));
         Ok(entries)
     }
 
-    /// Adds every entry below `directory` to `found`, with its relative path appended to `under`.
-    fn collect(
+    /// Adds every entry below `directory` to `found`. An entry's path there is `prefix`, followed by its path relative
+    /// to `directory`.
+    fn collect_descendants(
         &self,
         state: &mut OverlayState,
         directory: &Path,
-        under: &Path,
+        prefix: &Path,
         found: &mut Vec<(PathBuf, Override)>,
     ) -> io::Result<()> {
-        for entry in self.list_with(state, directory)? {
+        for entry in self.list_entries(state, directory)? {
             let path = directory.join(&entry.name);
-            let relative = under.join(&entry.name);
+            let relative = prefix.join(&entry.name);
             match self.lookup(state, &path)? {
-                PathKind::Nothing => {}
+                PathKind::Missing => {}
                 PathKind::Directory => {
                     found.push((relative.clone(), Override::Directory));
-                    self.collect(state, &path, &relative, found)?;
+                    self.collect_descendants(state, &path, &relative, found)?;
                 }
                 PathKind::File(inode) => found.push((relative, Override::File(inode))),
-                PathKind::Through(base, kind) => found.push((relative, Override::Through(base, kind))),
+                PathKind::PassThrough(base, kind) => {
+                    found.push((relative, Override::PassThrough(base, kind)))
+                }
             }
         }
         Ok(())
     }
 
+    /// Opens a handle. It opens the base file too, if that still provides bytes or the modification time.
     fn handle(&self, inode: Arc<OverlayInode>) -> io::Result<OverlayFile> {
         let (len, needs_base) = {
             let content = inode.content.lock();
-            (content.len, content.kept > 0 || content.changed_ms.is_none())
+            (content.len, content.base_len > 0 || content.changed_ms.is_none())
         };
         let base = match &inode.base {
-            Some((path, id)) if needs_base => {
+            Some(BaseFile { path, id }) if needs_base => {
                 let file = self.base.open(path)?;
                 if file.id() != *id {
                     return Err(FileChanged::error());
@@ -269,7 +290,7 @@ impl Overlay {
         mut content: OverlayContent,
     ) -> io::Result<Arc<OverlayInode>> {
         self.check_parent(state, path)?;
-        let PathKind::Nothing = self.lookup(state, path)? else {
+        let PathKind::Missing = self.lookup(state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         content.touch();
@@ -278,13 +299,14 @@ impl Overlay {
         Ok(inode)
     }
 
-    fn is_locked_with(&self, state: &OverlayState, path: &Path) -> io::Result<bool> {
+    /// Whether a user of this overlay has locked the path, or another holder has locked its base file.
+    fn has_lock_holder(&self, state: &OverlayState, path: &Path) -> io::Result<bool> {
         if state.locked.contains(path) {
             return Ok(true);
         }
         match state.nodes.get(path) {
             Some(Override::File(inode)) => {
-                inode.base.as_ref().map_or(Ok(false), |(base, _)| self.base.is_locked(base))
+                inode.base.as_ref().map_or(Ok(false), |base| self.base.is_locked(&base.path))
             }
             Some(_) => Ok(false),
             None if state.hides(path) => Ok(false),
@@ -294,7 +316,7 @@ impl Overlay {
 }
 
 impl OverlayState {
-    /// Whether an ancestor in the overlay hides the base path.
+    /// Whether an ancestor of the path has an override. The base storage's entries below that ancestor are then hidden.
     fn hides(&self, path: &Path) -> bool {
         path.ancestors().skip(1).any(|above| self.nodes.contains_key(above))
     }
@@ -309,31 +331,35 @@ impl OverlayState {
             .cold_collect()
     }
 
-    fn forget_below(&mut self, directory: &Path) {
+    /// Drops the overrides of everything inside a directory.
+    fn remove_overrides_below(&mut self, directory: &Path) {
         self.nodes.retain(|path, _| path == directory || !path.starts_with(directory));
     }
 }
 
 impl Storage for Overlay {
     fn list(&self, directory: &Path) -> io::Result<Vec<Entry>> {
-        self.list_with(&self.state.lock(), directory)
+        self.list_entries(&self.state.lock(), directory)
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        let base = {
+        let base_path = {
             let state = self.state.lock();
             match state.nodes.get(path) {
-                Some(Override::Gone) => return Err(io::ErrorKind::NotFound.into()),
-                Some(Override::Through(base, _)) => Some(base.clone()),
+                Some(Override::Removed) => return Err(io::ErrorKind::NotFound.into()),
+                Some(Override::PassThrough(base, _)) => Some(base.clone()),
                 Some(Override::Directory | Override::File(_)) => None,
                 None if state.hides(path) => return Err(io::ErrorKind::NotFound.into()),
                 None => Some(path.to_path_buf()),
             }
         };
-        match (base, path.parent(), path.file_name()) {
-            (Some(base), ..) => self.base.resolve(&base),
-            (None, Some(parent), Some(name)) => Ok(self.resolve(parent)?.join(name)),
-            (None, ..) => Ok(path.to_path_buf()),
+        if let Some(base_path) = base_path {
+            return self.base.resolve(&base_path);
+        }
+        // The path is a file or directory of the overlay. It is not a link itself, so only its parent needs resolving.
+        match (path.parent(), path.file_name()) {
+            (Some(parent), Some(name)) => Ok(self.resolve(parent)?.join(name)),
+            _ => Ok(path.to_path_buf()),
         }
     }
 
@@ -341,20 +367,20 @@ impl Storage for Overlay {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
             PathKind::File(inode) => Ok(Box::new(self.handle(inode)?)),
-            PathKind::Through(base, _) => self.base.open(&base),
+            PathKind::PassThrough(base, _) => self.base.open(&base),
             PathKind::Directory => Err(not_regular()),
-            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::Missing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
     fn is_locked(&self, path: &Path) -> io::Result<bool> {
-        self.is_locked_with(&self.state.lock(), path)
+        self.has_lock_holder(&self.state.lock(), path)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         self.check_parent(&state, path)?;
-        let PathKind::Nothing = self.lookup(&mut state, path)? else {
+        let PathKind::Missing = self.lookup(&mut state, path)? else {
             return Err(io::ErrorKind::AlreadyExists.into());
         };
         state.nodes.insert(path.to_path_buf(), Override::Directory);
@@ -376,12 +402,12 @@ impl Storage for Overlay {
                     if content.len < len {
                         return Err(io::ErrorKind::UnexpectedEof.into());
                     }
-                    content.start(len)
+                    content.prefix(len)
                 };
                 let copy = self.create_with(&mut state, to, inode.base.clone(), content)?;
                 Ok(Arc::new(self.handle(copy)?))
             }
-            PathKind::Through(base, _) => {
+            PathKind::PassThrough(base, _) => {
                 let from = self.base.open(&base)?;
                 if from.size()? < len {
                     return Err(io::ErrorKind::UnexpectedEof.into());
@@ -391,7 +417,7 @@ impl Storage for Overlay {
                 Ok(Arc::new(copy))
             }
             PathKind::Directory => Err(not_regular()),
-            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::Missing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -399,8 +425,8 @@ impl Storage for Overlay {
         let kind = self.lookup(&mut self.state.lock(), path)?;
         match kind {
             PathKind::File(inode) => Ok(Arc::new(self.handle(inode)?)),
-            PathKind::Through(..) | PathKind::Directory => Err(not_regular()),
-            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::PassThrough(..) | PathKind::Directory => Err(not_regular()),
+            PathKind::Missing => Err(io::ErrorKind::NotFound.into()),
         }
     }
 
@@ -409,51 +435,54 @@ impl Storage for Overlay {
         self.check_parent(state, to)?;
         let moved = self.lookup(state, from)?;
         let target = self.lookup(state, to)?;
-        if from == to && !matches!(moved, PathKind::Nothing) {
+        if from == to && !matches!(moved, PathKind::Missing) {
             return Ok(());
         }
 
+        // Refuse what `rename(2)` refuses.
         match (&moved, &target) {
-            (PathKind::Nothing, _) => return Err(io::ErrorKind::NotFound.into()),
+            (PathKind::Missing, _) => return Err(io::ErrorKind::NotFound.into()),
             (PathKind::Directory, _) if to.starts_with(from) => {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
-            (PathKind::Directory, PathKind::Directory) if !self.list_with(state, to)?.is_empty() => {
+            (PathKind::Directory, PathKind::Directory) if !self.list_entries(state, to)?.is_empty() => {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
-            (PathKind::Directory, PathKind::File(_) | PathKind::Through(..)) => {
+            (PathKind::Directory, PathKind::File(_) | PathKind::PassThrough(..)) => {
                 return Err(io::ErrorKind::NotADirectory.into());
             }
-            (PathKind::File(_) | PathKind::Through(..), PathKind::Directory) => {
+            (PathKind::File(_) | PathKind::PassThrough(..), PathKind::Directory) => {
                 return Err(io::ErrorKind::IsADirectory.into());
             }
             _ => {}
         }
 
-        let (node, below) = match moved {
-            PathKind::File(inode) => (Override::File(inode), Vec::new()),
-            PathKind::Through(base, kind) => (Override::Through(base, kind), Vec::new()),
-            PathKind::Directory | PathKind::Nothing => {
-                let mut below = Vec::new();
-                self.collect(state, from, Path::new(""), &mut below)?;
-                state.forget_below(from);
-                state.forget_below(to);
-                (Override::Directory, below)
+        let mut descendants = Vec::new();
+        let node = match moved {
+            PathKind::File(inode) => Override::File(inode),
+            PathKind::PassThrough(base, kind) => Override::PassThrough(base, kind),
+            // `Missing` was refused above. The base storage still has a directory's entries under their old paths, so
+            // each of them needs an override under its new path.
+            PathKind::Directory | PathKind::Missing => {
+                self.collect_descendants(state, from, Path::new(""), &mut descendants)?;
+                state.remove_overrides_below(from);
+                state.remove_overrides_below(to);
+                Override::Directory
             }
         };
-        state.nodes.insert(from.to_path_buf(), Override::Gone);
+        state.nodes.insert(from.to_path_buf(), Override::Removed);
         state.nodes.insert(to.to_path_buf(), node);
-        state.nodes.extend(below.into_iter().map(|(path, node)| (to.join(path), node)));
+        state.nodes.extend(descendants.into_iter().map(|(path, node)| (to.join(path), node)));
         Ok(())
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            PathKind::Nothing => Err(io::ErrorKind::NotFound.into()),
+            PathKind::Missing => Err(io::ErrorKind::NotFound.into()),
             PathKind::Directory => Err(io::ErrorKind::IsADirectory.into()),
-            PathKind::File(_) | PathKind::Through(..) => {
-                state.nodes.insert(path.to_path_buf(), Override::Gone);
+            PathKind::File(_) | PathKind::PassThrough(..) => {
+                state.nodes.insert(path.to_path_buf(), Override::Removed);
                 Ok(())
             }
         }
@@ -462,15 +491,15 @@ impl Storage for Overlay {
     fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
-            PathKind::Nothing => return Err(io::ErrorKind::NotFound.into()),
-            PathKind::File(_) | PathKind::Through(..) => return Err(io::ErrorKind::NotADirectory.into()),
+            PathKind::Missing => return Err(io::ErrorKind::NotFound.into()),
+            PathKind::File(_) | PathKind::PassThrough(..) => return Err(io::ErrorKind::NotADirectory.into()),
             PathKind::Directory => {}
         }
-        if !self.list_with(&state, path)?.is_empty() {
+        if !self.list_entries(&state, path)?.is_empty() {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
-        state.forget_below(path);
-        state.nodes.insert(path.to_path_buf(), Override::Gone);
+        state.remove_overrides_below(path);
+        state.nodes.insert(path.to_path_buf(), Override::Removed);
         Ok(())
     }
 
@@ -483,10 +512,10 @@ impl Storage for Overlay {
         let mut state = self.state.lock();
         match self.lookup(&mut state, path)? {
             PathKind::File(_) => {}
-            PathKind::Nothing => drop(self.create(&mut state, path)?),
-            PathKind::Directory | PathKind::Through(..) => return Err(not_regular()),
+            PathKind::Missing => drop(self.create(&mut state, path)?),
+            PathKind::Directory | PathKind::PassThrough(..) => return Err(not_regular()),
         }
-        if self.is_locked_with(&state, path)? {
+        if self.has_lock_holder(&state, path)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         state.locked.insert(path.to_path_buf());
@@ -501,7 +530,9 @@ struct OverlayFile {
     inode: Arc<OverlayInode>,
     /// The base file, if any of it is still needed.
     base: Option<Box<dyn StorageFile>>,
+    /// The base file's mapping for scans, once it is needed.
     map: OnceLock<Region>,
+    /// The base file's mapping for lookups, once it is needed.
     lookup_map: OnceLock<Region>,
     /// The end of the written bytes.
     written: AtomicU64,
@@ -510,8 +541,7 @@ struct OverlayFile {
 }
 
 impl OverlayFile {
-    /// # Errors
-    /// `UnexpectedEof` if the base file has shrunk.
+    /// The open base file. Fails with `UnexpectedEof` if this handle has none.
     fn base(&self) -> io::Result<&dyn StorageFile> {
         self.base.as_deref().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
@@ -526,22 +556,25 @@ impl OverlayFile {
 
     /// Copies a range of the content into `buffer`. The range must be within the file.
     fn copy(&self, content: &OverlayContent, range: Range<u64>, buffer: &mut [u8]) -> io::Result<()> {
-        let part = |end: u64| usize::try_from(end.clamp(range.start, range.end) - range.start);
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
-        let kept = part(content.kept).map_err(too_long)?;
-        let own_end = content.kept + content.own.len() as u64;
-        let own = part(own_end).map_err(too_long)?;
-        self.read_base(range.start, &mut buffer[..kept])?;
-        if own > kept {
-            let from = usize::try_from(range.start.max(content.kept) - content.kept).map_err(too_long)?;
-            buffer[kept..own].copy_from_slice(&content.own[from..from + own - kept]);
+        // The index in `buffer` of a position in the file. A position outside the range gives the nearest end.
+        let index_of = |position: u64| usize::try_from(position.clamp(range.start, range.end) - range.start);
+        let base_end = index_of(content.base_len).map_err(too_long)?;
+        let new_end = index_of(content.base_len + content.new_bytes.len() as u64).map_err(too_long)?;
+
+        // Fill the buffer from the three parts of the content: the base file, the new bytes, and zeros.
+        self.read_base(range.start, &mut buffer[..base_end])?;
+        if new_end > base_end {
+            let from = usize::try_from(range.start.saturating_sub(content.base_len)).map_err(too_long)?;
+            let count = new_end - base_end;
+            buffer[base_end..new_end].copy_from_slice(&content.new_bytes[from..from + count]);
         }
-        buffer[own..].fill(0);
+        buffer[new_end..].fill(0);
         Ok(())
     }
 
-    /// The first `kept` bytes of the base file, or more if it was mapped before a truncation.
-    fn base_map(&self, kept: u64, pattern: Pattern) -> io::Result<&Region> {
+    /// The first `base_len` bytes of the base file, or more if it was mapped before a truncation.
+    fn base_map(&self, base_len: u64, pattern: Pattern) -> io::Result<&Region> {
         let cached = match pattern {
             Pattern::Scan => &self.map,
             Pattern::Lookup => &self.lookup_map,
@@ -550,8 +583,8 @@ impl OverlayFile {
             return Ok(map);
         }
         let map = match pattern {
-            Pattern::Scan => self.base()?.map_prefix(kept)?,
-            Pattern::Lookup => self.base()?.map_for_lookups(kept)?,
+            Pattern::Scan => self.base()?.map_prefix(base_len)?,
+            Pattern::Lookup => self.base()?.map_for_lookups(base_len)?,
         };
         Ok(cached.get_or_init(|| map))
     }
@@ -580,19 +613,24 @@ impl OverlayFile {
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
         let from = usize::try_from(range.start).map_err(too_long)?;
         let to = usize::try_from(range.end).map_err(too_long)?;
-        // A range within the base file is borrowed from its mapping. Any other range is copied, and the last copy is reused.
-        let bytes = if range.end <= content.kept {
-            let map = self.base_map(content.kept, pattern)?;
+        // A range within the base file is borrowed from its mapping. Any other range is copied. The last copy is kept,
+        // in case the same range is requested again.
+        let bytes = if range.end <= content.base_len {
+            let map = self.base_map(content.base_len, pattern)?;
             if map.len() < to {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             map.slice(from..to)
-        } else if let Some((_, bytes)) = content.copied.as_ref().filter(|(copied, _)| *copied == range) {
+        } else if let Some((copied_range, bytes)) = &content.last_copy
+            && *copied_range == range
+        {
             bytes.clone()
         } else {
             let mut bytes = vec![0; to - from];
             self.copy(content, range.clone(), &mut bytes)?;
-            content.copied.insert((range, Region::from(bytes))).1.clone()
+            let region = Region::from(bytes);
+            content.last_copy = Some((range, region.clone()));
+            region
         };
         self.is_shared.store(true, Ordering::Relaxed);
         Ok(bytes)
@@ -626,13 +664,20 @@ impl StorageFile for OverlayFile {
 
     fn id(&self) -> Option<FileId> {
         let content = self.inode.content.lock();
-        let base = self.base.as_ref().filter(|_| content.len == content.kept);
-        Some(FileId::in_overlay(&self.inode, base.and_then(|base| base.id())))
+        // The base file's identity describes this file's bytes only if all of them come from the base file.
+        let base_id = match &self.base {
+            Some(base) if content.len == content.base_len => base.id(),
+            _ => None,
+        };
+        Some(FileId::in_overlay(&self.inode, base_id))
     }
 
     fn modified_ms(&self) -> io::Result<i64> {
         let changed_ms = self.inode.content.lock().changed_ms;
-        changed_ms.map_or_else(|| self.base()?.modified_ms(), Ok)
+        match changed_ms {
+            Some(ms) => Ok(ms),
+            None => self.base()?.modified_ms(),
+        }
     }
 }
 
@@ -640,22 +685,23 @@ impl WritableFile for OverlayFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let too_long = |_| io::Error::from(io::ErrorKind::FileTooLarge);
         let mut content = self.inode.content.lock();
-        // Written bytes can only follow the kept part of the base file. To overwrite that part, copy it into memory.
-        if position < content.kept && !bytes.is_empty() {
-            let mut own = vec![0; usize::try_from(content.kept).map_err(too_long)?];
-            self.read_base(0, &mut own)?;
-            own.append(&mut content.own);
-            content.own = own;
-            content.kept = 0;
+        // New bytes can only follow the prefix that is read from the base file. To overwrite a part of that prefix,
+        // first copy all of it into memory.
+        if position < content.base_len && !bytes.is_empty() {
+            let mut all_bytes = vec![0; usize::try_from(content.base_len).map_err(too_long)?];
+            self.read_base(0, &mut all_bytes)?;
+            all_bytes.append(&mut content.new_bytes);
+            content.new_bytes = all_bytes;
+            content.base_len = 0;
         }
         let end = position.saturating_add(bytes.len() as u64);
         if !bytes.is_empty() {
-            let from = usize::try_from(position - content.kept).map_err(too_long)?;
-            let to = usize::try_from(end - content.kept).map_err(too_long)?;
-            if content.own.len() < to {
-                content.own.resize(to, 0);
+            let from = usize::try_from(position - content.base_len).map_err(too_long)?;
+            let to = usize::try_from(end - content.base_len).map_err(too_long)?;
+            if content.new_bytes.len() < to {
+                content.new_bytes.resize(to, 0);
             }
-            content.own[from..to].copy_from_slice(bytes);
+            content.new_bytes[from..to].copy_from_slice(bytes);
             content.len = content.len.max(end);
             content.touch();
         }

@@ -12,11 +12,14 @@ use parking_lot::Mutex;
 
 use super::{DirectFile, Entry, FileLock, FileSystem, Storage, StorageFile, WritableFile};
 
+/// The user id of root.
+const ROOT: u32 = 0;
+
 /// A [`FileSystem`] for changing another user's log directory, typically as root. New files would normally belong to
 /// the caller, and a broker cannot start if it cannot write to its files.
 ///
-/// A new file gets the owner, group and mode of the file that it replaces, or else of the largest file in its directory.
-/// A new directory gets those of its parent. Each directory is scanned once, before its first change.
+/// A new file gets the owner, group and mode of the file that it replaces, or else of the largest file in its
+/// directory. A new directory gets those of its parent. Each directory is scanned once, before its first change.
 #[derive(Debug, Default)]
 pub struct PreservingFileSystem {
     directories: Mutex<HashMap<PathBuf, ScannedDirectory>>,
@@ -25,6 +28,7 @@ pub struct PreservingFileSystem {
 #[derive(Debug)]
 struct ScannedDirectory {
     files: BTreeMap<OsString, FileOwnership>,
+    /// The ownership for a new file that replaces none.
     default: FileOwnership,
 }
 
@@ -40,39 +44,43 @@ impl FileOwnership {
         Self { user: metadata.uid(), group: metadata.gid(), mode: metadata.mode() & 0o7777 }
     }
 
+    /// Gives a file this mode, owner and group.
     fn apply(self, file: &File) -> io::Result<()> {
         let current = Self::of(&file.metadata()?);
         if current.mode != self.mode {
             file.set_permissions(Permissions::from_mode(self.mode))?;
         }
-        match fchown(file, Some(self.user), Some(self.group)) {
-            // Only root can give a file away, or assign a group that the caller is not a member of. So a failure is an
-            // error only if root cannot change the owner.
-            Err(_) if current.user == self.user || current.user != 0 => Ok(()),
-            result => result,
-        }
+        let result = fchown(file, Some(self.user), Some(self.group));
+        // The caller has just created the file, so the caller is its current owner. Only root may give a file away, or
+        // assign a group of which it is not a member. So a failure is expected unless root is changing the owner.
+        let is_root_changing_owner = current.user == ROOT && self.user != ROOT;
+        if is_root_changing_owner { result } else { Ok(()) }
     }
 }
 
 impl ScannedDirectory {
     fn scan(path: &Path) -> io::Result<Self> {
         let directory = FileOwnership::of(&fs::metadata(path)?);
-        let for_file = |found: FileOwnership| FileOwnership { mode: found.mode & 0o666 | 0o600, ..found };
+        // A new file is never executable, and its owner can always read and write it.
+        let for_file = |found: FileOwnership| FileOwnership { mode: (found.mode & 0o666) | 0o600, ..found };
         let mut files = BTreeMap::new();
-        let mut largest = (0, for_file(directory));
+        let mut default = for_file(directory);
+        let mut largest_len = 0;
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             let metadata = entry.metadata()?;
             // A root-owned file in a user's directory is an earlier mistake, so its ownership is not copied.
-            if metadata.is_file() && (metadata.uid() != 0 || directory.user == 0) {
+            let is_mistake = metadata.uid() == ROOT && directory.user != ROOT;
+            if metadata.is_file() && !is_mistake {
                 let found = for_file(FileOwnership::of(&metadata));
                 files.insert(entry.file_name(), found);
-                if metadata.len() >= largest.0 {
-                    largest = (metadata.len(), found);
+                if metadata.len() >= largest_len {
+                    largest_len = metadata.len();
+                    default = found;
                 }
             }
         }
-        Ok(Self { files, default: largest.1 })
+        Ok(Self { files, default })
     }
 }
 

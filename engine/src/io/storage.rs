@@ -266,8 +266,9 @@ pub trait StorageFile: Debug + Send + Sync {
         self.map().map(|whole| whole.slice(..whole.len().min(len as usize)))
     }
 
-    /// Like [`map_prefix`](Self::map_prefix), which is the default, for reads at scattered positions: a miss in the page
-    /// cache reads only its own page. Other regions of the file keep their read-ahead. A wrapper should forward this.
+    /// Like [`map_prefix`](Self::map_prefix), which is the default, for reads at scattered positions: a miss in the
+    /// page cache reads only its own page. Other regions of the file keep their read-ahead. A wrapper should forward
+    /// this.
     ///
     /// # Errors
     /// Any I/O error.
@@ -329,8 +330,8 @@ pub trait WritableFile: StorageFile {
         Ok(false)
     }
 
-    /// Declares the bytes from `len` on to be preallocated space, by lowering [`written`](Self::written). Call it before
-    /// the first region. The default does nothing.
+    /// Declares the bytes from `len` on to be preallocated space, by lowering [`written`](Self::written). Call it
+    /// before the first region. The default does nothing.
     fn set_written(&self, len: u64) {
         let _ = len;
     }
@@ -465,7 +466,8 @@ pub(crate) fn replace_file_with(
     }
 }
 
-/// Like [`replace_file_with`], but the caller syncs the directory. Until then, a power loss may bring back the old file.
+/// Like [`replace_file_with`], but the caller syncs the directory. Until then, a power loss may bring back the old
+/// file.
 pub(crate) fn replace_file_unsynced(
     storage: &dyn Storage,
     path: &Path,
@@ -482,11 +484,11 @@ pub(crate) fn write_temporary(
     write: &dyn Fn(&dyn WritableFile) -> io::Result<()>,
 ) -> Result<(), ReplaceError> {
     let temporary = temporary_path(path);
-    let fault = |is_sync| move |source| ReplaceError { is_sync, source };
-    remove_if_there(storage, &temporary).map_err(fault(false))?;
-    let file = storage.create_file(&temporary).map_err(fault(false))?;
-    write(&*file).map_err(fault(false))?;
-    file.sync_data().map_err(fault(true))
+    let not_from_sync = |source| ReplaceError { is_sync: false, source };
+    remove_if_there(storage, &temporary).map_err(not_from_sync)?;
+    let file = storage.create_file(&temporary).map_err(not_from_sync)?;
+    write(&*file).map_err(not_from_sync)?;
+    file.sync_data().map_err(|source| ReplaceError { is_sync: true, source })
 }
 
 /// The name under which [`replace_file`] writes the new file.
@@ -518,7 +520,8 @@ pub fn remove_if_there(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether a path exists. Errors are returned, because a caller that took one for absence could skip a check.
+/// Whether a path exists. Any error but `NotFound` is returned. If it counted as a missing path, the caller could skip
+/// a check that the path needs.
 pub(crate) fn exists(storage: &dyn Storage, path: &Path) -> io::Result<bool> {
     match storage.resolve(path) {
         Ok(_) => Ok(true),
@@ -547,7 +550,8 @@ pub(super) fn not_regular() -> io::Error {
 
 /// Copies an error that is reported more than once.
 pub(crate) fn clone_error(error: &io::Error) -> io::Error {
-    error
-        .raw_os_error()
-        .map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
+    match error.raw_os_error() {
+        Some(errno) => io::Error::from_raw_os_error(errno),
+        None => io::Error::new(error.kind(), error.to_string()),
+    }
 }

@@ -19,10 +19,13 @@ pub(super) struct CachedFile {
 }
 
 impl CachedFile {
+    /// The open file, which is reopened if necessary. For a file that was deleted and then closed, a mapping of its
+    /// bytes.
     fn backing(&self) -> io::Result<Backing> {
         self.pool.acquire(&self.slot)
     }
 
+    /// The open file, for an operation that a mapping cannot serve.
     fn file(&self) -> io::Result<Arc<OpenFile>> {
         match self.backing()? {
             Backing::Open(file) => Ok(file),
@@ -82,15 +85,15 @@ impl StorageFile for CachedFile {
 impl WritableFile for CachedFile {
     fn write_at(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.file()?;
-        file.write_at(position, bytes).inspect_err(|error| {
-            // Remove a partial append now, or recovery would have to. If another handle is open then, recovery could
-            // truncate only by copying the file, for which a full disk has no space.
-            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-                && position == self.written()
-            {
+        if let Err(error) = file.write_at(position, bytes) {
+            // An append to a full disk may have written some bytes, so remove them now. Recovery would remove them too.
+            // But if the file then has another handle, recovery must truncate by copying, which needs free disk space.
+            let is_disk_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+            if is_disk_full && position == self.written() {
                 let _ = file.set_len(position);
             }
-        })?;
+            return Err(error);
+        }
         self.slot.is_dirty.store(true, Ordering::Release);
         self.slot.written.fetch_max(position.saturating_add(bytes.len() as u64), Ordering::Release);
         Ok(())
@@ -114,7 +117,8 @@ impl WritableFile for CachedFile {
     }
 
     fn set_written(&self, len: u64) {
-        if self.slot.written.fetch_min(len, Ordering::Release) > len
+        let previous = self.slot.written.fetch_min(len, Ordering::Release);
+        if previous > len
             && let Ok(file) = self.file()
         {
             file.set_written(len);
@@ -126,6 +130,7 @@ impl WritableFile for CachedFile {
             self.slot.is_dirty.swap(false, Ordering::AcqRel);
             file.sync_data()?;
         }
+        // The pool syncs a dirty file before it closes it. If such a sync has failed, this one must fail too.
         self.slot.sync_error.get().map_or(Ok(()), |error| Err(clone_error(error)))
     }
 

@@ -2,7 +2,8 @@
 //! on demand. In that algorithm, a *hand* cycles through the open files, and a *turn* is one full cycle. A file that
 //! has not been used for a turn is closed.
 //!
-//! Each handle has a *slot*, which keeps the file's path and state while its descriptor is closed.
+//! Each handle has a *slot*, which keeps the file's path and state while its descriptor is closed. The pool also keeps
+//! mappings within the process's address space limit, and counts the bytes of unlinked files that are still in use.
 //!
 //! Lock order: a slot's `state`, then `names`, then a slot's `path`. Nothing is locked under `clock`. Eviction only
 //! tries to lock a slot, so it can run while another slot is locked.
@@ -23,12 +24,13 @@ use crate::machine::sync::{AtomicBool, AtomicU8, AtomicU64, Mutex, OnceLock, RwL
 
 /// An empty file that tells recovery that a sync failed in its directory.
 pub(crate) const SYNC_FAILED: &str = "redrive-sync-failed";
-/// The turns of the clock that an idle file with unsynced writes survives, because closing it costs a sync. Other files
-/// survive one.
+/// The number of turns for which an idle file with unsynced writes stays open. It is higher than the one turn for other
+/// files, because closing such a file costs a sync.
 const DIRTY_TURNS: u8 = 4;
 
 pub(super) struct Pool {
     pub(super) storage: Arc<dyn Storage>,
+    /// The maximum number of open files. It is exceeded only while no open file can be closed.
     pub(super) limit: usize,
     /// The limit on mapped bytes: a third of the address space limit, if there is one. That leaves enough for the heap,
     /// the stacks and one more segment.
@@ -39,13 +41,22 @@ pub(super) struct Pool {
     /// The slots of each path. Write-locked while one of these files is renamed or removed.
     names: RwLock<BTreeMap<PathBuf, Vec<Arc<FileSlot>>>>,
     clock: Mutex<EvictionClock>,
-    /// The files that were in use when they were unlinked, with their sizes. Nothing is locked under it.
-    unlinked: Mutex<Vec<(InodeWatch, u64)>>,
+    /// The files that were in use when they were unlinked. Nothing is locked under this lock.
+    unlinked: Mutex<Vec<UnlinkedFile>>,
+}
+
+/// A file that has no name any more, but takes disk space for as long as it is open or mapped.
+struct UnlinkedFile {
+    /// Tells whether this process still has the file open or mapped.
+    watch: InodeWatch,
+    bytes: u64,
 }
 
 #[derive(Default)]
 struct EvictionClock {
+    /// The slots whose files are open, by number.
     open: BTreeMap<u64, Arc<FileSlot>>,
+    /// The slot number from which the search for a file to close continues.
     hand: u64,
 }
 
@@ -58,9 +69,13 @@ pub(super) struct FileSlot {
     path: Mutex<Option<PathBuf>>,
     /// `None` while the file is closed.
     state: Mutex<Option<Backing>>,
+    /// How often the hand has passed this slot since its last use.
     idle_turns: AtomicU8,
+    /// The end of the written bytes.
     pub(super) written: AtomicU64,
+    /// The file's expected final length, which each new descriptor must be told.
     reserved: OnceLock<u64>,
+    /// Whether the file has unsynced writes.
     pub(super) is_dirty: AtomicBool,
     /// Whether the slot is in [`Pool::mapped`].
     is_mapped: AtomicBool,
@@ -78,6 +93,7 @@ pub(super) enum Backing {
     Mapped { bytes: Region, modified_ms: i64 },
 }
 
+/// An open file. It has an `Arc` of its own in `Backing`, whose reference count shows whether a call is using it.
 #[derive(Debug)]
 pub(super) struct OpenFile(Arc<dyn WritableFile>);
 
@@ -101,10 +117,20 @@ impl FileSlot {
 
 impl Pool {
     pub(super) fn new(storage: Arc<dyn Storage>, limit: usize) -> Self {
-        let (mapped, next_number, names, clock, unlinked) = Default::default();
-        let limits = getrlimit(Resource::RLIMIT_AS).ok().filter(|(soft, _)| *soft != libc::RLIM_INFINITY);
-        let mapped_bytes_max = limits.map(|(soft, _)| soft / 3);
-        Self { storage, limit, mapped_bytes_max, mapped, next_number, names, clock, unlinked }
+        let address_space_limit = match getrlimit(Resource::RLIMIT_AS) {
+            Ok((soft, _)) if soft != libc::RLIM_INFINITY => Some(soft),
+            _ => None,
+        };
+        Self {
+            storage,
+            limit,
+            mapped_bytes_max: address_space_limit.map(|bytes| bytes / 3),
+            mapped: Mutex::default(),
+            next_number: AtomicU64::default(),
+            names: RwLock::default(),
+            clock: Mutex::default(),
+            unlinked: Mutex::default(),
+        }
     }
 
     pub(super) fn open_files(&self) -> usize {
@@ -119,9 +145,14 @@ impl Pool {
     /// tries again.
     pub(super) fn retry<T>(&self, operation: impl Fn() -> io::Result<T>) -> io::Result<T> {
         loop {
-            match operation() {
-                Err(e) if is_out_of_descriptors(&e) && self.evict() => {}
-                result => return result,
+            let result = operation();
+            let needs_descriptor = result.as_ref().is_err_and(is_out_of_descriptors);
+            if !needs_descriptor {
+                return result;
+            }
+            let has_closed_file = self.evict();
+            if !has_closed_file {
+                return result;
             }
         }
     }
@@ -181,6 +212,7 @@ impl Pool {
 
         self.make_space();
         let file = self.retry(|| {
+            // This lock keeps the file from being renamed between reading its path and opening it.
             let _names = self.names.read();
             self.storage.open_writable(slot.path.lock().as_ref().ok_or_else(FileChanged::error)?)
         })?;
@@ -197,6 +229,7 @@ impl Pool {
     }
 
     pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        // The rename unlinks any file at `to`.
         let _replaced = self.keep_open(to)?;
         let mut names = self.names.write();
         self.storage.rename(from, to)?;
@@ -208,6 +241,7 @@ impl Pool {
         let moved: Vec<_> = paths.iter().filter_map(|path| names.remove_entry(path)).collect();
         self.note_unlinked(&names.remove(to).unwrap_or_default());
         for (path, slots) in moved {
+            // Replace the prefix `from` with `to`.
             let path: PathBuf = to.iter().chain(path.iter().skip(from.iter().count())).collect();
             set_paths(&slots, Some(&path));
             names.insert(path, slots);
@@ -216,24 +250,32 @@ impl Pool {
     }
 
     pub(super) fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let removed = self.keep_open(path)?;
-        // Freeing a large file is slow, and must not happen under the lock. The removal frees the file only if it has
-        // no handle, and in that case the lock is not needed.
-        let names = (!removed.is_empty()).then(|| self.names.write());
-        let still_mapped = if removed.is_empty() { self.watch_if_in_use(path) } else { None };
-        self.storage.remove_file(path)?;
-        if let Some((watch, bytes)) = still_mapped {
-            self.add_unlinked(watch, bytes);
+        let open_handles = self.keep_open(path)?;
+        if open_handles.is_empty() {
+            // No slot needs an update, so `names` is not locked. That matters, because without a handle the removal may
+            // free the file's blocks, which is slow for a large file.
+            let still_in_use = self.watch_if_in_use(path);
+            self.storage.remove_file(path)?;
+            if let Some(file) = still_in_use {
+                self.add_unlinked(file);
+            }
+        } else {
+            let mut names = self.names.write();
+            self.storage.remove_file(path)?;
+            let slots = names.remove(path).unwrap_or_default();
+            drop(names);
+            self.note_unlinked(&slots);
         }
-        self.note_unlinked(&names.and_then(|mut names| names.remove(path)).unwrap_or_default());
         Ok(())
     }
 
-    /// Returns a watch and the size of a file that has no handle here but is still mapped, for example by a value that
-    /// was read from a deleted topic.
-    fn watch_if_in_use(&self, path: &Path) -> Option<(InodeWatch, u64)> {
-        let watch = self.storage.file_id(path).ok()??.watch().filter(InodeWatch::is_in_use)?;
-        Some((watch, self.storage.open(path).ok()?.size().ok()?))
+    /// Starts to watch a file that has no handle in this pool, if it is still open or mapped. For example, a value that
+    /// was read from a deleted topic keeps its segment mapped.
+    fn watch_if_in_use(&self, path: &Path) -> Option<UnlinkedFile> {
+        let id = self.storage.file_id(path).ok().flatten()?;
+        let watch = id.watch().filter(InodeWatch::is_in_use)?;
+        let bytes = self.storage.open(path).ok()?.size().ok()?;
+        Some(UnlinkedFile { watch, bytes })
     }
 
     /// Records that the file of these slots has been unlinked.
@@ -241,27 +283,36 @@ impl Pool {
         set_paths(slots, None);
         let Some(watch) = slots.first().and_then(|slot| slot.id.as_ref()?.watch()) else { return };
         let bytes = slots.iter().map(|slot| slot.written.load(Ordering::Acquire)).max().unwrap_or(0);
-        self.add_unlinked(watch, bytes);
+        self.add_unlinked(UnlinkedFile { watch, bytes });
     }
 
-    fn add_unlinked(&self, watch: InodeWatch, bytes: u64) {
+    fn add_unlinked(&self, file: UnlinkedFile) {
         let mut unlinked = self.unlinked.lock();
+        // Before the list grows, drop the files that have been freed.
         if unlinked.len() == unlinked.capacity() {
-            unlinked.retain(|(watch, _)| watch.is_in_use());
+            unlinked.retain(|other| other.watch.is_in_use());
         }
-        unlinked.push((watch, bytes));
+        unlinked.push(file);
     }
 
     pub(super) fn unlinked_bytes(&self) -> u64 {
-        self.unlinked.lock().iter().filter(|(watch, _)| watch.is_in_use()).map(|(_, bytes)| bytes).sum()
+        self.unlinked.lock().iter().filter(|file| file.watch.is_in_use()).map(|file| file.bytes).sum()
     }
 
-    /// Reopens the handles of a file that is about to be unlinked, because they could not be reopened afterwards.
+    /// Reopens the handles of a file that is about to be unlinked, because they could not be reopened afterwards. They
+    /// stay open for as long as the caller keeps the result.
     fn keep_open(&self, path: &Path) -> io::Result<Vec<Backing>> {
         let slots = self.names.read().get(path).cloned().unwrap_or_default();
-        // Only a lack of descriptors is an error. After any other error, the handle was unusable anyway.
-        let acquired = slots.iter().map(|slot| self.acquire(slot));
-        acquired.filter(|result| result.as_ref().err().is_none_or(is_out_of_descriptors)).collect()
+        let mut backings = Vec::new();
+        for slot in &slots {
+            match self.acquire(slot) {
+                Ok(backing) => backings.push(backing),
+                Err(error) if is_out_of_descriptors(&error) => return Err(error),
+                // Any other error means that the handle is unusable already, so the unlink does it no harm.
+                Err(_) => {}
+            }
+        }
+        Ok(backings)
     }
 
     /// Borrows bytes of an open file, within the address space limit.
@@ -272,7 +323,7 @@ impl Pool {
         range: Range<u64>,
     ) -> io::Result<Region> {
         let Some(bytes_max) = self.mapped_bytes_max else { return file.region(range) };
-        let before = mapped_bytes();
+        let mapped_before = mapped_bytes();
         let region = match file.region(range.clone()) {
             Err(e) if e.kind() == io::ErrorKind::OutOfMemory => {
                 self.unmap_down_to(0);
@@ -281,61 +332,95 @@ impl Pool {
             region => region,
         }?;
 
-        if !range.is_empty() && !slot.is_mapped.swap(true, Ordering::Relaxed) {
-            let mut mapped = self.mapped.lock();
-            if mapped.len() == mapped.capacity() {
-                mapped.retain(|slot| slot.strong_count() > 0);
-            }
-            mapped.push_back(Arc::downgrade(slot));
+        if !range.is_empty() {
+            self.note_mapped(slot);
         }
-        if mapped_bytes() > before {
+        if mapped_bytes() > mapped_before {
             self.unmap_down_to(bytes_max);
         }
         Ok(region)
+    }
+
+    /// Adds a slot to the queue of mapped files, unless it is already there.
+    fn note_mapped(&self, slot: &Arc<FileSlot>) {
+        let was_queued = slot.is_mapped.swap(true, Ordering::Relaxed);
+        if was_queued {
+            return;
+        }
+        let mut mapped = self.mapped.lock();
+        // Before the queue grows, drop the slots that no longer exist.
+        if mapped.len() == mapped.capacity() {
+            mapped.retain(|slot| slot.strong_count() > 0);
+        }
+        mapped.push_back(Arc::downgrade(slot));
     }
 
     /// Closes mapped files that are not in use, oldest first, until at most `bytes` are mapped. A live `Region` keeps
     /// its mapping, so more may remain.
     fn unmap_down_to(&self, bytes: u64) {
         let count = self.mapped.lock().len();
-        for _ in (0..count).take_while(|_| mapped_bytes() > bytes) {
+        for _ in 0..count {
+            if mapped_bytes() <= bytes {
+                break;
+            }
             let Some(slot) = self.mapped.lock().pop_front().and_then(|slot| slot.upgrade()) else { continue };
             slot.is_mapped.store(false, Ordering::Relaxed);
             let is_open = self.clock.lock().open.contains_key(&slot.number);
-            // A file that is in use cannot be closed, and goes back to the end of the queue.
-            if is_open && !self.try_close(&slot) && !slot.is_mapped.swap(true, Ordering::Relaxed) {
+            if !is_open {
+                continue;
+            }
+            let has_closed = self.try_close(&slot);
+            if has_closed {
+                continue;
+            }
+            // The file is in use, so it goes back to the end of the queue. Another thread may have put it there
+            // already.
+            let was_queued = slot.is_mapped.swap(true, Ordering::Relaxed);
+            if !was_queued {
                 self.mapped.lock().push_back(Arc::downgrade(&slot));
             }
         }
     }
 
+    /// Closes files until one more fits within the limit, or until all that remain are in use.
     fn make_space(&self) {
-        while self.open_files() >= self.limit && self.evict() {}
+        while self.open_files() >= self.limit {
+            let has_closed_file = self.evict();
+            if !has_closed_file {
+                break;
+            }
+        }
     }
 
     /// Closes one file, and returns false if all are in use. It prefers idle files, but on the last turn takes any file
     /// that it can.
     fn evict(&self) -> bool {
         // A turn has one step for each open file. For `DIRTY_TURNS` turns, only idle files are closed.
-        let turn = self.open_files();
-        let patient_steps = turn * usize::from(DIRTY_TURNS);
-        (0..patient_steps + turn).any(|step| {
-            let Some(slot) = self.clock.lock().advance() else { return false };
-            let turns = if slot.is_dirty.load(Ordering::Relaxed) { DIRTY_TURNS } else { 1 };
-            let is_idle = slot.idle_turns.fetch_add(1, Ordering::Relaxed) >= turns;
-            (is_idle || step >= patient_steps) && self.try_close(&slot)
-        })
+        let steps_per_turn = self.open_files();
+        let last_turn_start = steps_per_turn * usize::from(DIRTY_TURNS);
+        for step in 0..last_turn_start + steps_per_turn {
+            let Some(slot) = self.clock.lock().advance() else { continue };
+            let turns_to_wait = if slot.is_dirty.load(Ordering::Relaxed) { DIRTY_TURNS } else { 1 };
+            let idle_turns = slot.idle_turns.fetch_add(1, Ordering::Relaxed);
+            let may_close = idle_turns >= turns_to_wait || step >= last_turn_start;
+            if may_close && self.try_close(&slot) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Closes a file unless it is in use. A dirty file is synced first. An unlinked file could not be reopened, so it
-    /// is kept as a mapping.
+    /// Closes a file unless it is in use, and returns whether it did. A dirty file is synced first. An unlinked file
+    /// could not be reopened, so it is kept as a mapping.
     fn try_close(&self, slot: &FileSlot) -> bool {
         let Some(mut state) = slot.state.try_lock() else { return false };
         let Some(Backing::Open(file)) = &mut *state else { return false };
+        // A call that is using the file holds another reference to it.
         let Some(file) = Arc::get_mut(file) else { return false };
         let path = slot.path.lock().clone();
         if let Some(path) = path {
-            let synced = if slot.is_dirty.swap(false, Ordering::AcqRel) { file.sync_data() } else { Ok(()) };
+            let was_dirty = slot.is_dirty.swap(false, Ordering::AcqRel);
+            let synced = if was_dirty { file.sync_data() } else { Ok(()) };
             *state = None;
             if let Err(error) = synced {
                 tracing::error!(?path, %error, "cannot sync a file before closing it");
@@ -353,6 +438,7 @@ impl Pool {
 }
 
 impl EvictionClock {
+    /// Returns the next open slot and moves the hand past it. After the last slot, it starts again at the first.
     fn advance(&mut self) -> Option<Arc<FileSlot>> {
         let (number, slot) = self.open.range(self.hand..).next().or_else(|| self.open.first_key_value())?;
         self.hand = number + 1;

@@ -16,7 +16,8 @@ use crate::machine::fork::Process;
 /// A quarter of Linux's default `vm.max_map_count`, because an open file may be mapped too.
 const DEFAULT_LIMIT_MAX: u64 = 16_384;
 
-/// A [`Storage`] that bounds the descriptors and mappings of open logs, by closing idle files and reopening them on demand.
+/// A [`Storage`] that bounds the descriptors and mappings of open logs, by closing idle files and reopening them on
+/// demand.
 ///
 /// - The limit covers writable files: segments and their indexes. It is exceeded only by files that are in use at that
 ///   instant. Locks and read-only handles are not counted.
@@ -74,15 +75,19 @@ impl FileCache {
 
 impl Storage for FileCache {
     fn create_file(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(self.handle(self.pool.add(path, false, || self.pool.storage.create_file(path))?))
+        let is_dirty = false;
+        Ok(self.handle(self.pool.add(path, is_dirty, || self.pool.storage.create_file(path))?))
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(self.handle(self.pool.add(path, false, || self.pool.storage.open_writable(path))?))
+        let is_dirty = false;
+        Ok(self.handle(self.pool.add(path, is_dirty, || self.pool.storage.open_writable(path))?))
     }
 
     fn copy_start(&self, from: &Path, to: &Path, len: u64) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(self.handle(self.pool.add(to, true, || self.pool.storage.copy_start(from, to, len))?))
+        // The copied bytes have not been synced.
+        let is_dirty = true;
+        Ok(self.handle(self.pool.add(to, is_dirty, || self.pool.storage.copy_start(from, to, len))?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
