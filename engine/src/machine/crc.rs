@@ -1,22 +1,24 @@
 //! CRC-32C kernels: carry-less multiplication, CRC instructions, or the portable crate.
 //!
-//! Typical messages have 100 to 400 bytes and are already in the cache, so the fixed costs of a kernel matter most.
-//! Each kernel handles the *odd bytes*, which do not fill a whole block, in one masked step. It branches only on the
-//! number of whole blocks.
+//! A *kernel* is one implementation of the checksum, and a *message* is its input. Typical messages have 100 to 400
+//! bytes and are already in the cache, so the fixed costs of a kernel matter most. A kernel reads a message in blocks
+//! of a fixed size. It handles the *odd bytes*, which do not fill a whole block, in one masked step, and so branches
+//! only on the number of whole blocks.
 //!
 //! # Arithmetic
 //!
 //! Bytes are a polynomial over GF(2) whose highest power is the lowest bit of the first byte, so that a register
 //! loaded in little-endian order holds x^127 in bit 0 and x^0 in bit 127. Modulo the polynomial P of CRC-32C:
 //!
-//! 1. For a message M of n bytes, `crc(M) = !(M · x^32 + ones · x^(8n))`, where `ones` is the start value 0xFFFFFFFF. The
-//!    second term depends only on n, so short messages take it from a table, [`START`].
-//! 2. Zeros before a message do not change M. So blocks are counted from the message's end, and the odd bytes at its start are
-//!    padded on the left with zeros to a whole block.
-//! 3. A 128-bit lane `H · x^64 + L`, moved D bits to the left, is congruent to `H · (x^(64 + D) mod P) + L · (x^D mod P)`. So
-//!    two multiplications, with results of at most 96 bits, *fold* it onto a later lane (`fold_by`).
-//! 4. A carry-less product of two bit-reflected registers comes out one position too low. To make up for that, each factor is
-//!    divided by x.
+//! 1. For a message M of n bytes, `crc(M) = !(M · x^32 + ones · x^(8n))`, where `ones` is the start value 0xFFFFFFFF.
+//!    The second term depends only on n, so short messages take it from a table, [`START`].
+//! 2. Zeros before a message do not change M. So blocks are counted from the message's end, and the odd bytes at its
+//!    start are padded on the left with zeros to a whole block.
+//! 3. A 128-bit lane `H · x^64 + L`, moved D bits to the left, is congruent to
+//!    `H · (x^(64 + D) mod P) + L · (x^D mod P)`. So two multiplications, with results of at most 96 bits, *fold* it
+//!    onto a later lane (`fold_by`).
+//! 4. A carry-less product of two bit-reflected registers comes out one position too low. To make up for that, each
+//!    factor is divided by x.
 //! 5. All lanes are folded onto the last. Two `crc32` instructions then give `lane · x^32 mod P`.
 #![expect(unsafe_code, reason = "CPU instructions that the build's baseline lacks, and loads from pointers")]
 
@@ -33,7 +35,8 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     Crc::detect().of(bytes)
 }
 
-/// A message that starts after fewer than 32 bytes of padding, and ends after a number of 32-byte blocks.
+/// A message inside a buffer. It starts at byte `padding`, which is below 32, and ends at a multiple of 32 bytes. The
+/// caller passes that end separately, as a number of 32-byte blocks. The padding may hold any bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Padded<'a> {
     pub(crate) bytes: &'a [u8; 512],
@@ -116,6 +119,7 @@ const fn over_x(a: u32) -> u32 {
 
 /// `a · b mod P`.
 const fn times(a: u32, mut b: u32) -> u32 {
+    // For each term x^power of `a`, add `b · x^power`.
     let mut product = 0;
     let mut power = 0;
     while power < 32 {
@@ -128,6 +132,7 @@ const fn times(a: u32, mut b: u32) -> u32 {
 
 /// `x^n mod P`, by squaring.
 const fn x_to(n: u32) -> u32 {
+    // Bit 31 is x^0 and bit 30 is x^1, so `result` starts as 1 and `square` as x.
     let mut result = 1 << 31;
     let mut square = 1 << 30;
     let mut left = n;
@@ -153,10 +158,15 @@ const fn fold_by(bits: u32) -> [u64; 2] {
 /// The longest message whose blocks are all folded directly onto the last lane, each with its own factors.
 const SHORT_MAX: usize = 511;
 
-/// `START[n]` is `ones · x^(8n - 32) mod P`. The start value adds `START[n]` to a *block* that ends after n bytes, or
-/// equivalently `START[n + 4]` to the *CRC* of n bytes.
+/// `START[n]` is `ones · x^(8n - 32) mod P`, the contribution of the start value (point 1 of the module's description).
+/// A kernel can apply it in either of two ways:
+///
+/// - Add `START[n]` to the last four bytes of a block that ends after n bytes of the message.
+/// - Add `START[n + 4]` to the result for a message of n bytes. The index is 4 higher because the result has already
+///   been multiplied by x^32.
 static START: [u32; SHORT_MAX + 6] = {
     let mut table = [0; SHORT_MAX + 6];
+    // Divide `ones` by x^32 to get the first entry.
     let mut value = u32::MAX;
     let mut step = 0;
     while step < 32 {
@@ -164,6 +174,7 @@ static START: [u32; SHORT_MAX + 6] = {
         step += 1;
     }
 
+    // Each further entry is the previous one times x^8.
     let mut n = 0;
     while n < table.len() {
         table[n] = value;
@@ -177,6 +188,7 @@ static START: [u32; SHORT_MAX + 6] = {
     table
 };
 
+/// The kernel on AVX-512 carry-less multiplication. Its block is 64 bytes, which are four lanes of 128 bits.
 #[cfg(target_arch = "x86_64")]
 pub(super) mod x86 {
     use std::arch::x86_64::*;
@@ -187,14 +199,17 @@ pub(super) mod x86 {
     #[repr(align(64))]
     struct LaneFactors([[u64; 2]; 4]);
 
-    /// `LAST[k]` folds each lane of the block that is followed by k blocks onto the last lane. That lane is multiplied
-    /// too (by x^0), so that all are treated alike.
+    /// `LAST[k]` has the factors for a block that is followed by k more blocks. They fold each of its lanes onto the
+    /// last lane of the message. That last lane is multiplied too (by x^0), so that all are treated alike.
     static LAST: [LaneFactors; SHORT_MAX.div_ceil(64)] = {
         let mut blocks = [const { LaneFactors([[0; 2]; 4]) }; _];
-        let mut k = 0;
-        while k < SHORT_MAX.div_ceil(16) {
-            blocks[k / 4].0[k % 4] = fold_by(128 * (k as u32 / 4 * 4 + 3 - k as u32 % 4));
-            k += 1;
+        let mut at = 0;
+        while at < SHORT_MAX.div_ceil(16) {
+            let later_blocks = at / 4;
+            let lane = at % 4;
+            let later_lanes = 4 * later_blocks + (3 - lane);
+            blocks[later_blocks].0[lane] = fold_by(128 * later_lanes as u32);
+            at += 1;
         }
         blocks
     };
@@ -241,16 +256,20 @@ pub(super) mod x86 {
         sums
     }
 
+    /// The CRC of one padded message.
+    ///
     /// # Safety
     /// The CPU has the features of [`kernel`].
     #[inline(always)]
     unsafe fn padded(Padded { bytes, padding }: Padded<'_>, blocks: usize) -> u32 {
         let bytes = &bytes[..32 * blocks.clamp(1, 16)];
+        // `first` has 32 or 64 bytes, so that whole 64-byte blocks follow it.
         let (first, rest) = bytes.split_at(64 - bytes.len() % 64);
         let rest = rest.as_chunks::<64>().0;
         // SAFETY: the caller guarantees the features. The masked load reads the end of `first`, after the padding. Its
         // address is computed with wrapping, since it may lie before the allocation.
         unsafe {
+            // The mask selects the bytes of `first` after the padding. The others are loaded as zeros.
             let present = u64::MAX << (64 - first.len() + padding % 32);
             let block = first.as_ptr_range().end.wrapping_sub(64);
             let mut sum = multiply(_mm512_maskz_loadu_epi8(present, block.cast()), &LAST[rest.len()]);
@@ -270,12 +289,13 @@ pub(super) mod x86 {
     unsafe fn head(start: *const u8, odd: usize) -> __m512i {
         let present = !(u64::MAX >> odd);
         // SAFETY: a masked load touches the bytes whose bits are set, no others: the last `odd` of the 64 that end
-        // at `start + odd`, which the caller vouches for. The address is computed with wrapping, since it may lie
+        // at `start + odd`, which the caller guarantees. The address is computed with wrapping, since it may lie
         // before the allocation.
         unsafe { _mm512_maskz_loadu_epi8(present, start.wrapping_add(odd).wrapping_sub(64).cast()) }
     }
 
-    /// The CRC of a long message. Four accumulators each fold every fourth block, so that their multiplications overlap.
+    /// The CRC of a long message. Four accumulators each fold every fourth block, so that their multiplications
+    /// overlap.
     ///
     /// # Safety
     /// `length` >= 256 bytes from `start` are readable.
@@ -292,6 +312,7 @@ pub(super) mod x86 {
         unsafe {
             let odd = length % 64;
             let end = start.add(length);
+            // The mask `1 << 15` selects the last four bytes of the block, which is where `START` is added.
             let start_value = _mm512_maskz_set1_epi32(1 << 15, START[odd].cast_signed());
             let mut first = _mm512_xor_si512(head(start, odd), start_value);
             let mut at = start.add(odd);
@@ -321,6 +342,7 @@ pub(super) mod x86 {
         }
     }
 
+    /// Gives all four lanes the same factors.
     #[inline]
     #[target_feature(enable = "avx512f")]
     fn broadcast(factors: [u64; 2]) -> __m512i {
@@ -328,9 +350,9 @@ pub(super) mod x86 {
         _mm512_set_epi64(last, first, last, first, last, first, last, first)
     }
 
+    /// Adds three polynomials: 0x96 is the truth table of a three-way XOR.
     #[inline]
     #[target_feature(enable = "avx512f")]
-    /// Adds three polynomials: 0x96 is the truth table of a three-way XOR.
     fn add(a: __m512i, b: __m512i, c: __m512i) -> __m512i {
         _mm512_ternarylogic_epi64::<0x96>(a, b, c)
     }
@@ -371,7 +393,8 @@ pub(super) mod x86 {
     }
 }
 
-/// The kernel on CRC instructions, eight bytes each.
+/// The kernel on CRC instructions. Each instruction adds one *word* of eight bytes to a *sum*, which is the CRC so far,
+/// before its final inversion.
 pub(super) mod scalar {
     use std::hint::select_unpredictable;
 
@@ -392,7 +415,9 @@ pub(super) mod scalar {
         tables
     };
 
-    /// For n odd bytes: the factor that shifts them to the end of a word, and the start value for that word.
+    /// For n odd bytes, two values that turn a message's first word into the padded word that is summed first.
+    /// Multiplying by the first value shifts the odd bytes to the end of the word, and drops the other bytes. The
+    /// second value is the start value's contribution, which is then added.
     static PAD: [[u64; 2]; 8] = {
         let mut table = [[0; 2]; 8];
         let mut n = 0;
@@ -417,6 +442,8 @@ pub(super) mod scalar {
         (0..4).fold(0, |moved, byte| moved ^ SKIP[byte][(sum >> (8 * byte)) as usize % 256]).into()
     }
 
+    /// Adds a word to a sum, with one CRC instruction.
+    ///
     /// # Safety
     /// The CPU has CRC instructions.
     #[inline(always)]
@@ -443,10 +470,11 @@ pub(super) mod scalar {
         let second = word(head[odd..].as_chunks().0[0]);
         // SAFETY: guaranteed by the caller.
         unsafe {
-            // First the odd bytes, zero-padded in front and with the start value added. Then a whole word, if one is
-            // left over.
+            // First sum the odd bytes, zero-padded in front and with the start value added.
             let sum = step(0, first.wrapping_mul(PAD[odd][0]) ^ PAD[odd][1]);
-            (select_unpredictable(bytes.len() & 8 != 0, step(sum, second), sum), bytes.as_rchunks().1)
+            // If the number of whole words is odd, the word after the odd bytes is in no block, and is summed here too.
+            let has_extra_word = bytes.len() & 8 != 0;
+            (select_unpredictable(has_extra_word, step(sum, second), sum), bytes.as_rchunks().1)
         }
     }
 
@@ -479,8 +507,11 @@ pub(super) mod scalar {
     /// The CPU has CRC instructions.
     #[inline(always)]
     pub(crate) unsafe fn padded<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
-        /// For each length of padding: the masks of the first four words, and then what the start value adds after
-        /// those words.
+        /// The index of the start value's contribution in a row of `FIRST`.
+        const START_AT: usize = 4;
+        /// A row for each length of padding. Its first four entries are masks that clear the padding in the four words
+        /// of the first block. The next entry is what the start value adds to the sum of that block. The rest is
+        /// unused.
         static FIRST: [[u64; 8]; 32] = {
             let mut table = [[0; 8]; 32];
             let mut at = 0;
@@ -488,12 +519,13 @@ pub(super) mod scalar {
                 let padding = at / 32;
                 let byte = at % 32;
                 table[padding][byte / 8] |= if byte >= padding { 0xff << (byte % 8 * 8) } else { 0 };
-                table[padding][4] = START[36 - padding] as u64;
+                table[padding][START_AT] = START[32 - padding + 4] as u64;
                 at += 1;
             }
             table
         };
 
+        // Sum the first block, with its padding cleared.
         let mut sums = [0; N];
         let firsts = messages.map(|message| &FIRST[message.padding]);
         for at in 0..4 {
@@ -505,9 +537,10 @@ pub(super) mod scalar {
 
         // Leading zeros do not change a sum that starts at 0, so the start value is added after the first block.
         for (sum, first) in sums.iter_mut().zip(firsts) {
-            *sum ^= first[4];
+            *sum ^= first[START_AT];
         }
 
+        // Sum the other blocks, of four words each.
         for block in 1..blocks.min(16) {
             for at in 4 * block..4 * block + 4 {
                 for (sum, message) in sums.iter_mut().zip(&messages) {
@@ -536,7 +569,7 @@ pub(super) mod scalar {
         // SAFETY: guaranteed by the caller.
         unsafe {
             let (mut sum, mut rest) = start(bytes);
-            // Sum three consecutive streams at once, and then join their sums.
+            // Sum three consecutive streams at once, into `x`, `y` and `z`, and then join their sums.
             while let Some((blocks, after)) = rest.split_first_chunk::<{ 3 * STREAM / 16 }>() {
                 let mut x = 0;
                 let mut y = 0;

@@ -5,10 +5,11 @@ use std::os::fd::AsRawFd;
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-/// Makes the kernel grow the table for about `count` more descriptors. It keeps none open. Errors are ignored, because they only cost time.
+/// Makes the kernel grow the table for about `count` more descriptors. It keeps none open. Errors are ignored, because
+/// they only cost time.
 ///
-/// The table doubles whenever it is full. In a process with several threads, each doubling waits for an RCU grace period of 10 to 20 ms,
-/// and so does every thread that opens a file in that time.
+/// The table doubles whenever it is full. In a process with several threads, each doubling waits for an RCU grace
+/// period of 10 to 20 ms, and so does every thread that opens a file in that time.
 pub(crate) fn reserve_descriptors(count: usize) {
     // Closing a descriptor releases the process's POSIX locks on its file, so use a file that no program locks.
     let Ok(lowest) = File::open("/dev/null") else { return };

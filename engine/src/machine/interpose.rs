@@ -1,10 +1,11 @@
 //! Redirects a thread's calls for blocking, time and randomness from the C library to a [`Kernel`].
 //!
-//! This file is not part of the library. Only the simulation's test binary includes it, and so runs the engine's own
-//! threads, locks and timers under a seed. The linker prefers the functions below to the C library's. On a thread without
-//! a `Kernel`, each of them calls the original.
+//! This file is not part of the library. Only the test binary of the simulation includes it. That test runs the
+//! engine's own threads one at a time, in an order that a seed decides, and on a simulated clock. The linker prefers
+//! the functions below to the C library's. On a thread without a `Kernel`, each of them calls the original.
 //!
-//! The standard library, `parking_lot`, `crossbeam` and `rayon` all block through `futex`, so this list is complete.
+//! The standard library, `parking_lot`, `crossbeam` and `rayon` all block through the `futex` system call, so no
+//! function of `pthread_mutex` or `pthread_cond` needs to be replaced.
 
 #![allow(unsafe_code, reason = "it defines functions of the C library")]
 #![cfg_attr(thread_sanitizer, allow(dead_code, reason = "ThreadSanitizer replaces the same functions"))]
@@ -42,8 +43,10 @@ pub(crate) trait Kernel: Send + Sync {
     /// Gives a new thread the handle by which it is joined.
     fn set_handle(&self, handle: pthread_t);
 
+    /// Blocks a new thread until its first turn to run.
     fn enter(&self);
 
+    /// Ends the thread: wakes any thread that joins it, and lets another thread run.
     fn exit(&self);
 
     /// Blocks until the thread with this handle has exited.
@@ -81,6 +84,10 @@ pub(crate) fn with_kernel<T>(call: impl FnOnce(&dyn Kernel) -> T) -> Option<T> {
     Some(result)
 }
 
+fn has_kernel() -> bool {
+    with_kernel(|_| ()).is_some()
+}
+
 /// Makes the allocator reuse memory across threads instead of returning it, which spares short runs most page faults.
 pub(crate) fn keep_freed_memory() {
     for (parameter, value) in
@@ -115,7 +122,8 @@ fn duration(time: &timespec) -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// The original is variadic. On x86-64 and AArch64 Linux, its integer arguments are passed like these.
+/// Simulates `futex` and forwards every other system call. The original is variadic. On x86-64 and AArch64 Linux,
+/// variadic integer arguments are passed in the same way as these fixed ones.
 #[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
 unsafe extern "C" fn syscall(
     number: c_long,
@@ -137,6 +145,9 @@ unsafe extern "C" fn syscall(
     }
 }
 
+/// Simulates a `futex` call, and returns its result. For a wake, `value` is the maximum number of threads to wake. For
+/// a wait, it is the value that the word at `address` must still have.
+///
 /// # Safety
 /// For a wait, `address` is that of a live 32-bit atomic, and `timeout` is null or that of a `timespec`.
 unsafe fn futex(kernel: &dyn Kernel, address: usize, operation: c_int, value: u32, timeout: usize) -> c_long {
@@ -151,15 +162,16 @@ unsafe fn futex(kernel: &dyn Kernel, address: usize, operation: c_int, value: u3
     // SAFETY: The caller guarantees it.
     let timeout = unsafe { std::ptr::with_exposed_provenance::<timespec>(timeout).as_ref() };
     // No other simulated thread runs between this comparison and the wait.
-    let error = if word.load(Ordering::SeqCst) != value {
-        nix::errno::Errno::EAGAIN
-    } else if kernel.wait(address, timeout.map(duration).map(to_timeout)) {
-        return 0;
-    } else {
-        nix::errno::Errno::ETIMEDOUT
-    };
-    error.set();
-    -1
+    if word.load(Ordering::SeqCst) != value {
+        nix::errno::Errno::EAGAIN.set();
+        return -1;
+    }
+    let was_woken = kernel.wait(address, timeout.map(duration).map(to_timeout));
+    if !was_woken {
+        nix::errno::Errno::ETIMEDOUT.set();
+        return -1;
+    }
+    0
 }
 
 #[cfg_attr(not(thread_sanitizer), unsafe(no_mangle))]
@@ -225,9 +237,10 @@ unsafe extern "C" fn sched_getaffinity(pid: pid_t, size: usize, cpus: *mut cpu_s
     type Original = unsafe extern "C" fn(pid_t, usize, *mut cpu_set_t) -> c_int;
     // SAFETY: The caller passes `size` writable bytes, and the type is that of the C function.
     unsafe {
-        if size == 0 || with_kernel(|_| ()).is_none() {
+        if size == 0 || !has_kernel() {
             return original!(c"sched_getaffinity", Original)(pid, size, cpus);
         }
+        // Clear the set, and add CPU 0.
         cpus.cast::<u8>().write_bytes(0, size);
         cpus.cast::<u8>().write(1);
     }
@@ -241,7 +254,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> is
     // SAFETY: The caller passes `len` writable bytes, which are initialised before they are borrowed. The type is that
     // of the C function.
     unsafe {
-        if len == 0 || with_kernel(|_| ()).is_none() {
+        if len == 0 || !has_kernel() {
             return original!(c"getrandom", Original)(buffer, len, flags);
         }
         buffer.write_bytes(0, len);
@@ -284,6 +297,7 @@ unsafe extern "C" fn pthread_create(
         let start = Box::new(ThreadStart { kernel: Arc::clone(&kernel), routine, argument });
         let code = create(handle, attributes, start_thread, Box::into_raw(start).cast());
         assert_eq!(code, 0, "the host cannot start another thread");
+        // `with_kernel` only turns off the redirection here. The handle goes to the new thread's kernel.
         with_kernel(|_| kernel.set_handle(*handle));
     }
     0

@@ -40,6 +40,8 @@ pub fn require_eviction() {
 }
 
 /// Returns whether files in the temporary directory can be evicted from the page cache.
+///
+/// It evicts a file, reads it again, and checks that the thread's count of bytes read from a disk has risen.
 pub fn can_evict() -> bool {
     let device_bytes_read = || -> io::Result<Option<u64>> {
         let counters = fs::read_to_string("/proc/thread-self/io")?;

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use memmap2::{MmapMut, MmapRaw, RemapOptions};
 
-/// Words of a line.
+/// The number of 64-bit words in a line.
 pub(crate) const WORDS: usize = 8;
 
 /// One cache line of 64 bytes.
@@ -20,8 +20,8 @@ impl Line {
     /// Non-atomic access to the words.
     #[inline(always)]
     pub(crate) fn words(&mut self) -> &mut [u64; WORDS] {
-        // SAFETY: `AtomicU64` has the size and here also the alignment of `u64`, every bit pattern is valid for both, and
-        // `&mut self` makes this the only reference for as long as it lives.
+        // SAFETY: `AtomicU64` has the size and here also the alignment of `u64`, every bit pattern is valid for both,
+        // and `&mut self` makes this the only reference for as long as it lives.
         unsafe { &mut *(&raw mut self.0).cast() }
     }
 }
@@ -36,8 +36,8 @@ pub(crate) struct Lines {
     count: usize,
 }
 
-#[cfg(not(miri))]
 /// The smallest allocation that can hold a huge page.
+#[cfg(not(miri))]
 const HUGE_FROM: usize = 2 << 20;
 
 impl Lines {
@@ -79,7 +79,8 @@ impl Lines {
             && let Some(mapping) = &self.mapping
         {
             // Kernels before 5.14 refuse this, and fault the pages in on use.
-            let [start, len] = [lines.start, lines.len()].map(|count| count * size_of::<Line>());
+            let start = lines.start * size_of::<Line>();
+            let len = lines.len() * size_of::<Line>();
             let _ = mapping.advise_range(memmap2::Advice::PopulateWrite, start, len);
         }
     }
@@ -91,7 +92,10 @@ impl Lines {
     pub(crate) fn grow(&mut self, count: usize) -> io::Result<()> {
         assert!(self.heap.is_empty(), "only a mapping can grow");
         let bytes = count.max(self.count).checked_mul(size_of::<Line>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        let Some(mapping) = &mut self.mapping else { return Self::zeroed(count).map(|lines| *self = lines) };
+        let Some(mapping) = &mut self.mapping else {
+            *self = Self::zeroed(count)?;
+            return Ok(());
+        };
         // SAFETY: the mapping is anonymous, so all of its new size is backed by memory. `&mut self` proves that nothing
         // refers to its old address.
         unsafe { mapping.remap(bytes, RemapOptions::new().may_move(true))? };

@@ -1,9 +1,10 @@
 //! Memory-mapped files whose borrowed bytes cannot be changed through this crate.
 //!
 //! Rust requires that bytes behind a `&[u8]` never change. To ensure that, all handles to a file share one
-//! [`SharedInode`], whatever path they were opened by. A handle records the range that it has lent out in a
-//! [`RangeLease`], and a write or truncation that would touch a leased range fails. The table of inodes is
-//! process-wide, because any code in the process can open any path.
+//! [`SharedInode`], whatever path they were opened by. A *handle* is a `MappedFile`, and a *part* is a range of bytes
+//! that a handle has lent out. A handle records the range that covers all its parts in its *lease*, a [`RangeLease`].
+//! A write or truncation that would touch a leased range fails. The table of inodes is process-wide, because any code
+//! in the process can open any path.
 //!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
 //!
@@ -41,7 +42,8 @@ const MAPPINGS_UNCHECKED: u64 = 1024;
 
 /// The number of mappings for lookups.
 static LOOKUP_MAPPINGS: AtomicU64 = AtomicU64::new(0);
-/// A sixteenth of Linux's default `vm.max_map_count`. Beyond it, lookups share the mappings of scans, and their read-ahead.
+/// A sixteenth of Linux's default `vm.max_map_count`. Once this many mappings for lookups exist, further lookups use
+/// the file's mapping for scans, and so get its read-ahead.
 const LOOKUP_MAPPINGS_MAX: u64 = 4096;
 
 /// The minimum length of a mapping, so that a small, growing file is not mapped again and again.
@@ -68,8 +70,11 @@ pub(crate) struct MappedFile {
     // Dropped first: once the file is closed and unmapped, its inode number can be reused.
     lease: Arc<RangeLease>,
     file: File,
+    /// The current mapping for scans.
     map: ArcSwapOption<Mapping>,
+    /// The current mapping for lookups.
     lookup_map: ArcSwapOption<Mapping>,
+    /// The file's expected final length, at which a mapping stops doubling.
     expected_len: OnceLock<u64>,
 }
 
@@ -87,8 +92,9 @@ struct Mapping {
     pattern: Pattern,
 }
 
-/// The smallest range that covers everything one handle has lent out. It changes under [`SharedInode::leases`], and shrinks
-/// only when no part is alive.
+/// The smallest range that covers everything one handle has lent out. It changes only while [`SharedInode::leases`] is
+/// locked, and shrinks only when no part is alive. An empty lease has an `end` of 0 and a `start` of `u64::MAX`, so
+/// that any range extends both.
 #[derive(Debug)]
 struct RangeLease {
     inode: Arc<SharedInode>,
@@ -100,14 +106,17 @@ struct RangeLease {
 
 #[derive(Debug)]
 struct SharedInode {
+    /// The device and inode number.
     key: (u64, u64),
     /// Held during every write and truncation. Taken before `leases`.
     writer: Mutex<()>,
-    /// The file has at least this many bytes, and no lease extends past them. Changes under `writer`.
+    /// The file has at least this many bytes, and no lease extends past them. It changes only while `writer` is locked.
     known_len: AtomicU64,
-    /// Also held while bytes below `known_len` are changed.
+    /// The leases that are not empty. This lock is also held while bytes below `known_len` are changed, so that no
+    /// lease can grow to cover those bytes during the change.
     leases: Mutex<Vec<Weak<RangeLease>>>,
-    /// The start of preallocated space that a writer is still filling. It is that writer's count of written bytes.
+    /// The written length of a handle that has preallocated space, if there is such a handle. The space from this
+    /// position on is still to be filled.
     unwritten: Mutex<Weak<AtomicU64>>,
     /// The mappings of all handles, including outgrown ones. No other lock is taken while this one is held.
     mappings: Mutex<Vec<Weak<Mapping>>>,
@@ -158,19 +167,22 @@ impl MappedFile {
         let end = position.saturating_add(bytes.len() as u64);
         let _writer = inode.writer.lock();
         let known_len = inode.known_len.load(Ordering::Relaxed);
+        // No lease extends past `known_len`, so an append needs no check, and does not block readers.
         let _leases = if position < known_len { Some(inode.lock_unleased(position..end)?) } else { None };
         self.file.write_all_at(bytes, position)?;
         inode.known_len.store(known_len.max(end), Ordering::Release);
         Ok(())
     }
 
-    /// Sets the length. `written` is the caller's count of written bytes; the rest counts as preallocated.
+    /// Sets the length. `written` is the caller's count of written bytes, which is lowered to `len` if it is higher.
+    /// Any bytes from `written` to `len` count as preallocated.
     pub(crate) fn set_len(&self, len: u64, written: &Arc<AtomicU64>) -> io::Result<()> {
         let inode = &self.lease.inode;
         let _writer = inode.writer.lock();
         let _leases = inode.lock_unleased(len..u64::MAX)?;
         inode.known_len.fetch_min(len, Ordering::Release);
-        let is_preallocated = written.fetch_min(len, Ordering::Release) < len;
+        let written_before = written.fetch_min(len, Ordering::Release);
+        let is_preallocated = written_before < len;
         self.set_preallocated(is_preallocated.then_some(written));
         self.file.set_len(len)
     }
@@ -179,7 +191,10 @@ impl MappedFile {
     pub(crate) fn free_past_end(&self) -> io::Result<()> {
         let _writer = self.lease.inode.writer.lock();
         let metadata = self.file.metadata()?;
-        if metadata.blocks() * 512 > metadata.len().next_multiple_of(metadata.blksize().max(1)) {
+        // The metadata counts blocks of 512 bytes, whatever the file system's block size is.
+        let allocated_bytes = metadata.blocks() * 512;
+        let needed_bytes = metadata.len().next_multiple_of(metadata.blksize().max(1));
+        if allocated_bytes > needed_bytes {
             self.file.set_len(metadata.len())?;
             self.file.set_modified(metadata.modified()?)?;
         }
@@ -232,15 +247,17 @@ impl MappedFile {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "an empty range cannot be mapped"));
         }
         let mapping = match pattern {
-            // Read-ahead cannot waste much in a short file.
+            // A short file gets no mapping for lookups, because read-ahead cannot waste much there. If that mapping
+            // cannot be created, the mapping for scans serves too.
             Pattern::Lookup if range.end > LEN_MIN => self
                 .mapping(range.end, Pattern::Lookup)
                 .or_else(|_| self.mapping(range.end, Pattern::Scan))?,
             _ => self.mapping(range.end, Pattern::Scan)?,
         };
 
-        // Count the part before reading the lease. `RangeLease::try_release` does the reverse, so one of the two sees
-        // the other.
+        // A writer may be emptying the lease concurrently, in `RangeLease::try_release`. The writer first empties the
+        // lease and then reads the count of parts. This code first counts its part and then reads the lease. So either
+        // the writer sees the part and restores the lease, or this code sees the empty lease and extends it again.
         let RangeLease { start, end, parts, .. } = &*self.lease;
         parts.fetch_add(1, Ordering::SeqCst);
         let part = MappedPart { mapping, range: range.start as usize..range.end as usize };
@@ -256,13 +273,15 @@ impl MappedFile {
             Pattern::Scan => &self.map,
             Pattern::Lookup => &self.lookup_map,
         };
-        let outgrown = match current.load_full() {
+        let outgrown_len = match current.load_full() {
             Some(mapping) if end <= mapping.len() => return Ok(mapping),
-            outgrown => outgrown.map_or(0, |mapping| mapping.len()),
+            Some(outgrown) => outgrown.len(),
+            None => 0,
         };
 
+        // Double the length, but not beyond the expected final length, unless the file has already outgrown that.
         let len_max = self.expected_len.get().copied().filter(|len| end <= *len).unwrap_or(u64::MAX);
-        let len = outgrown.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
+        let len = outgrown_len.saturating_mul(2).min(len_max).max(end).max(LEN_MIN);
 
         if pattern == Pattern::Lookup && LOOKUP_MAPPINGS.load(Ordering::Relaxed) >= LOOKUP_MAPPINGS_MAX {
             return Err(io::ErrorKind::OutOfMemory.into());
@@ -284,16 +303,19 @@ impl MappedFile {
         Ok(mapping)
     }
 
+    /// Extends this handle's lease to cover `range`. Fails if the file ends before the range does.
     fn extend_lease(&self, range: &Range<u64>) -> io::Result<()> {
         let RangeLease { inode, start, end, .. } = &*self.lease;
         let mut leases = inode.leases.lock();
         if range.end > inode.known_len.load(Ordering::Acquire) {
+            // `writer` must be locked before `leases`, so release `leases` while waiting for it.
             let _writer = MutexGuard::unlocked(&mut leases, || inode.writer.lock());
             if range.end > self.file.metadata()?.len() {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file has been truncated"));
             }
             inode.known_len.fetch_max(range.end, Ordering::Release);
         }
+        // An empty lease is not in the inode's list.
         if end.load(Ordering::Relaxed) == 0 {
             push_weak(&mut leases, &self.lease);
         }
@@ -348,8 +370,11 @@ impl Drop for MappedPart {
 }
 
 impl RangeLease {
-    /// Empties the lease unless a part is alive. A concurrent borrower is either counted here, or sees the empty lease and
-    /// waits for [`SharedInode::leases`], which the caller holds.
+    /// Empties the lease unless a part is alive, and returns whether it did. The caller must hold
+    /// [`SharedInode::leases`].
+    ///
+    /// A thread may be borrowing a part concurrently. Either that part is already counted, and the lease is restored.
+    /// Or the thread sees the empty lease, and waits for the caller's lock to extend it.
     fn try_release(&self) -> bool {
         let end = self.end.swap(0, Ordering::SeqCst);
         let is_unused = self.parts.load(Ordering::SeqCst) == 0;
@@ -363,28 +388,34 @@ impl RangeLease {
 }
 
 impl SharedInode {
+    /// Returns the shared state of the file with this device and inode number, and creates it if necessary.
     fn get(key: (u64, u64)) -> Arc<Self> {
         let mut inodes = INODES.lock();
-        inodes.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let (writer, known_len, leases, unwritten, mappings) = Default::default();
-            let inode = Arc::new(Self {
-                key,
-                writer,
-                known_len,
-                leases,
-                unwritten,
-                mappings,
-                process: Process::current(),
-            });
-            inodes.insert(key, Arc::downgrade(&inode));
-            inode
-        })
+        if let Some(inode) = inodes.get(&key).and_then(Weak::upgrade) {
+            return inode;
+        }
+        let inode = Arc::new(Self {
+            key,
+            writer: Mutex::default(),
+            known_len: AtomicU64::new(0),
+            leases: Mutex::default(),
+            unwritten: Mutex::default(),
+            mappings: Mutex::default(),
+            process: Process::current(),
+        });
+        inodes.insert(key, Arc::downgrade(&inode));
+        inode
     }
 
     /// Locks the list of leases, and fails if a lease overlaps `range`. No lease can grow until the guard is dropped.
     fn lock_unleased(&self, range: Range<u64>) -> io::Result<MutexGuard<'_, Vec<Weak<RangeLease>>>> {
         let mut leases = self.leases.lock();
-        leases.retain(|lease| lease.upgrade().is_some_and(|lease| !lease.try_release()));
+        // First empty each lease that has no live part, and remove it from the list.
+        leases.retain(|lease| {
+            let Some(lease) = lease.upgrade() else { return false };
+            let is_released = lease.try_release();
+            !is_released
+        });
         let overlaps = |lease: Arc<RangeLease>| {
             lease.start.load(Ordering::Relaxed) < range.end && range.start < lease.end.load(Ordering::Relaxed)
         };
@@ -394,7 +425,7 @@ impl SharedInode {
 
 impl Drop for SharedInode {
     fn drop(&mut self) {
-        // A thread of the parent may have held the lock.
+        // In a forked child, `INODES` may be locked forever by a thread that exists only in the parent.
         if self.process.is_forked() {
             return;
         }
@@ -416,8 +447,8 @@ fn push_weak<T>(list: &mut Vec<Weak<T>>, item: &Arc<T>) {
     list.push(Arc::downgrade(item));
 }
 
-/// Fails if files have taken seven eighths of the mappings that the kernel allows a process. The rest is left for the heap
-/// and for thread stacks, because a failed allocation aborts the process.
+/// Fails if files have taken seven eighths of the mappings that the kernel allows a process. The rest is left for the
+/// heap and for thread stacks, because a failed allocation aborts the process.
 fn check_mapping_count() -> io::Result<()> {
     /// The count below which the limit is known not to be reached.
     static ALLOWED: AtomicU64 = AtomicU64::new(MAPPINGS_UNCHECKED);
@@ -451,7 +482,9 @@ pub(crate) fn mapped_bytes() -> u64 {
 /// Any I/O error.
 pub fn evict_file(file: &File) -> io::Result<()> {
     let metadata = file.metadata()?;
-    if let Some(inode) = InodeWatch::new((metadata.dev(), metadata.ino())).0.upgrade() {
+    let watch = InodeWatch::new((metadata.dev(), metadata.ino()));
+    // The kernel does not evict a page while it is in a page table.
+    if let Some(inode) = watch.0.upgrade() {
         let mappings = inode.mappings.lock().clone();
         mappings.iter().filter_map(Weak::upgrade).for_each(|mapping| mapping.drop_pages());
     }
@@ -469,10 +502,11 @@ pub(crate) fn prefetch_pages(bytes: &[u8]) {
     }
     let Ok(page_bytes) = page_bytes() else { return };
     for piece in bytes.chunks(CALL_BYTES) {
-        let before = piece.as_ptr().addr() % page_bytes;
-        let start = piece.as_ptr().wrapping_sub(before).cast_mut();
+        // The address for `madvise` must be at the start of a page.
+        let offset_in_page = piece.as_ptr().addr() % page_bytes;
+        let start = piece.as_ptr().wrapping_sub(offset_in_page).cast_mut();
         // SAFETY: the pages are mapped, because each holds some of `bytes`, and this advice changes no content.
-        unsafe { libc::madvise(start.cast(), before + piece.len(), libc::MADV_WILLNEED) };
+        unsafe { libc::madvise(start.cast(), offset_in_page + piece.len(), libc::MADV_WILLNEED) };
     }
 }
 

@@ -45,8 +45,8 @@ pub fn memory_limit() -> Option<u64> {
     }
 }
 
-/// The bytes that this process could still use before a cgroup kills or throttles it, or a process that shares its limit.
-/// `None` if no limit is set or readable.
+/// The bytes that this process could still use before a cgroup kills or throttles it, or a process that shares its
+/// limit. `None` if no limit is set or readable.
 pub fn free_container_memory() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     free_in_groups(&groups, Path::new("/sys/fs/cgroup"))
@@ -56,24 +56,28 @@ fn without_reserve(free: u64) -> u64 {
     free - (free / 8).max(RESERVE_MIN).min(free / 2)
 }
 
-/// The smallest free memory among the process's cgroups and their ancestors. `groups` is the text of `/proc/self/cgroup`.
+/// The smallest free memory among the process's cgroups and their ancestors. `groups` is the text of
+/// `/proc/self/cgroup`.
 fn free_in_groups(groups: &str, mount: &Path) -> Option<u64> {
-    let free = groups.lines().filter_map(|line| {
-        let (_, rest) = line.split_once(':')?;
-        let (controllers, path) = rest.split_once(':')?;
-        // Version 2 has a single, unnamed hierarchy. Version 1 has a separate hierarchy for memory.
-        let (root, controller) = if controllers.is_empty() {
-            (mount.to_path_buf(), VERSION_2)
-        } else if controllers.split(',').any(|name| name == "memory") {
-            (mount.join("memory"), VERSION_1)
-        } else {
-            return None;
-        };
-        let group = root.join(path.trim_start_matches('/'));
-        let enclosing = group.ancestors().take_while(|group| group.starts_with(&root));
-        enclosing.filter_map(|group| controller.free(group)).min()
-    });
-    free.min()
+    groups.lines().filter_map(|line| free_in_hierarchy(line, mount)).min()
+}
+
+/// The smallest free memory among one cgroup and its ancestors, or `None` if none of them limits memory. `line` is a
+/// line of `/proc/self/cgroup`, in the format `number:controllers:path`.
+fn free_in_hierarchy(line: &str, mount: &Path) -> Option<u64> {
+    let (_, rest) = line.split_once(':')?;
+    let (controllers, path) = rest.split_once(':')?;
+    // Version 2 has a single, unnamed hierarchy. Version 1 has a separate hierarchy for memory.
+    let (root, controller) = if controllers.is_empty() {
+        (mount.to_path_buf(), VERSION_2)
+    } else if controllers.split(',').any(|name| name == "memory") {
+        (mount.join("memory"), VERSION_1)
+    } else {
+        return None;
+    };
+    let group = root.join(path.trim_start_matches('/'));
+    let enclosing = group.ancestors().take_while(|group| group.starts_with(&root));
+    enclosing.filter_map(|group| controller.free(group)).min()
 }
 
 impl Controller {

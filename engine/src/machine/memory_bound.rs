@@ -4,8 +4,8 @@
 //! allocations of C libraries, so no code has to account for anything. It counts reserved pages, which are never fewer
 //! than the resident ones. Mapped files are not counted, because the kernel can evict them.
 //!
-//! Rust aborts when an allocation fails. [`BoundedAllocator`] calls a function of the program instead, the *refusal*, which
-//! cleans up, explains the failure and exits.
+//! Rust aborts when an allocation fails. [`BoundedAllocator`] calls a function of the program instead, the *refusal*,
+//! which cleans up, explains the failure and exits.
 #![expect(unsafe_code, reason = "an allocator and a hook between fork and exec cannot be written without it")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -25,10 +25,11 @@ const UNCOUNTED_BYTES: u64 = 3 << 20;
 const REFUSAL_BYTES: u64 = 1 << 20;
 
 static BOUND: OnceLock<Bound> = OnceLock::new();
+/// Whether an allocation has failed at the bound, so that some thread is running the refusal.
 static IS_EXHAUSTED: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// Constant and without a destructor, so that using it does not allocate.
+    /// Whether this thread is running the refusal. It is constant and has no destructor, so using it does not allocate.
     static IS_REFUSING: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -45,8 +46,8 @@ struct Bound {
 /// Keeps the anonymous memory of this process within `bytes`, from Linux 4.7 on.
 ///
 /// With [`BoundedAllocator`] as the global allocator, the first allocation that does not fit calls `refuse`, which must
-/// end the process. `refuse` may allocate a little. Other threads stop at their next allocation with their locks held, so
-/// `refuse` must not wait for a lock indefinitely. Anonymous mappings and new threads fail with ordinary errors.
+/// end the process. `refuse` may allocate a little. Other threads stop at their next allocation with their locks held,
+/// so `refuse` must not wait for a lock indefinitely. Anonymous mappings and new threads fail with ordinary errors.
 ///
 /// # Errors
 /// The process already has a bound, or may not change its limits.
@@ -86,7 +87,9 @@ pub fn lift_memory_bound(command: &mut Command) -> &mut Command {
 #[cold]
 pub fn refuse_if_bounded() {
     let Some(bound) = BOUND.get() else { return };
-    if IS_EXHAUSTED.swap(true, Ordering::Relaxed) {
+    // Only the first thread that fails runs the refusal.
+    let was_exhausted = IS_EXHAUSTED.swap(true, Ordering::Relaxed);
+    if was_exhausted {
         return stop_unless_refusing();
     }
     IS_REFUSING.set(true);

@@ -1,16 +1,20 @@
 //! Hints that ask the CPU to load memory before a loop needs it. They never change a result, and never fault.
 #![cfg_attr(not(miri), expect(unsafe_code, reason = "the instructions are intrinsics that take pointers"))]
 
+// The values for the parameter of `hint`, which selects the cache that receives the line.
+const TO_L1: bool = false;
+const TO_L2: bool = true;
+
 /// Prefetches the cache line of `address`.
 #[inline(always)]
 pub(crate) fn prefetch<T>(address: &T) {
-    hint::<false>(std::ptr::from_ref(address).cast());
+    hint::<TO_L1>(std::ptr::from_ref(address).cast());
 }
 
 /// Prefetches the cache line of element `at`, which may be past the end of the slice.
 #[inline(always)]
 pub(crate) fn prefetch_at<T>(slice: &[T], at: usize) {
-    hint::<false>(slice.as_ptr().wrapping_add(at).cast());
+    hint::<TO_L1>(slice.as_ptr().wrapping_add(at).cast());
 }
 
 /// Like [`prefetch_at`], for a line that will be written. If another core holds the line, this saves a second request
@@ -39,7 +43,7 @@ pub(crate) fn prefetch_ahead(bytes: &[u8], ahead: usize) {
 #[inline(always)]
 pub(crate) fn prefetch_far(bytes: &[u8], ahead: usize, lines: usize) {
     for line in 0..lines {
-        hint::<true>(bytes.as_ptr().wrapping_add(ahead + 64 * line));
+        hint::<TO_L2>(bytes.as_ptr().wrapping_add(ahead + 64 * line));
     }
 }
 
@@ -52,6 +56,7 @@ pub(crate) fn fault_ahead(bytes: &[u8], at: usize) {
     let start = bytes.as_ptr().addr();
     let ahead = (start + at + 2 * FAULT_BYTES).next_multiple_of(FAULT_BYTES) - start;
     std::hint::black_box(bytes.get(ahead).copied());
+    // Also prefetch the byte that will be touched for the next block.
     prefetch_far(bytes, ahead + FAULT_BYTES, 1);
 }
 

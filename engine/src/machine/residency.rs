@@ -1,7 +1,8 @@
 //! Samples which pages of a file are in the page cache, so that a load can choose between mapping and direct I/O.
 //!
-//! `mincore` answers without changing the cache. But systemd's `SystemCallFilter=@system-service` kills a process that calls
-//! it, and a process cannot ask what its filter allows. So a thread with any seccomp filter uses non-blocking reads instead.
+//! `mincore` answers without changing the cache. But systemd's `SystemCallFilter=@system-service` kills a process that
+//! calls it, and a process cannot ask what its filter allows. So a thread with any seccomp filter uses non-blocking
+//! reads instead.
 #![expect(unsafe_code, reason = "these system calls have no safe form here")]
 
 use std::collections::hash_map::RandomState;
@@ -40,8 +41,10 @@ impl Cache {
 
 /// Samples pages of the first `len` bytes of a file: one in each of `samples` equal ranges (at least two), including
 /// the first and last page. An empty file is warm. The result is mixed if the file cannot be mapped, is shorter than
-/// `len`, or the kernel hides its residency. The cache is not changed, except that under a seccomp filter the kernel may
-/// start to read the pages that it lacks.
+/// `len`, or the kernel hides its residency.
+///
+/// Sampling normally leaves the cache unchanged. Under a seccomp filter it uses reads, which may make the kernel load
+/// the sampled pages that are not cached.
 ///
 /// Cost: two mappings, no reads, and a system call per sample. If every page is sampled, one call covers them all.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
@@ -49,13 +52,22 @@ pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
         return Cache::Warm;
     }
     let samples = samples.max(2) as u64;
-    let counts =
-        if has_seccomp_filter() { readable_at_once(file, len, samples) } else { present(file, len, samples) };
+    let counts = if has_seccomp_filter() {
+        count_with_reads(file, len, samples)
+    } else {
+        count_with_mincore(file, len, samples)
+    };
     match counts {
-        Ok((present, looked)) if present == looked => Cache::Warm,
-        Ok((0, _)) => Cache::Cold,
+        Ok(counts) if counts.cached == counts.sampled => Cache::Warm,
+        Ok(counts) if counts.cached == 0 => Cache::Cold,
         _ => Cache::Mixed,
     }
+}
+
+/// The number of pages that were sampled, and how many of them are cached.
+struct SampleCounts {
+    cached: usize,
+    sampled: usize,
 }
 
 fn has_seccomp_filter() -> bool {
@@ -63,34 +75,39 @@ fn has_seccomp_filter() -> bool {
     unsafe { libc::prctl(libc::PR_GET_SECCOMP) > 0 }
 }
 
-/// The numbers of cached and sampled pages, according to reads with `RWF_NOWAIT`. Some file systems refuse such reads.
-fn readable_at_once(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
+/// Samples with reads that fail instead of waiting for the disk (`RWF_NOWAIT`). Some file systems refuse such reads.
+fn count_with_reads(file: &File, len: u64, samples: u64) -> io::Result<SampleCounts> {
     let page_bytes = page_bytes()? as u64;
     let pages = sampled(len.div_ceil(page_bytes), samples);
-    let mut present = 0;
+    let mut cached = 0;
     // Readahead goes forwards, so in this order it cannot bring in a page that is still to be sampled.
     for page in pages.iter().rev() {
         let mut byte = 0_u8;
         let buffer = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
         let position = (page * page_bytes).cast_signed();
         // SAFETY: the descriptor is open, and the one buffer is a byte that outlives the call.
-        match unsafe { libc::preadv2(file.as_raw_fd(), &raw const buffer, 1, position, libc::RWF_NOWAIT) } {
-            1 => present += 1,
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            _ if Errno::last() == Errno::EAGAIN => {}
-            _ => return Err(io::Error::last_os_error()),
+        let read =
+            unsafe { libc::preadv2(file.as_raw_fd(), &raw const buffer, 1, position, libc::RWF_NOWAIT) };
+        if read == 1 {
+            cached += 1;
+        } else if read == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        } else if Errno::last() != Errno::EAGAIN {
+            // `EAGAIN` only means that the page is not cached.
+            return Err(io::Error::last_os_error());
         }
     }
-    Ok((present, pages.len()))
+    Ok(SampleCounts { cached, sampled: pages.len() })
 }
 
-/// The numbers of cached and sampled pages, according to `mincore`.
-fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
-    // The kernel reports every page as cached to a caller that neither owns the file nor may write it. Capabilities and user
-    // namespaces make that hard to predict, so first ask about a page that cannot be cached: one far past the end.
+/// Samples by asking `mincore` about a mapping of the file.
+fn count_with_mincore(file: &File, len: u64, samples: u64) -> io::Result<SampleCounts> {
+    const GIB: u64 = 1 << 30;
+    // The kernel reports every page as cached to a caller that neither owns the file nor may write it. Capabilities and
+    // user namespaces make that hard to predict, so first ask about a page that cannot be cached: one far past the end.
     let file_len = file.metadata()?.len();
-    let past_end = (file_len + (1 << 30)).next_multiple_of(1 << 30);
-    if count_present(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0..1)? > 0 {
+    let past_end = (file_len + GIB).next_multiple_of(GIB);
+    if count_cached(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0..1)? > 0 {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
 
@@ -98,17 +115,18 @@ fn present(file: &File, len: u64, samples: u64) -> io::Result<(usize, usize)> {
     if (mapping.len() as u64) < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    let all = len.div_ceil(page_bytes()? as u64);
-    if samples >= all {
-        return Ok((count_present(&mapping, 0..all as usize)?, all as usize));
+    let page_count = len.div_ceil(page_bytes()? as u64);
+    if samples >= page_count {
+        let cached = count_cached(&mapping, 0..page_count as usize)?;
+        return Ok(SampleCounts { cached, sampled: page_count as usize });
     }
 
-    let pages = sampled(all, samples);
-    let mut present = 0;
+    let pages = sampled(page_count, samples);
+    let mut cached = 0;
     for &page in &pages {
-        present += count_present(&mapping, page as usize..page as usize + 1)?;
+        cached += count_cached(&mapping, page as usize..page as usize + 1)?;
     }
-    Ok((present, pages.len()))
+    Ok(SampleCounts { cached, sampled: pages.len() })
 }
 
 pub(super) fn page_bytes() -> io::Result<usize> {
@@ -117,7 +135,7 @@ pub(super) fn page_bytes() -> io::Result<usize> {
 }
 
 /// How many of these pages of a mapping are cached.
-fn count_present(mapping: &MmapRaw, pages: Range<usize>) -> io::Result<usize> {
+fn count_cached(mapping: &MmapRaw, pages: Range<usize>) -> io::Result<usize> {
     let page_bytes = page_bytes()?;
     let mut states = vec![0_u8; pages.len()];
     let start = mapping.as_mut_ptr().wrapping_add(pages.start * page_bytes).cast();
@@ -125,26 +143,28 @@ fn count_present(mapping: &MmapRaw, pages: Range<usize>) -> io::Result<usize> {
     if unsafe { libc::mincore(start, states.len() * page_bytes, states.as_mut_ptr()) } != 0 {
         return Err(io::Error::last_os_error());
     }
+    // The lowest bit of a page's state says that the page is cached.
     Ok(states.iter().filter(|state| *state & 1 == 1).count())
 }
 
 /// The pages to sample, in order and without duplicates.
 fn sampled(pages: u64, samples: u64) -> Vec<u64> {
     let count = samples.min(pages);
-    let chance = RandomState::new();
-    (0..count)
-        .map(|sample| {
-            // Each sample has an equal range of the pages. Except at the two ends, it takes a random page of its range.
-            let at = |sample: u64| (u128::from(pages) * u128::from(sample) / u128::from(count)) as u64;
-            let start = at(sample);
-            let end = at(sample + 1);
-            match sample {
-                0 => 0,
-                _ if sample == count - 1 => pages - 1,
-                _ => start + chance.hash_one(sample) % (end - start),
-            }
-        })
-        .collect()
+    let random = RandomState::new();
+    // Each sample has an equal range of the pages. Except at the two ends, it takes a random page of its range.
+    let range_start = |sample: u64| (u128::from(pages) * u128::from(sample) / u128::from(count)) as u64;
+    let page_of = |sample: u64| {
+        if sample == 0 {
+            0
+        } else if sample == count - 1 {
+            pages - 1
+        } else {
+            let start = range_start(sample);
+            let end = range_start(sample + 1);
+            start + random.hash_one(sample) % (end - start)
+        }
+    };
+    (0..count).map(page_of).collect()
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@
 //!
 //! # Block boundaries
 //!
-//! The caller needs each item contiguous, even if it spans blocks. It tells [`DirectReader::next`] how many bytes to
-//! keep from the end of the current block. They are copied into the headroom before the next block:
+//! The caller needs each item, such as a record batch, to be contiguous even if it spans blocks. It tells
+//! [`DirectReader::next`] how many bytes to *keep* from the end of the current block. Each buffer has free space before
+//! its block, the *headroom*. The kept bytes are copied into the headroom of the next buffer:
 //!
 //! ```text
 //! buffer k        [ headroom ][ block ..................| kept ]
@@ -50,10 +51,10 @@ pub(crate) fn probe(readers: usize) -> io::Result<()> {
     }
     // SAFETY: the operation has no arguments.
     unsafe { ring.submission().push(&opcode::Nop::new().build()) }.map_err(io::Error::other)?;
-    enter(&ring, 1)?;
+    submit_and_wait(&ring, 1)?;
     match ring.completion().next() {
-        Some(answer) if answer.result() >= 0 => Ok(()),
-        Some(answer) => Err(io::Error::from_raw_os_error(-answer.result())),
+        Some(completion) if completion.result() >= 0 => Ok(()),
+        Some(completion) => Err(io::Error::from_raw_os_error(-completion.result())),
         None => Err(io::ErrorKind::Unsupported.into()),
     }
 }
@@ -88,6 +89,8 @@ pub(crate) struct DirectFile {
 
 /// Buffer alignment: the smallest page size.
 const BUFFER_ALIGNMENT: usize = 4096;
+/// The alignment of reads, in bytes, if the kernel reports none.
+const ASSUMED_ALIGNMENT: u32 = 4096;
 
 impl DirectFile {
     /// Opens a file for reading with `O_DIRECT`, and asks `statx` which alignment the reads need. Before Linux 6.1, and
@@ -114,14 +117,16 @@ impl DirectFile {
             (libc::statx(file.as_raw_fd(), empty, libc::AT_EMPTY_PATH, mask, &raw mut facts), facts)
         };
 
-        let known = status == 0 && facts.stx_mask & libc::STATX_DIOALIGN != 0;
-        let (memory, offset) =
-            if known { (facts.stx_dio_mem_align, facts.stx_dio_offset_align) } else { (4096, 4096) };
-        // Zero means that this file does not support direct I/O (it is encrypted, or its data is inline).
-        if !memory.is_power_of_two() || !offset.is_power_of_two() || memory as usize > BUFFER_ALIGNMENT {
+        let is_reported = status == 0 && facts.stx_mask & libc::STATX_DIOALIGN != 0;
+        let memory_alignment = if is_reported { facts.stx_dio_mem_align } else { ASSUMED_ALIGNMENT };
+        let offset_alignment = if is_reported { facts.stx_dio_offset_align } else { ASSUMED_ALIGNMENT };
+        // An alignment of zero means that this file does not support direct I/O (it is encrypted, or its data is
+        // inline).
+        let supports_direct_io = memory_alignment.is_power_of_two() && offset_alignment.is_power_of_two();
+        if !supports_direct_io || memory_alignment as usize > BUFFER_ALIGNMENT {
             return Err(OpenError::Refused);
         }
-        Ok(Self { file, alignment: u64::from(memory.max(offset)) })
+        Ok(Self { file, alignment: u64::from(memory_alignment.max(offset_alignment)) })
     }
 }
 
@@ -173,9 +178,9 @@ pub(crate) struct DirectReader {
     /// The file number of the first element of `sources`.
     first_source: usize,
     /// The number of blocks that were returned to the caller.
-    given: usize,
+    returned: usize,
     /// The number of blocks that were requested from the kernel.
-    asked: usize,
+    requested: usize,
     /// Buffers whose read must be submitted or resubmitted.
     to_read: VecDeque<usize>,
     /// Submitted reads that have not completed.
@@ -218,6 +223,7 @@ struct ReadSlot {
     needed: usize,
     /// The bytes read so far.
     present: usize,
+    /// Whether this is the last block of the file's range.
     last: bool,
     retries: u32,
     state: ReadState,
@@ -225,12 +231,20 @@ struct ReadSlot {
 
 /// The block that the caller currently borrows.
 struct Lent {
-    /// The buffer that holds it; `None` for `spill`.
-    buffer: Option<usize>,
-    /// Its range in that buffer.
+    place: BlockPlace,
+    /// The block's range in that place, including the kept bytes.
     bytes: Range<usize>,
     position: u64,
     last: bool,
+}
+
+/// The memory that holds a borrowed block.
+#[derive(Clone, Copy)]
+enum BlockPlace {
+    /// The buffer with this index.
+    Buffer(usize),
+    /// The spill buffer, because the kept bytes exceed the headroom.
+    Spill,
 }
 
 /// Maximum retries of a read after `EINTR` or `EAGAIN`.
@@ -271,8 +285,8 @@ impl DirectReader {
             slots: vec![idle; count],
             sources: VecDeque::new(),
             first_source: 0,
-            given: 0,
-            asked: 0,
+            returned: 0,
+            requested: 0,
             to_read: VecDeque::with_capacity(count),
             in_flight: 0,
             lent: None,
@@ -304,44 +318,47 @@ impl DirectReader {
     /// A read failed, or a file is shorter than its range. `InvalidInput`, with no effect, if `keep` exceeds the
     /// previous block or is not zero after the last block of a file.
     pub(crate) fn next(&mut self, keep: usize) -> Result<Option<Block<'_>>, ReadError> {
-        let may_keep = self.lent.as_ref().filter(|lent| !lent.last).map_or(0, |lent| lent.bytes.len());
-        if keep > may_keep {
+        let keep_max = match &self.lent {
+            Some(lent) if !lent.last => lent.bytes.len(),
+            _ => 0,
+        };
+        if keep > keep_max {
             let position = self.lent.as_ref().map_or(0, |lent| lent.position);
             let source = io::ErrorKind::InvalidInput.into();
             return Err(ReadError { file: self.first_source, position, source });
         }
 
-        let index = self.given % self.slots.len();
-        self.keep(keep, index);
-        self.fill();
-        if self.given == self.asked {
+        let index = self.returned % self.slots.len();
+        self.release_current(keep, index);
+        self.request_blocks();
+        if self.returned == self.requested {
             return Ok(None);
         }
         self.wait(index)?;
 
         let ReadSlot { position, skip, needed, last, .. } = self.slots[index];
         let block = HEADROOM + skip..HEADROOM + needed;
-        let (buffer, bytes) = if keep <= HEADROOM {
-            (Some(index), block.start - keep..block.end)
+        let (place, bytes) = if keep <= HEADROOM {
+            (BlockPlace::Buffer(index), block.start - keep..block.end)
         } else {
             self.spill.extend_from_slice(self.buffers.bytes(index, block));
-            (None, 0..self.spill.len())
+            (BlockPlace::Spill, 0..self.spill.len())
         };
         // This cannot underflow: bytes are kept only within a file, and `skip` is 0 after a file's first block.
         let position = position + skip as u64 - keep as u64;
-        self.given += 1;
-        self.lent = Some(Lent { buffer, bytes, position, last });
+        self.returned += 1;
+        self.lent = Some(Lent { place, bytes, position, last });
         Ok(self.current())
     }
 
     /// The block from the last call of [`Self::next`], if it returned one.
     pub(crate) fn current(&self) -> Option<Block<'_>> {
-        let Lent { buffer, ref bytes, position, last } = *self.lent.as_ref()?;
-        let bytes = match buffer {
-            Some(index) => self.buffers.bytes(index, bytes.clone()),
-            None => &self.spill[bytes.clone()],
+        let Lent { place, ref bytes, position, last } = *self.lent.as_ref()?;
+        let bytes = match place {
+            BlockPlace::Buffer(index) => self.buffers.bytes(index, bytes.clone()),
+            BlockPlace::Spill => &self.spill[bytes.clone()],
         };
-        // A source is dropped when its last block is released.
+        // A file leaves `sources` only when its last block is released, so the current block is from the first source.
         Some(Block { file: self.first_source, position, bytes, last })
     }
 
@@ -352,48 +369,55 @@ impl DirectReader {
 
     /// Releases the current block, after copying its last `keep` bytes in front of the block of buffer `index`, whose
     /// read may still be in flight.
-    fn keep(&mut self, keep: usize, index: usize) {
+    fn release_current(&mut self, keep: usize, index: usize) {
         let Some(lent) = self.lent.take() else { return };
         if lent.last {
             self.sources.pop_front();
             self.first_source += 1;
         }
         let kept = lent.bytes.end - keep..lent.bytes.end;
-        // The kept bytes come from a buffer (`Some`) or from the spill buffer (`None`). They go into the next buffer's
-        // headroom if they fit (`true`), and otherwise to the start of the spill buffer.
-        match (lent.buffer, keep <= HEADROOM) {
-            (Some(buffer), true) => self.buffers.carry(buffer, kept, index),
-            (None, true) => self.buffers.put_before(index, &self.spill[kept]),
-            (Some(buffer), false) => {
-                self.spill.clear();
-                self.spill.extend_from_slice(self.buffers.bytes(buffer, kept));
+        if keep <= HEADROOM {
+            // The kept bytes go into the next buffer's headroom.
+            match lent.place {
+                BlockPlace::Buffer(buffer) => self.buffers.carry(buffer, kept, index),
+                BlockPlace::Spill => self.buffers.put_before(index, &self.spill[kept]),
             }
-            (None, false) => drop(self.spill.drain(..kept.start)),
+        } else {
+            // The kept bytes go to the start of the spill buffer.
+            match lent.place {
+                BlockPlace::Buffer(buffer) => {
+                    self.spill.clear();
+                    self.spill.extend_from_slice(self.buffers.bytes(buffer, kept));
+                }
+                BlockPlace::Spill => drop(self.spill.drain(..kept.start)),
+            }
         }
     }
 
     /// Requests a block for each free buffer.
-    fn fill(&mut self) {
+    fn request_blocks(&mut self) {
         let mut sources = self.sources.iter_mut().zip(self.first_source..);
         let mut source = sources.next();
-        while self.asked - self.given < self.slots.len() {
+        while self.requested - self.returned < self.slots.len() {
             let Some((QueuedFile { end, skip, next, .. }, file)) = source.as_mut() else { return };
             let Some(position) = *next else {
                 source = sources.next();
                 continue;
             };
 
-            let index = self.asked % self.slots.len();
+            let index = self.requested % self.slots.len();
             // The cast is safe, because the result is at most the block size.
             let needed = (*end - position).min(self.buffers.block_bytes() as u64) as usize;
             let last = position + needed as u64 == *end;
+            // The block of an empty range has no bytes but the skipped ones, and so needs no read.
             let state = if needed == *skip { ReadState::Ready } else { ReadState::Reading };
+            // Only a file's first block skips bytes.
             let skip = std::mem::take(skip);
 
             self.slots[index] =
                 ReadSlot { file: *file, position, skip, needed, present: 0, last, retries: 0, state };
             *next = if last { None } else { Some(position + needed as u64) };
-            self.asked += 1;
+            self.requested += 1;
             if state == ReadState::Reading {
                 self.to_read.push_back(index);
             }
@@ -405,7 +429,8 @@ impl DirectReader {
         while let Some(index) = self.to_read.pop_front() {
             let slot = self.slots[index];
             let direct = &self.sources[slot.file - self.first_source].direct;
-            // The rounded length fits the buffer, because both the block size and `present` are multiples of the alignment.
+            // The rounded length fits the buffer, because both the block size and `present` are multiples of the
+            // alignment.
             let length = (slot.needed - slot.present).next_multiple_of(direct.alignment as usize);
             let descriptor = types::Fd(direct.file.as_raw_fd());
             let (to, length) = self.buffers.lend(index, slot.present, length);
@@ -426,39 +451,46 @@ impl DirectReader {
     /// Waits for the block of a buffer, and submits pending reads while it waits.
     fn wait(&mut self, index: usize) -> Result<(), ReadError> {
         loop {
-            self.take_answers();
+            self.reap_completions();
             self.push_pending();
             let slot = self.slots[index];
-            let reading = slot.state == ReadState::Reading;
-            if let ReadState::Failed(error) = slot.state {
-                let source =
-                    error.map_or_else(|| io::ErrorKind::UnexpectedEof.into(), io::Error::from_raw_os_error);
-                let position = slot.position + slot.present as u64;
-                return Err(ReadError { file: slot.file, position, source });
-            }
-            let due = reading || !self.ring.submission().is_empty();
-            if due && let Err(error) = enter(&self.ring, usize::from(reading)) {
-                self.slots[index].state = ReadState::Failed(error.raw_os_error());
-            }
-            if !reading && self.slots[index].state == ReadState::Ready {
-                return Ok(());
+            // If a call to the kernel fails below, the slot is marked as failed. The next iteration returns that error.
+            match slot.state {
+                ReadState::Failed(errno) => return Err(slot.read_error(errno)),
+                ReadState::Reading => {
+                    if let Err(error) = submit_and_wait(&self.ring, 1) {
+                        self.slots[index].state = ReadState::Failed(error.raw_os_error());
+                    }
+                }
+                ReadState::Ready => {
+                    if self.ring.submission().is_empty() {
+                        return Ok(());
+                    }
+                    // Start the queued reads of later blocks before returning, but wait for none of them.
+                    match submit_and_wait(&self.ring, 0) {
+                        Ok(()) => return Ok(()),
+                        Err(error) => self.slots[index].state = ReadState::Failed(error.raw_os_error()),
+                    }
+                }
             }
         }
     }
 
-    /// Reaps completions.
-    fn take_answers(&mut self) {
-        while let Some(answer) = self.ring.completion().next() {
+    /// Applies the completions that have arrived, without waiting. A read that is still incomplete is queued again.
+    fn reap_completions(&mut self) {
+        while let Some(completion) = self.ring.completion().next() {
             // `push_pending` has stored the buffer's index here.
-            let index = answer.user_data() as usize;
+            let index = completion.user_data() as usize;
             self.in_flight -= 1;
             // SAFETY: this completes the only read of that buffer.
             unsafe { self.buffers.take_back(index) };
             let slot = &mut self.slots[index];
+            // `wait` may have marked the slot as failed while its read was in flight.
             if slot.state != ReadState::Reading {
                 continue;
             }
-            slot.answered(answer.result(), self.sources[slot.file - self.first_source].direct.alignment);
+            let alignment = self.sources[slot.file - self.first_source].direct.alignment;
+            slot.apply_completion(completion.result(), alignment);
             if slot.state == ReadState::Reading {
                 self.to_read.push_back(index);
             }
@@ -468,20 +500,21 @@ impl DirectReader {
 
 impl fmt::Debug for DirectReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { given, asked, in_flight, .. } = self;
-        write!(f, "DirectReader({given} blocks given of {asked}, {in_flight} in flight)")
+        let Self { returned, requested, in_flight, .. } = self;
+        write!(f, "DirectReader({returned} blocks given of {requested}, {in_flight} in flight)")
     }
 }
 
 impl Drop for DirectReader {
-    /// Waits a few milliseconds for the reads in flight, because the kernel writes into the buffers until they are done.
+    /// Waits a few milliseconds for the reads in flight, because the kernel writes into the buffers until they are
+    /// done.
     fn drop(&mut self) {
         while self.in_flight > 0 {
-            if enter(&self.ring, 1).is_err() {
+            if submit_and_wait(&self.ring, 1).is_err() {
                 // The reads may never be seen to complete, so the buffers are leaked.
                 return;
             }
-            while let Some(_answer) = self.ring.completion().next() {
+            while let Some(_completion) = self.ring.completion().next() {
                 self.in_flight -= 1;
             }
         }
@@ -491,13 +524,13 @@ impl Drop for DirectReader {
 }
 
 impl ReadSlot {
-    /// Applies a completion: a byte count or a negative errno. If the state is still [`ReadState::Reading`], the rest must
-    /// be resubmitted.
-    fn answered(&mut self, result: i32, alignment: u64) {
+    /// Applies a completion: a byte count or a negative errno. If the state is still [`ReadState::Reading`], the rest
+    /// must be resubmitted.
+    fn apply_completion(&mut self, result: i32, alignment: u64) {
         let Ok(bytes) = usize::try_from(result) else {
             self.retries += 1;
-            let put_off = matches!(-result, libc::EINTR | libc::EAGAIN) && self.retries <= RETRIES_MAX;
-            if !put_off {
+            let will_retry = matches!(-result, libc::EINTR | libc::EAGAIN) && self.retries <= RETRIES_MAX;
+            if !will_retry {
                 self.state = ReadState::Failed(Some(-result));
             }
             return;
@@ -510,13 +543,22 @@ impl ReadSlot {
             self.state = ReadState::Failed(None);
         }
     }
+
+    /// The error for this read, which has failed with `errno`. `None` means that the file has ended early.
+    fn read_error(&self, errno: Option<i32>) -> ReadError {
+        let source = match errno {
+            Some(errno) => io::Error::from_raw_os_error(errno),
+            None => io::ErrorKind::UnexpectedEof.into(),
+        };
+        ReadError { file: self.file, position: self.position + self.present as u64, source }
+    }
 }
 
-/// Submits the queued reads and waits for `answers` completions.
-fn enter(ring: &IoUring, answers: usize) -> io::Result<()> {
+/// Submits the queued reads and waits for this many completions. It retries after a temporary failure.
+fn submit_and_wait(ring: &IoUring, completions: usize) -> io::Result<()> {
     let mut retries = 0;
     loop {
-        match ring.submit_and_wait(answers) {
+        match ring.submit_and_wait(completions) {
             Ok(_) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             // The kernel is out of memory, or the completion queue is full.

@@ -1,5 +1,5 @@
-//! The [`Cpu`] operations for x86-64 with AVX2: Intel since Haswell, and AMD since Zen. `ops.rs` says what each
-//! operation does.
+//! The [`Cpu`] operations for x86-64 with AVX2: Intel since Haswell, and AMD since Zen. They are the vector operations
+//! that hot loops are built from, and `ops.rs` specifies each of them.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 #[cfg(not(miri))]
@@ -43,6 +43,7 @@ fn load_words(words: &[u64; 8]) -> [__m256i; 2] {
     unsafe { transmute(*words) }
 }
 
+/// Writes a block into eight atomic words with two vector stores. The AVX-512 path uses it too.
 #[cfg(not(miri))]
 #[inline]
 #[target_feature(enable = "avx2")]
@@ -88,6 +89,7 @@ impl Cpu for Avx2 {
         }
     }
 
+    /// Adds the first `len` bytes to a keyed NH hash. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
         let block = load(block);
@@ -112,6 +114,7 @@ impl Cpu for Avx2 {
         }
     }
 
+    /// A cheaper NH hash of the first `len` bytes, with 32-bit factors. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
         let block = load(block);
@@ -124,6 +127,7 @@ impl Cpu for Avx2 {
             let is_ascii = _mm256_movemask_epi8(_mm256_or_si256(low, high)) == 0;
             let low = _mm256_add_epi32(low, keys[0]);
             let high = _mm256_add_epi32(high, keys[1]);
+            // `four` holds four partial sums, which are then added to `two`, and finally to one.
             let four = _mm256_add_epi64(
                 _mm256_mul_epu32(low, _mm256_srli_epi64::<32>(low)),
                 _mm256_mul_epu32(high, _mm256_srli_epi64::<32>(high)),
@@ -158,6 +162,8 @@ impl Cpu for Avx2 {
         unsafe { store_shared(words, block) }
     }
 
+    /// Returns two bit sets, with a bit for each word: the words whose low half equals `value` under `mask`, and the
+    /// words whose low half is zero.
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
         let [low, high] = load_words(words);

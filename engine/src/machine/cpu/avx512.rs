@@ -1,5 +1,5 @@
 //! The [`Cpu`] operations for x86-64 with AVX-512 and VPCLMULQDQ: Intel servers since Ice Lake, and AMD since Zen 4.
-//! `ops.rs` says what each operation does.
+//! They are the vector operations that hot loops are built from, and `ops.rs` specifies each of them.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 #[cfg(not(miri))]
@@ -67,12 +67,15 @@ impl Cpu for Avx512 {
         unsafe { _mm512_test_epi64_mask(_mm512_xor_si512(load(bytes), load(expected)), load(mask)) == 0 }
     }
 
+    /// Adds the first `len` bytes to a keyed NH hash. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
         // SAFETY: `self` proves AVX-512BW, VPCLMULQDQ and BMI2. Every bit pattern of the result is a valid `u128`.
         unsafe {
             let block = _mm512_maskz_mov_epi8(_bzhi_u64(u64::MAX, len.min(BLOCK) as u32), load(block));
             let factors = _mm512_xor_si512(block, load_words(keys));
+            // Multiply the two words of each 128-bit lane. Then add the `four` products to `two` sums, and those to
+            // `one`.
             let four = _mm512_clmulepi64_epi128::<1>(factors, factors);
             let two = _mm256_xor_si256(_mm512_castsi512_si256(four), _mm512_extracti64x4_epi64::<1>(four));
             let one = _mm_xor_si128(_mm256_castsi256_si128(two), _mm256_extracti128_si256::<1>(two));
@@ -80,6 +83,7 @@ impl Cpu for Avx512 {
         }
     }
 
+    /// A cheaper NH hash of the first `len` bytes, with 32-bit factors. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
         // SAFETY: `self` proves AVX-512BW and BMI2.
@@ -116,6 +120,8 @@ impl Cpu for Avx512 {
         unsafe { super::avx2::store_shared(words, block) }
     }
 
+    /// Returns two bit sets, with a bit for each word: the words whose low half equals `value` under `mask`, and the
+    /// words whose low half is zero.
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
         let words = load_words(words);
@@ -123,7 +129,8 @@ impl Cpu for Avx512 {
         unsafe {
             let masked = _mm512_and_si512(words, _mm512_set1_epi64(mask.into()));
             let equal = _mm512_cmpeq_epi64_mask(masked, _mm512_set1_epi64(value.into()));
-            (equal.into(), _mm512_testn_epi64_mask(words, _mm512_set1_epi64(u32::MAX.into())).into())
+            let zero = _mm512_testn_epi64_mask(words, _mm512_set1_epi64(u32::MAX.into()));
+            (equal.into(), zero.into())
         }
     }
 }

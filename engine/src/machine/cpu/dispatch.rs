@@ -128,8 +128,11 @@ impl CpuKind {
     /// The name of the path's CRC kernel.
     pub(crate) fn crc_name(self) -> &'static str {
         // Only the AVX-512 path has a vector kernel. The others use CRC instructions if the CPU has them.
-        let scalar = if self.path() == CpuPath::Avx512 { None } else { Crc::scalar() };
-        scalar.unwrap_or_else(Crc::detect).name()
+        let kernel = match self.path() {
+            CpuPath::Avx512 => Crc::detect(),
+            _ => Crc::scalar().unwrap_or_else(Crc::detect),
+        };
+        kernel.name()
     }
 
     /// Runs the version of `work` that was compiled for this path.

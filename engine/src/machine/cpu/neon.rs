@@ -1,4 +1,5 @@
-//! The [`Cpu`] operations for AArch64 with the CRC and PMULL extensions. `ops.rs` says what each operation does.
+//! The [`Cpu`] operations for AArch64 with the CRC and PMULL extensions. They are the vector operations that hot loops
+//! are built from, and `ops.rs` specifies each of them.
 #![expect(unsafe_code, reason = "instructions that the build's baseline lacks")]
 
 use std::arch::aarch64::*;
@@ -31,7 +32,8 @@ fn load_words(words: &[u64; 8]) -> [uint32x4_t; 4] {
     unsafe { transmute(*words) }
 }
 
-/// The intrinsic can only be inlined into a function that enables its feature.
+/// The carry-less product of a vector's two halves. It is a separate function because the intrinsic can only be inlined
+/// into a function that enables its feature.
 #[inline]
 #[target_feature(enable = "neon,aes")]
 fn multiply_halves(pair: uint64x2_t) -> u128 {
@@ -72,6 +74,7 @@ impl Cpu for Neon {
         }
     }
 
+    /// Adds the first `len` bytes to a keyed NH hash. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh(self, mut sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
         let block = load(block);
@@ -79,17 +82,18 @@ impl Cpu for Neon {
         let keys = load_words(keys);
         // SAFETY: `self` proves PMULL.
         unsafe {
-            let mut all = vdupq_n_u8(0);
+            let mut all_bits = vdupq_n_u8(0);
             for at in 0..4 {
                 let bytes = vandq_u8(block[at], mask[at]);
                 let pair = veorq_u64(vreinterpretq_u64_u8(bytes), vreinterpretq_u64_u32(keys[at]));
                 sum ^= multiply_halves(pair);
-                all = vorrq_u8(all, bytes);
+                all_bits = vorrq_u8(all_bits, bytes);
             }
-            (sum, vmaxvq_u8(all) < 0x80)
+            (sum, vmaxvq_u8(all_bits) < 0x80)
         }
     }
 
+    /// A cheaper NH hash of the first `len` bytes, with 32-bit factors. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
         let block = load(block);
@@ -98,23 +102,26 @@ impl Cpu for Neon {
         // SAFETY: NEON is part of the baseline.
         unsafe {
             let mut sums = vdupq_n_u64(0);
-            let mut all = vdupq_n_u8(0);
+            let mut all_bits = vdupq_n_u8(0);
             for at in 0..4 {
                 let bytes = vandq_u8(block[at], mask[at]);
                 let factors = vreinterpretq_u64_u32(vaddq_u32(vreinterpretq_u32_u8(bytes), keys[at]));
                 sums = vmlal_u32(sums, vmovn_u64(factors), vshrn_n_u64::<32>(factors));
-                all = vorrq_u8(all, bytes);
+                all_bits = vorrq_u8(all_bits, bytes);
             }
-            (vaddvq_u64(sums), vmaxvq_u8(all) < 0x80)
+            (vaddvq_u64(sums), vmaxvq_u8(all_bits) < 0x80)
         }
     }
 
+    /// Returns two bit sets, with a bit for each word: the words whose low half equals `value` under `mask`, and the
+    /// words whose low half is zero.
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
         let words = load_words(words);
         // SAFETY: NEON is part of the baseline. Every bit pattern is a valid vector.
         unsafe {
-            // NEON has no movemask: each lane keeps its own bit, and one horizontal sum gathers both sets.
+            // NEON has no movemask. Instead, a lane that matches keeps its own bit: one of bits 0 to 7 if it is equal,
+            // and one of bits 8 to 15 if it is zero. One horizontal sum then gathers all these bits.
             let bits = transmute::<[u32; 8], [uint32x4_t; 2]>([1, 2, 4, 8, 16, 32, 64, 128]);
             let mut sets = vdupq_n_u32(0);
             for (at, bits) in bits.into_iter().enumerate() {

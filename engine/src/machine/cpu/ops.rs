@@ -1,5 +1,5 @@
-//! The vector operations that hot loops are built from. Each *CPU path* (AVX-512, AVX2, NEON or portable) implements them in
-//! [`Cpu`], and a loop is written once as a [`Work`].
+//! The vector operations that hot loops are built from. Each *CPU path* (AVX-512, AVX2, NEON or portable) implements
+//! them in [`Cpu`], and a loop is written once as a [`Work`].
 
 use super::loops::Loop;
 use crate::machine::crc::Padded;
@@ -27,8 +27,9 @@ pub(crate) trait Cpu: Copy {
     /// CRC-32C of `bytes`.
     fn crc32c(self, bytes: &[u8]) -> u32;
 
-    /// CRC-32C of each message. All messages end after `blocks` 32-byte blocks, from 1 to 16. The branches depend only
-    /// on `blocks`, so a caller can make them predictable by sorting its input.
+    /// CRC-32C of each message. A message starts after its padding, and all messages end at byte `32 * blocks` of their
+    /// buffers, with `blocks` from 1 to 16. The branches depend only on `blocks`, so a caller can make them predictable
+    /// by sorting its input.
     #[inline(always)]
     fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         messages.map(|Padded { bytes, padding }| self.crc32c(&bytes[padding..32 * blocks]))
@@ -45,8 +46,9 @@ pub(crate) trait Cpu: Copy {
     /// for two different blocks have any given difference with probability at most 2⁻⁶⁴.
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool);
 
-    /// A cheaper NH hash, with the same result on every path. It adds the halves of each key to the 32-bit halves of
-    /// its word, and multiplies the two. The collision bound is 2⁻³². Also returns whether the bytes are ASCII.
+    /// A cheaper NH hash, with the same result on every path. It splits each word and its key into 32-bit halves, adds
+    /// each half of the key to that half of the word, and multiplies the two sums. The hash is the sum of the eight
+    /// products, and its collision bound is 2⁻³². Also returns whether the bytes are ASCII.
     #[inline(always)]
     fn nh32(self, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u64, bool) {
         let mut sum = 0_u64;
@@ -97,6 +99,7 @@ pub(crate) trait Cpu: Copy {
             other = &other[BLOCK..];
             len -= BLOCK;
         }
+        // One of the strings has less than a block left.
         one.get(..len).is_some_and(|one| other.starts_with(one))
     }
 }

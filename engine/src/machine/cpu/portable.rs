@@ -1,4 +1,5 @@
-//! The [`Cpu`] operations for any CPU: plain Rust, and an indirect call for the CRC. `ops.rs` says what each operation does.
+//! The [`Cpu`] operations for any CPU: plain Rust, and an indirect call for the CRC. The other implementations use
+//! vector instructions for these operations, and `ops.rs` specifies each of them.
 
 use super::loops::Loop;
 use super::ops::{BLOCK, Cpu, words};
@@ -23,14 +24,18 @@ impl Cpu for Portable {
         is_like(bytes, expected, mask)
     }
 
+    /// Adds the first `len` bytes to a keyed NH hash. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
         let words = words(block, len);
         let factor = |at: usize| u128::from(words[at].wrapping_add(keys[at]));
         let sum = (0..4).fold(sum, |sum, pair| sum.wrapping_add(factor(2 * pair) * factor(2 * pair + 1)));
-        (sum, words.iter().fold(0, |all, word| all | word) & 0x8080_8080_8080_8080 == 0)
+        let is_ascii = words.iter().fold(0, |all, word| all | word) & 0x8080_8080_8080_8080 == 0;
+        (sum, is_ascii)
     }
 
+    /// Returns two bit sets, with a bit for each word: the words whose low half equals `value` under `mask`, and the
+    /// words whose low half is zero.
     #[inline(always)]
     fn probe(self, words: &[u64; 8], mask: u32, value: u32) -> (u32, u32) {
         let mut equal = 0;
@@ -43,7 +48,8 @@ impl Cpu for Portable {
     }
 }
 
-/// [`Cpu::is_like`] for callers outside a [`Work`](super::ops::Work).
+/// Whether `bytes` has the bits of `expected` where `mask` is set. It is [`Cpu::is_like`] for callers outside a
+/// [`Work`](super::ops::Work).
 #[inline(always)]
 pub(crate) fn is_like(bytes: &[u8; BLOCK], expected: &[u8; BLOCK], mask: &[u8; BLOCK]) -> bool {
     let word = |bytes: &[u8; BLOCK], number: usize| u64::from_be_bytes(bytes.as_chunks().0[number]);

@@ -14,8 +14,8 @@ pub(super) const HEADROOM: usize = 64 << 10;
 /// The size of a huge page, with base pages of 4 KiB.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Memory into which the kernel reads: buffers of equal size, each with [`HEADROOM`] in front of its block. Dropping them
-/// frees nothing, since the kernel may still be writing; [`RingBuffers::free`] does.
+/// Memory into which the kernel reads: buffers of equal size, each with [`HEADROOM`] in front of its block. Dropping
+/// them frees nothing, since the kernel may still be writing; [`RingBuffers::free`] does.
 pub(super) struct RingBuffers {
     memory: ManuallyDrop<MmapMut>,
     /// The base pointer for all access.
@@ -52,7 +52,8 @@ impl RingBuffers {
         self.block_bytes
     }
 
-    /// The address of byte `byte` of buffer `index`, counted from the start of its headroom. It may be the buffer's end.
+    /// The address of byte `byte` of buffer `index`, counted from the start of its headroom. It may be the buffer's
+    /// end. The buffers follow each other in memory, so the *stride* is the size of one buffer with its headroom.
     fn at(&self, index: usize, byte: usize) -> *mut u8 {
         let stride = HEADROOM + self.block_bytes;
         assert!(index < self.is_with_kernel.len() && byte <= stride, "byte {byte} of a stride of {stride}");
@@ -91,7 +92,8 @@ impl RingBuffers {
         unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
     }
 
-    /// Gives `length` bytes of a block, from byte `from` of it, to the kernel, until [`Self::take_back`].
+    /// Gives `length` bytes of a block, from byte `from` of it, to the kernel, until [`Self::take_back`]. Returns the
+    /// address and the length for the read request.
     pub(super) fn lend(&mut self, index: usize, from: usize, length: usize) -> (*mut u8, u32) {
         assert!(!self.is_with_kernel[index], "the kernel owns the block");
         // Called only for its bounds check.

@@ -197,7 +197,7 @@ fn a_reader_can_be_dropped_at_any_moment() {
             reader.next(usize::from(block > 0)).expect("a readable file");
         }
         // Completions are not reaped, so the number in flight is known.
-        reader.fill();
+        reader.request_blocks();
         reader.push_pending();
         assert!(blocks > 0 || reader.in_flight == 9);
     }
@@ -262,15 +262,15 @@ fn a_completion_fills_retries_or_fails_its_slot() {
 
     for (result, present, state) in cases {
         let mut slot = reading;
-        slot.answered(result, 512);
+        slot.apply_completion(result, 512);
         assert_eq!((slot.present, slot.state), (present, state), "{result}");
     }
 
     let mut slot = reading;
     for _ in 0..RETRIES_MAX {
-        slot.answered(-libc::EAGAIN, 512);
+        slot.apply_completion(-libc::EAGAIN, 512);
         assert_eq!(slot.state, ReadState::Reading);
     }
-    slot.answered(-libc::EAGAIN, 512);
+    slot.apply_completion(-libc::EAGAIN, 512);
     assert_eq!(slot.state, ReadState::Failed(Some(libc::EAGAIN)));
 }
