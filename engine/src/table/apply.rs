@@ -22,8 +22,16 @@ use crate::machine::lines::WORDS;
 use crate::machine::mapping::Pattern;
 use crate::machine::prefetch::prefetch_at;
 
-/// The note of a key that is too long for the arena. A slot without a note has 0, and any other value names a copy.
+/// The value of a slot's note while the slot has none.
+const NO_NOTE: u64 = 0;
+/// The note of a key that is too long for the arena.
 const NOT_COPIED: u64 = u64::MAX;
+
+/// Whether a note points to a copy in the arena. Every value between `NO_NOTE` and `NOT_COPIED` does.
+#[inline(always)]
+fn points_to_copy(note: u64) -> bool {
+    (1..NOT_COPIED).contains(&note)
+}
 
 /// What the loop did, besides changing slots.
 #[derive(Debug, Default)]
@@ -40,7 +48,9 @@ pub(super) struct UpsertOutcome {
 pub(super) struct KeyRules<'a> {
     /// The note of each slot. Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
+    /// The copies of packed keys. `None` until copying has started.
     pub(super) arena: Option<ArenaWriter<'a>>,
+    /// The buffers that hold the candidates' keys.
     pub(super) keys: KeyBuffers<'a>,
     pub(super) segments: &'a Segments,
     pub(super) cache: &'a BatchCache,
@@ -49,12 +59,12 @@ pub(super) struct KeyRules<'a> {
     /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start
     /// copying keys.
     pub(super) reads_max: usize,
-    pub(super) applied: &'a mut UpsertOutcome,
+    pub(super) outcome: &'a mut UpsertOutcome,
 }
 
 impl<'a> UpsertRules for KeyRules<'a> {
     type Candidate = KeyCandidate;
-    /// The log from the slot's record on, or nothing if the key must be compared elsewhere.
+    /// The bytes of the log from the slot's record on. They are empty if that record cannot be read in place.
     type Located = &'a [u8];
 
     #[inline(always)]
@@ -62,6 +72,7 @@ impl<'a> UpsertRules for KeyRules<'a> {
         candidate.hash
     }
 
+    /// Prefetches the notes for one line of the hash table, which is a cache line of slots.
     #[inline(always)]
     fn prefetch(&self, line: usize) {
         if !self.notes.is_empty() {
@@ -82,15 +93,18 @@ impl<'a> UpsertRules for KeyRules<'a> {
             return record;
         }
 
-        let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
-        if let Some(arena) = self.arena.as_ref().filter(|_| (1..NOT_COPIED).contains(&note)) {
+        let note = self.note_of(slot);
+        if let Some(arena) = &self.arena
+            && points_to_copy(note)
+        {
             prefetch_at(arena.entry(note), 0);
             prefetch_at(arena.entry(note), WORDS - 1);
         }
         &[]
     }
 
-    /// The fast path of `is_key`, which uses only the bytes that `locate` has prefetched. False may also mean unknown.
+    /// The fast path of `is_key`, which uses only the bytes that `locate` has prefetched. It also returns false if
+    /// those bytes cannot tell.
     #[inline(always)]
     fn is_common_key(
         &self,
@@ -102,13 +116,15 @@ impl<'a> UpsertRules for KeyRules<'a> {
         self.compare(cpu, candidate, slot, record) == Some(true)
     }
 
+    /// Whether the slot holds the candidate's key. Unless the slot's note tells, this reads the slot's record.
     #[inline(always)]
     fn is_key(&mut self, cpu: impl Cpu, candidate: &KeyCandidate, slot: ProbedSlot) -> bool {
-        if let Some(is_key) = self.compare(cpu, candidate, slot, &[]) {
+        let no_record = &[];
+        if let Some(is_key) = self.compare(cpu, candidate, slot, no_record) {
             return is_key;
         }
-        let key = &self.keys.from(candidate)[..candidate.key_len as usize];
-        has_key(self.segments, self.cache, self.pattern, KeyLocation(slot.content()), key, self.applied)
+        let key = &self.keys.starting_at_key(candidate)[..candidate.key_len as usize];
+        has_key(self.segments, self.cache, self.pattern, KeyLocation(slot.content()), key, self.outcome)
     }
 
     /// Tries to `claim` an empty slot for a new key. The key is copied first, so that a full arena changes no slot.
@@ -122,15 +138,15 @@ impl<'a> UpsertRules for KeyRules<'a> {
     ) -> Insertion {
         let location = candidate.location;
         let needs_note = location.is_packed() && self.arena.is_some();
-        let note = if needs_note { self.make_note(candidate) } else { Some(0) };
+        let note = if needs_note { self.make_note(candidate) } else { Some(NO_NOTE) };
         let Some(note) = note else { return Insertion::ArenaFull };
         if !claim(location.0) {
             return Insertion::LostRace;
         }
-        if note != 0 {
+        if note != NO_NOTE {
             self.notes[slot.at].store(note, Ordering::Release);
         }
-        self.applied.tombstones += isize::from(location.is_tombstone());
+        self.outcome.tombstones += isize::from(location.is_tombstone());
         Insertion::Inserted
     }
 
@@ -139,8 +155,9 @@ impl<'a> UpsertRules for KeyRules<'a> {
     #[inline(always)]
     fn update(&mut self, words: &mut impl Words, candidate: &KeyCandidate, slot: ProbedSlot) -> Option<()> {
         let location = candidate.location;
+        // If keys are being copied, a slot that may get a packed record needs a note.
         if location.is_packed()
-            && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == 0)
+            && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == NO_NOTE)
         {
             let note = self.make_note(candidate)?;
             self.notes[slot.at].store(note, Ordering::Release);
@@ -151,24 +168,28 @@ impl<'a> UpsertRules for KeyRules<'a> {
             words,
             location.0,
             #[inline(always)]
-            |current| match KeyLocation(current) {
+            |current| {
+                let current = KeyLocation(current);
                 // Two plain or two packed locations compare directly. An address cannot be compared with an ordinal,
                 // so a mixed pair is compared through the candidate's rank.
-                current if current.is_packed() == location.is_packed() => current < location,
-                current => rank(segments, current) < candidate.rank,
+                if current.is_packed() == location.is_packed() {
+                    current < location
+                } else {
+                    offset_or_address(segments, current) < candidate.rank
+                }
             },
         );
 
         if let Some(older) = replaced {
-            self.applied.tombstones += isize::from(location.is_tombstone());
-            self.applied.tombstones -= isize::from(KeyLocation(older).is_tombstone());
+            self.outcome.tombstones += isize::from(location.is_tombstone());
+            self.outcome.tombstones -= isize::from(KeyLocation(older).is_tombstone());
         }
         Some(())
     }
 
     #[inline(always)]
     fn must_stop(&self) -> bool {
-        self.applied.reads > self.reads_max
+        self.outcome.reads > self.reads_max
     }
 }
 
@@ -180,11 +201,16 @@ pub(super) fn make_note(arena: &mut ArenaWriter<'_>, key: &[u8], len: usize) -> 
 }
 
 impl KeyRules<'_> {
+    #[inline(always)]
+    fn note_of(&self, slot: ProbedSlot) -> u64 {
+        self.notes.get(slot.at).map_or(NO_NOTE, |note| note.load(Ordering::Acquire))
+    }
+
     /// The note for a packed candidate; `None` if the arena must grow.
     #[inline(always)]
     fn make_note(&mut self, candidate: &KeyCandidate) -> Option<u64> {
         // The key of a packed candidate is a copy, so it can be read in whole blocks.
-        make_note(self.arena.as_mut()?, self.keys.from(candidate), candidate.key_len as usize)
+        make_note(self.arena.as_mut()?, self.keys.starting_at_key(candidate), candidate.key_len as usize)
     }
 
     /// Compares a candidate's key with a slot's, using only the slot's note or the bytes of its `record`. Returns
@@ -197,13 +223,17 @@ impl KeyRules<'_> {
         slot: ProbedSlot,
         record: &[u8],
     ) -> Option<bool> {
-        let key = self.keys.from(candidate);
+        let key = self.keys.starting_at_key(candidate);
         let len = candidate.key_len as usize;
         if KeyLocation(slot.content()).is_packed() {
-            // A note is also 0 while the thread that claimed the slot is about to write it.
-            let note = self.notes.get(slot.at).map_or(0, |note| note.load(Ordering::Acquire));
-            let is_at_hand = (1..NOT_COPIED).contains(&note) && key.len() >= len.next_multiple_of(BLOCK);
-            let arena = self.arena.as_ref().filter(|_| is_at_hand)?;
+            // The note is also missing while the thread that claimed the slot is about to write it.
+            let note = self.note_of(slot);
+            // The comparison loads whole blocks, so the candidate's buffer must extend to the end of the last one.
+            let can_use_copy = points_to_copy(note) && key.len() >= len.next_multiple_of(BLOCK);
+            let arena = self.arena.as_ref()?;
+            if !can_use_copy {
+                return None;
+            }
             return Some(len <= ID_BYTES_MAX && has_id(cpu, note, arena.entry(note), key, len));
         }
         let (older_at, older_len) = known_key(record)?;
@@ -211,8 +241,8 @@ impl KeyRules<'_> {
     }
 }
 
-/// Whether the record at a location has a key, decompressing it if necessary. If it cannot be read, records the error
-/// and returns false.
+/// Whether the record at a location has this `key`. A packed record is decompressed. If the record cannot be read, the
+/// error is stored in `outcome`, and the result is false.
 #[inline(never)]
 fn has_key(
     segments: &Segments,
@@ -220,13 +250,13 @@ fn has_key(
     pattern: Pattern,
     location: KeyLocation,
     key: &[u8],
-    applied: &mut UpsertOutcome,
+    outcome: &mut UpsertOutcome,
 ) -> bool {
-    applied.reads += usize::from(location.is_packed());
+    outcome.reads += usize::from(location.is_packed());
     match RecordCursor::new(pattern).key(segments, Some(cache), location) {
         Ok(older) => older == key,
         Err(fault) => {
-            applied.error = Some(fault);
+            outcome.error = Some(fault);
             false
         }
     }
@@ -237,7 +267,7 @@ fn has_key(
 /// It is compared with the [rank](KeyCandidate::rank) of a candidate of the other kind. A plain candidate's rank is its
 /// offset, and a packed candidate's rank is the address of its batch, so both sides have the same unit.
 #[inline(never)]
-fn rank(segments: &Segments, location: KeyLocation) -> u64 {
+fn offset_or_address(segments: &Segments, location: KeyLocation) -> u64 {
     let number = location.number();
     if location.is_packed() { segments.part_of_ordinal(number).offset_of(number).0 as u64 } else { number }
 }

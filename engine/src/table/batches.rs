@@ -26,6 +26,8 @@ pub(super) const NEAR_BYTES: Threshold<u64> = Threshold::new(4 << 10, &[0, 200])
 const NEAR_OFFSETS: Threshold<u64> = Threshold::new(32, &[0, 3]);
 /// The memory of a cached batch besides its records.
 const ENTRY_BYTES: usize = 256;
+/// The `cache` argument of a read that neither searches nor fills the cache.
+pub(super) const NO_CACHE: Option<&BatchCache> = None;
 
 /// A batch that was read. Its CRC has been checked, unless it was read [for one record](Self::for_one_record).
 #[derive(Debug)]
@@ -38,8 +40,15 @@ pub(super) struct ReadBatch {
     addresses: Range<u64>,
     /// The ordinals of its offsets.
     ordinals: Range<u64>,
-    /// The offset delta and position of each record. Empty unless the batch was read for a packed location.
-    starts: Vec<(i32, usize)>,
+    /// The start of each record, in offset order. Empty unless the batch was read for a packed location.
+    starts: Vec<RecordStart>,
+}
+
+#[derive(Debug)]
+struct RecordStart {
+    offset_delta: i32,
+    /// The record's position in the decompressed records of its batch.
+    position: usize,
 }
 
 impl ReadBatch {
@@ -62,7 +71,10 @@ impl ReadBatch {
         address: u64,
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
-        Self::read(segments, KeyLocation::plain(address, false), None, Pattern::Scan, decompressor)
+        let is_tombstone = false;
+        let location = KeyLocation::plain(address, is_tombstone);
+        let previous = None;
+        Self::read(segments, location, previous, Pattern::Scan, decompressor)
     }
 
     /// Reads the batch of a plain record. Its other records may be unchecked, so they must not be used.
@@ -78,12 +90,12 @@ impl ReadBatch {
         Ok((Arc::new(batch), span))
     }
 
-    /// Reads the batch of a location. `before` is the batch that was read last. If it ends shortly before the location,
-    /// the search walks on from its end instead of using the offset index.
+    /// Reads the batch of a location. `previous` is the batch that was read last. If it ends shortly before the
+    /// location, the search walks on from its end instead of using the offset index.
     fn read(
         segments: &Segments,
         location: KeyLocation,
-        before: Option<&Self>,
+        previous: Option<&Self>,
         pattern: Pattern,
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
@@ -95,13 +107,18 @@ impl ReadBatch {
             Target::Position(number - part.address)
         };
 
-        // If the location is before the end of `before`, the difference wraps to a large number, which is not near.
-        let is_near = |before: &&Self| match location.is_packed() {
-            true => number.wrapping_sub(before.ordinals.end) < NEAR_OFFSETS.get(),
-            false => number.wrapping_sub(before.addresses.end) < NEAR_BYTES.get(),
+        // If the location is before the end of `previous`, the difference wraps to a large number, which is not near.
+        let is_near = |previous: &&Self| {
+            if location.is_packed() {
+                number.wrapping_sub(previous.ordinals.end) < NEAR_OFFSETS.get()
+            } else {
+                number.wrapping_sub(previous.addresses.end) < NEAR_BYTES.get()
+            }
         };
-        let near = before.filter(is_near).map(|before| before.addresses.end.saturating_sub(part.address));
-        Self::decode(segments, location, part.find_batch(target, near, pattern)?, pattern, decompressor)
+        let walk_from =
+            previous.filter(is_near).map(|previous| previous.addresses.end.saturating_sub(part.address));
+        let found = part.find_batch(target, walk_from, pattern)?;
+        Self::decode(segments, location, found, pattern, decompressor)
     }
 
     /// Converts and decompresses a location's batch as necessary, so that its records can be read.
@@ -143,11 +160,15 @@ impl ReadBatch {
             stored.slice(HEADER_LEN..)
         };
 
+        // A packed location gives only an offset, so list where the record of each offset starts.
         let mut starts = Vec::new();
-        if location.is_packed()
-            && !all_spans(&frame, &records, |span| starts.push((span.offset_delta, span.start)))
-        {
-            return Err(part.changed(position));
+        if location.is_packed() {
+            let is_valid = all_spans(&frame, &records, |span| {
+                starts.push(RecordStart { offset_delta: span.offset_delta, position: span.start });
+            });
+            if !is_valid {
+                return Err(part.changed(position));
+            }
         }
 
         let addresses = part.address + position..part.address + position + found.size;
@@ -155,13 +176,13 @@ impl ReadBatch {
         Ok(Self { stored, records, addresses, ordinals, starts })
     }
 
-    /// The record of a location, if it is in this batch.
+    /// The *span* of a location's record, which is the positions of its fields. `None` if it is not in this batch.
     fn span(&self, location: KeyLocation) -> Option<RecordSpan> {
         let number = location.number();
         let start = if location.is_packed() {
             let delta = i32::try_from(number.checked_sub(self.ordinals.start)?).ok()?;
-            let found = self.starts.binary_search_by_key(&delta, |(delta, _)| *delta).ok()?;
-            self.starts[found].1
+            let found = self.starts.binary_search_by_key(&delta, |start| start.offset_delta).ok()?;
+            self.starts[found].position
         } else if self.addresses.contains(&number) {
             ((number - self.addresses.start) as usize).checked_sub(HEADER_LEN)?
         } else {
@@ -171,7 +192,7 @@ impl ReadBatch {
     }
 
     fn memory_bytes(&self) -> usize {
-        ENTRY_BYTES + self.records.len() + self.starts.capacity() * size_of::<(i32, usize)>()
+        ENTRY_BYTES + self.records.len() + self.starts.capacity() * size_of::<RecordStart>()
     }
 }
 
@@ -189,11 +210,18 @@ pub(super) struct BatchCache {
 
 #[derive(Debug, Default)]
 struct CachedBatches {
-    /// By first ordinal, each with whether it was used again since it was queued.
-    batches: BTreeMap<u64, (Arc<ReadBatch>, bool)>,
+    /// The batches by their first ordinal.
+    batches: BTreeMap<u64, QueuedBatch>,
     /// Their first ordinals, in the order of eviction.
     queue: VecDeque<u64>,
     bytes: usize,
+}
+
+#[derive(Debug)]
+struct QueuedBatch {
+    batch: Arc<ReadBatch>,
+    /// Whether the batch was used again since it was queued.
+    is_used: bool,
 }
 
 impl BatchCache {
@@ -203,10 +231,12 @@ impl BatchCache {
 
     fn get(&self, ordinal: u64) -> Option<Arc<ReadBatch>> {
         let mut entries = self.entries.lock();
-        let (_, (batch, is_used)) = entries.batches.range_mut(..=ordinal).next_back()?;
-        let holds_it = batch.ordinals.contains(&ordinal);
-        *is_used |= holds_it;
-        holds_it.then(|| Arc::clone(batch))
+        let (_, QueuedBatch { batch, is_used }) = entries.batches.range_mut(..=ordinal).next_back()?;
+        if !batch.ordinals.contains(&ordinal) {
+            return None;
+        }
+        *is_used = true;
+        Some(Arc::clone(batch))
     }
 
     fn insert(&self, batch: &Arc<ReadBatch>) {
@@ -222,16 +252,16 @@ impl BatchCache {
             && let Some(oldest) = queue.pop_front()
         {
             match batches.remove(&oldest) {
-                Some((used, true)) => {
-                    batches.insert(oldest, (used, false));
+                Some(QueuedBatch { batch: used, is_used: true }) => {
+                    batches.insert(oldest, QueuedBatch { batch: used, is_used: false });
                     queue.push_back(oldest);
                 }
-                Some((unused, false)) => *bytes -= unused.memory_bytes(),
+                Some(QueuedBatch { batch: unused, is_used: false }) => *bytes -= unused.memory_bytes(),
                 None => debug_assert!(false, "a queued batch is cached"),
             }
         }
 
-        batches.insert(first, (Arc::clone(batch), false));
+        batches.insert(first, QueuedBatch { batch: Arc::clone(batch), is_used: false });
         queue.push_back(first);
     }
 }
@@ -251,7 +281,7 @@ impl RecordCursor {
         Self { batch: None, decompressor: Decompressor::default(), pattern }
     }
 
-    /// Reads a record, and returns it with its batch. A pass over many records should give no `cache`, so that it does
+    /// Reads a record, and returns it with its batch. A pass over many records should use `NO_CACHE`, so that it does
     /// not evict the batches that lookups use.
     pub(super) fn read(
         &mut self,
@@ -259,27 +289,29 @@ impl RecordCursor {
         cache: Option<&BatchCache>,
         location: KeyLocation,
     ) -> Result<(&Arc<ReadBatch>, RecordSpan), Error> {
-        let before = self.batch.take();
-        if let Some(span) = before.as_ref().and_then(|batch| batch.span(location))
-            && let Some(batch) = before
+        let previous = self.batch.take();
+        if let Some(span) = previous.as_ref().and_then(|batch| batch.span(location))
+            && let Some(batch) = previous
         {
             return Ok((self.batch.insert(batch), span));
         }
 
         // Only the batches of packed records are cached. A plain record needs no decompression.
-        let cache = cache.filter(|_| location.is_packed());
+        let cache = if location.is_packed() { cache } else { NO_CACHE };
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,
             None => {
-                let before = before.as_deref();
+                let previous = previous.as_deref();
                 let batch = Arc::new(ReadBatch::read(
                     segments,
                     location,
-                    before,
+                    previous,
                     self.pattern,
                     &mut self.decompressor,
                 )?);
-                cache.inspect(|cache| cache.insert(&batch));
+                if let Some(cache) = cache {
+                    cache.insert(&batch);
+                }
                 batch
             }
         };

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::candidates::KeyCandidates;
+use super::candidates::{KeyCandidate, KeyCandidates, ScannedBatch};
 use super::counts::TableCounts;
 use super::estimate::estimate_keys;
 use super::filler::{CandidateChunk, Filler, KeySource};
@@ -48,10 +48,11 @@ impl Aborted {
     /// Whether a producer's transactional batch that ends at an offset was aborted.
     #[inline]
     fn has(&self, producer_id: ProducerId, offset: Offset) -> bool {
-        let next = self
-            .0
+        let Self(transactions) = self;
+        // Only the producer's first aborted transaction that ends at or after the offset can include the batch.
+        let next = transactions
             .partition_point(|aborted| (aborted.producer_id, aborted.last_offset) < (producer_id, offset));
-        self.0
+        transactions
             .get(next)
             .is_some_and(|aborted| aborted.producer_id == producer_id && aborted.first_offset <= offset)
     }
@@ -66,8 +67,8 @@ pub(crate) struct ScannedRange {
     /// The number of offsets in the range, which bounds the number of keys.
     pub(super) offsets: u64,
     pub(super) aborted: Arc<Aborted>,
-    /// Limits the layer to the transactional batches of these producers, each up to a last offset.
-    pub(super) only: Option<BTreeMap<ProducerId, Offset>>,
+    /// If set, the layer gets only the transactional batches of these producers, each up to its last offset here.
+    pub(super) only_producers: Option<BTreeMap<ProducerId, Offset>>,
 }
 
 /// A layer of a table while its range is scanned.
@@ -91,10 +92,10 @@ impl MapBuilder for LayerBuilder {
 
     fn new(partition: &PartitionContext<'_>, range: &ScannedRange) -> Result<Self, Error> {
         let PartitionContext { listing, context, start, charge, .. } = partition;
-        // Estimate the most records that the range can have. Each takes an offset. Each usually also takes a byte or
-        // more, since few batches compress to less than that.
-        let records = range.offsets.min(start.remaining(listing));
-        let mut capacity = records.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
+        // Estimate the most records that the range can have. A record takes one offset, and almost always at least one
+        // byte, since few batches compress to less than a byte per record.
+        let records_max = range.offsets.min(start.remaining(listing));
+        let mut capacity = records_max.min(context.budget.free() / FREE_BYTES_PER_FIRST_KEY);
         if capacity > UNESTIMATED_KEYS_MAX.get() {
             let addresses = range.address + start.position..range.address + listing.bytes();
             let keys = estimate_keys(&range.source.segments, context.hasher, addresses);
@@ -112,11 +113,11 @@ impl MapBuilder for LayerBuilder {
         scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
         let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
-        let counts = self.settle(found);
+        let counts = self.prepare_candidates(found);
         self.counts.lock().add(&counts);
-        let step = CandidateChunk { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
+        let chunk = CandidateChunk { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
         let keys =
-            self.filler.apply(found, step, &partition.charge, &|keys| partition.expected_keys(keys))?;
+            self.filler.apply(found, chunk, &partition.charge, &|keys| partition.expected_keys(keys))?;
         partition.keys.store(keys, Ordering::Relaxed);
         Ok(())
     }
@@ -128,55 +129,69 @@ impl MapBuilder for LayerBuilder {
 
 impl LayerBuilder {
     /// Drops the candidates of aborted batches, gives the others their final locations, and counts the records.
-    fn settle(&self, found: &mut KeyCandidates) -> TableCounts {
+    fn prepare_candidates(&self, found: &mut KeyCandidates) -> TableCounts {
         let KeyCandidates { list, batches, .. } = found;
         let mut counts = TableCounts::default();
-        let mut next = 0;
+        let mut batch_start = 0;
+        // The candidates that stay are moved to the front of `list`. This is their number so far.
         let mut kept = 0;
         for batch in batches {
-            let from = next..batch.end;
-            next = batch.end;
+            let of_batch = batch_start..batch.end;
+            batch_start = batch.end;
 
-            if let Some(only) = &self.range.only {
-                let last_offset = batch.producer_id.and_then(|producer_id| only.get(&producer_id));
-                if last_offset.is_none_or(|last_offset| *last_offset < batch.last_offset) {
-                    continue;
-                }
+            if !self.is_selected(batch) {
+                continue;
             }
-            if batch
-                .producer_id
-                .is_some_and(|producer_id| self.range.aborted.has(producer_id, batch.last_offset))
-            {
+            if self.is_aborted(batch) {
                 counts.aborted_records += batch.counts.records;
                 continue;
             }
 
             counts.add(&batch.counts);
-            if from.start != kept {
-                list.copy_within(from.clone(), kept);
+            if of_batch.start != kept {
+                list.copy_within(of_batch.clone(), kept);
             }
-            let candidates = &mut list[kept..kept + from.len()];
-            kept += from.len();
-
-            // The scan gave every record an address, counted from the start of the scan. A packed record, in a
-            // compressed batch, cannot be read at an address, so it gets an ordinal, which stands for its offset. The
-            // scan has left that offset in `rank`. A plain record needs its address in the whole table.
-            if batch.is_packed {
-                let address = self.range.address + batch.address;
-                let part = self.filler.segments().part_at(address);
-                for candidate in candidates {
-                    let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
-                    candidate.location = KeyLocation::packed(ordinal, candidate.location.is_tombstone());
-                    candidate.rank = address;
-                }
-            } else if self.range.address > 0 {
-                for candidate in candidates {
-                    let address = self.range.address + candidate.location.number();
-                    candidate.location = KeyLocation::plain(address, candidate.location.is_tombstone());
-                }
-            }
+            let candidates = &mut list[kept..kept + of_batch.len()];
+            kept += of_batch.len();
+            self.set_final_locations(batch, candidates);
         }
         list.truncate(kept);
         counts
+    }
+
+    /// Whether `only_producers`, if it is set, includes a batch.
+    #[inline(always)]
+    fn is_selected(&self, batch: &ScannedBatch) -> bool {
+        let Some(last_offsets) = &self.range.only_producers else { return true };
+        let Some(producer_id) = batch.producer_id else { return false };
+        last_offsets.get(&producer_id).is_some_and(|last_offset| batch.last_offset <= *last_offset)
+    }
+
+    #[inline(always)]
+    fn is_aborted(&self, batch: &ScannedBatch) -> bool {
+        batch.producer_id.is_some_and(|producer_id| self.range.aborted.has(producer_id, batch.last_offset))
+    }
+
+    /// Corrects the locations of a batch's candidates. The scan gave each an address that is counted from the start of
+    /// the scan, and put its offset in `rank`.
+    #[inline(always)]
+    fn set_final_locations(&self, batch: &ScannedBatch, candidates: &mut [KeyCandidate]) {
+        if batch.is_packed {
+            // A *packed* record, in a compressed batch, cannot be read at an address. Its location is an *ordinal*,
+            // a number that stands for its offset, and its rank is the address of its batch.
+            let address = self.range.address + batch.address;
+            let part = self.filler.segments().part_at(address);
+            for candidate in candidates {
+                let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
+                candidate.location = KeyLocation::packed(ordinal, candidate.location.is_tombstone());
+                candidate.rank = address;
+            }
+        } else if self.range.address > 0 {
+            // Any other record keeps an address, but counted from the table's first segment.
+            for candidate in candidates {
+                let address = self.range.address + candidate.location.number();
+                candidate.location = KeyLocation::plain(address, candidate.location.is_tombstone());
+            }
+        }
     }
 }

@@ -34,13 +34,21 @@ pub(super) struct KeyCandidate {
 
 /// The two buffers that keys are in: the window at index 0, and the copies of keys at index 1.
 #[derive(Clone, Copy)]
-pub(super) struct KeyBuffers<'a>(pub(super) [&'a [u8]; 2]);
+pub(super) struct KeyBuffers<'a>([&'a [u8]; 2]);
 
 impl<'a> KeyBuffers<'a> {
-    /// A candidate's key, and whatever follows it.
     #[inline(always)]
-    pub(super) fn from(&self, candidate: &KeyCandidate) -> &'a [u8] {
-        &self.0[usize::from(candidate.key_at & COPIED != 0)][(candidate.key_at & !COPIED) as usize..]
+    pub(super) fn new(window: &'a [u8], copies: &'a [u8]) -> Self {
+        Self([window, copies])
+    }
+
+    /// The bytes from the start of a candidate's key to the end of its buffer.
+    #[inline(always)]
+    pub(super) fn starting_at_key(&self, candidate: &KeyCandidate) -> &'a [u8] {
+        // The flag is used as an index, which avoids a branch.
+        let is_copied = candidate.key_at & COPIED != 0;
+        let position = (candidate.key_at & !COPIED) as usize;
+        &self.0[usize::from(is_copied)][position..]
     }
 }
 
@@ -117,7 +125,7 @@ impl KeyCandidates {
     }
 
     /// Drops the candidates that were added since the last `end_batch`, because their batch was not accepted.
-    pub(super) fn take_back(&mut self) {
+    pub(super) fn discard_batch(&mut self) {
         self.list.truncate(self.batches.last().map_or(0, |batch| batch.end));
     }
 }

@@ -65,7 +65,8 @@ struct TableHeader {
     aborted_crc: u32,
     layout: BlockLayout,
     log_block_bits: u8,
-    /// The partition number, and what is known about the partitioning of its keys.
+    /// The partition's number, and whether all its keys are where the default partitioner puts them. `None` if that is
+    /// unknown.
     placement: Option<(i32, Placement)>,
     segments: Vec<CoveredSegment>,
 }
@@ -141,9 +142,10 @@ impl TableHeader {
     }
 }
 
-/// The checksum of the aborted transactions that overlap some offsets. The segments' checksums do not cover which
-/// transactions were aborted: a marker may come after the covered bytes, and a transaction index can be lost or
-/// rebuilt.
+/// The checksum of the aborted transactions that overlap some offsets.
+///
+/// The checksums of the segments do not show which transactions were aborted: a marker may come after the covered
+/// bytes, and a transaction index can be lost or rebuilt.
 fn aborted_crc(view: &LogView, isolation: Isolation, offsets: Range<Offset>) -> Result<u32, Error> {
     let mut crc = crc32fast::Hasher::new();
     if isolation == Isolation::ReadCommitted {
@@ -162,14 +164,18 @@ pub(super) fn write(
     to: &TableCheckpoint,
     placement: Option<Placement>,
 ) -> Result<u64, Error> {
+    // A checkpoint ends at the state's offset, so leave out any records at or above it.
     let state = &state.stable();
     let lineage = &state.lineage;
     let layer = match &state.scanned.layers[..] {
         [layer] => Arc::clone(layer),
-        layers => Arc::new(merge(state, layers, &MapBudget::new(None))?),
+        layers => {
+            let unlimited = MapBudget::new(None);
+            Arc::new(merge(state, layers, &unlimited)?)
+        }
     };
 
-    let (segments, log_blocks) = cover(state)?;
+    let (segments, log_blocks) = checksum_segments(state)?;
     let (shape, mut contents) = layer.encode(log_blocks.len())?;
     contents.extend_from_slice(&log_blocks);
     let checksums = BlockChecksums::of(&contents);
@@ -195,40 +201,42 @@ pub(super) fn write(
         segments,
     };
 
-    let mut start = header.encode();
-    checksums.append_to(&mut start);
-    Checkpoint::Table.replace(&*to.storage, &to.path, &[&start, &contents])?;
-    Ok((start.len() + contents.len()) as u64)
+    let mut head = header.encode();
+    checksums.append_to(&mut head);
+    Checkpoint::Table.replace(&*to.storage, &to.path, &[&head, &contents])?;
+    Ok((head.len() + contents.len()) as u64)
 }
 
 /// Returns what a new checkpoint stores about a state's segments: the identity of each, and the encoded checksums of
 /// their blocks. It reads only the bytes that the last checkpoint did not cover, and keeps the result for the next one.
-fn cover(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> {
-    let (files, infos) = state.segments.files(0, Arc::clone(&state.lineage.storage));
+fn checksum_segments(state: &SnapshotState) -> Result<(Vec<CoveredSegment>, Region), Error> {
+    let (files, infos) = state.segments.files(Arc::clone(&state.lineage.storage));
     let checks = &state.segments.checks;
-    let earlier = checks.coverage.load_full();
+    let last_coverage = checks.coverage.load_full();
     let mut segments = Vec::new();
     let mut all_blocks = Vec::new();
     for (number, info) in infos.iter().enumerate() {
         // Continue from the part of this segment that the last checkpoint covered. That checkpoint may be of a later
         // snapshot, and cover more than this state has. The segment is then read from its start.
-        let start = earlier.segments.get(number).filter(|covered| covered.len <= info.len);
-        let mut blocks = match (start, &earlier.blocks) {
-            (None, _) => SegmentBlocks::new(checks.block_bits),
-            (Some(start), earlier) => match earlier.as_ref().map(|earlier| earlier.of_segment(number)) {
+        let covered = last_coverage.segments.get(number).filter(|covered| covered.len <= info.len);
+        let mut blocks = match covered {
+            None => SegmentBlocks::new(checks.block_bits),
+            Some(covered) => match last_coverage.blocks.as_ref().map(|stored| stored.of_segment(number)) {
                 Some(Ok(blocks)) => blocks,
-                Some(Err(_)) | None => read_blocks_again(start, &files, info, checks.block_bits)?,
+                Some(Err(_)) | None => read_blocks_again(covered, &files, info, checks.block_bits)?,
             },
         };
-        segments.push(CoveredSegment::read_visiting(start, &files, info, UNPACED, &mut |batch| {
-            blocks.push(batch)
-        })?);
+        let segment =
+            CoveredSegment::read_visiting(covered, &files, info, UNPACED, &mut |batch| blocks.push(batch))?;
+        segments.push(segment);
         all_blocks.push(blocks);
     }
 
     let encoded = SegmentBlocks::encode(&all_blocks);
     let contents = Arc::new(CheckedBlocks::already_checked(encoded.clone()));
-    let blocks = LogBlocks::new(contents, 0, checks.block_bits, &segments).expect("an entry for each block");
+    let crcs_at = 0;
+    let blocks =
+        LogBlocks::new(contents, crcs_at, checks.block_bits, &segments).expect("an entry for each block");
     checks.coverage.store(Arc::new(Coverage { segments: segments.clone(), blocks: Some(blocks) }));
     Ok((segments, encoded))
 }
@@ -242,7 +250,9 @@ fn read_blocks_again(
 ) -> Result<SegmentBlocks, Error> {
     let info = SegmentInfo { len: covered.len, ..info.clone() };
     let mut blocks = SegmentBlocks::new(block_bits);
-    let found = CoveredSegment::read_visiting(None, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
+    let already_read = None;
+    let found =
+        CoveredSegment::read_visiting(already_read, files, &info, UNPACED, &mut |batch| blocks.push(batch))?;
     // The load skipped these batches, so nothing has checked their base offsets, which a batch's CRC leaves out. The
     // segment's checksum includes them.
     if found.crc != covered.crc {
@@ -271,19 +281,27 @@ pub(super) struct LoadedCheckpoint {
     pub(super) status: CheckpointStatus,
     /// Whether the checkpoint should be written again although it has the right records, so that later loads read less.
     pub(super) needs_rewrite: bool,
-    /// The partition number, and what is known about the partitioning of its keys.
+    /// The partition's number, and whether all its keys are where the default partitioner puts them. `None` if that is
+    /// unknown.
     pub(super) placement: Option<(i32, Placement)>,
 }
 
-/// Reads a checkpoint, and checks it against the segments of a view. `storage` is the log's storage. With
-/// `may_start_earlier`, the checkpoint may include records below the log start offset.
+/// How a checkpoint's log start offset must relate to that of the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckpointStart {
+    MustMatch,
+    /// The checkpoint may also have records that were deleted since, provided that it reaches past them.
+    MayBeEarlier,
+}
+
+/// Reads a checkpoint, and checks it against the segments of a view. `storage` is the log's storage.
 pub(super) fn read(
     from: &TableCheckpoint,
     isolation: Isolation,
     view: &LogView,
     segments: &Segments,
     storage: Arc<dyn Storage>,
-    may_start_earlier: bool,
+    start: CheckpointStart,
 ) -> Result<LoadedCheckpoint, Mismatch> {
     let HeaderBytes { file, body, end } = Checkpoint::Table.open(&*from.storage, &from.path)?;
     let header = TableHeader::parse(&body)?;
@@ -292,13 +310,14 @@ pub(super) fn read(
     if header.is_read_committed != (isolation == Isolation::ReadCommitted) {
         return Err(Mismatch::Unsuitable("it was written for the other isolation level"));
     }
-    let holds_start = (header.log_start_offset..header.next_offset).contains(&offsets.log_start_offset);
-    if header.log_start_offset != offsets.log_start_offset && !(may_start_earlier && holds_start) {
+    let covers_log_start = (header.log_start_offset..header.next_offset).contains(&offsets.log_start_offset);
+    let is_earlier_start_allowed = start == CheckpointStart::MayBeEarlier && covers_log_start;
+    if header.log_start_offset != offsets.log_start_offset && !is_earlier_start_allowed {
         return Err(Mismatch::LogStart(header.log_start_offset, offsets.log_start_offset));
     }
 
-    let (files, infos) = segments.files(0, storage);
-    let was_compared = CoveredSegment::check_all(&header.segments, &files, &infos, UNPACED)?;
+    let (files, infos) = segments.files(storage);
+    let was_compared_in_full = CoveredSegment::check_all(&header.segments, &files, &infos, UNPACED)?;
     if header.end_offset > visible_end(&offsets, isolation) {
         return Err(Mismatch::Unsuitable("it ends after the part of the log that can be read"));
     }
@@ -307,16 +326,18 @@ pub(super) fn read(
     }
 
     let (table, blocks) = map_contents(&*file, end, &header)?;
-    let is_consistent = header.tombstones <= header.entries && header.entries <= table.bytes() as u64 / 8;
-    let Some(last) = header.segments.last().filter(|_| is_consistent) else {
-        return Err(Mismatch::Corrupt("the header is inconsistent"));
+    let slots = table.bytes() as u64 / size_of::<u64>() as u64;
+    let are_counts_possible = header.tombstones <= header.entries && header.entries <= slots;
+    let last = match header.segments.last() {
+        Some(last) if are_counts_possible => last,
+        _ => return Err(Mismatch::Corrupt("the header is inconsistent")),
     };
 
     // A load recognizes a segment by the identity of its file. A copied segment has a new identity, so its bytes had to
     // be compared in full. A new checkpoint would store the new identities, and spare later loads that comparison,
     // unless the storage cannot identify files at all.
     let has_identities = segments.last().segment.file().id().is_some_and(|id| id.of_content().is_some());
-    let needs_rewrite = was_compared && has_identities;
+    let needs_rewrite = was_compared_in_full && has_identities;
     let index =
         CheckpointIndex { table, entries: header.entries as usize, tombstones: header.tombstones as usize };
     let status = CheckpointStatus {

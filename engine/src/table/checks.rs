@@ -4,9 +4,9 @@
 //! usually a page, is checked when it is first used: against its [checksum](super::log_blocks) in the checkpoint, or
 //! else by the CRCs of its batches.
 //!
-//! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although its
-//! batches pass. The stored checksums are themselves checked before use, so such a difference always means that the log
-//! has changed. Only the reads of that block fail.
+//! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although the CRCs
+//! of its batches are right. The stored checksums are themselves checked before use, so such a difference always means
+//! that the log has changed. Only the reads of that block fail.
 //!
 //! A *part* is the bytes of one segment. A *position* is counted from the start of a part, and an *address* from the
 //! start of the first part.
@@ -52,8 +52,8 @@ pub(super) struct Checks {
     /// The mean size of the skipped records.
     record_bytes: u64,
     pub(super) block_bits: u8,
-    /// The blocks whose skipped bytes have been checked.
-    passed: BlockSet,
+    /// The blocks whose skipped bytes have been checked and found intact.
+    checked_blocks: BlockSet,
     /// The coverage of the last checkpoint that was read or written. Writing the next checkpoint need not read those
     /// bytes again.
     pub(super) coverage: ArcSwap<Coverage>,
@@ -82,7 +82,7 @@ impl Checks {
             skipped_end,
             record_bytes: record_bytes.min(EXPECTED_RECORD_BYTES_MAX),
             block_bits,
-            passed: BlockSet::new((skipped_end >> block_bits) as usize + coverage.segments.len()),
+            checked_blocks: BlockSet::new((skipped_end >> block_bits) as usize + coverage.segments.len()),
             coverage: ArcSwap::from_pointee(coverage),
             damage: Damage::default(),
             rejection: OnceLock::new(),
@@ -128,36 +128,50 @@ impl Checks {
         }
 
         let first_block = position >> self.block_bits;
-        if !self.passed.contains(self.bit(part, first_block)) {
+        if !self.is_checked(part, first_block) {
             self.check_first_block(part, bytes, position, pattern)?;
         }
 
         // Parsing may read unchecked bytes. That is safe, because it reads only the record, which is checked before it
         // is returned.
         let Some(span) = record_span(bytes, position as usize) else {
+            // A wrong CRC would explain the failure, and gives the more exact error.
             part.check_batches(position..position + 1, pattern)?;
             return Err(part.changed(position));
         };
 
-        // Check the record's other blocks. A record that starts in the skipped bytes also ends in them, unless its
-        // length field is damaged. The check of the block with that field then fails, so `end` can safely be capped.
+        // Check the record's other blocks, but only up to the end of the skipped bytes. A record that starts in those
+        // bytes also ends in them, unless its length field is damaged. In that case, the check of the block with that
+        // field fails.
         let end = (span.end as u64).min(self.skipped_end - part.address);
-        for block in first_block + 1..=(end - 1) >> self.block_bits {
-            if !self.passed.contains(self.bit(part, block)) {
-                self.check_rest(part, bytes, block << self.block_bits..end, pattern)?;
+        let last_block = (end - 1) >> self.block_bits;
+        for block in first_block + 1..=last_block {
+            if !self.is_checked(part, block) {
+                self.check_remaining_blocks(part, bytes, block << self.block_bits..end, pattern)?;
                 break;
             }
         }
         Ok(span)
     }
 
-    /// The index of a part's block in `passed`. Each part may end with a short block, which dividing the address by the
-    /// block size does not count. So the part's number is added: one more index for each earlier part.
     #[inline(always)]
-    fn bit(&self, part: &SegmentPart, block: u64) -> usize {
+    fn is_checked(&self, part: &SegmentPart, block: u64) -> bool {
+        self.checked_blocks.contains(self.block_index(part, block))
+    }
+
+    #[inline(always)]
+    fn mark_checked(&self, part: &SegmentPart, block: u64) {
+        self.checked_blocks.insert(self.block_index(part, block));
+    }
+
+    /// The index of a part's block in `checked_blocks`. Dividing the part's address by the block size counts only whole
+    /// blocks, but each earlier part may also end with a short one. So the number of earlier parts is added.
+    #[inline(always)]
+    fn block_index(&self, part: &SegmentPart, block: u64) -> usize {
         ((part.address >> self.block_bits) + block) as usize + part.number
     }
 
+    /// Checks the block in which the record at `position` starts.
     #[cold]
     fn check_first_block(
         &self,
@@ -168,7 +182,8 @@ impl Checks {
     ) -> Result<(), Error> {
         let block = position >> self.block_bits;
         let expected_end = (position + self.record_bytes).min(part.len);
-        if pattern == Pattern::Lookup && expected_end > (block + 1) << self.block_bits {
+        let block_end = (block + 1) << self.block_bits;
+        if pattern == Pattern::Lookup && expected_end > block_end {
             // Request the record's likely pages at once, instead of a second time when its length is known.
             prefetch_pages(bytes.get(position as usize..expected_end as usize).unwrap_or_default());
         }
@@ -177,26 +192,27 @@ impl Checks {
 
     /// Checks the blocks of some positions, which start at a block boundary.
     #[cold]
-    fn check_rest(
+    fn check_remaining_blocks(
         &self,
         part: &SegmentPart,
         bytes: &[u8],
         positions: Range<u64>,
         pattern: Pattern,
     ) -> Result<(), Error> {
-        let blocks = positions.start >> self.block_bits..positions.end.div_ceil(1 << self.block_bits);
+        let first_block = positions.start >> self.block_bits;
+        let blocks = first_block..positions.end.div_ceil(1 << self.block_bits);
         if pattern == Pattern::Lookup && blocks.end - blocks.start > 1 {
             prefetch_pages(&bytes[positions.start as usize..positions.end as usize]);
         }
         for block in blocks {
-            if !self.passed.contains(self.bit(part, block)) {
+            if !self.is_checked(part, block) {
                 self.check_block(part, bytes, block, pattern)?;
             }
         }
         Ok(())
     }
 
-    /// Checks one block, by its checksum or else by its batches, and marks it as passed.
+    /// Checks one block, by its checksum or else by its batches, and marks it as checked.
     fn check_block(
         &self,
         part: &SegmentPart,
@@ -205,20 +221,24 @@ impl Checks {
         pattern: Pattern,
     ) -> Result<(), Error> {
         let skipped_len = part.len.min(self.skipped_end - part.address);
-        let positions = block << self.block_bits..((block + 1) << self.block_bits).min(skipped_len);
+        let block_start = block << self.block_bits;
+        let block_end = ((block + 1) << self.block_bits).min(skipped_len);
+        let positions = block_start..block_end;
         let comparison = self.compare(part, bytes, positions.clone());
         if comparison != ChecksumComparison::Same {
             // Check the batches even after a difference, because a wrong CRC gives the more exact error.
-            let checked = part.check_batches(positions.clone(), pattern)?;
+            let batches = part.check_batches(positions.clone(), pattern)?;
             if comparison == ChecksumComparison::Different {
                 return Err(differs(part, positions.start));
             }
-            // The batches have passed their CRCs, so every other block that they fill completely has passed too.
-            let filled =
-                checked.start.div_ceil(1 << self.block_bits)..checked.end.min(skipped_len) >> self.block_bits;
-            filled.for_each(|block| self.passed.insert(self.bit(part, block)));
+            // The CRCs of these batches are right, so every other block that they fill completely is checked too.
+            let first_filled = batches.start.div_ceil(1 << self.block_bits);
+            let filled_end = batches.end.min(skipped_len) >> self.block_bits;
+            for filled in first_filled..filled_end {
+                self.mark_checked(part, filled);
+            }
         }
-        self.passed.insert(self.bit(part, block));
+        self.mark_checked(part, block);
         Ok(())
     }
 
@@ -234,8 +254,10 @@ impl Checks {
             return Ok(());
         }
         let last_position = position + size_of::<Offset>() as u64 - 1;
-        for block in position >> self.block_bits..=last_position >> self.block_bits {
-            if !self.passed.contains(self.bit(part, block)) {
+        let first_block = position >> self.block_bits;
+        let last_block = last_position >> self.block_bits;
+        for block in first_block..=last_block {
+            if !self.is_checked(part, block) {
                 self.check_block(part, part.bytes(pattern)?, block, pattern)?;
             }
         }
@@ -243,7 +265,7 @@ impl Checks {
     }
 
     /// Finds the batch of the record at a position. It checks at least the batch's header and that record, even if
-    /// their blocks have passed before.
+    /// their blocks were checked before.
     pub(super) fn batch_of_record<'a>(
         &self,
         part: &'a SegmentPart,
@@ -272,12 +294,13 @@ impl Checks {
         // In every other case, check the CRC of the whole batch.
         let found = part.find_batch(target, near, Pattern::Lookup)?;
         if comparison == ChecksumComparison::Different {
-            // A block differs from its checksum, but this batch has passed its CRC. If another batch in the same blocks
-            // is damaged, that explains the difference, and this record can be used. If those batches all pass, a field
+            // A block differs from its checksum, but the CRC of this batch is right. If another batch in the same
+            // blocks is damaged, that explains the difference, and this record can be used. If none is, a field
             // outside the CRCs has changed, possibly in this batch.
-            let start = found.position >> self.block_bits << self.block_bits;
+            let start = (found.position >> self.block_bits) << self.block_bits;
             let end = (found.position + found.size).next_multiple_of(1 << self.block_bits);
-            if part.check_batches(start..end, Pattern::Lookup).is_ok() {
+            let are_all_crcs_right = part.check_batches(start..end, Pattern::Lookup).is_ok();
+            if are_all_crcs_right {
                 return Err(differs(part, found.position));
             }
         }
@@ -302,7 +325,8 @@ impl Checks {
             let Some(block) = blocks.block_at(part.number, position) else {
                 return ChecksumComparison::Unknown;
             };
-            // The checksum may be from the checkpoint of a later snapshot, which has more of this block.
+            // The checksum may be from the checkpoint of a later snapshot. It then covers more of the block than
+            // `bytes` has, and cannot be used.
             let Some(found) = bytes.get(block.positions.clone()) else { return ChecksumComparison::Unknown };
             match blocks.matches(&block, found) {
                 Ok(true) => position = block.positions.end as u64,

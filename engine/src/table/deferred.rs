@@ -7,7 +7,7 @@
 //! Only uncompressed records are deferred. Their byte positions show which of two is later, so the later record wins
 //! in whatever order they are applied.
 //!
-//! A *candidate* is a scanned record that may be the latest of its key. A *step* applies a group of candidates.
+//! A *candidate* is a scanned record that may be the latest of its key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,9 +20,10 @@ use crate::machine::cpu::BLOCK;
 use crate::machine::sync::Mutex;
 use crate::threshold::Threshold;
 
-/// Page faults are counted for only one step in every so many candidates, because counting takes two system calls.
+/// Page faults are counted for only one group of candidates in every so many candidates, because counting takes two
+/// system calls.
 const SAMPLE_CANDIDATES: Threshold<usize> = Threshold::new(8192, &[1, 20]);
-/// Deferring starts once a step has waited for the disk this many times.
+/// Deferring starts once applying one group of candidates has waited for the disk this many times.
 const MISSES_MIN: Threshold<u64> = Threshold::new(4, &[0]);
 /// A sweep starts once the updates take twice the memory of the index, within these bounds. Each sweep may read the
 /// whole log. With a fixed size, a larger table would need more sweeps, so the size grows with the index.
@@ -31,10 +32,18 @@ const SWEEP_BYTES_MAX: Threshold<u64> = Threshold::new(1 << 30, &[200, 1000]);
 /// The updates of a sweep that a thread takes at a time.
 const PIECE_UPDATES: Threshold<usize> = Threshold::new(2048, &[2]);
 
-/// Candidates with the locations of the records that they probably replace.
+/// A candidate whose key is probably in the index already.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DeferredUpdate {
+    /// The location of the record that the candidate probably replaces.
+    pub(super) older: KeyLocation,
+    pub(super) candidate: KeyCandidate,
+}
+
 #[derive(Debug, Default)]
 struct Updates {
-    list: Vec<(KeyLocation, KeyCandidate)>,
+    list: Vec<DeferredUpdate>,
+    /// Copies of the candidates' keys.
     keys: Vec<u8>,
 }
 
@@ -65,40 +74,48 @@ impl Deferred {
         self.is_on.store(true, Ordering::Relaxed);
     }
 
-    /// Runs a step that applies this many candidates directly, and turns deferring on if the step waits for the disk.
+    /// Runs `apply`, which applies a group of this many candidates directly. If it has to wait for the disk, deferring
+    /// is turned on.
     #[inline]
-    pub(super) fn watch<T>(&self, candidates: usize, step: impl FnOnce() -> T) -> T {
+    pub(super) fn measure_misses<T>(&self, candidates: usize, apply: impl FnOnce() -> T) -> T {
         let seen = self.candidates_seen.fetch_add(candidates, Ordering::Relaxed);
-        // Sample the step with which the total passes a multiple of `SAMPLE_CANDIDATES`.
+        // Sample the group with which the total passes a multiple of `SAMPLE_CANDIDATES`.
         let is_sampled = seen % SAMPLE_CANDIDATES.get() + candidates >= SAMPLE_CANDIDATES.get();
-        let before = is_sampled.then(major_faults);
-        let result = step();
-        if before.is_some_and(|before| major_faults().saturating_sub(before) >= MISSES_MIN.get()) {
-            self.turn_on();
+        let faults_before = is_sampled.then(major_faults);
+        let result = apply();
+        if let Some(faults_before) = faults_before {
+            let misses = major_faults().saturating_sub(faults_before);
+            if misses >= MISSES_MIN.get() {
+                self.turn_on();
+            }
         }
         result
     }
 
-    /// Collects updates, each with the location of the record that it probably replaces. Returns the updates whose
-    /// keys it has no space to copy, which the caller must apply.
+    /// Collects updates, with copies of their keys. Returns the updates whose keys it has no space to copy, which the
+    /// caller must apply.
     ///
-    /// It starts a sweep once the collected updates take twice `index_bytes`, within the bounds above, or a quarter of
-    /// `free_bytes`.
+    /// It starts a sweep once the collected updates take twice `index_bytes`, within the bounds of a sweep's size. It
+    /// starts one earlier if they take a quarter of `free_bytes`.
     pub(super) fn add<'a>(
         &self,
-        mut updates: &'a [(KeyLocation, KeyCandidate)],
+        mut updates: &'a [DeferredUpdate],
         keys: KeyBuffers<'_>,
         index_bytes: u64,
         free_bytes: u64,
-    ) -> &'a [(KeyLocation, KeyCandidate)] {
-        let bytes_max = (2 * index_bytes).max(SWEEP_BYTES_MIN).min(SWEEP_BYTES_MAX.get()).min(free_bytes / 4);
+    ) -> &'a [DeferredUpdate] {
+        let sweep_bytes = (2 * index_bytes).max(SWEEP_BYTES_MIN).min(SWEEP_BYTES_MAX.get());
+        let bytes_max = sweep_bytes.min(free_bytes / 4);
         let mut collected = self.collected.lock();
-        while let [(older, candidate), rest @ ..] = updates
+        // The position of a copy must stay below `COPIED`, the flag that marks it as a copy.
+        while let [DeferredUpdate { older, candidate }, rest @ ..] = updates
             && collected.keys.len() + (candidate.key_len as usize) < COPIED as usize
         {
             let key_at = collected.keys.len() as u32 | COPIED;
-            collected.keys.extend_from_slice(&keys.from(candidate)[..candidate.key_len as usize]);
-            collected.list.push((*older, KeyCandidate { key_at, ..*candidate }));
+            collected.keys.extend_from_slice(&keys.starting_at_key(candidate)[..candidate.key_len as usize]);
+            collected
+                .list
+                .push(DeferredUpdate { older: *older, candidate: KeyCandidate { key_at, ..*candidate } });
             updates = rest;
         }
 
@@ -120,7 +137,7 @@ impl Deferred {
 
         let mut updates = std::mem::take(&mut *self.collected.lock());
         if !updates.list.is_empty() {
-            updates.list.sort_unstable_by_key(|(older, _)| *older);
+            updates.list.sort_unstable_by_key(|update| update.older);
             tracing::debug!(target: "redrive::replay::table", updates = updates.list.len(), "applying updates of a table in log order");
             // Pad the keys, because the last one is read in whole blocks too.
             updates.keys.extend_from_slice(&[0; BLOCK]);
@@ -146,11 +163,12 @@ impl UpdateSweep {
     pub(super) fn take(&self) -> Vec<KeyCandidate> {
         let first = self.next.fetch_add(PIECE_UPDATES.get(), Ordering::Relaxed);
         let rest = self.updates.list.get(first..).unwrap_or_default();
-        Vec::from_iter(rest.iter().take(PIECE_UPDATES.get()).map(|(_, candidate)| *candidate))
+        Vec::from_iter(rest.iter().take(PIECE_UPDATES.get()).map(|update| update.candidate))
     }
 
     pub(super) fn keys(&self) -> KeyBuffers<'_> {
-        KeyBuffers([&[], &self.updates.keys])
+        let no_window = &[];
+        KeyBuffers::new(no_window, &self.updates.keys)
     }
 }
 

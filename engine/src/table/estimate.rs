@@ -31,12 +31,14 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
         // Vary the distances between samples. If a log updates its keys in a cycle, evenly spaced samples could miss
         // every repeated key.
         let address = addresses.start + number * stride + mix(number) % stride.max(1);
+        // Skip an address in the batch that was sampled last, and all addresses once the sample is large enough.
         if address < next_address || bytes > BYTES_MAX {
             continue;
         }
         // Give up on a batch that cannot be read. The scan will report it.
         let Ok(batch) = ReadBatch::at_address(segments, address, &mut decompressor) else { return 0 };
         let frame = batch.frame();
+        // The keys of markers are not keys of the table.
         let hashes_max = if frame.is_control() { 0 } else { hashes.len() + KEYS_PER_BATCH };
         all_spans(&frame, &batch.records, |span| {
             if span.has_key && hashes.len() < hashes_max {

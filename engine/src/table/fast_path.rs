@@ -50,9 +50,12 @@ const AHEAD: usize = 4 << 10;
 const AHEAD_LINES: usize = 3;
 /// The candidates must be applied once there are this many, which take 8 MiB.
 const CANDIDATES_MAX: usize = 1 << 18;
+/// The values of `IS_PACKED` for `add_records`.
+const PACKED: bool = true;
+const PLAIN: bool = false;
 
 impl Candidates for KeyCandidates {
-    /// With steps of this size, the candidates and their keys stay in the L2 cache.
+    /// If this many bytes are read before the candidates are applied, the candidates and keys stay in the L2 cache.
     fn step_bytes(&self) -> usize {
         128 << 10
     }
@@ -97,7 +100,8 @@ impl Candidates for KeyCandidates {
             counts.tombstones += u64::from(location.is_tombstone());
 
             if !scan.found.has_room(key.len()) {
-                return Err((ScanError::Unsupported("the keys of one batch exceed 2 GiB".to_owned()), None));
+                let error = ScanError::Unsupported("the keys of one batch exceed 2 GiB".to_owned());
+                return Err((error, None));
             }
             let hash = scan.hasher.hash(key);
             let key_at = scan.found.copy_key(key, key.len());
@@ -111,7 +115,7 @@ impl Candidates for KeyCandidates {
         let is_packed = frame.is_packed() || in_window.is_none();
         match read {
             Ok(()) => scan.found.end_batch(frame, batch_address, is_packed, counts),
-            Err(_) => scan.found.take_back(),
+            Err(_) => scan.found.discard_batch(),
         }
         read
     }
@@ -142,6 +146,7 @@ struct ReadTableBatches<'a, 's> {
     window: &'a [u8],
     /// The byte position of the window in the concatenated segments of the scan.
     address: u64,
+    /// A range of `window`.
     positions: Range<usize>,
 }
 
@@ -156,6 +161,7 @@ impl Work for ReadTableBatches<'_, '_> {
         let mut at = positions.start;
         while at < positions.end && !found.is_full() {
             let Ok(frame) = BatchFrame::new(&window[at..]) else { break };
+            // Leave a batch with unexpected offsets, or without records, to the slow path.
             if frame.base_offset() < tracker.expected
                 || frame.last_offset() > segment.last_offset()
                 || frame.records_count() == 0
@@ -165,7 +171,8 @@ impl Work for ReadTableBatches<'_, '_> {
 
             fault_ahead(window, at);
             let is_packed = frame.is_packed();
-            let first = at + HEADER_LEN;
+            let records_start = at + HEADER_LEN;
+            // `counts` is `None` if a record is malformed.
             let counts = if frame.is_control() {
                 let is_valid = !is_packed && all_spans(&frame, &frame.bytes()[HEADER_LEN..], |_| {});
                 is_valid.then(TableCounts::default)
@@ -182,36 +189,39 @@ impl Work for ReadTableBatches<'_, '_> {
                 }
                 let records = RecordBytes {
                     bytes,
-                    at: 0,
+                    start: 0,
                     len: bytes.len(),
                     address: 0,
-                    next: &window[at + frame.size()..],
+                    to_prefetch: &window[at + frame.size()..],
                 };
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
-                    || add_records::<true>(cpu, hasher, &frame, records, found),
+                    || add_records::<PACKED>(cpu, hasher, &frame, records, found),
                 )
             } else {
                 let records = RecordBytes {
                     bytes: window,
-                    at: first,
+                    start: records_start,
                     len: frame.size() - HEADER_LEN,
                     address,
-                    next: &[],
+                    to_prefetch: &[],
                 };
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
-                    || add_records::<false>(cpu, hasher, &frame, records, found),
+                    || add_records::<PLAIN>(cpu, hasher, &frame, records, found),
                 )
             };
 
             // A packed batch's CRC was checked before decompressing it. Any other is checked now, while it is in the
             // cache.
-            let Some(counts) = counts.filter(|_| is_packed || has_valid_crc(frame.bytes(), cpu)) else {
-                found.take_back();
-                break;
+            let counts = match counts {
+                Some(counts) if is_packed || has_valid_crc(frame.bytes(), cpu) => counts,
+                _ => {
+                    found.discard_batch();
+                    break;
+                }
             };
             if !frame.is_control() {
                 found.end_batch(&frame, address + at as u64, is_packed, counts);
@@ -227,13 +237,17 @@ impl Work for ReadTableBatches<'_, '_> {
 /// The records of a batch, in a buffer that may go on after them.
 #[derive(Clone, Copy)]
 struct RecordBytes<'a> {
+    /// The buffer: the window for a plain batch, or the decompressed bytes of a packed one.
     bytes: &'a [u8],
-    at: usize,
+    /// The position of the first record in the buffer.
+    start: usize,
+    /// The size of all records.
     len: usize,
-    /// The address of the buffer.
+    /// The byte position of the buffer in the concatenated segments of the scan. It is 0 for a packed batch, whose
+    /// records get their locations later.
     address: u64,
     /// The log after a packed batch, which is prefetched while the batch's records are parsed.
-    next: &'a [u8],
+    to_prefetch: &'a [u8],
 }
 
 /// Adds the candidates of a batch, and counts its records. `None` if one is malformed.
@@ -242,24 +256,24 @@ fn add_records<const IS_PACKED: bool>(
     cpu: impl Cpu,
     hasher: &IdHasher,
     frame: &BatchFrame<'_>,
-    block: RecordBytes<'_>,
+    buffer: RecordBytes<'_>,
     found: &mut KeyCandidates,
 ) -> Option<TableCounts> {
-    let hash_keys = hasher.short_keys()?;
-    let bytes = &block.bytes[block.at..];
-    let address = block.address + block.at as u64;
+    let hash_secrets = hasher.short_keys()?;
+    let bytes = &buffer.bytes[buffer.start..];
+    let address = buffer.address + buffer.start as u64;
     let base_offset = frame.base_offset().0 as u64;
-    let first = found.list.len();
+    let candidates_before = found.list.len();
     let mut tombstones = 0;
     let mut prefetched = 0;
 
     let is_valid = all_spans(
         frame,
-        &bytes[..block.len],
+        &bytes[..buffer.len],
         #[inline(always)]
         |span| {
             if IS_PACKED {
-                prefetch_far(block.next, prefetched, 1);
+                prefetch_far(buffer.to_prefetch, prefetched, 1);
                 prefetched += BLOCK;
             } else {
                 prefetch_far(bytes, span.start + AHEAD, AHEAD_LINES);
@@ -270,18 +284,22 @@ fn add_records<const IS_PACKED: bool>(
 
             let from_key = &bytes[span.key_at..];
             let hash = match from_key.first_chunk() {
-                Some(key) if span.key_len <= BLOCK => short_hash(cpu, hash_keys, key, span.key_len).0,
+                Some(key) if span.key_len <= BLOCK => {
+                    let (hash, _) = short_hash(cpu, hash_secrets, key, span.key_len);
+                    hash
+                }
                 _ => long_hash(cpu, hasher, from_key, span.key_len),
             };
             let key_at = if IS_PACKED {
                 found.copy_key(from_key, span.key_len)
             } else {
-                (block.at + span.key_at) as u32
+                (buffer.start + span.key_at) as u32
             };
-            tombstones += u64::from(!span.has_value);
+            let is_tombstone = !span.has_value;
+            tombstones += u64::from(is_tombstone);
             found.list.push(KeyCandidate {
                 hash,
-                location: KeyLocation::plain(address + span.start as u64, !span.has_value),
+                location: KeyLocation::plain(address + span.start as u64, is_tombstone),
                 rank: base_offset.wrapping_add(span.offset_delta as u64),
                 key_at,
                 key_len: span.key_len as u32,
@@ -293,13 +311,14 @@ fn add_records<const IS_PACKED: bool>(
     is_valid.then(|| TableCounts {
         records,
         tombstones,
-        keyless_records: records - (found.list.len() - first) as u64,
-        record_bytes: block.len as u64,
+        keyless_records: records - (found.list.len() - candidates_before) as u64,
+        record_bytes: buffer.len as u64,
         aborted_records: 0,
     })
 }
 
-/// The hash of a key that has several blocks, or that ends its buffer.
+/// The hash of a key that is longer than one 64-byte block, or so close to the end of its buffer that a whole block
+/// cannot be loaded.
 #[inline(always)]
 fn long_hash(cpu: impl Cpu, hasher: &IdHasher, from_key: &[u8], len: usize) -> u64 {
     cpu.call(

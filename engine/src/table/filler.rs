@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
 
 use super::apply::{KeyRules, UpsertOutcome, make_note};
-use super::batches::{BatchCache, RecordCursor};
+use super::batches::{BatchCache, NO_CACHE, RecordCursor};
 use super::candidates::{KeyBuffers, KeyCandidate, KeyCandidates};
-use super::deferred::Deferred;
+use super::deferred::{Deferred, DeferredUpdate};
 use super::layer::{Slots, TableLayer};
 use super::location::KeyLocation;
 use super::segments::Segments;
@@ -62,7 +62,7 @@ pub(super) struct Filler {
     /// The number of packed batches that were scanned so far.
     packed_batches: AtomicUsize,
     /// The number of older keys that were read from packed batches.
-    reads: AtomicUsize,
+    packed_key_reads: AtomicUsize,
     deferred: Deferred,
     /// The access pattern, sequential or random, with which older keys are read from the log.
     pattern: Pattern,
@@ -133,7 +133,7 @@ impl KeyIndex {
         let mut padded = Vec::new();
 
         for (done, (location, slot)) in packed.into_iter().enumerate() {
-            let key = cursor.key(&source.segments, None, location)?;
+            let key = cursor.key(&source.segments, NO_CACHE, location)?;
             padded.clear();
             padded.extend_from_slice(key);
             padded.extend_from_slice(&[0; BLOCK]);
@@ -163,7 +163,8 @@ fn allocate(charge: &Charge<'_>, lines: usize) -> io::Result<Lines> {
 /// Charges lines to the budget before allocating them, so that memory above the budget never becomes resident. If the
 /// budget refuses, its error is stored in `refusal`, because the `io::Error` that is returned lacks the details.
 fn allocate_charged(charge: &Charge<'_>, lines: usize, refusal: &mut Option<Error>) -> io::Result<Lines> {
-    *refusal = charge.add((lines * size_of::<Line>()) as u64, 0).err();
+    let keys_to_report = 0;
+    *refusal = charge.add((lines * size_of::<Line>()) as u64, keys_to_report).err();
     if refusal.is_some() { Err(io::ErrorKind::OutOfMemory.into()) } else { allocate(charge, lines) }
 }
 
@@ -175,7 +176,8 @@ fn charged_table(
     charge.release();
     let mut refusal = None;
     let table = make(&mut |lines| allocate_charged(charge, lines, &mut refusal));
-    table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(0, &fault)))
+    let keys_to_report = 0;
+    table.map_err(|fault| refusal.unwrap_or_else(|| charge.cannot_grow(keys_to_report, &fault)))
 }
 
 impl Filler {
@@ -183,7 +185,7 @@ impl Filler {
     /// afterwards holds only the new table.
     pub(super) fn new(source: KeySource, capacity: usize, charge: &Charge<'_>) -> Result<Self, Error> {
         let table = charged_table(charge, |allocate| SlotTable::with_capacity(capacity, allocate))?;
-        Ok(Self::around(table, source, charge))
+        Ok(Self::with_table(table, source, charge))
     }
 
     /// A copy of a layer, for a merge. Its older keys will be read in this `pattern`. The copy cannot grow: once it is
@@ -198,17 +200,17 @@ impl Filler {
             charged_table(charge, |allocate| SlotTable::with_shape(shape, layer.entries, allocate))
         })?;
         let tombstones = AtomicIsize::new(layer.tombstones as isize);
-        Ok(Self { tombstones, pattern, can_grow: false, ..Self::around(table, source, charge) })
+        Ok(Self { tombstones, pattern, can_grow: false, ..Self::with_table(table, source, charge) })
     }
 
     /// A filler that starts with `table`, may grow it, and neither copies keys nor defers updates yet.
-    fn around(table: SlotTable, source: KeySource, charge: &Charge<'_>) -> Self {
+    fn with_table(table: SlotTable, source: KeySource, charge: &Charge<'_>) -> Self {
         Self {
             source,
             index: Growing::new(KeyIndex { table, arena: None }, charge.threads()),
             tombstones: AtomicIsize::new(0),
             packed_batches: AtomicUsize::new(0),
-            reads: AtomicUsize::new(0),
+            packed_key_reads: AtomicUsize::new(0),
             deferred: Deferred::default(),
             pattern: Pattern::Scan,
             can_grow: true,
@@ -229,31 +231,30 @@ impl Filler {
         &self.source.segments
     }
 
-    /// Applies or defers the candidates of one chunk of the log, which `step` describes. Returns the number of keys in
-    /// the table.
+    /// Applies or defers the candidates of one chunk of the log. Returns the number of keys in the table.
     ///
     /// The candidates must have their final locations. `expected_keys` estimates the final number of keys from the
-    /// current one, for when the table must grow.
+    /// current one, for when the table must grow. With `unknown_key_count`, the table doubles.
     pub(super) fn apply(
         &self,
         found: &mut KeyCandidates,
-        step: CandidateChunk<'_>,
+        chunk: CandidateChunk<'_>,
         charge: &Charge<'_>,
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
-        self.packed_batches.fetch_add(step.packed_batches, Ordering::Relaxed);
+        self.packed_batches.fetch_add(chunk.packed_batches, Ordering::Relaxed);
         found.pad();
         let KeyCandidates { list, copied, extent, .. } = found;
-        let keys = KeyBuffers([step.window, copied]);
-        let mut work = FillerContext { extent, is_alone: step.is_alone, charge, expected_keys };
+        let keys = KeyBuffers::new(chunk.window, copied);
+        let mut work = FillerContext { extent, is_alone: chunk.is_alone, charge, expected_keys };
 
         if self.deferred.is_on() {
             let others = self.defer_updates(list, keys, charge);
             self.apply_now(&others, keys, &mut work)?;
             self.join_sweep(&mut work)?;
         } else {
-            // Apply all candidates now. `watch` turns deferring on if that has to wait for the disk.
-            self.deferred.watch(list.len(), || self.apply_now(list, keys, &mut work))?;
+            // Apply all candidates now. If that has to wait for the disk, later chunks are deferred.
+            self.deferred.measure_misses(list.len(), || self.apply_now(list, keys, &mut work))?;
         }
 
         let index = self.index.read();
@@ -273,12 +274,12 @@ impl Filler {
         let mut others = Vec::new();
         let index = self.index.read();
         for candidate in candidates {
-            // Take the first slot whose stored hash bits, its tag, match. Without comparing keys, that is only probably
-            // the record that the candidate replaces. A wrong guess affects only the order of the sweep.
-            let same_tag = index.table.find(self.source.cpu, candidate.hash, |_| true);
-            match same_tag.map(|slot| KeyLocation(slot.content())) {
+            // Take the first slot whose stored hash bits match. Without comparing keys, that is only probably the
+            // record that the candidate replaces. A wrong guess affects only the order of the sweep.
+            let first_match = index.table.find(self.source.cpu, candidate.hash, |_| true);
+            match first_match.map(|slot| KeyLocation(slot.content())) {
                 Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
-                    updates.push((older, *candidate))
+                    updates.push(DeferredUpdate { older, candidate: *candidate })
                 }
                 _ => others.push(*candidate),
             }
@@ -287,7 +288,7 @@ impl Filler {
         let index_bytes = index.bytes();
         drop(index);
         let refused = self.deferred.add(&updates, keys, index_bytes, charge.budget.free());
-        others.extend(refused.iter().map(|(_, candidate)| candidate));
+        others.extend(refused.iter().map(|update| update.candidate));
         others
     }
 
@@ -310,7 +311,7 @@ impl Filler {
             extent: &mut ArenaExtent::default(),
             is_alone: true,
             charge,
-            expected_keys: &|_| 0,
+            expected_keys: &unknown_key_count,
         })
     }
 
@@ -322,57 +323,84 @@ impl Filler {
         work: &mut FillerContext<'_, '_>,
     ) -> Result<(), Error> {
         let FillerContext { is_alone, charge, expected_keys, .. } = *work;
-        // Copying keys starts when no reads of older packed keys are left.
         let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
-        let reads_left = || reads_max.saturating_sub(self.reads.load(Ordering::Relaxed));
-        let KeySource { segments, cache, cpu } = &self.source;
-        let pattern = self.pattern;
 
-        // Runs the upsert loop once, and returns the number of candidates that it has applied before it stopped.
-        let apply = |access: InsertAccess<'_, KeyIndex>, candidates: &[KeyCandidate]| {
-            let mut outcome = UpsertOutcome::default();
-            let applied = &mut outcome;
-            // A thread has the table either to itself or shared with others, and `words`, the table's slots, has a
-            // different type in each case. The macro writes the same code for both types.
-            macro_rules! upsert {
-                ($index:ident, $access:ident) => {{
-                    let shape = $index.table.shape();
-                    let (words, notes) = $index.table.$access();
-                    let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
-                    // Once keys are being copied, there is no reason to stop the loop for its reads.
-                    let reads_max = if arena.is_some() { usize::MAX } else { reads_left() };
-                    let rules = KeyRules { notes, arena, keys, segments, cache, pattern, reads_max, applied };
-                    cpu.run(Upsert { shape, words, candidates, rules })
-                }};
-            }
-            let count = match access {
-                InsertAccess::Exclusive(index) => upsert!(index, exclusive),
-                InsertAccess::Shared(index) => upsert!(index, shared),
-            };
-            self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
-            self.reads.fetch_add(outcome.reads, Ordering::Relaxed);
-            outcome.error.map_or(Ok(count), Err)
-        };
-
-        // `apply_all` repeats `apply` until all candidates are in the table. Each time the loop stops early, the second
-        // closure removes the cause: too many packed keys were read, or the table or the arena is full.
-        self.index.apply_all(candidates, is_alone, apply, |index| {
-            if index.arena.is_none() && reads_left() == 0 {
-                index.copy_keys(charge, &self.source)
-            } else if self.can_grow || index.arena.as_ref().is_some_and(Arena::is_full) {
-                index.grow(charge, expected_keys(index.table.len()))
-            } else {
-                self.has_overflowed.store(true, Ordering::Relaxed);
-                // The error only stops the threads. The merge sees the flag, and builds a larger index.
-                Err(Error::Cancelled)
-            }
-        })?;
+        // `apply_all` repeats the upsert loop until all candidates are in the table. Each time the loop stops early,
+        // the second closure removes the cause: too many packed keys were read, or the table or the arena is full.
+        self.index.apply_all(
+            candidates,
+            is_alone,
+            |access, remaining| self.run_upsert_loop(access, remaining, keys, reads_max, work),
+            |index| {
+                if index.arena.is_none() && self.reads_left(reads_max) == 0 {
+                    index.copy_keys(charge, &self.source)
+                } else if self.can_grow || index.arena.as_ref().is_some_and(Arena::is_full) {
+                    index.grow(charge, expected_keys(index.table.len()))
+                } else {
+                    self.has_overflowed.store(true, Ordering::Relaxed);
+                    // The error only stops the threads. The merge sees the flag, and builds a larger index.
+                    Err(Error::Cancelled)
+                }
+            },
+        )?;
 
         // The reads may also have run out without stopping the loop.
-        if reads_left() == 0 {
+        if self.reads_left(reads_max) == 0 {
             self.copy_keys(charge)?;
         }
         Ok(())
+    }
+
+    /// How many more older keys may be read from packed batches. Copying keys starts when this reaches 0.
+    #[inline]
+    fn reads_left(&self, reads_max: usize) -> usize {
+        reads_max.saturating_sub(self.packed_key_reads.load(Ordering::Relaxed))
+    }
+
+    /// Runs the upsert loop once, and returns the number of candidates that it has applied before it stopped.
+    #[inline]
+    fn run_upsert_loop(
+        &self,
+        access: InsertAccess<'_, KeyIndex>,
+        candidates: &[KeyCandidate],
+        keys: KeyBuffers<'_>,
+        reads_max: usize,
+        work: &mut FillerContext<'_, '_>,
+    ) -> Result<usize, Error> {
+        let KeySource { segments, cache, cpu } = &self.source;
+        let pattern = self.pattern;
+        let mut outcome = UpsertOutcome::default();
+
+        // A thread has the table either to itself or shared with others, and `words`, the table's slots, has a
+        // different type in each case. The macro writes the same code for both types.
+        macro_rules! upsert {
+            ($index:ident, $access:ident) => {{
+                let shape = $index.table.shape();
+                let (words, notes) = $index.table.$access();
+                let arena = $index.arena.as_ref().map(|arena| arena.writer(work.extent));
+                // Once keys are being copied, there is no reason to stop the loop for its reads.
+                let reads_left = if arena.is_some() { usize::MAX } else { self.reads_left(reads_max) };
+                let rules = KeyRules {
+                    notes,
+                    arena,
+                    keys,
+                    segments,
+                    cache,
+                    pattern,
+                    reads_max: reads_left,
+                    outcome: &mut outcome,
+                };
+                cpu.run(Upsert { shape, words, candidates, rules })
+            }};
+        }
+        let count = match access {
+            InsertAccess::Exclusive(index) => upsert!(index, exclusive),
+            InsertAccess::Shared(index) => upsert!(index, shared),
+        };
+
+        self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
+        self.packed_key_reads.fetch_add(outcome.reads, Ordering::Relaxed);
+        outcome.error.map_or(Ok(count), Err)
     }
 
     /// Copies the keys of all packed entries, and makes later ones be copied as they arrive. Does nothing if copying
@@ -394,7 +422,8 @@ impl Filler {
         index.table.replace_notes(Lines::default());
         index.charge(charge)?;
         // Shrinking needs memory for the smaller table. If the budget refuses that, the larger table stays.
-        index.table.shrink(charge.threads(), |lines| allocate_charged(charge, lines, &mut None));
+        let mut ignored_refusal = None;
+        index.table.shrink(charge.threads(), |lines| allocate_charged(charge, lines, &mut ignored_refusal));
         index.charge(charge)?;
 
         let entries = index.table.len();
@@ -404,12 +433,19 @@ impl Filler {
     }
 }
 
+/// The `expected_keys` of a caller that has no estimate. A full table then doubles.
+pub(super) fn unknown_key_count(_keys_so_far: usize) -> usize {
+    0
+}
+
 /// The state of one thread that applies candidates.
 struct FillerContext<'a, 'b> {
     /// Its space in the arena.
     extent: &'a mut ArenaExtent,
+    /// Whether no other thread works on the layer. It is only a hint.
     is_alone: bool,
     charge: &'a Charge<'b>,
+    /// Estimates the final number of keys from the current one.
     expected_keys: &'a dyn Fn(usize) -> usize,
 }
 

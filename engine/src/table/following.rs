@@ -11,7 +11,8 @@
 
 use std::sync::Arc;
 
-use super::batches::RecordCursor;
+use super::batches::{NO_CACHE, RecordCursor};
+use super::checkpoint::CheckpointStart;
 use super::interleaved::{add_hidden_commits, complete_transactions};
 use super::layer::Slots;
 use super::load::start_load;
@@ -28,7 +29,7 @@ use crate::log::{Log, LogView};
 use crate::machine::mapping::Pattern;
 use crate::types::Offset;
 
-/// A new index of a log, which is yet to [replace](TableSnapshot::with_index) the one that serves.
+/// A new index of a log, which is yet to [replace](TableSnapshot::with_index) the one that readers use.
 #[derive(Debug)]
 pub(crate) struct Rebuilt(SnapshotState);
 
@@ -40,7 +41,7 @@ impl Rebuilt {
         memory_budget: Option<u64>,
     ) -> Result<Self, Error> {
         let settings = TableSettings { checkpoint: None, ..settings.clone() };
-        let mut state = start_load(log, &settings, false)?;
+        let mut state = start_load(log, &settings, CheckpointStart::MustMatch)?;
         scan_tail(&mut state, memory_budget)?;
         // Also scan what was appended during that scan. Otherwise readers would wait for it while the index is
         // replaced.
@@ -58,9 +59,10 @@ impl Rebuilt {
 impl TableSnapshot {
     /// Like [`load`](Self::load), for a snapshot that will [follow](Self::follow) the log.
     pub(crate) fn start_following(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
-        let mut state = start_load(log, settings, true)?;
+        let mut state = start_load(log, settings, CheckpointStart::MayBeEarlier)?;
         scan_tail(&mut state, settings.memory_budget)?;
-        complete_transactions(&mut state, None)?;
+        let earlier_state = None;
+        complete_transactions(&mut state, earlier_state)?;
         Ok(Self(Arc::new(state)))
     }
 
@@ -88,13 +90,14 @@ impl TableSnapshot {
         self.0.stable_segments.is_some()
     }
 
-    /// Like [`latest`](Self::latest), but returns `None` if that record is below `from`. If its location already shows
-    /// that, its batch is not read.
+    /// Like [`latest`](Self::latest), but returns `None` if the key's latest record is below the offset `from`. The
+    /// record's batch is not read if its location alone shows that the record is too old.
     pub(crate) fn latest_from(&self, key: &[u8], from: Offset) -> Result<Option<TableRecord>, Error> {
         let Some(location) = self.0.find(key, &mut RecordCursor::new(Pattern::Lookup))? else {
             return Ok(None);
         };
-        if !self.0.segments.lowest_from(from)?.admits(location) {
+        let is_possibly_new_enough = self.0.segments.bound_at(from)?.admits(location);
+        if !is_possibly_new_enough {
             return Ok(None);
         }
         Ok(self.latest_alone(key)?.filter(|record| record.offset() >= from))
@@ -109,6 +112,7 @@ impl TableSnapshot {
     }
 
     /// Extends `index` to a view, and completes its divided transactions. Returns `None` if it cannot follow that view.
+    /// `self` supplies only the transactions that were divided at its offset, from which the search for them continues.
     fn extend(&self, index: &SnapshotState, view: LogView) -> Result<Option<SnapshotState>, Error> {
         if !index.can_follow(&view) {
             return Ok(None);
@@ -124,9 +128,10 @@ impl TableSnapshot {
     pub(crate) fn has_old_segments(&self) -> bool {
         let view = &self.0.view;
         let parts = self.0.segments.parts();
-        let current = &view.pinned_segments()[view.segment_number(self.log_start_offset())..];
-        let current = current.iter().take(parts.len()).map(Arc::as_ptr);
-        !parts.iter().map(|part| Arc::as_ptr(&part.segment)).eq(current)
+        let in_log = &view.pinned_segments()[view.segment_number(self.log_start_offset())..];
+        let in_log = in_log.iter().take(parts.len()).map(Arc::as_ptr);
+        let in_snapshot = parts.iter().map(|part| Arc::as_ptr(&part.segment));
+        !in_snapshot.eq(in_log)
     }
 
     /// Whether it has old segments, or damage was found in its checkpoint after the load.
@@ -134,8 +139,8 @@ impl TableSnapshot {
         self.has_old_segments() || self.0.segments.checks.is_rejected()
     }
 
-    /// Whether the load had to compare its checkpoint with the whole log, which a new checkpoint would spare the next
-    /// load.
+    /// Whether the load had to compare its checkpoint with the whole log, because the segment files were copies. After
+    /// a new checkpoint is written, the next load need not compare them.
     pub(crate) fn checkpoint_needs_rewrite(&self) -> bool {
         self.0.lineage.checkpoint_needs_rewrite
     }
@@ -178,7 +183,7 @@ impl TableSnapshot {
     ) -> Result<bool, Error> {
         let mut cursor = RecordCursor::default();
         for location in self.0.locations_from(from)? {
-            if !accepts(cursor.key(&self.0.segments, None, location)?) {
+            if !accepts(cursor.key(&self.0.segments, NO_CACHE, location)?) {
                 return Ok(false);
             }
         }
@@ -204,14 +209,21 @@ impl TableSnapshot {
         }
 
         let bytes = self.0.active_segment_below(end)?;
-        let mut rest = bytes.get(from.unwrap_or(self.0.scanned.end.position) as usize..)?;
+        let start = from.unwrap_or(self.0.scanned.end.position);
+        let mut rest = bytes.get(start as usize..)?;
         while !rest.is_empty() {
-            let frame = BatchFrame::new(rest).ok().filter(|frame| !frame.is_packed())?;
+            let frame = BatchFrame::new(rest).ok()?;
+            // Only a scan decompresses or converts a batch.
+            if frame.is_packed() {
+                return None;
+            }
             let records = &frame.bytes()[HEADER_LEN..];
             let mut are_accepted = true;
             let is_valid = frame.is_control()
                 || all_spans(&frame, records, |span| {
-                    are_accepted &= !span.has_key || accepts(&records[span.key_at..][..span.key_len]);
+                    if span.has_key && !accepts(&records[span.key_at..][..span.key_len]) {
+                        are_accepted = false;
+                    }
                 });
             if !is_valid || !are_accepted {
                 return None;
@@ -226,9 +238,8 @@ impl TableSnapshot {
         TableRecords::tombstones(&self.0)
     }
 
-    /// Makes iteration independent of the files' names, so that they can be deleted. It maps all segments. It also
-    /// checks the whole index of a checkpoint now, because rebuilding a damaged one later would have to open the
-    /// segments.
+    /// Lets iteration work even after the segment files are deleted, by mapping all of them now. It also checks the
+    /// whole index of a checkpoint now, because rebuilding a damaged one later would have to open the segments.
     pub(crate) fn detach_for_iteration(&self) -> Result<(), Error> {
         for layer in &self.0.scanned.layers {
             if let Slots::Stored(slots) = &layer.slots {

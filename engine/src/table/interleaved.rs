@@ -35,19 +35,22 @@ pub(super) fn complete_transactions(
 ) -> Result<(), Error> {
     debug_assert!(state.stable_segments.is_none(), "a state is completed once");
     state.divided = divided_producers(state, earlier)?;
-    let last_offsets = last_offsets(state)?;
+    let last_offsets = last_offsets_of_divided(state)?;
     add_layer(state, last_offsets)
 }
 
 /// Adds the records at or above the state's offset of every committed transaction that has its marker below the high
 /// watermark. Consumers cannot see those yet, because an earlier transaction is open.
 pub(super) fn add_hidden_commits(state: &mut SnapshotState) -> Result<(), Error> {
+    // Both maps give the last offset of a producer's records: in its open transaction, and in its ended ones.
     let mut open = BTreeMap::new();
     let mut last_offsets = BTreeMap::new();
     visit_transactional(&state.view, state.offset(), |frame| {
         if frame.is_control() {
             // A marker ends its producer's open transaction. If it is an abort, `add_layer` leaves the records out.
-            last_offsets.extend(open.remove_entry(&frame.producer_id()));
+            if let Some((producer_id, last_offset)) = open.remove_entry(&frame.producer_id()) {
+                last_offsets.insert(producer_id, last_offset);
+            }
         } else {
             open.insert(frame.producer_id(), frame.last_offset());
         }
@@ -61,8 +64,10 @@ fn add_layer(state: &mut SnapshotState, last_offsets: BTreeMap<ProducerId, Offse
     let Some(end) = last_offsets.values().max().map(|last| last.next()) else { return Ok(()) };
     debug_assert!(end < state.view.offsets().high_watermark, "their markers are replicated");
 
+    // Extend the state's segments to `end`, so that the scan covers the additional records. If it finds none, the
+    // state gets its old segments back.
     let partition = &state.lineage.partition;
-    let segments = Arc::new(Segments::new(partition, &state.view, end, Some(&state.segments))?);
+    let segments = Arc::new(state.segments.continued(partition, &state.view, end)?);
     let stable_segments = std::mem::replace(&mut state.segments, segments);
     let (built, _) = scan_layer(state, state.lineage.settings.memory_budget, Some(last_offsets))?;
     if built.layer.entries == 0 {
@@ -111,7 +116,7 @@ fn divided_producers(
 }
 
 /// The last offset of each divided transaction that has records at or above the state's offset.
-fn last_offsets(state: &SnapshotState) -> Result<BTreeMap<ProducerId, Offset>, Error> {
+fn last_offsets_of_divided(state: &SnapshotState) -> Result<BTreeMap<ProducerId, Offset>, Error> {
     let mut open = state.divided.clone();
     let mut last_offsets = BTreeMap::new();
     if open.is_empty() {
@@ -125,7 +130,8 @@ fn last_offsets(state: &SnapshotState) -> Result<BTreeMap<ProducerId, Offset>, E
         }
         if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    // Drop the producers whose marker was not found. Their records must never be visible, whatever the offsets say.
+    // A producer that is still in `open` has no marker below the high watermark. That should not happen, but if it
+    // does, the outcome of its transaction is unknown, and its records must stay invisible.
     last_offsets.retain(|producer_id, _| !open.contains(producer_id));
     Ok(last_offsets)
 }

@@ -4,11 +4,14 @@
 //! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged,
 //! each method here falls back to a table that is rebuilt from the log: `slots.read` returns `None`, and the method
 //! continues with `slots.rebuilt()`.
+//!
+//! The hash table maps a key's hash to the *location* of its latest record in the log. It is stored in *lines*, each a
+//! cache line of slots. The *content* of a slot is a location, or 0 if the slot is empty.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::location::{KeyLocation, Lowest};
+use super::location::{KeyLocation, LowerBound};
 use super::stored_slots::StoredSlots;
 use crate::error::Error;
 use crate::key_index::{ProbedSlot, SlotTable, StoredTable, TableShape};
@@ -37,8 +40,8 @@ pub(super) struct TableLayer {
     pub(super) end_offset: Offset,
     /// The entries that this layer supersedes, found on first use. A merge of the layers below does not change them.
     pub(super) shadowed: OnceLock<Shadowed>,
-    /// The last argument `lowest` and the last result of [`added_values`](Self::added_values), as a cache.
-    added_values: Mutex<Option<(Lowest, isize)>>,
+    /// The last `start_bound` that was passed to [`added_values`](Self::added_values), and the result for it.
+    added_values_cache: Mutex<Option<(LowerBound, isize)>>,
     /// Whether a running merge has reserved the layer, so that no other merge takes it.
     pub(super) is_claimed: AtomicBool,
 }
@@ -59,29 +62,34 @@ impl TableLayer {
             tombstones,
             end_offset,
             shadowed: OnceLock::new(),
-            added_values: Mutex::default(),
+            added_values_cache: Mutex::default(),
             is_claimed: AtomicBool::new(false),
         }
     }
 
     /// By how much the layer changes the number of keys with a value: its own values, minus the values that it
-    /// supersedes. Records before `lowest`, the point at which the log now starts, do not count.
-    pub(super) fn added_values(&self, shadowed: &Shadowed, lowest: Lowest) -> Result<isize, Error> {
-        if lowest == Lowest::START {
+    /// supersedes. Records before `start_bound`, the point at which the log now starts, do not count.
+    pub(super) fn added_values(&self, shadowed: &Shadowed, start_bound: LowerBound) -> Result<isize, Error> {
+        if start_bound == LowerBound::START {
             return Ok((self.entries - self.tombstones) as isize - shadowed.values as isize);
         }
 
-        let mut last = self.added_values.lock();
-        if let Some((_, added)) = last.filter(|(point, _)| *point == lowest) {
+        let mut cache = self.added_values_cache.lock();
+        if let Some((cached_bound, added)) = *cache
+            && cached_bound == start_bound
+        {
             return Ok(added);
         }
-        let values = |locations: &[KeyLocation]| {
-            locations.iter().filter(|location| !location.is_tombstone() && lowest.admits(**location)).count()
+        let count_values = |locations: &[KeyLocation]| {
+            locations
+                .iter()
+                .filter(|location| !location.is_tombstone() && start_bound.admits(**location))
+                .count()
         };
         let mut locations = Vec::new();
         self.push_locations(&mut locations)?;
-        let added = values(&locations) as isize - values(&shadowed.locations) as isize;
-        *last = Some((lowest, added));
+        let added = count_values(&locations) as isize - count_values(&shadowed.locations) as isize;
+        *cache = Some((start_bound, added));
         Ok(added)
     }
 
@@ -104,7 +112,8 @@ impl TableLayer {
         Ok(table.find(cpu, hash, is_key).map(|slot| KeyLocation(slot.content())))
     }
 
-    /// Reads a whole stored index in sequence, if that is faster than the random reads of `count` searches.
+    /// Brings a whole stored index into the page cache, if reading it in sequence is faster than the random reads of
+    /// `count` searches.
     pub(super) fn prepare_searches(&self, count: usize) {
         if let Slots::Stored(slots) = &self.slots
             && count >= slots.bytes() / BYTES_PER_RANDOM_READ
@@ -128,6 +137,7 @@ impl TableLayer {
                 if slots.read(|table| table.visit_contents(push)).is_some() {
                     return Ok(());
                 }
+                // The stored table is damaged. Drop the locations that were read from it.
                 locations.truncate(len_before);
                 slots.rebuilt()?
             }

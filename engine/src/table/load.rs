@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::batches::BatchCache;
-use super::checkpoint::{self, CheckpointIndex, LoadedCheckpoint};
+use super::checkpoint::{self, CheckpointIndex, CheckpointStart, LoadedCheckpoint};
 use super::checks::{Checks, Coverage};
 use super::counts::TableCounts;
 use super::layer::{Slots, TableLayer};
-use super::location::Lowest;
+use super::location::LowerBound;
 use super::segments::Segments;
 use super::settings::TableSettings;
 use super::state::{Lineage, RecentCache, ScanEnd, ScannedLayers, SnapshotState, visible_end};
 use super::stored_slots::StoredSlots;
-use super::tail::scan_layer;
+use super::tail::{ALL_PRODUCERS, scan_layer};
 use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::hash::{IdHasher, Seed};
@@ -26,33 +26,33 @@ use crate::scan::checkpoint::CheckpointStatus;
 use crate::segment::SegmentFileKind;
 use crate::types::Offset;
 
-/// Returns the state that the checkpoint provides, or an empty one. See [`checkpoint::read`] for `may_start_earlier`.
+/// Returns the state that the checkpoint provides, or an empty one.
 pub(super) fn start_load(
     log: &Log,
     settings: &TableSettings,
-    may_start_earlier: bool,
+    checkpoint_start: CheckpointStart,
 ) -> Result<SnapshotState, Error> {
     let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
     let view = log.view();
     let partition = log.topic_partition();
-    let mut segments =
-        Segments::new(partition, &view, visible_end(&view.offsets(), settings.isolation), None)?;
+    let end_offset = visible_end(&view.offsets(), settings.isolation);
+    let mut segments = Segments::new(partition, &view, end_offset)?;
 
     let read =
-        |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), may_start_earlier);
+        |from| checkpoint::read(from, settings.isolation, &view, &segments, log.storage(), checkpoint_start);
     let resumed = match settings.checkpoint.as_ref().map(read) {
         Some(Ok(resumed)) => resumed,
         Some(Err(reason)) => {
             if !matches!(reason, Mismatch::Absent) {
                 tracing::info!(target: "redrive::replay::table", %partition, %reason, "cannot use the table's checkpoint; reading the log");
             }
-            from_the_start(&view, &segments, Some(reason.to_string()))?
+            empty_checkpoint(&view, &segments, Some(reason.to_string()))?
         }
-        None => from_the_start(&view, &segments, None)?,
+        None => empty_checkpoint(&view, &segments, None)?,
     };
     let LoadedCheckpoint { counts, end, .. } = resumed;
-    let record_bytes = counts.record_bytes / counts.records.max(1);
-    segments.checks = Arc::new(Checks::new(partition, resumed.coverage, record_bytes));
+    let mean_record_bytes = counts.record_bytes / counts.records.max(1);
+    segments.checks = Arc::new(Checks::new(partition, resumed.coverage, mean_record_bytes));
 
     let lineage = Arc::new(Lineage {
         settings: settings.clone(),
@@ -79,7 +79,7 @@ pub(super) fn start_load(
     let log_start = state.view.offsets().log_start_offset;
     // If the checkpoint includes records that have since been deleted, hide their entries.
     if log_start != resumed.log_start_offset {
-        state.lowest = state.segments.exact_lowest_from(log_start)?;
+        state.start_bound = state.segments.exact_bound_at(log_start)?;
     }
     Ok(state)
 }
@@ -91,7 +91,7 @@ fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end:
         segments: Arc::new(segments),
         scanned: ScannedLayers { layers: Vec::new(), counts: TableCounts::default(), end },
         scanned_bytes: 0,
-        lowest: Lowest::START,
+        start_bound: LowerBound::START,
         divided: BTreeSet::new(),
         stable_segments: None,
         recent: RecentCache::default(),
@@ -100,7 +100,7 @@ fn without_layers(lineage: Arc<Lineage>, view: LogView, segments: Segments, end:
 
 /// The stand-in for a checkpoint if there is no usable one: it covers nothing, so the scan starts at the log start
 /// offset. `rejected` is the reason why a configured checkpoint was not used.
-fn from_the_start(
+fn empty_checkpoint(
     view: &LogView,
     segments: &Segments,
     rejected: Option<String>,
@@ -111,7 +111,7 @@ fn from_the_start(
         log_start_offset,
         index: None,
         counts: TableCounts::default(),
-        end: first_batch(segments, log_start_offset)?,
+        end: scan_start(segments, log_start_offset)?,
         coverage: Coverage::default(),
         status: CheckpointStatus { rejected, is_verified: true, ..CheckpointStatus::default() },
         needs_rewrite: false,
@@ -119,8 +119,8 @@ fn from_the_start(
     })
 }
 
-/// The point before the batch that holds a log start offset.
-fn first_batch(segments: &Segments, log_start: Offset) -> Result<ScanEnd, Error> {
+/// The point at which a scan of the whole log starts: before the batch that holds the log start offset.
+fn scan_start(segments: &Segments, log_start: Offset) -> Result<ScanEnd, Error> {
     let first = &segments.parts()[0];
     let base_offset = first.segment.base_offset();
     let mut position = 0;
@@ -141,11 +141,11 @@ fn stored_layer(state: &SnapshotState, index: CheckpointIndex) -> TableLayer {
     let view = state.view.clone();
 
     let rebuild = move || {
-        let segments = Segments::new(&lineage.partition, &view, end_offset, None)?;
+        let segments = Segments::new(&lineage.partition, &view, end_offset)?;
         let path = segments.parts()[0].segment.path(SegmentFileKind::Log);
-        let start = first_batch(&segments, lineage.log_start_offset)?;
+        let start = scan_start(&segments, lineage.log_start_offset)?;
         let covered = without_layers(Arc::clone(&lineage), view.clone(), segments, start);
-        let (built, _) = scan_layer(&covered, lineage.settings.memory_budget, None)?;
+        let (built, _) = scan_layer(&covered, lineage.settings.memory_budget, ALL_PRODUCERS)?;
         match built.layer.slots {
             Slots::Built(table) if table.len() == entries && built.layer.tombstones == tombstones => {
                 Ok(table)

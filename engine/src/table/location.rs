@@ -43,7 +43,7 @@ impl KeyLocation {
     /// A shorter sort key: the location without its constant bit and its tombstone bit. Two different records already
     /// differ in the remaining bits, so they sort as their locations do.
     #[inline(always)]
-    pub(super) fn rank(self) -> u64 {
+    pub(super) fn sort_key(self) -> u64 {
         self.number() << 1 | u64::from(self.is_packed())
     }
 
@@ -58,20 +58,22 @@ impl KeyLocation {
     }
 }
 
-/// A point in the log, as the lowest plain and the lowest packed location after it.
+/// A point in the log, as the lowest plain and the lowest packed location after it. Both are needed, because a plain
+/// location cannot be compared with a packed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Lowest {
+pub(super) struct LowerBound {
     pub(super) plain: KeyLocation,
     pub(super) packed: KeyLocation,
 }
 
-impl Lowest {
+impl LowerBound {
     /// Before every record.
     pub(super) const START: Self = Self { plain: KeyLocation(0), packed: KeyLocation(0) };
 
     /// Whether a record is after this point.
     #[inline]
     pub(super) fn admits(self, location: KeyLocation) -> bool {
-        location >= if location.is_packed() { self.packed } else { self.plain }
+        let lowest = if location.is_packed() { self.packed } else { self.plain };
+        location >= lowest
     }
 }

@@ -24,12 +24,22 @@ const ENTRY_LEN: usize = size_of::<u32>();
 #[derive(Debug)]
 pub(super) struct LogBlocks {
     contents: Arc<CheckedBlocks>,
+    /// The position of the first array, the CRCs, in `contents`.
     crcs_at: usize,
+    /// The position of the second array, the batch positions, in `contents`.
     batches_at: usize,
     /// Log2 of the block size.
     pub(super) bits: u8,
-    /// For each segment, the number of its first block among all, and its covered length.
-    segments: Vec<(usize, u64)>,
+    segments: Vec<SegmentExtent>,
+}
+
+/// The blocks of one segment.
+#[derive(Clone, Copy, Debug)]
+struct SegmentExtent {
+    /// The index of its first block among the blocks of all segments.
+    first_block: usize,
+    /// The number of its bytes that are covered.
+    len: u64,
 }
 
 /// One block of a segment.
@@ -50,7 +60,7 @@ impl LogBlocks {
         let mut segments = Vec::new();
         let mut blocks = 0;
         for segment in covered {
-            segments.push((blocks, segment.len));
+            segments.push(SegmentExtent { first_block: blocks, len: segment.len });
             blocks += segment.len.div_ceil(1 << bits) as usize;
         }
         let batches_at = crcs_at + blocks * ENTRY_LEN;
@@ -62,18 +72,21 @@ impl LogBlocks {
 
     /// The block of a byte position in a segment, if that is covered.
     pub(super) fn block_at(&self, segment: usize, position: u64) -> Option<LogBlock> {
-        let (first, len) = self.segments.get(segment).filter(|(_, len)| position < *len)?;
+        let SegmentExtent { first_block, len } = *self.segments.get(segment)?;
+        if position >= len {
+            return None;
+        }
         let block = position >> self.bits;
-        let end = ((block + 1) << self.bits).min(*len);
+        let end = ((block + 1) << self.bits).min(len);
         Some(LogBlock {
-            number: first + block as usize,
+            number: first_block + block as usize,
             positions: (block << self.bits) as usize..end as usize,
         })
     }
 
     /// Whether a block has these bytes.
     pub(super) fn matches(&self, block: &LogBlock, bytes: &[u8]) -> Result<bool, Mismatch> {
-        let entry = entries(self.crcs_at, block.number..block.number + 1);
+        let entry = entry_bytes(self.crcs_at, block.number..block.number + 1);
         // Request the checksum first, so that the disk reads it and the block at the same time.
         self.contents.prefetch(entry.clone());
         let crc = crc32c(bytes);
@@ -82,17 +95,19 @@ impl LogBlocks {
 
     /// The position of the batch that holds a block's first byte.
     pub(super) fn first_batch(&self, block: &LogBlock) -> Result<u64, Mismatch> {
-        Ok(self.contents.get(entries(self.batches_at, block.number..block.number + 1))?.get_u32().into())
+        let entry = entry_bytes(self.batches_at, block.number..block.number + 1);
+        Ok(self.contents.get(entry)?.get_u32().into())
     }
 
     /// A copy of one segment's entries, to which the next checkpoint adds the new batches.
     pub(super) fn of_segment(&self, segment: usize) -> Result<SegmentBlocks, Mismatch> {
-        let (first, len) = self.segments[segment];
-        let numbers = first..first + len.div_ceil(1 << self.bits) as usize;
+        let SegmentExtent { first_block, len } = self.segments[segment];
+        let numbers = first_block..first_block + len.div_ceil(1 << self.bits) as usize;
         let copy = |array_at: usize| {
             let mut values = Vec::with_capacity(numbers.len());
-            for piece in self.contents.pieces(entries(array_at, numbers.clone())) {
-                values.extend(piece?.as_chunks().0.iter().map(|value| u32::from_be_bytes(*value)));
+            for piece in self.contents.pieces(entry_bytes(array_at, numbers.clone())) {
+                let (entries, _) = piece?.as_chunks();
+                values.extend(entries.iter().map(|entry| u32::from_be_bytes(*entry)));
             }
             Ok::<_, Mismatch>(values)
         };
@@ -100,7 +115,8 @@ impl LogBlocks {
     }
 }
 
-fn entries(array_at: usize, numbers: Range<usize>) -> Range<usize> {
+/// The byte range of the entries for some blocks, in the array that starts at `array_at`.
+fn entry_bytes(array_at: usize, numbers: Range<usize>) -> Range<usize> {
     array_at + numbers.start * ENTRY_LEN..array_at + numbers.end * ENTRY_LEN
 }
 

@@ -4,7 +4,9 @@
 //! the first. That reads all keys of the later layers, but from the first layer only the keys that they update. If the
 //! copy becomes full, the merge starts again, and reads all keys into a new table.
 //!
-//! A `Filler` builds the new hash table from *candidates*: records that may be the latest of their key.
+//! A `Filler` builds the new hash table from *candidates*: records that may be the latest of their key. A record is
+//! *packed* if its batch is compressed, and *plain* if it can be read in place. A `Charge` is a share of the memory
+//! budget.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use super::batches::RecordCursor;
 use super::candidates::{KeyCandidate, KeyCandidates};
-use super::filler::{CandidateChunk, Filler};
+use super::filler::{CandidateChunk, Filler, unknown_key_count};
 use super::layer::TableLayer;
 use super::shadows::shadowed_by;
 use super::state::SnapshotState;
@@ -26,7 +28,7 @@ use crate::threshold::Threshold;
 /// most 12 layers, and an entry is merged a few times for each of them.
 const RATIO: usize = 4;
 /// The number of candidates that are applied together.
-const STEP: Threshold<usize> = Threshold::new(2048, &[1, 5]);
+const GROUP_CANDIDATES: Threshold<usize> = Threshold::new(2048, &[1, 5]);
 /// The most memory that a table takes for each entry of its capacity.
 const ENTRY_BYTES_MAX: u64 = 20;
 /// A merge with more updates than this sorts them by the locations of the records that they replace. If the log is not
@@ -45,8 +47,8 @@ pub(super) fn merge_top_layers(state: &mut SnapshotState, budget: &MapBudget) ->
     Ok(())
 }
 
-/// The newest layers whose merge restores [`RATIO`]. The range stops at a claimed layer, and has at most `entries_max`
-/// entries.
+/// The newest layers whose merge restores [`RATIO`]. The range may be empty. It stops at a layer that another merge has
+/// claimed, and has at most `entries_max` entries.
 pub(super) fn due_layers(layers: &[Arc<TableLayer>], entries_max: usize) -> Range<usize> {
     let mut first = layers.len();
     let mut entries_above = 0;
@@ -97,11 +99,10 @@ impl Merge {
         let merged = Merged { claim: self, layer };
         let claim = &merged.claim;
         // A layer finds the entries that it supersedes only when the table's keys are counted or iterated over. If one
-        // of the old layers has done so, that is likely to happen again. Do it for the new layer now, or the next count
-        // would have to look up all its keys.
-        if claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some())
-            && let Some(state) = merged.applied_to(&claim.state)
-        {
+        // of the old layers has done so, the keys will probably be counted again. So find those entries for the new
+        // layer now, or the next count would have to look up all its keys.
+        let were_keys_counted = claim.layers()[1..].iter().any(|layer| layer.shadowed.get().is_some());
+        if were_keys_counted && let Some(state) = merged.applied_to(&claim.state) {
             shadowed_by(&state, claim.numbers.start)?;
         }
         Ok(merged)
@@ -167,7 +168,8 @@ fn apply_to_copy(
     let updates_max: usize = later.iter().map(|layer| layer.entries).sum();
     let last_part = state.segments.last();
     let bytes_per_entry = (last_part.address + last_part.len) / state.entries() as u64;
-    let distance = bytes_per_entry.saturating_mul((first.entries / updates_max.max(1)) as u64);
+    let entries_per_update = (first.entries / updates_max.max(1)) as u64;
+    let distance = bytes_per_entry.saturating_mul(entries_per_update);
     let pattern = if distance > READ_AHEAD_DISTANCE_MAX.get() { Pattern::Lookup } else { Pattern::Scan };
 
     let filler = Filler::copy_of(first, state.source(), pattern, charge)?;
@@ -191,7 +193,8 @@ fn apply_to_new_table(
     let entries = layers.iter().map(|layer| layer.entries);
     let mut capacity: usize = entries.clone().sum();
     if capacity as u64 > charge.budget.free() / ENTRY_BYTES_MAX {
-        // The largest layer's size is enough if the others only update its keys. Otherwise the table grows.
+        // The budget is too small for the sum. The largest layer's size is enough if the other layers only update its
+        // keys. If they add keys, the table grows.
         capacity = entries.max().unwrap_or(0);
     }
     let filler = Filler::new(state.source(), capacity, charge)?;
@@ -208,37 +211,19 @@ fn apply_layers(
 ) -> Result<(), Error> {
     let mut found = KeyCandidates::default();
     let mut cursor = RecordCursor::default();
-    let apply = |found: &mut KeyCandidates| {
-        let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
-        // Layers usually share keys. So copy the keys of packed (compressed) records at once, instead of decompressing
-        // them to compare.
-        if has_packed {
-            filler.copy_keys(charge)?;
-            // Finish the deferred updates first. Between a plain and a packed record, the one that is applied last wins
-            // here, because of the rank below. So an earlier update that was still deferred would replace a later one.
-            filler.apply_deferred(charge)?;
-        }
-        filler.apply(
-            found,
-            CandidateChunk { window: &[], packed_batches: 0, is_alone: true },
-            charge,
-            &|_| 0,
-        )?;
-        found.clear();
-        Ok::<(), Error>(())
-    };
 
     for layer in layers {
         for location in layer.sorted_locations()? {
             let (bytes, span) = cursor.fields(&state.segments, Some(&state.lineage.cache), location)?;
-            if found.len() >= STEP.get() || found.is_full() || !found.has_room(span.key_len) {
-                apply(&mut found)?;
+            if found.len() >= GROUP_CANDIDATES.get() || found.is_full() || !found.has_room(span.key_len) {
+                apply_group(&mut found, filler, charge)?;
             }
             let from_key = &bytes[span.key_at..];
             let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
-            // The layers come in log order and have each key once. So a candidate is later than any entry of its key.
-            // The rank decides between a plain and a packed record, and the highest rank makes the candidate win.
+            // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
+            // If one of the two records is plain and the other packed, the filler lets the rank decide which is later.
+            // The highest rank makes the candidate win.
             found.list.push(KeyCandidate {
                 hash,
                 location,
@@ -247,7 +232,26 @@ fn apply_layers(
                 key_len: span.key_len as u32,
             });
         }
-        apply(&mut found)?;
+        apply_group(&mut found, filler, charge)?;
     }
     filler.apply_deferred(charge)
+}
+
+/// Applies a group of candidates, and clears it.
+fn apply_group(found: &mut KeyCandidates, filler: &Filler, charge: &Charge<'_>) -> Result<(), Error> {
+    let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
+    if has_packed {
+        // Layers usually share keys. So copy the keys of packed records at once, instead of decompressing them for
+        // each comparison.
+        filler.copy_keys(charge)?;
+        // All candidates of a merge have the highest rank, so of a plain and a packed record, the one that is applied
+        // last wins. An earlier plain update that was still deferred would thus replace a later packed one. So finish
+        // the deferred updates first.
+        filler.apply_deferred(charge)?;
+    }
+    // All keys were copied into `found`, so the chunk has no bytes of the log.
+    let chunk = CandidateChunk { window: &[], packed_batches: 0, is_alone: true };
+    filler.apply(found, chunk, charge, &unknown_key_count)?;
+    found.clear();
+    Ok(())
 }

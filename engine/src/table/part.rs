@@ -83,6 +83,7 @@ impl SegmentPart {
             .or_else(|_| self.find_batch_from(0, target, Pattern::Scan))
     }
 
+    /// The position of a batch at or before the target, according to the offset index.
     fn indexed_position(&self, target: Target) -> Option<u64> {
         let index = self.segment.offset_index().ok()?;
         let entry = match target {
@@ -100,8 +101,8 @@ impl SegmentPart {
         let offset = found.frame.base_offset();
         prefetch_if_long(&self.bytes(pattern)?[position as usize..][..found.size as usize], pattern);
         found.frame.verify().map_err(|fault| self.segment.corrupt(position, offset, fault.into()))?;
-        // If the batch starts after the target, the target is not in the log. That cannot be tested for an offset in an
-        // old message format, because a compressed message there states only its last offset.
+        // If the batch starts after the target, the target is not in the log. This test is skipped for an offset in an
+        // old message format, because a compressed message there does not state its first offset.
         let is_past_target = match target {
             Target::Position(target) => target < position,
             Target::Offset(target) => target < offset && matches!(found.frame, Frame::Batch(_)),

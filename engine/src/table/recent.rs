@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::snapshot::TableSnapshot;
-use super::state::{RecentRecord, RecentRecords, SnapshotState};
+use super::state::{RecentCache, RecentRecord, RecentRecords, SnapshotState};
 use crate::batch::{BatchFrame, ControlRecord, ControlRecordType, HEADER_LEN, Records, all_spans};
 use crate::error::Error;
 use crate::io::Region;
@@ -30,21 +30,27 @@ impl TableSnapshot {
         // the new records. And none may have been open at the snapshot's end, so that none is partly in the snapshot.
         let has_whole_transactions =
             offsets.last_stable_offset == end && state.divided.is_empty() && state.stable_segments.is_none();
-        if !has_whole_transactions
-            || offsets.log_start_offset != self.log_start_offset()
-            || !(0..=offsets_max).contains(&(end.0 - self.offset().0))
-            // Check this last. If the segments are unchanged now, the offsets above are in the snapshot's active one.
-            || !log.has_segments_of(&state.view)
-        {
+        let is_start_unchanged = offsets.log_start_offset == self.log_start_offset();
+        if !has_whole_transactions || !is_start_unchanged {
+            return None;
+        }
+        let new_offsets = end.0 - self.offset().0;
+        if !(0..=offsets_max).contains(&new_offsets) {
+            return None;
+        }
+        // Check the segments last. If they are unchanged now, then no roll or truncation came before `offsets` was
+        // read, so those offsets are in the snapshot's active segment.
+        if !log.has_segments_of(&state.view) {
             return None;
         }
 
-        let recent = match state.recent.0.load_full() {
+        let RecentCache(cache) = &state.recent;
+        let recent = match cache.load_full() {
             Some(known) if known.end >= end => known,
             known => {
-                let extended = Arc::new(extended(state, known.as_deref(), end)?);
+                let extended = Arc::new(list_records(state, known.as_deref(), end)?);
                 // This may replace a longer list from another thread. The next reader then extends it again.
-                state.recent.0.store(Some(Arc::clone(&extended)));
+                cache.store(Some(Arc::clone(&extended)));
                 extended
             }
         };
@@ -53,7 +59,7 @@ impl TableSnapshot {
         log.has_segments_of(&state.view).then_some(recent)
     }
 
-    /// Like [`lookup`](Self::lookup), in the snapshot with its `recent` records.
+    /// Like [`lookup`](Self::lookup), in the snapshot with its `recent` records. A tombstone gives `Some(None)`.
     pub(crate) fn lookup_with(
         &self,
         recent: &RecentRecords,
@@ -86,10 +92,11 @@ fn range(positions: &Range<u32>) -> Range<usize> {
 
 /// Lists the records from the end of a state's layers up to `end`. `known` is an earlier, shorter list, which this one
 /// continues. Returns `None` if those records need a scan.
-fn extended(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
+fn list_records(state: &SnapshotState, known: Option<&RecentRecords>, end: Offset) -> Option<RecentRecords> {
     let scanned = state.scanned.end;
     let bytes = state.active_segment_below(end)?;
-    if (bytes.len() as u64).checked_sub(scanned.position)? > BYTES_MAX {
+    let new_bytes = (bytes.len() as u64).checked_sub(scanned.position)?;
+    if new_bytes > BYTES_MAX {
         return None;
     }
 

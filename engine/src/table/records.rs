@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::vec;
 
-use super::batches::{NEAR_BYTES, RecordCursor};
+use super::batches::{NEAR_BYTES, NO_CACHE, RecordCursor};
 use super::location::KeyLocation;
 use super::part::Target;
 use super::record::TableRecord;
@@ -23,6 +23,8 @@ use crate::machine::prefetch::prefetch_far;
 use crate::read_committed::RecordSink;
 use crate::types::Offset;
 
+/// The `from` of an iterator that skips no record.
+const FROM_START: Offset = Offset(0);
 /// One call of `take_run` returns records from at most this many bytes of log.
 const RUN_BYTES_MAX: u64 = 64 << 10;
 /// The fast path prefetches the record that is this many records ahead. It loads `PREFETCHED_LINES` cache lines, which
@@ -43,7 +45,7 @@ pub struct TableRecords {
     /// offset.
     plain: RemainingRecords,
     packed: RemainingRecords,
-    /// The addresses of the last batch that the fast path has checked.
+    /// The byte range, in the concatenated segments, of the last batch whose CRC the fast path has checked.
     checked: Range<u64>,
 }
 
@@ -65,8 +67,10 @@ impl RemainingRecords {
         while self.next.is_none()
             && let Some(location) = self.locations.next()
         {
-            let record = TableRecord::new(self.cursor.read(&state.segments, None, location)?);
-            self.next = Some(record).filter(|record| record.offset() >= from);
+            let record = TableRecord::new(self.cursor.read(&state.segments, NO_CACHE, location)?);
+            if record.offset() >= from {
+                self.next = Some(record);
+            }
         }
         Ok(())
     }
@@ -82,14 +86,17 @@ impl TableRecords {
             superseded.extend_from_slice(&shadowed_by(state, number)?.locations);
         }
 
-        radix_sort(&mut locations, KeyLocation::rank);
-        radix_sort(&mut superseded, KeyLocation::rank);
-        // Both lists are sorted, so one pass removes the superseded locations. Then drop tombstones, and records below
-        // the log start offset.
+        radix_sort(&mut locations, KeyLocation::sort_key);
+        radix_sort(&mut superseded, KeyLocation::sort_key);
+        // Both lists are sorted, so one pass finds the superseded locations.
         let mut superseded = superseded.into_iter().peekable();
-        locations.retain(|location| superseded.next_if_eq(location).is_none() && !location.is_tombstone());
-        locations.retain(|location| state.lowest.admits(*location));
-        Ok(Self::new(state, locations, Offset(0)))
+        locations.retain(|location| {
+            let is_superseded = superseded.next_if_eq(location).is_some();
+            !is_superseded && !location.is_tombstone()
+        });
+        // Drop the records below the log start offset.
+        locations.retain(|location| state.start_bound.admits(*location));
+        Ok(Self::new(state, locations, FROM_START))
     }
 
     /// The entries of all layers from an offset on.
@@ -103,9 +110,9 @@ impl TableRecords {
         for layer in state.scanned.layers.iter().filter(|layer| layer.tombstones > 0) {
             layer.push_locations(&mut locations)?;
         }
-        locations.retain(|location| location.is_tombstone() && state.lowest.admits(*location));
+        locations.retain(|location| location.is_tombstone() && state.start_bound.admits(*location));
         locations.sort_unstable();
-        Ok(Self::new(state, locations, Offset(0)))
+        Ok(Self::new(state, locations, FROM_START))
     }
 
     /// The locations must be sorted.
@@ -128,11 +135,12 @@ impl TableRecords {
     pub(crate) fn take_run(&mut self, count_max: usize, sink: &mut impl RecordSink) -> Result<usize, Error> {
         let needs_merge =
             self.plain.next.is_some() || self.packed.next.is_some() || self.packed.locations.len() > 0;
-        if !needs_merge && self.from == Offset(0) {
+        if !needs_merge && self.from == FROM_START {
             let cpu = self.state.lineage.hasher.cpu();
             return cpu.run(TakePlain { records: self, count_max, sink });
         }
-        let Some(record) = self.next().transpose()? else { return Ok(0) };
+        let Some(record) = self.next() else { return Ok(0) };
+        let record = record?;
         sink.set_segment(record.bytes());
         sink.push(&record.frame(), record.bytes(), record.span());
         Ok(1)
@@ -143,19 +151,19 @@ impl Iterator for TableRecords {
     type Item = Result<TableRecord, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Err(error) =
-            self.plain.fill(&self.state, self.from).and_then(|()| self.packed.fill(&self.state, self.from))
-        {
+        let filled =
+            self.plain.fill(&self.state, self.from).and_then(|()| self.packed.fill(&self.state, self.from));
+        if let Err(error) = filled {
             self.plain = RemainingRecords::default();
             self.packed = RemainingRecords::default();
             return Some(Err(error));
         }
-        let run = match (&self.plain.next, &self.packed.next) {
+        let with_lowest_offset = match (&self.plain.next, &self.packed.next) {
             (Some(plain), Some(packed)) if packed.offset() < plain.offset() => &mut self.packed,
             (Some(_), _) => &mut self.plain,
             (None, _) => &mut self.packed,
         };
-        run.next.take().map(Ok)
+        with_lowest_offset.next.take().map(Ok)
     }
 }
 
@@ -175,6 +183,8 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
         let Self { records: TableRecords { state, plain, checked, .. }, count_max, sink } = self;
         let locations = plain.locations.as_slice();
         let Some(first) = locations.first() else { return Ok(0) };
+        // A plain location's number is its *address*, a byte position in the concatenated segments. `part` is the
+        // segment of the first location, and a *position* is counted from the start of that segment.
         let part = state.segments.part_at(first.number());
         let bytes = part.bytes(Pattern::Scan)?;
         sink.set_segment(bytes);
@@ -197,8 +207,9 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
                 batch = match batch_near(cpu, bytes, batch.end, position) {
                     Some(batch) => batch,
                     None => {
-                        let found =
-                            part.find_batch(Target::Position(position as u64), None, Pattern::Scan)?;
+                        let target = Target::Position(position as u64);
+                        let near = None;
+                        let found = part.find_batch(target, near, Pattern::Scan)?;
                         found.position as usize..(found.position + found.size) as usize
                     }
                 };

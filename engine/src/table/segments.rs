@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::checks::{Checks, Coverage};
-use super::location::{KeyLocation, Lowest, NUMBER_BITS};
+use super::location::{KeyLocation, LowerBound, NUMBER_BITS};
 use super::part::{SegmentPart, Target};
 use crate::batch::cursor::Frame;
 use crate::batch::{HEADER_LEN, Limits, RecordSpan, all_spans};
@@ -35,9 +35,23 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// The batches of a view that end below `end`. If `earlier` is given, the result keeps its parts and continues
-    /// them. The view must then have the last segment of `earlier`, but may have lost those before it.
-    pub(super) fn new(
+    /// The batches of a view that end below `end`.
+    pub(super) fn new(partition: &TopicPartition, view: &LogView, end: Offset) -> Result<Self, Error> {
+        Self::build(partition, view, end, None)
+    }
+
+    /// These parts, continued with the batches of a view that end below `end`. The view must have the segment of the
+    /// last part, but may have lost those before it.
+    pub(super) fn continued(
+        &self,
+        partition: &TopicPartition,
+        view: &LogView,
+        end: Offset,
+    ) -> Result<Self, Error> {
+        Self::build(partition, view, end, Some(self))
+    }
+
+    fn build(
         partition: &TopicPartition,
         view: &LogView,
         end: Offset,
@@ -48,18 +62,19 @@ impl Segments {
         let segments = &view.pinned_segments()[view.segment_number(start)..=view.segment_number(end)];
         debug_assert!(earlier.is_none_or(|earlier| Arc::ptr_eq(&earlier.last().segment, &segments[0])));
 
-        // Only the last of the earlier parts can have grown.
+        // Keep the earlier parts, except for the last one, which may have grown.
         let mut parts =
             earlier.map_or_else(Vec::new, |earlier| earlier.parts[..earlier.parts.len() - 1].to_vec());
         for (number, segment) in segments.iter().enumerate() {
             let is_last = number + 1 == segments.len();
             let len = if is_last { segment.position_of_limit(end)? } else { segment.size() };
-            let before = parts.last();
-            let address = before.map_or(0, |before| before.address + before.len);
-            let ordinal = before.map_or(0, |before| {
-                before.ordinal_of(segment.base_offset()).min(before.ordinal + SEGMENT_OFFSETS)
+            let previous = parts.last();
+            let address = previous.map_or(0, |previous| previous.address + previous.len);
+            let ordinal = previous.map_or(0, |previous| {
+                previous.ordinal_of(segment.base_offset()).min(previous.ordinal + SEGMENT_OFFSETS)
             });
 
+            // Addresses and ordinals must fit in the `NUMBER_BITS` of a location.
             let most = 1 << (NUMBER_BITS - 1);
             if address + len > most {
                 return Err(Error::LogTooLong { partition: partition.clone(), bytes: address + len, most });
@@ -85,7 +100,10 @@ impl Segments {
 
         let checks = match earlier {
             Some(earlier) => Arc::clone(&earlier.checks),
-            None => Arc::new(Checks::new(partition, Coverage::default(), 0)),
+            None => {
+                let mean_record_bytes = 0;
+                Arc::new(Checks::new(partition, Coverage::default(), mean_record_bytes))
+            }
         };
         Ok(Self { parts, checks, end_offset: end, limits: view.limits.clone() })
     }
@@ -98,9 +116,17 @@ impl Segments {
         &self.parts[self.parts.len() - 1]
     }
 
-    /// The files and the listing of the parts, skipping the `first` parts, in the form that a scan or a checkpoint
-    /// needs.
-    pub(super) fn files(&self, first: usize, storage: Arc<dyn Storage>) -> (PinnedFiles, Vec<SegmentInfo>) {
+    /// The files and the listing of the parts, in the form that a scan or a checkpoint needs.
+    pub(super) fn files(&self, storage: Arc<dyn Storage>) -> (PinnedFiles, Vec<SegmentInfo>) {
+        self.files_from(0, storage)
+    }
+
+    /// Like `files`, starting with the part at index `first`.
+    pub(super) fn files_from(
+        &self,
+        first: usize,
+        storage: Arc<dyn Storage>,
+    ) -> (PinnedFiles, Vec<SegmentInfo>) {
         let mut segments = Vec::new();
         let mut infos = Vec::new();
         for SegmentPart { segment, len, .. } in self.parts[first..].iter().map(Arc::as_ref) {
@@ -125,42 +151,49 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
     }
 
-    /// A point in the log that is before every record at or above an offset. Some lower records may also be after the
-    /// point, because for plain records it is the start of a batch.
-    pub(super) fn lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
+    /// A point in the log that is before every record at or above an offset. For plain records, the point is the start
+    /// of the offset's batch, so that batch's records below the offset are after the point too.
+    pub(super) fn bound_at(&self, offset: Offset) -> Result<LowerBound, Error> {
         let offset = offset.min(self.end_offset);
         let part = self.part_of_offset(offset);
         let offset = offset.max(part.segment.base_offset());
         let position = part.segment.position_of_limit(offset)?;
         let ordinal = part.ordinal_of(offset).min(part.ordinal + SEGMENT_OFFSETS);
-        Ok(Lowest {
-            plain: KeyLocation::plain(part.address + position, false),
-            packed: KeyLocation::packed(ordinal, false),
+        // The tombstone bit would make the bound higher than the location of a value at this very point.
+        let is_tombstone = false;
+        Ok(LowerBound {
+            plain: KeyLocation::plain(part.address + position, is_tombstone),
+            packed: KeyLocation::packed(ordinal, is_tombstone),
         })
     }
 
-    /// Like [`lowest_from`](Self::lowest_from), but exact: the point is also after all records below the offset.
-    pub(super) fn exact_lowest_from(&self, offset: Offset) -> Result<Lowest, Error> {
-        let mut lowest = self.lowest_from(offset)?;
-        let address = lowest.plain.number();
+    /// Like [`bound_at`](Self::bound_at), but exact: the point is also after all records below the offset.
+    pub(super) fn exact_bound_at(&self, offset: Offset) -> Result<LowerBound, Error> {
+        let mut bound = self.bound_at(offset)?;
+        let address = bound.plain.number();
         let part = self.part_at(address);
         let position = address - part.address;
-        // If the point is at the start of a plain batch, move it past that batch's records below the offset.
-        if position < part.len
-            && let Frame::Batch(frame) =
-                part.find_batch(Target::Position(position), Some(position), Pattern::Scan)?.frame
+        if position >= part.len {
+            return Ok(bound);
+        }
+
+        // The point is at the start of a batch. If that is plain, move the point past its records below the offset.
+        let found = part.find_batch(Target::Position(position), Some(position), Pattern::Scan)?;
+        if let Frame::Batch(frame) = found.frame
             && !frame.is_packed()
         {
             let is_valid = all_spans(&frame, &frame.bytes()[HEADER_LEN..], |span| {
-                if frame.base_offset().0.wrapping_add(span.offset_delta.into()) < offset.0 {
-                    lowest.plain = KeyLocation::plain(address + (HEADER_LEN + span.end) as u64, false);
+                let record_offset = frame.base_offset().0.wrapping_add(span.offset_delta.into());
+                if record_offset < offset.0 {
+                    let is_tombstone = false;
+                    bound.plain = KeyLocation::plain(address + (HEADER_LEN + span.end) as u64, is_tombstone);
                 }
             });
             if !is_valid {
                 return Err(part.changed(position));
             }
         }
-        Ok(lowest)
+        Ok(bound)
     }
 
     /// The bytes from an address to the end of its part. They are empty if the part is not mapped yet. They are also

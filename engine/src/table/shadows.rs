@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::batches::RecordCursor;
+use super::batches::{NO_CACHE, RecordCursor};
 use super::layer::Shadowed;
 use super::location::KeyLocation;
 use super::state::SnapshotState;
@@ -16,7 +16,7 @@ use crate::threshold::Threshold;
 /// groups, and at most [`GROUPS_MAX`] of them.
 const GROUP_KEYS: Threshold<usize> = Threshold::new(1 << 16, &[1, 3]);
 const GROUPS_MAX: usize = 8;
-/// A group also ends once its copied keys take this many bytes, multiplied by its maximum number of keys.
+/// Bounds the memory of long keys: a group of at most n keys also ends once its copies take n times this many bytes.
 const GROUP_BYTES_PER_KEY: usize = 64;
 
 /// A key whose older record has not been found yet.
@@ -35,6 +35,7 @@ pub(super) fn shadowed_by(state: &SnapshotState, number: usize) -> Result<&Shado
     }
 
     let mut shadowed = Shadowed::default();
+    // The first layer has nothing below it.
     let locations = if number == 0 { Vec::new() } else { layer.sorted_locations()? };
     let keys_max = GROUP_KEYS.get().max(state.entries() / GROUPS_MAX);
     let mut cursor = RecordCursor::default();
@@ -42,12 +43,13 @@ pub(super) fn shadowed_by(state: &SnapshotState, number: usize) -> Result<&Shado
     let mut copies = Vec::new();
 
     for (done, location) in locations.iter().enumerate() {
-        let key = cursor.key(&state.segments, None, *location)?;
+        let key = cursor.key(&state.segments, NO_CACHE, *location)?;
         let hash = state.lineage.hasher.hash(key);
         sought.push(Sought { hash, key: copies.len()..copies.len() + key.len(), is_found: false });
         copies.extend_from_slice(key);
         let is_full = sought.len() >= keys_max || copies.len() >= keys_max * GROUP_BYTES_PER_KEY;
-        if is_full || done + 1 == locations.len() {
+        let is_last = done + 1 == locations.len();
+        if is_full || is_last {
             find_below(state, number, &mut sought, &copies, &mut shadowed.locations)?;
             sought.clear();
             copies.clear();
@@ -84,10 +86,10 @@ fn find_below(
         matches.sort_unstable();
         matches.dedup();
         for (location, at) in matches {
-            let key = &mut sought[at];
-            if *cursor.key(&state.segments, Some(&state.lineage.cache), location)? == copies[key.key.clone()]
-            {
-                key.is_found = true;
+            let wanted = &mut sought[at];
+            let older_key = cursor.key(&state.segments, Some(&state.lineage.cache), location)?;
+            if *older_key == copies[wanted.key.clone()] {
+                wanted.is_found = true;
                 found.push(location);
             }
         }

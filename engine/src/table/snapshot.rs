@@ -1,9 +1,12 @@
 //! [`TableSnapshot`], the public interface of a table: loading it, catching up, lookups, iteration and checkpoints.
+//!
+//! The index is a stack of *layers*, each for one range of the log. It maps a key to the *location* of its latest
+//! record. A record is *packed* if its batch must be decompressed or converted before the record can be read.
 
 use std::sync::Arc;
 
-use super::batches::{ReadBatch, RecordCursor};
-use super::checkpoint;
+use super::batches::{NO_CACHE, ReadBatch, RecordCursor};
+use super::checkpoint::{self, CheckpointStart};
 use super::counts::TableCounts;
 use super::load::start_load;
 use super::merge::merge_top_layers;
@@ -13,7 +16,7 @@ use super::records::TableRecords;
 use super::settings::{TableCheckpoint, TableSettings};
 use super::shadows::shadowed_by;
 use super::state::{SnapshotState, visible_end};
-use super::tail::{budget_after, scan_tail};
+use super::tail::{remaining_budget, scan_tail};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::Region;
@@ -108,14 +111,14 @@ impl TableSnapshot {
     /// [`Error::Memory`]; [`Error::Io`], [`Error::Index`], [`Error::LogTooLong`]; [`Error::Config`] and
     /// [`Error::IoUnavailable`] for settings that this machine does not support.
     pub fn load(log: &Log, settings: &TableSettings) -> Result<Self, Error> {
-        Self::with_tail(start_load(log, settings, false)?)
+        Self::with_tail(start_load(log, settings, CheckpointStart::MustMatch)?)
     }
 
     /// Scans the log that a state does not cover yet, merges the layers that are due, and makes it a snapshot.
     fn with_tail(mut state: SnapshotState) -> Result<Self, Error> {
         let limit = state.lineage.settings.memory_budget;
         scan_tail(&mut state, limit)?;
-        let budget = budget_after(&state, limit)?;
+        let budget = remaining_budget(&state, limit)?;
         merge_top_layers(&mut state, &budget)?;
         Ok(Self(Arc::new(state)))
     }
@@ -189,7 +192,7 @@ impl TableSnapshot {
         if location.is_tombstone() {
             return Ok(Some(None));
         }
-        let (mut bytes, span) = cursor.fields(&self.0.segments, None, location)?;
+        let (mut bytes, span) = cursor.fields(&self.0.segments, NO_CACHE, location)?;
         if span.value_len > LOOKUP_VALUE_BYTES_MAX.get() && !location.is_packed() {
             bytes = self.0.segments.part_at(location.number()).bytes(Pattern::Scan)?;
         }
@@ -211,7 +214,7 @@ impl TableSnapshot {
     pub fn latest(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
         let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
-        cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some)
+        cursor.read(&self.0.segments, NO_CACHE, location).map(TableRecord::new).map(Some)
     }
 
     /// Like [`latest`](Self::latest), for a caller that uses no other record of the batch. Where a checkpoint covers
@@ -220,7 +223,7 @@ impl TableSnapshot {
         let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
         if location.is_packed() {
-            return cursor.read(&self.0.segments, None, location).map(TableRecord::new).map(Some);
+            return cursor.read(&self.0.segments, NO_CACHE, location).map(TableRecord::new).map(Some);
         }
         let (batch, span) = ReadBatch::for_one_record(&self.0.segments, location)?;
         Ok(Some(TableRecord::new((&batch, span))))
@@ -234,8 +237,8 @@ impl TableSnapshot {
     pub fn len(&self) -> Result<usize, Error> {
         let mut len = 0_usize;
         for (number, layer) in self.0.scanned.layers.iter().enumerate() {
-            len =
-                len.saturating_add_signed(layer.added_values(shadowed_by(&self.0, number)?, self.0.lowest)?);
+            let shadowed = shadowed_by(&self.0, number)?;
+            len = len.saturating_add_signed(layer.added_values(shadowed, self.0.start_bound)?);
         }
         Ok(len)
     }
@@ -347,10 +350,12 @@ impl TableSnapshot {
     /// [`Error::Io`]; [`Error::Changed`] if a batch is no longer valid; the errors of
     /// [`get`](Self::get).
     pub fn write_checkpoint(&self, to: &TableCheckpoint) -> Result<u64, Error> {
-        self.write_checkpoint_with(to, None)
+        let placement = None;
+        self.write_checkpoint_with(to, placement)
     }
 
-    /// Like [`write_checkpoint`](Self::write_checkpoint), with the placement of this snapshot's keys.
+    /// Like [`write_checkpoint`](Self::write_checkpoint), and also stores the *placement*: whether all keys are in the
+    /// partition that the default partitioner gives them.
     pub(crate) fn write_checkpoint_with(
         &self,
         to: &TableCheckpoint,

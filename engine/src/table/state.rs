@@ -2,6 +2,10 @@
 //!
 //! A state is cheap to clone, because it shares its layers. Catching up clones it and adds a layer, and a lookup
 //! searches the layers from the newest down.
+//!
+//! A state's *offset* is the end of what it shows, usually the last stable offset. That offset *divides* a transaction
+//! that has records below it and its marker at or above it. A state may *complete* such transactions: it then has one
+//! more layer, with their remaining records.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,7 +15,7 @@ use super::batches::{BatchCache, RecordCursor};
 use super::counts::TableCounts;
 use super::filler::KeySource;
 use super::layer::TableLayer;
-use super::location::{KeyLocation, Lowest};
+use super::location::{KeyLocation, LowerBound};
 use super::placement::Placement;
 use super::segments::Segments;
 use super::settings::TableSettings;
@@ -36,7 +40,9 @@ pub(super) struct Lineage {
     pub(super) log_start_offset: Offset,
     pub(super) hasher: Arc<IdHasher>,
     pub(super) cache: Arc<BatchCache>,
+    /// Whether the load has used a checkpoint, and if not, why.
     pub(super) checkpoint: CheckpointStatus,
+    /// Whether that checkpoint had only keys that the default partitioner sends to this partition, if it knew.
     pub(super) checkpointed_placement: Option<Placement>,
     /// Whether a new checkpoint of the same records would let a load and its lookups read less.
     pub(super) checkpoint_needs_rewrite: bool,
@@ -105,12 +111,12 @@ pub(super) struct SnapshotState {
     /// The bytes of log that were read to make this state.
     pub(super) scanned_bytes: u64,
     /// The entries before this point are below the log start offset, and do not count.
-    pub(super) lowest: Lowest,
+    pub(super) start_bound: LowerBound,
     /// The producers whose transactions the state's offset [divides](super::interleaved): they have records below it
     /// and their marker at or above it. Empty if this was not determined.
     pub(super) divided: BTreeSet<ProducerId>,
-    /// The segments up to the state's offset. Set only if the last layer and `segments` continue past that offset, to
-    /// include the rest of the divided transactions.
+    /// Set only if the state has the extra layer that completes divided transactions. `segments` then continues past
+    /// the state's offset, and this field keeps the segments up to that offset.
     pub(super) stable_segments: Option<Arc<Segments>>,
     pub(super) recent: RecentCache,
 }
@@ -132,8 +138,8 @@ impl SnapshotState {
     /// The layers up to the state's offset, without the one that completes divided transactions.
     pub(super) fn stable_layers(&self) -> &[Arc<TableLayer>] {
         let layers = &self.scanned.layers;
-        // That layer is the last one, and exists only if `stable_segments` is set.
-        &layers[..layers.len() - usize::from(self.stable_segments.is_some())]
+        let has_completing_layer = self.stable_segments.is_some();
+        if has_completing_layer { &layers[..layers.len() - 1] } else { layers }
     }
 
     /// A copy without any record at or above its offset.
@@ -150,12 +156,13 @@ impl SnapshotState {
     /// later ones, must not have been replaced. The view's log start offset must be before the end of the scan.
     pub(super) fn can_follow(&self, view: &LogView) -> bool {
         let change = view.version().change_since(&self.view.version(), self.offset());
-        let unscanned_base =
+        let end_segment_base =
             self.view.pinned_segments()[self.view.segment_number(self.offset())].base_offset();
-        if !change.keeps_segments_from(unscanned_base) {
+        if !change.keeps_segments_from(end_segment_base) {
             return false;
         }
 
+        // If the log start offset has moved, it must still be in the range that this state covers.
         if let LogChange::Rewritten { log_start: Some(log_start), .. } = change
             && !(self.view.offsets().log_start_offset..self.offset()).contains(&log_start)
         {
@@ -165,7 +172,7 @@ impl SnapshotState {
         let offsets = view.offsets();
         // The log must not start in a later segment than the one in which the scan has ended. That happens if every
         // record was deleted, and the log then rolled a new segment.
-        view.segment_number(offsets.log_start_offset) <= view.segment_number(unscanned_base)
+        view.segment_number(offsets.log_start_offset) <= view.segment_number(end_segment_base)
             && visible_end(&offsets, self.lineage.settings.isolation) >= self.offset()
     }
 
@@ -175,17 +182,17 @@ impl SnapshotState {
         debug_assert!(self.can_follow(&view));
         let mut state = self.stable();
         let end = visible_end(&view.offsets(), self.lineage.settings.isolation);
-        state.segments = Arc::new(Segments::new(&self.lineage.partition, &view, end, Some(&state.segments))?);
+        state.segments = Arc::new(state.segments.continued(&self.lineage.partition, &view, end)?);
         let log_start = view.offsets().log_start_offset;
         if log_start != self.view.offsets().log_start_offset {
-            state.lowest = state.segments.exact_lowest_from(log_start)?;
+            state.start_bound = state.segments.exact_bound_at(log_start)?;
         }
         state.view = view;
         Ok(state)
     }
 
     /// The batches of the view's active segment that end below an offset. `None` if the layers end in an earlier
-    /// segment, or if a scan has an error to report.
+    /// segment. It is also `None` if the segment cannot be read, and the caller then scans it to get the error.
     pub(super) fn active_segment_below(&self, end: Offset) -> Option<Region> {
         let segment = &self.segments.parts()[self.scanned.end.part].segment;
         if !Arc::ptr_eq(segment, self.view.pinned_segments().last()?) {
@@ -201,8 +208,8 @@ impl SnapshotState {
         for layer in self.scanned.layers.iter().filter(|layer| layer.end_offset > from) {
             layer.push_locations(&mut locations)?;
         }
-        let lowest = self.segments.lowest_from(from)?;
-        locations.retain(|location| lowest.admits(*location) && self.lowest.admits(*location));
+        let from_bound = self.segments.bound_at(from)?;
+        locations.retain(|location| from_bound.admits(*location) && self.start_bound.admits(*location));
         locations.sort_unstable();
         Ok(locations)
     }
@@ -227,12 +234,12 @@ impl SnapshotState {
         let Lineage { hasher, cache, .. } = &*self.lineage;
         let hash = hasher.hash(key);
         for layer in self.scanned.layers.iter().rev() {
-            let mut read = Ok(());
+            let mut read_result = Ok(());
             let found = layer.find(hasher.cpu(), hash, |location| {
                 match cursor.key(&self.segments, Some(cache), location) {
                     Ok(stored) => stored == key,
                     Err(error) => {
-                        read = Err(error);
+                        read_result = Err(error);
                         false
                     }
                 }
@@ -240,9 +247,9 @@ impl SnapshotState {
             // A layer has each key only once. So after a match, any record that could not be read has another key, and
             // its error is ignored.
             if found.is_some() {
-                return Ok(found.filter(|location| self.lowest.admits(*location)));
+                return Ok(found.filter(|location| self.start_bound.admits(*location)));
             }
-            read?;
+            read_result?;
         }
         Ok(None)
     }

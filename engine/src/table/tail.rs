@@ -20,21 +20,24 @@ use crate::scan::{
 };
 use crate::types::{Offset, ProducerId};
 
+/// The `only_producers` of a scan that indexes all batches.
+pub(super) const ALL_PRODUCERS: Option<BTreeMap<ProducerId, Offset>> = None;
+
 /// Extends a state's layers to the end of its segments. `memory_budget` is for all its layers.
 pub(super) fn scan_tail(state: &mut SnapshotState, memory_budget: Option<u64>) -> Result<(), Error> {
     let part = state.segments.parts().len() - 1;
     let mut end = ScanEnd { part, position: state.segments.last().len, ..state.scanned.end };
     state.scanned_bytes = unscanned_bytes(state);
     if state.scanned_bytes > 0 {
-        let (BuiltLayer { layer, counts }, next_offset) = scan_layer(state, memory_budget, None)?;
+        let (BuiltLayer { layer, counts }, next_offset) = scan_layer(state, memory_budget, ALL_PRODUCERS)?;
         end.next_offset = next_offset;
         state.scanned.counts.add(&counts);
         if layer.entries > 0 {
             state.scanned.layers.push(Arc::new(layer));
         }
     } else {
-        // Check the budget even so, because the layer of a checkpoint alone can exceed it.
-        budget_after(state, memory_budget)?;
+        // There is nothing to scan. Still check the budget, because the layer of a checkpoint alone can exceed it.
+        remaining_budget(state, memory_budget)?;
     }
     debug_assert!(state.scanned.layers.is_sorted_by_key(|layer| layer.end_offset), "layers are in log order");
     state.scanned.end = end;
@@ -43,7 +46,7 @@ pub(super) fn scan_tail(state: &mut SnapshotState, memory_budget: Option<u64>) -
 
 /// A new memory budget of `limit` bytes, from which the state's existing layers are already deducted. Fails if they
 /// alone exceed it.
-pub(super) fn budget_after(state: &SnapshotState, limit: Option<u64>) -> Result<MapBudget, Error> {
+pub(super) fn remaining_budget(state: &SnapshotState, limit: Option<u64>) -> Result<MapBudget, Error> {
     let budget = MapBudget::new(limit);
     let charge = Charge::new(&budget, &state.lineage.partition, Threads::One);
     charge.add(state.memory_bytes(), state.entries())?;
@@ -59,17 +62,18 @@ fn unscanned_bytes(state: &SnapshotState) -> u64 {
     last.address + last.len - state.segments.parts()[from.part].address - from.position
 }
 
-/// Returns a layer of the unscanned batches, and the offset after the last of them. See [`ScannedRange`] for `only`.
+/// Returns a layer of the unscanned batches, and the offset after the last of them. With `only_producers`, the layer
+/// has only the transactional batches of those producers, each up to the offset that is given for it.
 pub(super) fn scan_layer(
     state: &SnapshotState,
     memory_budget: Option<u64>,
-    only: Option<BTreeMap<ProducerId, Offset>>,
+    only_producers: Option<BTreeMap<ProducerId, Offset>>,
 ) -> Result<(BuiltLayer, Offset), Error> {
     let Lineage { settings, partition, storage, hasher, .. } = &*state.lineage;
-    let budget = &budget_after(state, memory_budget)?;
+    let budget = &remaining_budget(state, memory_budget)?;
     let end_offset = state.segments.end_offset;
     let from = state.scanned.end;
-    let (files, segments) = state.segments.files(from.part, Arc::clone(storage));
+    let (files, segments) = state.segments.files_from(from.part, Arc::clone(storage));
     let log = Arc::new(LogListing {
         topic_partition: partition.clone(),
         directory: segments[0].path.parent().map(Into::into).unwrap_or_default(),
@@ -90,16 +94,17 @@ pub(super) fn scan_layer(
         address: state.segments.parts()[from.part].address,
         offsets: end_offset.0.abs_diff(from.next_offset.0),
         aborted: Arc::new(Aborted::new(aborted)),
-        only,
+        only_producers,
     };
 
     let chunk_bytes = settings.chunk_bytes.max(CHUNK_BYTES_MIN);
     let chunks = usize::try_from(unscanned_bytes(state) / chunk_bytes as u64).unwrap_or(usize::MAX);
     let threads = settings.threads.get().min(chunks).max(1);
     let paths = log.segments.iter().map(|segment| segment.path.as_path());
+    let is_locked_by_broker = false;
     let context = LoadContext {
         storage: &files,
-        io: io_mode::choose(settings.io, Cache::Warm, false, &files, paths, threads)?,
+        io: io_mode::choose(settings.io, Cache::Warm, is_locked_by_broker, &files, paths, threads)?,
         config: ScanConfig::strict(state.segments.limits.clone(), hasher.cpu()),
         hasher,
         threads,
