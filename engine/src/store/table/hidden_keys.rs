@@ -41,7 +41,8 @@ impl HiddenKeys {
     pub(super) fn set(&mut self, key: Box<[u8]>, hidden: Option<Hidden>) {
         // Each clone copies `changes`, whereas folding them into a shared `base` copies that once. The two costs are
         // about equal when the number of changes reaches the square root of the base's size, so fold them in then.
-        if Arc::strong_count(&self.base) > 1 && self.changes.len() < self.base.len().isqrt() {
+        let is_base_shared = Arc::strong_count(&self.base) > 1;
+        if is_base_shared && self.changes.len() < self.base.len().isqrt() {
             self.changes.insert(key, hidden);
             return;
         }

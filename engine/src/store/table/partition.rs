@@ -1,8 +1,9 @@
 //! Keeps a table's index of one partition up to date with the log.
 //!
-//! Readers get an immutable version of the index. *Catching up* scans the new records, adds them as a layer, and
-//! publishes a new version. If the log has changed in another way, the partition is loaded again. These steps run under
-//! the `progress` lock, where readers wait for them. Slower work is in [`upkeep`](super::upkeep).
+//! Readers get an immutable *version* of the index. *Catching up* scans the new records, adds them to the index as one
+//! more *layer*, and publishes a new version. If the log has changed in another way, the partition is *loaded* again.
+//! These steps run under the `progress` lock, where readers wait for them. Slower work is in
+//! [`upkeep`](super::upkeep), such as a *rebuild*, which makes a new index while readers still use the old one.
 //!
 //! A version's *placement* says whether all its keys are in the partition that the default partitioner gives them. If
 //! they are, lookups of other keys can skip the partition.
@@ -31,7 +32,7 @@ const LAYERS_MAX: Threshold<usize> = Threshold::new(24, &[1, 3]);
 const READER_ENTRIES_MAX: Threshold<usize> = Threshold::new(4096, &[0, 6]);
 /// A lookup searches up to this many new offsets in a plain list, instead of adding a layer for them.
 const RECENT_OFFSETS_MAX: Threshold<i64> = Threshold::new(512, &[0, 3]);
-/// While another thread is catching up, the list may grow to this multiple, because waiting would take longer.
+/// While another thread is catching up, the list may be this many times as long, because waiting would take longer.
 const RECENT_GROWTH_MAX: i64 = 8;
 
 /// A partition at one moment.
@@ -83,14 +84,15 @@ pub(super) struct PartitionProgress {
     memory_bytes: u64,
     /// The bytes of the log that all scans have read.
     pub(super) scanned_bytes: u64,
-    /// The part of `scanned_bytes` that the existing checkpoint covers. A new checkpoint would spare the next load the
-    /// rest.
+    /// The part of `scanned_bytes` that the existing checkpoint covers. With a new checkpoint, the next load would not
+    /// have to scan the rest either.
     pub(super) checkpointed_bytes: u64,
     /// When a checkpoint of this index was last read or written.
     pub(super) checkpointed_at: Option<Instant>,
     /// The placement in that checkpoint.
     pub(super) checkpointed_placement: Option<Placement>,
-    /// Whether that checkpoint [should be replaced](TableSnapshot::checkpoint_needs_rewrite) even if the log has not grown.
+    /// Whether that checkpoint [should be replaced](TableSnapshot::checkpoint_needs_rewrite) even if the log has not
+    /// grown.
     pub(super) checkpoint_needs_rewrite: bool,
     /// Whether the last merge failed. Only the job for long merges repeats it, after a backoff.
     pub(super) has_merge_failed: bool,
@@ -168,11 +170,14 @@ impl TablePartition {
     /// catching up.
     #[inline]
     pub(super) fn recent_records(&self, version: &Version) -> Option<Arc<RecentRecords>> {
-        let offsets_max = match self.progress.is_locked() {
-            // After a failure, force a catch-up, because the background work resumes only after one has succeeded.
-            _ if self.has_failed() => 0,
-            true => RECENT_GROWTH_MAX * RECENT_OFFSETS_MAX.get(),
-            false => RECENT_OFFSETS_MAX.get(),
+        let is_catching_up = self.progress.is_locked();
+        let offsets_max = if self.has_failed() {
+            // Force a catch-up, because the background work resumes only after one has succeeded.
+            0
+        } else if is_catching_up {
+            RECENT_GROWTH_MAX * RECENT_OFFSETS_MAX.get()
+        } else {
+            RECENT_OFFSETS_MAX.get()
         };
         version.snapshot.recent_records(self.partition.log(), offsets_max)
     }
@@ -188,7 +193,11 @@ impl TablePartition {
 
     /// Returns a version that has every record that was visible before this call.
     pub(super) fn catch_up(&self, progress: &mut PartitionProgress) -> Result<Arc<Version>> {
-        let caught_up = self.scan_tail(progress).transpose().unwrap_or_else(|| self.load(progress));
+        let caught_up = match self.scan_tail(progress) {
+            Ok(Some(version)) => Ok(version),
+            Ok(None) => self.load(progress),
+            Err(error) => Err(error),
+        };
         self.set_failed(caught_up.is_err());
         caught_up
     }
@@ -215,45 +224,61 @@ impl TablePartition {
         let scanned_bytes = version.snapshot.scanned_bytes();
         if version.snapshot.layer_count() > LAYERS_MAX.get()
             && let Some(merge) = version.snapshot.claim_due_layers(READER_ENTRIES_MAX.get())
-            && let Some(merged) = version.snapshot.with_merged(&merge.run(self.budget.free())?)
         {
-            version.snapshot = merged;
+            let merged = merge.run(self.budget.free())?;
+            if let Some(snapshot) = version.snapshot.with_merged(&merged) {
+                version.snapshot = snapshot;
+            }
         }
         self.publish(progress, version, scanned_bytes).map(Some)
     }
 
     fn load(&self, progress: &mut PartitionProgress) -> Result<Arc<Version>> {
         let mut settings = self.settings.clone();
-        settings.checkpoint.take_if(|_| progress.is_short_of_memory);
+        if progress.is_short_of_memory {
+            settings.checkpoint = None;
+        }
         let snapshot = TableSnapshot::start_following(self.partition.log(), &settings)?;
         let scanned_bytes = snapshot.scanned_bytes();
         progress.loads += 1;
         let mut version =
             Version { number: self.number(), snapshot, loads: progress.loads, rebuilds: 0, placement: None };
-
-        // Find the placement if that is cheap. Otherwise the background finds it later.
-        let count = self.partition_count.load(Ordering::Relaxed);
-        let checkpoint = version.snapshot.checkpoint();
-        version.placement = match version.snapshot.checkpointed_placement() {
-            // With one partition, there is none to skip.
-            _ if count == 1 => None,
-            // The checkpoint knows the placement of its keys, so only the later keys need a check.
-            Some(known) if known.partition_count == count && known.is_default => {
-                Some(version.placement_from(checkpoint.end_offset, count)?)
-            }
-            Some(known) if known.partition_count == count => Some(known),
-            // Leave it unknown if a check would have to read the batches that the checkpoint has let the load skip, or
-            // so many keys that the reader would wait too long.
-            _ if checkpoint.is_used || version.snapshot.entries() > READER_ENTRIES_MAX.get() => None,
-            _ => Some(version.placement_from(Offset(0), count)?),
-        };
+        version.placement = self.placement_if_cheap(&version)?;
 
         let version = self.publish(progress, version, scanned_bytes)?;
         progress.start_index(&version.snapshot);
         progress.is_short_of_memory = false;
-        // The new index may need long work.
+        // Schedule the background job that finds out whether the new index needs a merge, a checkpoint or a placement.
         self.partition.follow_soon();
         Ok(version)
+    }
+
+    /// The placement of a version that was just loaded. Returns `None` if finding it would take long. A background job
+    /// then finds it later.
+    fn placement_if_cheap(&self, version: &Version) -> Result<Option<Placement>> {
+        let count = self.partition_count.load(Ordering::Relaxed);
+        let checkpoint = version.snapshot.checkpoint();
+        // With one partition, a lookup has none to skip.
+        if count == 1 {
+            return Ok(None);
+        }
+
+        if let Some(stored) = version.snapshot.checkpointed_placement()
+            && stored.partition_count == count
+        {
+            if !stored.is_default {
+                return Ok(Some(stored));
+            }
+            // All keys in the checkpoint belong here, so only the later keys need a check.
+            return version.placement_from(checkpoint.end_offset, count).map(Some);
+        }
+
+        // All keys need a check. That takes too long if there are many, or if it would have to read the batches that
+        // the checkpoint has let the load skip.
+        if checkpoint.is_used || version.snapshot.entries() > READER_ENTRIES_MAX.get() {
+            return Ok(None);
+        }
+        version.placement_from(Offset(0), count).map(Some)
     }
 
     /// Makes a version the one that readers get, unless it exceeds the budget.

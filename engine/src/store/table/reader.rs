@@ -4,7 +4,8 @@
 //! key has changed if it now has a record at or above that offset. Compaction and a rebuild of the index keep offsets,
 //! so they cause no false conflict.
 //!
-//! The type `Version` is something else: one partition's index at one moment.
+//! The imported type `Version` is something else: one partition's index at one moment. This file calls it the *index*.
+//! The *recent* records are a short list of those that the log has gained since that moment.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub(crate) struct TableReader(pub(super) Arc<TableState>);
 /// The records that a key had when it was read.
 #[derive(Debug)]
 pub(crate) struct KeyVersion {
-    /// An entry for each partition that had a record of the key.
+    /// An entry for each *holder*: a partition that had a record of the key.
     holders: Vec<PartitionVersion>,
     /// The partition whose value the key had. `None` if it had no value.
     value_partition: Option<i32>,
@@ -39,11 +40,28 @@ struct PartitionVersion {
     end: Offset,
 }
 
-/// A key's latest record in one partition. It keeps the index version, so that the value and the offsets belong to the
-/// same moment.
+/// The result of reading a key in all partitions.
+struct KeyRead {
+    value: Option<Region>,
+    version: KeyVersion,
+    /// Whether the key has a record that an earlier read has not seen. False if there was no earlier read.
+    has_new_record: bool,
+}
+
+/// How a lookup finds the records that a partition's index does not have yet.
+#[derive(Clone, Copy)]
+enum NewRecords {
+    /// It searches the list of recent records, if they are few enough for one.
+    SearchRecent,
+    /// It adds them to the index first.
+    IndexFirst,
+}
+
+/// A key's latest record in one partition. It keeps the index, so that the value and the offsets belong to the same
+/// moment.
 struct FoundValue {
-    version: Arc<Version>,
-    /// The records that the log had gained since that version.
+    index: Arc<Version>,
+    /// The records that the log had gained since the index was made.
     recent: Option<Arc<RecentRecords>>,
     /// `None` for a tombstone.
     value: Option<Region>,
@@ -55,8 +73,9 @@ impl FoundValue {
         if let Some(recent) = &self.recent {
             return Ok(recent.end);
         }
-        let snapshot = &self.version.snapshot;
-        // To keep transactions whole, a snapshot can include records at or above its offset. The key's may be one.
+        let snapshot = &self.index.snapshot;
+        // To keep transactions whole, a snapshot can include records at or above its offset. If the key's record is
+        // one of them, the snapshot's offset is not above it.
         if snapshot.has_records_from_its_offset()
             && let Some(record) = snapshot.latest_from(key, snapshot.offset())?
         {
@@ -66,7 +85,7 @@ impl FoundValue {
     }
 
     fn is_at_or_after(&self, key: &[u8], from: Offset) -> Result<bool> {
-        let snapshot = &self.version.snapshot;
+        let snapshot = &self.index.snapshot;
         if let Some(offset) = self.recent.as_ref().and_then(|recent| snapshot.recent_offset(recent, key)) {
             return Ok(offset >= from);
         }
@@ -95,7 +114,8 @@ impl KeyVersion {
 impl TableReader {
     /// Returns the value of a key, and its version, once the commit of that value is visible in all its partitions.
     pub(crate) fn read(&self, key: &[u8]) -> Result<(Option<Region>, KeyVersion)> {
-        let (value, version, _) = self.read_since(key, None)?;
+        let earlier = None;
+        let KeyRead { value, version, .. } = self.read_since(key, earlier)?;
         let partitions = self.0.all_partitions()?;
         for holder in &version.holders {
             wait_for_whole_commits(&partitions.list[holder.partition as usize].partition)?;
@@ -103,28 +123,30 @@ impl TableReader {
         Ok((value, version))
     }
 
-    /// Whether a key has no new record, has lost no record with a value, and still takes its value from the same partition.
+    /// Whether a key has no new record, has lost no record with a value, and still takes its value from the same
+    /// partition.
     pub(crate) fn is_unchanged(&self, key: &[u8], earlier: &KeyVersion) -> Result<bool> {
         self.read_again(key, earlier).map(|(_, is_unchanged)| is_unchanged)
     }
 
     /// Returns the value of a key, and whether the key [is unchanged](Self::is_unchanged).
     pub(crate) fn read_again(&self, key: &[u8], earlier: &KeyVersion) -> Result<(Option<Region>, bool)> {
-        let (value, version, is_rewritten) = self.read_since(key, Some(earlier))?;
+        let KeyRead { value, version, has_new_record } = self.read_since(key, Some(earlier))?;
         let partition = |holder: &PartitionVersion| holder.partition;
         let has_same_holders =
             version.live_holders().map(partition).eq(earlier.live_holders().map(partition));
-        Ok((value, !is_rewritten && has_same_holders && version.value_partition == earlier.value_partition))
+        let has_same_value_partition = version.value_partition == earlier.value_partition;
+        Ok((value, !has_new_record && has_same_holders && has_same_value_partition))
     }
 
     /// The highest timestamp of a key's records in the other partitions.
     pub(crate) fn timestamp_outside(&self, key: &[u8], partition: i32) -> Result<Option<i64>> {
         let mut highest = None;
         let partitions = self.0.all_partitions()?;
-        self.0.for_key(&partitions, key, |version| {
-            if version.number != partition {
-                highest = highest
-                    .max(version.snapshot.latest_alone(key)?.map(|record| record.consumed().timestamp));
+        self.0.for_key(&partitions, key, |index| {
+            if index.number != partition {
+                let timestamp = index.snapshot.latest_alone(key)?.map(|record| record.consumed().timestamp);
+                highest = highest.max(timestamp);
             }
             Ok(())
         })?;
@@ -149,61 +171,63 @@ impl TableReader {
         StoreError::Conflict { topic: self.0.topic.name.clone(), key: key.to_vec() }
     }
 
-    /// Returns a key's value and version, and whether the key has a record that `earlier` lacks.
-    fn read_since(
-        &self,
-        key: &[u8],
-        earlier: Option<&KeyVersion>,
-    ) -> Result<(Option<Region>, KeyVersion, bool)> {
+    /// Reads a key, and compares its records with those that an `earlier` read has seen.
+    fn read_since(&self, key: &[u8], earlier: Option<&KeyVersion>) -> Result<KeyRead> {
         let partitions = self.0.all_partitions()?;
-        let mut found = self.find(&partitions, key, true)?;
+        let mut found = self.find(&partitions, key, NewRecords::SearchRecent)?;
         // If several partitions have the key, their records must be ranked to find the newest. That works only for
         // records in the index, so look again without the list of recent records.
         if found.len() > 1 && found.iter().any(|found| found.recent.is_some()) {
-            found = self.find(&partitions, key, false)?;
+            found = self.find(&partitions, key, NewRecords::IndexFirst)?;
         }
 
         let mut holders = Vec::with_capacity(found.len());
-        let mut is_rewritten = false;
-        for found in &found {
-            let partition = found.version.number;
-            let end = found.end(key)?;
-            holders.push(PartitionVersion { partition, is_live: found.value.is_some(), end });
+        let mut has_new_record = false;
+        for latest in &found {
+            let partition = latest.index.number;
+            let end = latest.end(key)?;
+            holders.push(PartitionVersion { partition, is_live: latest.value.is_some(), end });
             // Any new record counts as a change, even a tombstone for a key without a value. That tombstone could be
             // newer than what the transaction writes to another partition, and so hide it.
             if let Some(earlier) = earlier {
-                is_rewritten |= match earlier.holders.iter().find(|holder| holder.partition == partition) {
-                    Some(holder) => holder.end != end && found.is_at_or_after(key, holder.end)?,
+                has_new_record |= match earlier.holders.iter().find(|holder| holder.partition == partition) {
+                    Some(holder) => holder.end != end && latest.is_at_or_after(key, holder.end)?,
                     None => true,
                 };
             }
         }
 
-        let values = found.into_iter().map(|found| (found.version, found.value));
+        let values = found.into_iter().map(|latest| (latest.index, latest.value));
         let live = partitions.ranking.live_value(key, values.collect())?;
         let value_partition = live.as_ref().map(|(partition, _)| *partition);
-        Ok((live.map(|(_, value)| value), KeyVersion { holders, value_partition }, is_rewritten))
+        let value = live.map(|(_, value)| value);
+        Ok(KeyRead { value, version: KeyVersion { holders, value_partition }, has_new_record })
     }
 
-    /// Looks a key up in each partition that may have it, in ascending order. With `may_use_recent`, a few new records
-    /// are searched instead of being indexed first.
+    /// Looks a key up in each partition that may have it, in ascending order.
     fn find(
         &self,
         partitions: &TablePartitions,
         key: &[u8],
-        may_use_recent: bool,
+        new_records: NewRecords,
     ) -> Result<Vec<FoundValue>> {
         let mut found = Vec::new();
         partitions.for_key(key, |partition| {
-            let (version, recent) = match may_use_recent.then(|| partition.version_with_recent()).flatten() {
-                Some((version, recent)) => (version, Some(recent)),
+            let with_recent = match new_records {
+                NewRecords::SearchRecent => partition.version_with_recent(),
+                NewRecords::IndexFirst => None,
+            };
+            let (index, recent) = match with_recent {
+                Some((index, recent)) => (index, Some(recent)),
                 None => (self.0.current(partition)?, None),
             };
-            let value = match &recent {
-                Some(recent) => version.snapshot.lookup_with(recent, key)?,
-                None => version.snapshot.lookup(key)?,
+            let latest = match &recent {
+                Some(recent) => index.snapshot.lookup_with(recent, key)?,
+                None => index.snapshot.lookup(key)?,
             };
-            found.extend(value.map(|value| FoundValue { version, recent, value }));
+            if let Some(value) = latest {
+                found.push(FoundValue { index, recent, value });
+            }
             Ok(())
         })?;
         Ok(found)

@@ -53,13 +53,14 @@ impl Tables {
     }
 
     /// Runs one kind of longer job on a partition of each table. If a table wants the job again, it is scheduled here,
-    /// so the result has no due time.
+    /// so the result has no due time. All tables get their turn, and then the first error is returned.
     pub(crate) fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Result<Option<Due>> {
         let mut result = Ok(());
         for table in self.named(&partition.topic_partition().topic) {
             match table.work(work, partition, occasion) {
                 Ok(Some(due)) => partition.schedule(work, due),
-                done => result = result.and(done.map(drop)),
+                Ok(None) => {}
+                Err(error) => result = result.and(Err(error)),
             }
         }
         result.map(|()| None)
@@ -78,11 +79,13 @@ impl Tables {
         let tables = Vec::from_iter(topic.iter().flat_map(|topic| self.of_topic(topic)));
         tables.iter().for_each(|table| table.before_compaction(partition.partition));
 
-        let kept = match &topic {
-            _ if is_internal(&partition.topic) => Ok(KeptTombstones::None),
-            Some(topic) => kept_tombstones(topic, &tables, partition.partition, now_ms),
+        let kept = if is_internal(&partition.topic) {
+            Ok(KeptTombstones::None)
+        } else if let Some(topic) = &topic {
+            kept_tombstones(topic, &tables, partition.partition, now_ms)
+        } else {
             // The topic is being created or deleted.
-            None => Ok(KeptTombstones::All),
+            Ok(KeptTombstones::All)
         };
         let kept = kept.unwrap_or_else(|error| {
             tracing::warn!(%partition, %error, "cannot look for deleted keys in other partitions; keeping all tombstones");
@@ -103,8 +106,8 @@ impl Tables {
         for topic in topics {
             let tables = Vec::from_iter(self.of_topic(&topic));
             if may_write && !tables.is_empty() {
-                // Copy the list, because the job takes this lock again, and would deadlock behind a call that adds
-                // partitions.
+                // Copy the list, so that its lock is released. The job takes that lock again, and would deadlock if a
+                // call that adds partitions were waiting for it in between.
                 let partitions = topic.partitions.read().clone();
                 for partition in partitions.values() {
                     catalog

@@ -7,6 +7,9 @@
 //! A lookup simply asks each partition that may have the key. Counting and iterating need all keys that have hidden
 //! records. [`SharedKeys`] first finds those by reading the partitions in order, and then keeps up by checking only the
 //! keys of new records.
+//!
+//! A *version* is one partition's index at one moment. An *addition* is one occasion on which the topic gained
+//! partitions.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -34,12 +37,15 @@ const ROUNDS_MAX: usize = 8;
 /// Looking up and ranking one key takes about as long as reading this many entries in order.
 const ENTRIES_PER_CHECK: Threshold<usize> = Threshold::new(16, &[0]);
 
-/// Orders the records of one key in different partitions. The greatest is the newest. The fields are:
-///
-/// 1. how many times the topic had gained partitions before the record was appended;
-/// 2. the record's timestamp;
-/// 3. whether the record is in the partition that the default partitioner gave its key at that time.
-type RecordRank = (usize, i64, bool);
+/// Orders the records of one key in different partitions. The greatest is the newest. The fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordRank {
+    /// How many times the topic had gained partitions before the record was appended.
+    additions_before: usize,
+    timestamp: i64,
+    /// Whether the record is in the partition that the default partitioner gave its key at that time.
+    is_in_default_partition: bool,
+}
 
 /// What orders the records of different partitions, besides their timestamps.
 #[derive(Clone, Debug, Default)]
@@ -53,9 +59,14 @@ impl Ranking {
     /// decides. In a tie, the key's default partition of that time was most likely written last. If that ties too, the
     /// callers choose the higher partition.
     fn rank(&self, key: &[u8], partition: i32, record: &TableRecord) -> RecordRank {
-        let additions = self.additions.count_before(partition, record.offset());
-        let count = self.additions.partition_count_after(additions).unwrap_or(self.partition_count);
-        (additions, record.consumed().timestamp, partition == partition_for(key, count))
+        let additions_before = self.additions.count_before(partition, record.offset());
+        let count_then =
+            self.additions.partition_count_after(additions_before).unwrap_or(self.partition_count);
+        RecordRank {
+            additions_before,
+            timestamp: record.consumed().timestamp,
+            is_in_default_partition: partition == partition_for(key, count_then),
+        }
     }
 
     /// The value of a key, and the partition that it comes from. `found` has the version of each partition with a
@@ -67,7 +78,10 @@ impl Ranking {
     ) -> Result<Option<(i32, Region)>> {
         // Ranking a record costs a search for its batch, so that is done only if there are two to compare.
         if found.len() < 2 {
-            return Ok(found.pop().and_then(|(version, value)| Some((version.number, value?))));
+            return Ok(match found.pop() {
+                Some((version, Some(value))) => Some((version.number, value)),
+                Some((_, None)) | None => None,
+            });
         }
         let live = self.live_record(key, found.iter().map(|(version, _)| version))?;
         Ok(live.map(|(partition, record)| (partition, record.value())))
@@ -105,7 +119,11 @@ impl<'a> NewestOfKey<'a> {
 
     pub(super) fn offer(&mut self, partition: i32, record: TableRecord) {
         let rank = |partition: i32, record: &TableRecord| self.ranking.rank(self.key, partition, record);
-        if self.best.as_ref().is_none_or(|(other, best)| rank(partition, &record) >= rank(*other, best)) {
+        let is_newest = match &self.best {
+            Some((best_partition, best)) => rank(partition, &record) >= rank(*best_partition, best),
+            None => true,
+        };
+        if is_newest {
             self.best = Some((partition, record));
         }
     }
@@ -140,18 +158,25 @@ impl KeyTally {
     fn add(&mut self, key: &[u8], partition: i32, record: &TableRecord, ranking: &Ranking) {
         let rank = ranking.rank(key, partition, record);
         let is_live = !record.is_tombstone();
-        self.live_count += u32::from(is_live);
-        match self.latest.replace(RankedRecord { rank, partition, is_live }) {
+        if is_live {
+            self.live_count += 1;
+        }
+        let previous = self.latest.replace(RankedRecord { rank, partition, is_live });
+        match previous {
             Some(superseded) if superseded.partition == partition => {
-                self.live_count -= u32::from(superseded.is_live)
+                if superseded.is_live {
+                    self.live_count -= 1;
+                }
             }
-            earlier => self.best = self.best.max(earlier),
+            // The previous record was the last of its partition, so it now competes with the other partitions.
+            _ => self.best = self.best.max(previous),
         }
     }
 
     fn hidden(&self) -> Option<Hidden> {
         let newest = self.best.max(self.latest)?;
-        let count = self.live_count - u32::from(newest.is_live);
+        // All live records are hidden, except for the newest record if that is live.
+        let count = if newest.is_live { self.live_count - 1 } else { self.live_count };
         (count > 0).then_some(Hidden { except: newest.is_live.then_some(newest.partition), count })
     }
 }
@@ -159,7 +184,9 @@ impl KeyTally {
 /// How far the search for shared keys has read a partition. It keeps no snapshot, because that would pin segments.
 #[derive(Clone, Debug)]
 struct CoveredVersion {
+    /// How often the partition had been loaded. Versions of different loads cannot be compared by their offsets.
     loads: u64,
+    /// How often its index had been rebuilt since that load. A rebuild drops the keys that the log no longer has.
     rebuilds: u64,
     log_start_offset: Offset,
     offset: Offset,
@@ -207,32 +234,25 @@ impl SharedKeys {
         let may_have_lost_keys =
             covered.iter().zip(versions).any(|(covered, version)| covered.may_have_lost_keys(version));
         let entries = || versions.iter().map(|version| version.snapshot.entries()).sum();
-        let is_search_faster = may_have_lost_keys && self.hidden_count * ENTRIES_PER_CHECK.get() > entries();
+        // If keys may have been lost, each listed key must be looked up again. With many, reading everything is faster.
+        let is_full_search_faster =
+            may_have_lost_keys && self.hidden_count * ENTRIES_PER_CHECK.get() > entries();
 
-        let default = Some(Placement { partition_count: ranking.partition_count, is_default: true });
-        if versions.iter().all(|version| version.placement == default) {
+        let only_own_keys = Some(Placement { partition_count: ranking.partition_count, is_default: true });
+        if versions.iter().all(|version| version.placement == only_own_keys) {
             // Every key is in its default partition, so none is shared.
             self = Self::default();
             reserve(&self)?;
-        } else if has_same_loads && !is_search_faster {
+        } else if has_same_loads && !is_full_search_faster {
             // Update the result incrementally. When retention or compaction removes a record, a hidden record can
             // become visible, but none can become hidden. So a loss concerns only the keys that are already listed.
             if may_have_lost_keys {
                 for key in Arc::clone(&self.hidden).keys() {
-                    self.check(key, versions, ranking)?;
+                    self.update_key(key, versions, ranking)?;
                 }
                 reserve(&self)?;
             }
-            // Then check the keys of the new records.
-            for (CoveredVersion { offset, .. }, version) in covered.iter().zip(versions) {
-                if *offset == version.snapshot.offset() && !version.snapshot.has_records_from_its_offset() {
-                    continue;
-                }
-                for record in version.snapshot.changes(*offset)? {
-                    self.check(&record?.key(), versions, ranking)?;
-                    reserve(&self)?;
-                }
-            }
+            self.update_changed_keys(&covered, versions, ranking, reserve)?;
         } else {
             self = Self::default();
             reserve(&self)?;
@@ -241,6 +261,29 @@ impl SharedKeys {
 
         self.covered = Vec::from_iter(versions.iter().map(|version| CoveredVersion::of(version)));
         Ok(self)
+    }
+
+    /// Updates the entry of each key that has a record after the `covered` part of its partition.
+    fn update_changed_keys(
+        &mut self,
+        covered: &[CoveredVersion],
+        versions: &[Arc<Version>],
+        ranking: &Ranking,
+        mut reserve: impl FnMut(&Self) -> Result<()>,
+    ) -> Result<()> {
+        for (CoveredVersion { offset, .. }, version) in covered.iter().zip(versions) {
+            // To keep transactions whole, a snapshot can have records at or above its own offset.
+            let has_new_records =
+                *offset != version.snapshot.offset() || version.snapshot.has_records_from_its_offset();
+            if !has_new_records {
+                continue;
+            }
+            for record in version.snapshot.changes(*offset)? {
+                self.update_key(&record?.key(), versions, ranking)?;
+                reserve(self)?;
+            }
+        }
+        Ok(())
     }
 
     /// Finds all shared keys by reading the partitions in order: once to find the key hashes that occur in several, and
@@ -259,8 +302,9 @@ impl SharedKeys {
         let hasher = RandomState::new();
         let shared = shared_hashes(versions, &hasher)?;
         for hashes in shared.chunks(ROUND_KEYS.get().max(shared.len().div_ceil(ROUNDS_MAX))) {
-            for (key, tally) in tally_keys(versions, ranking, hashes, &hasher)? {
-                self.replace(key, None, tally.hidden());
+            for TalliedKey { key, tally } in tally_keys(versions, ranking, hashes, &hasher)? {
+                let old_entry = None;
+                self.replace(key, old_entry, tally.hidden());
                 reserve(self)?;
             }
         }
@@ -268,14 +312,16 @@ impl SharedKeys {
     }
 
     /// Updates the entry of one key.
-    fn check(&mut self, key: &[u8], versions: &[Arc<Version>], ranking: &Ranking) -> Result<()> {
-        let mut holders = 0;
+    fn update_key(&mut self, key: &[u8], versions: &[Arc<Version>], ranking: &Ranking) -> Result<()> {
+        let mut partitions_with_key = 0_usize;
         for version in versions {
-            holders += usize::from(version.snapshot.lookup(key)?.is_some());
+            if version.snapshot.lookup(key)?.is_some() {
+                partitions_with_key += 1;
+            }
         }
 
         let mut tally = KeyTally::default();
-        if holders > 1 {
+        if partitions_with_key > 1 {
             for version in versions {
                 if let Some(record) = version.snapshot.latest_alone(key)? {
                     tally.add(key, version.number, &record, ranking);
@@ -322,19 +368,25 @@ fn shared_hashes(versions: &[Arc<Version>], hasher: &RandomState) -> Result<Vec<
     Ok(all.chunk_by(u64::eq).filter(|equal| equal.len() > 1).map(|equal| equal[0]).collect())
 }
 
+struct TalliedKey {
+    key: Box<[u8]>,
+    tally: KeyTally,
+}
+
 /// Reads all partitions, and tallies the records of each key that has one of these hashes.
 fn tally_keys(
     versions: &[Arc<Version>],
     ranking: &Ranking,
     hashes: &[u64],
     hasher: &RandomState,
-) -> Result<Vec<(Box<[u8]>, KeyTally)>> {
+) -> Result<Vec<TalliedKey>> {
     let mut wanted = HashTable::with_capacity(hashes.len());
     for hash in hashes {
         wanted.insert_unique(*hash, *hash, |hash| *hash);
     }
 
-    let mut tallies: Vec<(Box<[u8]>, KeyTally)> = Vec::with_capacity(hashes.len());
+    let mut tallies: Vec<TalliedKey> = Vec::with_capacity(hashes.len());
+    // Finds a key's index in `tallies`.
     let mut indexes: HashTable<usize> = HashTable::with_capacity(hashes.len());
     for Version { number, snapshot, .. } in versions.iter().map(|version| &**version) {
         for record in snapshot.changes(snapshot.log_start_offset())? {
@@ -344,14 +396,15 @@ fn tally_keys(
             if wanted.find(hash, |other| *other == hash).is_none() {
                 continue;
             }
-            let key_at = |index: &usize| &*tallies[*index].0;
+            let key_at = |index: &usize| &*tallies[*index].key;
             let entry =
                 indexes.entry(hash, |index| key_at(index) == key, |index| hasher.hash_one(key_at(index)));
             let index = *entry.or_insert(tallies.len()).get();
-            if index == tallies.len() {
-                tallies.push((key.into(), KeyTally::default()));
+            let is_new_key = index == tallies.len();
+            if is_new_key {
+                tallies.push(TalliedKey { key: key.into(), tally: KeyTally::default() });
             }
-            tallies[index].1.add(key, *number, &record, ranking);
+            tallies[index].tally.add(key, *number, &record, ranking);
         }
     }
     Ok(tallies)

@@ -3,7 +3,8 @@
 //! If all keys of a partition are where the default partitioner puts them, a lookup of any other key skips that
 //! partition. Likewise, the check of a transaction's reads skips each partition whose records are all visible.
 //!
-//! Both results are cached with the log's *stamp*, which changes whenever the log's offsets do.
+//! Both results are cached with the log's *stamp*, which changes whenever the log's offsets do. A *version* is the
+//! partition's index at one moment.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -14,23 +15,33 @@ use crate::machine::sync::{AtomicU64, Mutex};
 use crate::store::topic::partitioner::partition_for;
 use crate::table::Placement;
 
+/// The cached stamp of a check that has never succeeded.
+const NO_STAMP: u64 = u64::MAX;
+
 /// The cached results for one partition. They hold for one partition count.
 pub(super) struct Skip {
     offsets: OffsetsWatch,
     /// The log's stamp when all visible keys were last found to belong in this partition.
-    stamp: AtomicU64,
+    own_keys_stamp: AtomicU64,
     /// The log's stamp when it was last found [settled](Self::is_settled).
     settled_stamp: AtomicU64,
-    /// A version of the index, and the byte position in the log up to which the keys after that version were checked.
-    checked: Mutex<(Weak<Version>, u64)>,
+    checked: Mutex<CheckedKeys>,
+}
+
+/// How far the keys that are newer than a version have been checked.
+#[derive(Default)]
+struct CheckedKeys {
+    version: Weak<Version>,
+    /// The byte position in the active segment at which the check has ended.
+    position: u64,
 }
 
 impl Skip {
     pub(super) fn new(log: &Log) -> Self {
         Self {
             offsets: log.watch_offsets(),
-            stamp: AtomicU64::new(u64::MAX),
-            settled_stamp: AtomicU64::new(u64::MAX),
+            own_keys_stamp: AtomicU64::new(NO_STAMP),
+            settled_stamp: AtomicU64::new(NO_STAMP),
             checked: Mutex::default(),
         }
     }
@@ -40,11 +51,11 @@ impl Skip {
     pub(super) fn can_skip(&self, partition: &TablePartition, partition_count: i32) -> bool {
         // Read the stamp first, so that the check covers everything that was visible at that stamp.
         let stamp = self.offsets.stamp();
-        if stamp != self.stamp.load(Ordering::Relaxed) {
-            if !self.check(partition, partition_count) {
+        if stamp != self.own_keys_stamp.load(Ordering::Relaxed) {
+            if !self.has_only_own_keys(partition, partition_count) {
                 return false;
             }
-            self.stamp.store(stamp, Ordering::Relaxed);
+            self.own_keys_stamp.store(stamp, Ordering::Relaxed);
         }
         true
     }
@@ -69,11 +80,11 @@ impl Skip {
 
     /// Whether all visible keys belong in the partition. It reads new keys without indexing them. If it indexed them,
     /// one lookup after a commit to all partitions would have to update the index of each.
-    fn check(&self, partition: &TablePartition, partition_count: i32) -> bool {
+    fn has_only_own_keys(&self, partition: &TablePartition, partition_count: i32) -> bool {
         let log = partition.partition.log();
-        let default = Some(Placement { partition_count, is_default: true });
+        let only_own_keys = Some(Placement { partition_count, is_default: true });
         let version = partition.version.load();
-        let Some(version) = version.as_ref().filter(|version| version.placement == default) else {
+        let Some(version) = version.as_ref().filter(|version| version.placement == only_own_keys) else {
             return false;
         };
         if version.snapshot.is_current(log) {
@@ -82,10 +93,11 @@ impl Skip {
 
         let mut checked = self.checked.lock();
         // Continue from the position of the last check, if that was for the same version.
-        let from = (checked.0.as_ptr() == Arc::as_ptr(version)).then_some(checked.1);
+        let is_same_version = checked.version.as_ptr() == Arc::as_ptr(version);
+        let from = is_same_version.then_some(checked.position);
         let belongs_here = |key: &[u8]| partition_for(key, partition_count) == version.number;
         let Some(position) = version.snapshot.check_new_keys(log, from, belongs_here) else { return false };
-        *checked = (Arc::downgrade(version), position);
+        *checked = CheckedKeys { version: Arc::downgrade(version), position };
         true
     }
 }

@@ -15,8 +15,8 @@ use crate::table::Placement;
 
 /// One partition of a [`Table`](super::Table) at one offset, from [`Table::snapshot`](super::Table::snapshot).
 ///
-/// It never changes, and stays valid after compaction, retention, deletion, closing and reopening. Until it is dropped, it keeps
-/// the disk space of the partition's segments, and its index.
+/// It never changes, and stays valid after compaction, retention, deletion, closing and reopening. Until it is dropped,
+/// it keeps the disk space of the partition's segments, and its index.
 #[derive(Clone, Debug)]
 pub struct PartitionSnapshot(pub(super) Arc<Version>);
 
@@ -59,7 +59,8 @@ impl PartitionSnapshot {
 
     /// Iterates over the latest record of each key that has a value, in offset order.
     pub fn iter(&self) -> TableIter {
-        TableIter::new(vec![Arc::clone(&self.0)], Arc::default())
+        let no_hidden_keys = Arc::default();
+        TableIter::new(vec![Arc::clone(&self.0)], no_hidden_keys)
     }
 }
 
@@ -78,7 +79,9 @@ impl TopicSnapshot {
         let key = key.as_ref();
         let mut found = Vec::new();
         for version in self.versions_for(key) {
-            found.extend(version.snapshot.lookup(key)?.map(|value| (Arc::clone(version), value)));
+            if let Some(value) = version.snapshot.lookup(key)? {
+                found.push((Arc::clone(version), value));
+            }
         }
         Ok(self.0.ranking.live_value(key, found)?.map(|(_, value)| value))
     }
@@ -115,7 +118,8 @@ impl TopicSnapshot {
         Ok(Self(Arc::new(contents)))
     }
 
-    /// The partitions that may have a key.
+    /// The indexes of the partitions that may have a key: its default partition, and each partition that is not known
+    /// to have only keys that the default partitioner sends there.
     fn versions_for(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Version>> {
         let partition_count = self.0.ranking.partition_count;
         let default = partition_for(key, partition_count);
@@ -134,6 +138,7 @@ pub struct TableIter {
     current: Option<TableRecords>,
     /// The number of that partition.
     number: i32,
+    /// The indexes of the partitions that are yet to be read.
     later: VecDeque<Arc<Version>>,
     /// The keys that are in several partitions, of which only the newest record counts. `None` if there are none.
     hidden: Option<Arc<HiddenKeys>>,
@@ -144,7 +149,8 @@ pub struct TableIter {
 
 impl TableIter {
     pub(super) fn new(versions: Vec<Arc<Version>>, hidden: Arc<HiddenKeys>) -> Self {
-        let hidden = Some(hidden).filter(|hidden| hidden.keys().next().is_some());
+        let has_hidden_keys = hidden.keys().next().is_some();
+        let hidden = has_hidden_keys.then_some(hidden);
         Self {
             current: None,
             number: 0,
@@ -169,7 +175,8 @@ impl TableIter {
     /// Decodes a run of records, or moves on to the next partition.
     fn decode(&mut self) -> Result<()> {
         if let Some(records) = &mut self.current {
-            if records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded)? == 0 {
+            let count = records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded)?;
+            if count == 0 {
                 self.current = None;
             }
         } else if let Some(version) = self.later.pop_front() {
@@ -191,7 +198,9 @@ impl Iterator for TableIter {
             }
             let Some(record) = self.decoded.pop() else { return self.error.take().map(Err) };
             let hidden = self.hidden.as_ref().and_then(|hidden| hidden.get(record.key().unwrap_or_default()));
-            if hidden.is_none_or(|hidden| hidden.except == Some(self.number)) {
+            // Of a key that is in several partitions, only the record in the partition `except` counts.
+            let is_visible = hidden.is_none_or(|hidden| hidden.except == Some(self.number));
+            if is_visible {
                 return Some(Ok(record));
             }
         }

@@ -1,7 +1,8 @@
 //! The state behind a table's handles: its partitions, and the reads and background work that concern all of them.
 //!
 //! A *version* is the immutable index of one partition at one moment. This file finds a current version for a read, and
-//! assembles the versions of all partitions into a consistent snapshot.
+//! assembles the versions of all partitions into a consistent snapshot. A *shared key* is one that has records in
+//! several partitions. Only the newest of those records counts.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub(super) struct TablePartitions {
     /// For each partition, the cached checks that let a lookup skip it. They are kept apart from `list`, so that
     /// skipping a partition touches little memory.
     skips: Vec<Skip>,
+    /// Decides which record of a shared key is the newest.
     pub(super) ranking: Ranking,
 }
 
@@ -51,10 +53,16 @@ pub(super) struct TableState {
     partitions: ArcSwap<TablePartitions>,
     /// Held while `partitions` is replaced.
     changing: Mutex<()>,
-    /// The keys that are in several partitions, and the bytes that they hold of the budget.
-    shared_keys: Mutex<(SharedKeys, u64)>,
+    shared_keys: Mutex<BudgetedSharedKeys>,
     /// The number of [`Handle`]s.
     handles: AtomicUsize,
+}
+
+#[derive(Default)]
+struct BudgetedSharedKeys {
+    keys: SharedKeys,
+    /// The bytes of the table's budget that the keys hold.
+    held_bytes: u64,
 }
 
 /// A version of every partition, in ascending order.
@@ -78,12 +86,12 @@ impl SnapshotContents {
 
     /// Advances the partitions to a later moment, for this reader alone. Returns `None` if a log has lost records that
     /// they had yet to read.
-    fn at(mut self, Moment { views, may_hide_commit }: Moment) -> Result<Option<Self>> {
+    fn advanced_to(mut self, Moment { views, may_hide_commit }: Moment) -> Result<Option<Self>> {
         for (version, view) in self.versions.iter_mut().zip(views) {
             let Some(later) = version_at(version, view, may_hide_commit)? else { return Ok(None) };
             *version = later;
         }
-        // As with an iterator, this memory is outside the budget.
+        // The memory of this reader's own copy is not counted against the budget, so the reservation does nothing.
         self.shared_keys = self.shared_keys.update(&self.versions, &self.ranking, |_| Ok(()))?;
         Ok(Some(self))
     }
@@ -112,6 +120,7 @@ fn version_at(
         snapshot = snapshot.with_hidden_commits()?;
     }
     let mut later = Version { snapshot, ..**version };
+    // If all old keys are in their default partition, check whether the new keys are too.
     if let Some(Placement { partition_count, is_default: true }) = version.placement {
         later.placement = Some(later.placement_from(old.offset(), partition_count)?);
     }
@@ -124,7 +133,8 @@ impl TablePartitions {
         index.ok().map(|index| &self.list[index])
     }
 
-    /// The partitions that are not [settled](Skip::is_settled).
+    /// The partitions that are not [settled](Skip::is_settled): they have records that are not visible yet, or a
+    /// deletion of records that is not durable.
     pub(super) fn unsettled(&self) -> Vec<Partition> {
         let unsettled = self.list.iter().zip(&self.skips).filter(|(one, skip)| !skip.is_settled(one));
         unsettled.map(|(one, _)| one.partition.clone()).collect()
@@ -171,7 +181,8 @@ impl TableState {
     pub(super) fn partitions(&self) -> Result<Guard<Arc<TablePartitions>>> {
         self.context.check_process()?;
         let partitions = self.partitions.load();
-        // A topic only gains partitions, until its deletion takes them all.
+        // A topic only gains partitions, until its deletion removes them all. So the list is current if it has the
+        // right length.
         if !partitions.list.is_empty()
             && partitions.list.len() == self.topic.partitions_len.load(Ordering::Acquire)
         {
@@ -188,12 +199,15 @@ impl TableState {
         // The partition count of such a topic is taken from its highest number, so only a gap in the numbers reveals a
         // missing partition.
         if partitions.list.last().is_some_and(|last| last.number() as usize >= partitions.list.len()) {
-            let gap = (0..).zip(&partitions.list).find(|(number, partition)| *number != partition.number());
-            return Err(self.unknown(gap.map_or(0, |(number, _)| number)));
+            let gap =
+                (0..).zip(&partitions.list).find(|(expected, partition)| *expected != partition.number());
+            let first_missing = gap.map_or(0, |(expected, _)| expected);
+            return Err(self.unknown_partition(first_missing));
         }
         Ok(partitions)
     }
 
+    /// Replaces the list of partitions with the topic's current one. Known partitions keep their indexes.
     #[cold]
     fn add_partitions(&self) -> Result<Arc<TablePartitions>> {
         let _changing = self.changing.lock();
@@ -202,17 +216,18 @@ impl TableState {
         }
         let wanted = self.topic.partitions.read().clone();
         if wanted.is_empty() {
-            return Err(self.unknown(0));
+            return Err(self.unknown_partition(0));
         }
 
-        let known = self.partitions.load_full();
+        let old = self.partitions.load_full();
         let count = wanted.len();
         let mut list = Vec::with_capacity(count);
         let mut skips = Vec::with_capacity(count);
-        let mut additions = known.ranking.additions.clone();
+        // The ranking must know at which offsets the topic has gained partitions. New partitions store that.
+        let mut additions = old.ranking.additions.clone();
         for (number, partition) in wanted {
             skips.push(Skip::new(partition.log()));
-            if let Some(known) = known.get(number) {
+            if let Some(known) = old.get(number) {
                 known.partition_count.store(count as i32, Ordering::Relaxed);
                 // With a new count, the partition must check again whether its keys belong in it.
                 partition.follow_soon();
@@ -246,7 +261,8 @@ impl TableState {
         partitions.for_key(key, |partition| self.with_current(partition, |version| read(version)))
     }
 
-    /// The latest record of a key in one partition, among all that were visible before this call. `Some(None)` is a tombstone.
+    /// The value of a key's latest record in one partition, among all records that were visible before this call.
+    /// Returns `None` if the key has no record, and `Some(None)` for a tombstone.
     #[inline]
     pub(super) fn lookup(&self, partition: &TablePartition, key: &[u8]) -> Result<Option<Option<Region>>> {
         let log = partition.partition.log();
@@ -296,7 +312,7 @@ impl TableState {
     }
 
     pub(super) fn version(&self, number: i32) -> Result<Arc<Version>> {
-        self.current(self.partitions()?.get(number).ok_or_else(|| self.unknown(number))?)
+        self.current(self.partitions()?.get(number).ok_or_else(|| self.unknown_partition(number))?)
     }
 
     pub(super) fn versions(&self) -> Result<Vec<Arc<Version>>> {
@@ -318,7 +334,8 @@ impl TableState {
         recovered_commits::wait_for(&self.context, partitions.list.iter().map(|one| &one.partition))
     }
 
-    /// Returns the partitions at one moment, with whole transactions if the store [knows them](Self::knows_whole_transactions).
+    /// Returns the partitions at one moment, with whole transactions if the store
+    /// [knows them](Self::knows_whole_transactions).
     pub(super) fn contents(&self) -> Result<SnapshotContents> {
         self.context.check_process()?;
         // Ignore a failure of this wait. Only `snapshot_all` has to fail then, and it waits by itself. Other reads
@@ -329,16 +346,18 @@ impl TableState {
         loop {
             let contents = self.within_budget(|| self.current_contents())?;
             let count = contents.versions.len();
-            if !self.knows_whole_transactions()
-                || count == 1 && self.topic.partitions_len.load(Ordering::Acquire) == 1
-            {
+            if !self.knows_whole_transactions() {
                 return Ok(contents);
             }
+            // The version of a single partition already has whole transactions.
+            if count == 1 && self.topic.partitions_len.load(Ordering::Acquire) == 1 {
+                return Ok(contents);
+            }
+
             let partitions = self.all_partitions()?;
             let moment = Moment::of(&Vec::from_iter(partitions.list.iter().map(|one| &one.partition)))?;
-            if self.topic.partitions_len.load(Ordering::Acquire) == count
-                && let Some(contents) = contents.at(moment)?
-            {
+            let has_same_partitions = self.topic.partitions_len.load(Ordering::Acquire) == count;
+            if has_same_partitions && let Some(contents) = contents.advanced_to(moment)? {
                 return Ok(contents);
             }
         }
@@ -348,18 +367,19 @@ impl TableState {
     fn current_contents(&self) -> Result<SnapshotContents> {
         // Lock first, so that each update of the shared keys gets later versions than the update before it.
         let mut guard = self.shared_keys.lock();
-        let (shared_keys, held) = &mut *guard;
+        let BudgetedSharedKeys { keys: shared_keys, held_bytes } = &mut *guard;
         let partitions = self.all_partitions()?;
         let versions: Vec<_> =
             partitions.list.iter().map(|partition| self.current(partition)).collect::<Result<_>>()?;
         if versions.len() > 1 {
             let reserve = |keys: &SharedKeys| {
-                self.budget
-                    .resize(held, keys.memory_bytes, &partitions.list[0].partition, || keys.hidden_count)
+                // An error must name a partition, so it names the first.
+                let first = &partitions.list[0].partition;
+                self.budget.resize(held_bytes, keys.memory_bytes, first, || keys.hidden_count)
             };
             // An error leaves the shared keys empty, so the next update starts over.
             let updated = std::mem::take(shared_keys).update(&versions, &partitions.ranking, reserve);
-            *shared_keys = updated.inspect_err(|_| self.budget.release(held))?;
+            *shared_keys = updated.inspect_err(|_| self.budget.release(held_bytes))?;
         }
         Ok(SnapshotContents {
             versions,
@@ -368,30 +388,30 @@ impl TableState {
         })
     }
 
-    /// The short background work on a partition.
+    /// Does the short background work on a partition: it indexes the new records, and schedules any long work.
     pub(super) fn follow(&self, partition: &Partition) {
         let Ok(partitions) = self.partitions() else { return };
-        if let Some(own) = partitions.get(partition.topic_partition().partition).cloned() {
+        if let Some(indexed) = partitions.get(partition.topic_partition().partition).cloned() {
             drop(partitions);
-            own.follow();
+            indexed.follow();
         }
     }
 
     /// Does long background work on a partition, and returns when it is next due.
     pub(super) fn work(&self, work: Work, partition: &Partition, occasion: Occasion) -> Result<Option<Due>> {
-        let Some(own) = self.partitions.load().get(partition.topic_partition().partition).cloned() else {
+        let Some(indexed) = self.partitions.load().get(partition.topic_partition().partition).cloned() else {
             return Ok(None);
         };
-        if occasion == Occasion::Running && own.is_being_indexed() {
+        if occasion == Occasion::Running && indexed.is_being_indexed() {
             return Ok(Some(self.context.next_tick()));
         }
         match work {
-            Work::RebuildTables => own.rebuild_or_load(),
-            Work::MergeTables => own.merge_due_layers().map(|()| None),
-            Work::CheckPlacement => own.check_placement().map(|()| None),
+            Work::RebuildTables => indexed.rebuild_or_load(),
+            Work::MergeTables => indexed.merge_due_layers().map(|()| None),
+            Work::CheckPlacement => indexed.check_placement().map(|()| None),
             Work::CheckpointTables => {
                 let may_write = || occasion == Occasion::Closing || self.context.check().is_ok();
-                self.checkpoint_one(&own, occasion, may_write)
+                self.checkpoint_one(&indexed, occasion, may_write)
             }
             _ => unreachable!("{work:?} is no work of a table"),
         }
@@ -406,7 +426,8 @@ impl TableState {
         }
     }
 
-    /// Writes the checkpoints that are due, for as long as `may_write` holds.
+    /// Writes the checkpoints that are due, for as long as `may_write` holds. It continues after an error, and returns
+    /// the first one.
     pub(super) fn checkpoint(&self, occasion: Occasion, may_write: impl Fn() -> bool) -> Result<()> {
         let mut result = Ok(());
         for partition in &self.partitions.load_full().list {
@@ -433,7 +454,7 @@ impl TableState {
         self.partitions.store(Arc::default());
     }
 
-    fn unknown(&self, number: i32) -> StoreError {
+    fn unknown_partition(&self, number: i32) -> StoreError {
         StoreError::UnknownPartition(TopicPartition::new(&*self.topic.name, number))
     }
 }
@@ -469,7 +490,8 @@ impl Deref for Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        if self.handles.fetch_sub(1, Ordering::AcqRel) > 1 || self.context.process.is_forked() {
+        let was_last = self.handles.fetch_sub(1, Ordering::AcqRel) <= 1;
+        if !was_last || self.context.process.is_forked() {
             return;
         }
         let may_write = || self.context.check().is_ok() && !std::thread::panicking();

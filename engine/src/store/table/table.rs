@@ -19,14 +19,15 @@ use crate::store::topic::record::Record;
 
 /// The latest committed value of each key of a topic, from [`Topic::table`].
 ///
-/// Tombstones delete, aborted and open transactions never show, and records without a key are skipped. Keys are compared
-/// as bytes. Only an index is in memory; the values stay in the log.
+/// Tombstones delete, aborted and open transactions never show, and records without a key are skipped. Keys are
+/// compared as bytes. Only an index is in memory; the values stay in the log.
 ///
 /// Every read first scans the records that have become visible since the last one, so it sees each commit that has
-/// returned. Merges, and the new index after compaction or retention, are made in the background while the old index serves.
+/// returned. Merges, and the new index after compaction or retention, are made in the background while the old index
+/// serves.
 ///
-/// Two calls can see different commits. To read several keys that must agree, take a [snapshot](Self::snapshot_all). To write a
-/// value that depends on another, read that with [`Transaction::get`](crate::Transaction::get).
+/// Two calls can see different commits. To read several keys that must agree, take a [snapshot](Self::snapshot_all). To
+/// write a value that depends on another, read that with [`Transaction::get`](crate::Transaction::get).
 ///
 /// # Keys in several partitions
 ///
@@ -34,17 +35,17 @@ use crate::store::topic::record::Record;
 /// latest record for it, and the newest of those decides, even if that is a tombstone. A [`snapshot`](Self::snapshot)
 /// shows one partition alone. To compare two records, the first of these rules that tells them apart applies:
 ///
-/// 1. A record from after partitions were added is newer than a record from before, whatever the clock says. A record that is
-///    appended during the addition may count as after. A replicated store skips this rule, because each replica adds
-///    partitions at other offsets.
-/// 2. The higher timestamp is newer. Once a compacted topic has gained partitions, the store never assigns a timestamp below
-///    the topic's highest, even if the clock is set back.
-/// 3. The record in the partition that [`Topic::partition_for`] gave at that time is newer, or else the record in the higher
-///    partition.
+/// 1. A record from after partitions were added is newer than a record from before, whatever the clock says. A record
+///    that is appended during the addition may count as after. A replicated store skips this rule, because each replica
+///    adds partitions at other offsets.
+/// 2. The higher timestamp is newer. Once a compacted topic has gained partitions, the store never assigns a timestamp
+///    below the topic's highest, even if the clock is set back.
+/// 3. The record in the partition that [`Topic::partition_for`] gave at that time is newer, or else the record in the
+///    higher partition.
 ///
-/// If partitions were added or a table is open, compaction keeps a batch's tombstones while another partition has a value for one
-/// of their keys. Without an open table, each pass scans its partition to find out, and the other partitions too if a tombstone
-/// has expired. Retention and [`Topic::delete_records`] keep no tombstones.
+/// If partitions were added or a table is open, compaction keeps a batch's tombstones while another partition has a
+/// value for one of their keys. Without an open table, each pass scans its partition to find out, and the other
+/// partitions too if a tombstone has expired. Retention and [`Topic::delete_records`] keep no tombstones.
 ///
 /// # Changes to the log
 ///
@@ -65,9 +66,9 @@ use crate::store::topic::record::Record;
 ///
 /// Every read can fail with [`UnknownPartition`](crate::StoreError::UnknownPartition) once the topic is deleted, with
 /// [`Closed`](crate::StoreError::Closed), or with a storage error: [`Memory`](crate::Error::Memory) above the
-/// [budget](TableOptions::memory_bytes_max), or one for an unreadable batch. It never returns an outdated value instead.
-/// If the directory lacks one of the topic's partitions, only snapshots can be read, and other reads name that partition.
-/// The store cannot know of partitions above the highest that it has, so their keys are absent.
+/// [budget](TableOptions::memory_bytes_max), or one for an unreadable batch. It never returns an outdated value
+/// instead. If the directory lacks one of the topic's partitions, only snapshots can be read, and other reads name that
+/// partition. The store cannot know of partitions above the highest that it has, so their keys are absent.
 #[derive(Clone)]
 pub struct Table {
     /// Dropped first, so that its last checkpoint is written while the store is open.
@@ -89,8 +90,8 @@ pub struct TableStats {
 }
 
 impl Topic {
-    /// Loads the latest committed value of each key. Keep the table: later calls share it, and it is freed with its last
-    /// handle.
+    /// Loads the latest committed value of each key. Keep the table: later calls share it, and it is freed with its
+    /// last handle.
     ///
     /// Cost: a scan of the log after each partition's checkpoint, and 10 to 20 bytes of memory per key. Writers pay
     /// nothing.
@@ -118,14 +119,15 @@ impl Topic {
         self.engine.context().check_process()?;
         let engine = Arc::clone(&self.engine);
         let state = engine.tables.open(engine.context(), &self.state, options);
+        // Load the index of every partition now.
         state.versions()?;
         Ok(Table { state: Handle::new(state), engine })
     }
 }
 
 impl Table {
-    /// Returns the latest value of a key. It refers to the mapped segment without copying, or to its decompressed batch,
-    /// and stays valid whatever happens to the log. So it keeps the disk space of a replaced segment, which
+    /// Returns the latest value of a key. It refers to the mapped segment without copying, or to its decompressed
+    /// batch, and stays valid whatever happens to the log. So it keeps the disk space of a replaced segment, which
     /// [`Metrics::pinned_bytes`](crate::store::Metrics::pinned_bytes) shows; copy a value that you keep for long.
     ///
     /// Cost: a lookup in the key's default partition, [`Topic::partition_for`], and one in each partition that has any
@@ -145,9 +147,9 @@ impl Table {
 
     /// Returns the number of keys that have a value, at one moment as for [`iter`](Self::iter).
     ///
-    /// Cost: with several partitions, the first call after a load may read every key twice, to find the keys that are in two
-    /// partitions, and keeps a copy of those. Later calls check the keys of new records. The first call after the log has lost
-    /// records checks the shared keys again, and may read the whole index.
+    /// Cost: with several partitions, the first call after a load may read every key twice, to find the keys that are
+    /// in two partitions, and keeps a copy of those. Later calls check the keys of new records. The first call after
+    /// the log has lost records checks the shared keys again, and may read the whole index.
     pub fn len(&self) -> Result<usize> {
         self.state.contents()?.len()
     }
@@ -190,9 +192,10 @@ impl Table {
     ///
     /// # Errors
     /// Those of a [read](Table#errors); [`StoreError::InvalidConfig`] for several partitions in a
-    /// [replicated](crate::StoreOptions::replicated) store or one with a [marker transport](crate::StoreOptions::markers), where each
-    /// partition gets its markers by itself. The error that stopped the store, if it may have left a commit in only some partitions.
-    /// An error of the coordinator, or [`StoreError::ReadOnly`], if the commits from before the restart cannot be completed.
+    /// [replicated](crate::StoreOptions::replicated) store or one with a
+    /// [marker transport](crate::StoreOptions::markers), where each partition gets its markers by itself. The error
+    /// that stopped the store, if it may have left a commit in only some partitions. An error of the coordinator, or
+    /// [`StoreError::ReadOnly`], if the commits from before the restart cannot be completed.
     pub fn snapshot_all(&self) -> Result<TopicSnapshot> {
         self.state.wait_for_recovered_commits()?;
         let contents = self.state.contents()?;
@@ -228,6 +231,7 @@ impl Table {
     /// Those of a read; the error that stopped the store; a storage error, after which the older checkpoint is left.
     pub fn checkpoint(&self) -> Result<()> {
         let context = self.engine.context();
+        // Bring the index of every partition up to date.
         self.state.versions()?;
         self.state.checkpoint(Occasion::Requested, || context.check().is_ok())?;
         context.check()
@@ -266,17 +270,17 @@ impl Table {
     fn value(&self, key: &[u8]) -> Result<Option<Region>> {
         let partitions = self.state.all_partitions()?;
         let mut value = None;
-        let mut holders = 0;
+        let mut partitions_with_key = 0;
         partitions.for_key(key, |partition| {
             if let Some(found) = self.state.lookup(partition, key)? {
                 value = found;
-                holders += 1;
+                partitions_with_key += 1;
             }
             Ok(())
         })?;
 
         // Ranking a record costs a search for its batch, so that is done only if several partitions have the key.
-        if holders > 1 {
+        if partitions_with_key > 1 {
             return Ok(self.newest(&partitions, key)?.map(|record| record.value()));
         }
         Ok(value)

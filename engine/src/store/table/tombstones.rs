@@ -2,6 +2,12 @@
 //!
 //! Compaction sees one partition at a time. If it removed such a tombstone, the key's old value in the other partition
 //! would remain, and would appear in the table again.
+//!
+//! A key usually gets into a second partition through an *addition*: an occasion on which the topic gained partitions,
+//! so that the partitioner sends some keys elsewhere. The topic records each partition's end offset at each addition.
+//!
+//! The search uses a *snapshot* of each partition, which gives the latest record of each key. The snapshots come from
+//! an open table of the topic if there is one, and are otherwise loaded for this search alone.
 
 use std::sync::Arc;
 
@@ -31,6 +37,7 @@ pub(super) fn kept_tombstones(
         return Ok(KeptTombstones::None);
     }
 
+    // An open table has already read the additions. Without one, they are read from the partitions' directories.
     let additions = match tables.first() {
         Some(table) => table.partitions()?.ranking.additions.clone(),
         None => Additions::default().with(partitions.values())?,
@@ -42,14 +49,16 @@ pub(super) fn kept_tombstones(
     }
 
     let Some(own) = partitions.remove(&number) else { return Ok(KeptTombstones::All) };
-    // The search cannot see records after another partition's open transaction. If the topic has gained partitions
-    // since that transaction began, the keys of those records may have moved here, so keep all tombstones.
-    let hides_older_values = |(other, partition): (&i32, &Partition)| {
+    // The search cannot see the records after another partition's open transaction. If there was an addition since
+    // that transaction began, some of those records may be old values of keys that have since moved to this partition.
+    // Any tombstone could hide one, so keep them all.
+    let has_addition_after_open_transaction = |(other, partition): (&i32, &Partition)| {
         let offsets = partition.offsets();
-        additions.count_before(*other, offsets.last_stable_offset)
-            < additions.count_before(*other, offsets.log_end_offset)
+        let additions_at_stable_offset = additions.count_before(*other, offsets.last_stable_offset);
+        let additions_at_log_end = additions.count_before(*other, offsets.log_end_offset);
+        additions_at_stable_offset < additions_at_log_end
     };
-    if partitions.iter().any(hides_older_values) {
+    if partitions.iter().any(has_addition_after_open_transaction) {
         return Ok(KeptTombstones::All);
     }
 
@@ -63,8 +72,8 @@ pub(super) fn kept_tombstones(
     };
 
     let snapshot = snapshot_of(&own)?;
-    // An index that still reads replaced segments does not see the delete horizons that the last pass has set, and so
-    // cannot tell which tombstones have expired.
+    // A table's snapshot may still read the segments that the last pass has replaced. It then does not see the delete
+    // horizons in the new segments, and so cannot tell which tombstones have expired.
     if snapshot.has_old_segments() {
         return Ok(KeptTombstones::All);
     }

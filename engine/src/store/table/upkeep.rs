@@ -5,7 +5,9 @@
 //! later versions. Its result is then applied to the latest version, or discarded if the partition was loaded again.
 //!
 //! An index is a stack of *layers*, one for each range of the log. Its *placement* says whether all keys are in the
-//! partition that the default partitioner gives them.
+//! partition that the default partitioner gives them. *Catching up* adds a layer for the new records. A *load* makes an
+//! index while readers wait, and a *rebuild* makes one while they still use the old index. An index has *old segments*
+//! if it still reads, and so pins, segments that compaction has replaced or retention has deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +17,7 @@ use parking_lot::MutexGuard;
 
 use super::budget::is_out_of_memory;
 use super::partition::{PartitionProgress, TablePartition, Version};
-use crate::replay::TableSnapshot;
+use crate::replay::{TableCheckpoint, TableSnapshot};
 use crate::scheduler::{Discount, Due, Occasion, Payoff};
 use crate::store::error::Result;
 use crate::store::job::Work;
@@ -28,23 +30,29 @@ use crate::types::Offset;
 const SHORT_MERGE_ENTRIES_MAX: Threshold<usize> = Threshold::new(1 << 18, &[0, 10]);
 /// A checkpoint is about as large as the index. One is due when the log has grown by this many times that size.
 const CHECKPOINT_GROWTH: Threshold<u64> = Threshold::new(16, &[0]);
-/// The growth that is enough once the last checkpoint is [`LATE_CHECKPOINT_MS`] old.
+/// Replaces `CHECKPOINT_GROWTH` once the last checkpoint is [`LATE_CHECKPOINT_MS`] old.
 const LATE_CHECKPOINT_GROWTH: u64 = 2;
 const LATE_CHECKPOINT_MS: i64 = 10_000;
+/// How long the follow job waits for the `progress` lock before it tries again later.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(5);
+/// The `scanned_bytes` of a new version for which no part of the log was scanned.
+const NOTHING_SCANNED: u64 = 0;
 
 impl TablePartition {
     /// The follow job, which must be short: catches up, merges small layers, and schedules the long work that is due.
     pub(super) fn follow(&self) {
         // Do not wait long for the lock. Its holder is catching up, and may be loading the whole partition.
-        let Some(mut progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
+        let Some(mut progress) = self.progress.try_lock_for(LOCK_TIMEOUT) else {
             return self.partition.follow_soon();
         };
 
         let latest = self.catch_up_if_loaded(&mut progress);
         // `retained` keeps a reference to each version, so that a reader never drops the last one and has to free it.
         // Take the outdated ones out, and add the latest.
-        let is_outdated =
-            |old: &mut Arc<Version>| !latest.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, old));
+        let is_outdated = |old: &mut Arc<Version>| match &latest {
+            Some(latest) => !Arc::ptr_eq(latest, old),
+            None => true,
+        };
         let outdated = Vec::from_iter(progress.retained.extract_if(.., is_outdated));
         if let Some(latest) = latest {
             progress.retain(&latest);
@@ -53,7 +61,7 @@ impl TablePartition {
         if progress.has_merge_failed {
             drop(progress);
         } else {
-            // After a failure the merge stays due, and the job for long merges handles its error.
+            // Ignore an error. The merge then stays due, so the job for long merges repeats it and handles the error.
             let _ = self.merge(progress, |snapshot| snapshot.claim_due_layers(SHORT_MERGE_ENTRIES_MAX.get()));
         }
 
@@ -65,7 +73,7 @@ impl TablePartition {
     }
 
     fn schedule_long_work(&self) {
-        let Some(progress) = self.progress.try_lock_for(Duration::from_millis(5)) else {
+        let Some(progress) = self.progress.try_lock_for(LOCK_TIMEOUT) else {
             return self.partition.follow_soon();
         };
         if self.has_failed() {
@@ -75,13 +83,16 @@ impl TablePartition {
             return self.partition.schedule(Work::RebuildTables, Due::Now);
         };
 
-        let is_due = [
+        let jobs = [
             (Work::RebuildTables, is_rebuild_due(&version.snapshot)),
+            // The claim only tests for due layers, and is dropped at once.
             (Work::MergeTables, version.snapshot.claim_due_layers(usize::MAX).is_some()),
             (Work::CheckPlacement, self.lacks_placement(&version)),
         ];
-        for (work, _) in is_due.into_iter().filter(|(_, is_due)| *is_due) {
-            self.partition.schedule(work, Due::Now);
+        for (work, is_due) in jobs {
+            if is_due {
+                self.partition.schedule(work, Due::Now);
+            }
         }
         if let Some(due) = self.checkpoint_due(&progress, &version, Occasion::Running) {
             self.partition.schedule(Work::CheckpointTables, due);
@@ -91,7 +102,8 @@ impl TablePartition {
     /// Whether another thread is loading, rebuilding or checkpointing the partition. A job that waited for it would
     /// hold up all other tables.
     pub(super) fn is_being_indexed(&self) -> bool {
-        self.maintaining.is_locked() || self.version.load().is_none() && self.progress.is_locked()
+        let is_loading = || self.version.load().is_none() && self.progress.is_locked();
+        self.maintaining.is_locked() || is_loading()
     }
 
     /// Replaces an index that pins old segments or has a damaged checkpoint, or loads a partition that has no index.
@@ -112,21 +124,23 @@ impl TablePartition {
         Ok(is_compacting.then(|| self.partition.0.context.next_tick()))
     }
 
+    /// The job for long merges. If the merge exceeds the budget, the index is freed, so that a smaller one is loaded.
     pub(super) fn merge_due_layers(&self) -> Result<()> {
-        let merged = match self.merge(self.progress.lock(), |snapshot| snapshot.claim_due_layers(usize::MAX))
-        {
+        let claim = |snapshot: &TableSnapshot| snapshot.claim_due_layers(usize::MAX);
+        let result = match self.merge(self.progress.lock(), claim) {
+            Ok(_) => Ok(()),
             Err(error) if is_out_of_memory(&error) => {
                 self.unload_unless_smallest();
                 Ok(())
             }
-            merged => merged.map(drop),
+            Err(error) => Err(error),
         };
-        self.progress.lock().has_merge_failed = merged.is_err();
-        merged
+        self.progress.lock().has_merge_failed = result.is_err();
+        result
     }
 
-    /// Catches up and returns the current version, unless that needs a load or has failed. After a failure, it frees an
-    /// index that pins replaced segments.
+    /// Catches up and returns the current version. Returns `None` if that needs a load, or if this or the last catch-up
+    /// has failed.
     fn catch_up_if_loaded(&self, progress: &mut PartitionProgress) -> Option<Arc<Version>> {
         if !self.has_failed() {
             match self.scan_tail(progress) {
@@ -143,6 +157,9 @@ impl TablePartition {
                 }
             }
         }
+
+        // The index cannot follow the log. Free it if it pins old segments, or if only a load could bring it up to
+        // date.
         let old = self.version.load_full()?;
         if old.snapshot.has_old_segments() || old.snapshot.is_outdated(self.partition.log()) {
             self.unload(progress);
@@ -155,15 +172,15 @@ impl TablePartition {
         self.version.load_full().filter(|_| !self.has_failed())
     }
 
-    /// Merges the layers that `claim` chooses, if any, and publishes the result. Returns the version that the merge
-    /// started from, with the merged layer in place.
+    /// Merges the layers that `claim` chooses, if any, and publishes the result. The `progress` lock is released during
+    /// the merge. Returns the version that the merge started from, with the merged layer in place.
     fn merge(
         &self,
         progress: MutexGuard<'_, PartitionProgress>,
         claim: impl FnOnce(&TableSnapshot) -> Option<Merge>,
     ) -> Result<Option<Version>> {
-        let Some(first) = self.version_to_maintain() else { return Ok(None) };
-        let Some(merge) = claim(&first.snapshot) else { return Ok(None) };
+        let Some(original) = self.version_to_maintain() else { return Ok(None) };
+        let Some(merge) = claim(&original.snapshot) else { return Ok(None) };
         drop(progress);
         let merged = merge.run(self.budget.free())?;
 
@@ -171,10 +188,10 @@ impl TablePartition {
         if let Some(latest) = self.version.load_full()
             && let Some(snapshot) = latest.snapshot.with_merged(&merged)
         {
-            self.replace(&mut progress, &latest, Version { snapshot, ..*latest }, 0)?;
+            self.replace(&mut progress, &latest, Version { snapshot, ..*latest }, NOTHING_SCANNED)?;
             tracing::debug!(partition = %self.partition.topic_partition(), "merged layers of a table");
         }
-        Ok(first.snapshot.with_merged(&merged).map(|snapshot| Version { snapshot, ..*first }))
+        Ok(original.snapshot.with_merged(&merged).map(|snapshot| Version { snapshot, ..*original }))
     }
 
     /// Publishes the result of background work. It schedules the follow job, which frees the `old` version and finds
@@ -193,18 +210,19 @@ impl TablePartition {
 
     /// Catches up, and replaces the index if `is_due` holds for it. After a failure, the partition is left unloaded.
     pub(super) fn rebuild_if(&self, is_due: impl Fn(&TableSnapshot) -> bool) {
-        let is_due = || {
+        let catch_up_and_test = || {
             let version = self.catch_up_if_loaded(&mut self.progress.lock());
             version.is_some_and(|version| is_due(&version.snapshot))
         };
-        if !is_due() {
+        if !catch_up_and_test() {
             return;
         }
         let _maintaining = self.maintaining.lock();
         // Check again, because another thread may have rebuilt the index by now.
-        if is_due()
-            && let Err(error) = self.rebuild()
-        {
+        if !catch_up_and_test() {
+            return;
+        }
+        if let Err(error) = self.rebuild() {
             let partition = self.partition.topic_partition();
             tracing::info!(%partition, %error, "cannot build a table's index beside the old one; reads will wait for it");
             self.unload_unless_smallest();
@@ -229,7 +247,8 @@ impl TablePartition {
 
     fn lacks_placement(&self, version: &Version) -> bool {
         let count = self.partition_count.load(Ordering::Relaxed);
-        count > 1 && version.placement.is_none_or(|placement| placement.partition_count != count)
+        let is_known = version.placement.is_some_and(|placement| placement.partition_count == count);
+        count > 1 && !is_known
     }
 
     /// Finds out whether all keys are in their default partition, which is the version's
@@ -238,27 +257,32 @@ impl TablePartition {
         let count = self.partition_count.load(Ordering::Relaxed);
         // Wait for any load that is running, because it may end without knowing the placement.
         let progress = self.progress.lock();
-        let first = self.version_to_maintain();
+        let original = self.version_to_maintain();
         drop(progress);
-        let Some(first) = first.filter(|first| self.lacks_placement(first)) else { return Ok(()) };
-        let mut placement = first.placement_from(Offset(0), count)?;
+        let Some(original) = original.filter(|original| self.lacks_placement(original)) else {
+            return Ok(());
+        };
+        let mut placement = original.placement_from(Offset(0), count)?;
 
         let mut progress = self.progress.lock();
-        let Some(latest) = self.version.load_full().filter(|latest| latest.loads == first.loads) else {
+        // Discard the result if the partition was loaded again during the check.
+        let Some(latest) = self.version.load_full().filter(|latest| latest.loads == original.loads) else {
             return Ok(());
         };
         // Also check the keys that were added during the check above.
         if placement.is_default {
-            placement = latest.placement_from(first.snapshot.offset(), count)?;
+            placement = latest.placement_from(original.snapshot.offset(), count)?;
         }
         let version = Version { placement: Some(placement), ..Version::clone(&latest) };
-        self.replace(&mut progress, &latest, version, 0).map(drop)
+        self.replace(&mut progress, &latest, version, NOTHING_SCANNED).map(drop)
     }
 
     /// Catches up, and writes a checkpoint if that saves the next load enough time. Otherwise returns when it will be
     /// due. The caller must keep the directory from being moved.
     pub(super) fn checkpoint(&self, occasion: Occasion) -> Result<Option<Due>> {
         let Some(file) = &self.settings.checkpoint else { return Ok(None) };
+        // An index with old segments or a damaged checkpoint is never checkpointed. While the store runs, another job
+        // rebuilds it. A request or a close cannot wait for that job, so it rebuilds the index here.
         if occasion == Occasion::Requested {
             self.rebuild_if(TableSnapshot::needs_new_index);
             self.catch_up(&mut self.progress.lock())?;
@@ -277,17 +301,26 @@ impl TablePartition {
         }
         let scanned_bytes = progress.scanned_bytes;
         drop(progress);
+        self.write_checkpoint(file, &version, scanned_bytes)?;
+        Ok(None)
+    }
 
+    /// Writes the checkpoint of `version`, or of a later version with merged layers. `scanned_bytes` is the partition's
+    /// total at `version`. The caller holds the `maintaining` lock.
+    fn write_checkpoint(&self, file: &TableCheckpoint, version: &Version, scanned_bytes: u64) -> Result<()> {
         // The file holds one layer, so merge all layers first, which also speeds up lookups. If that fails, the write
         // does its own merge, outside the budget.
         let merged = self.merge(self.progress.lock(), TableSnapshot::claim_all_layers).ok().flatten();
-        // Do not write a version that has old segments, because its batches might not match the log's aborted
-        // transactions.
-        let written =
-            merged.as_ref().filter(|merged| !merged.snapshot.has_old_segments()).unwrap_or(&version);
+        // The merge started from the latest version, which may have old segments by now. The log may no longer list
+        // the aborted transactions in those, so such a version must not be written.
+        let written = match &merged {
+            Some(merged) if !merged.snapshot.has_old_segments() => merged,
+            _ => version,
+        };
 
         if !self.partition.0.context.options.durability.is_synced() {
             // Sync the log first, or a power loss could keep the checkpoint, but lose the records that it points to.
+            // `watch` stops the store if a failed sync has poisoned the log.
             self.partition.watch(self.partition.log().sync())?;
         }
         written.snapshot.write_checkpoint_with(file, written.placement)?;
@@ -297,7 +330,7 @@ impl TablePartition {
         progress.checkpointed_at = Some(Instant::now());
         progress.checkpointed_placement = written.placement;
         progress.checkpoint_needs_rewrite = false;
-        Ok(None)
+        Ok(())
     }
 
     fn checkpoint_bytes_min(&self) -> u64 {
@@ -335,6 +368,8 @@ impl TablePartition {
             };
         }
 
+        // The cost is a multiple of the index size. From `late_at` on, the discount lowers that multiple, so that a log
+        // with little traffic also gets a checkpoint.
         let index_bytes = version.snapshot.memory_bytes();
         let late_ms = self.partition.0.context.settings.checkpoint_interval_ms.clamp(0, LATE_CHECKPOINT_MS);
         let late_at = checkpointed_at + Duration::from_millis(late_ms.unsigned_abs());
@@ -344,7 +379,7 @@ impl TablePartition {
     }
 }
 
-/// Whether the index is outdated, or covers more deleted offsets than live ones.
+/// Whether the index has old segments or a damaged checkpoint, or covers more deleted offsets than live ones.
 fn is_rebuild_due(snapshot: &TableSnapshot) -> bool {
     let live_offsets = snapshot.offset().0.abs_diff(snapshot.log_start_offset().0);
     snapshot.needs_new_index() || snapshot.deleted_offsets() > live_offsets
