@@ -1,4 +1,7 @@
 //! An election, and the state of the partition that this broker then leads: queued, loading, served or refused.
+//!
+//! A partition is served by a *shard*, which holds its loaded state and handles its requests under one leader epoch. A
+//! partition is *refused* if it cannot be served, and its requests then fail with CoordinatorNotAvailable.
 
 use std::cmp::Reverse;
 use std::num::NonZero;
@@ -72,14 +75,14 @@ pub(super) struct LedPartition {
     pub(super) election: Election,
     pub(super) state: LoadState,
     /// The shard that served the partition before this election. It must resign before the log is read.
-    pub(super) before: Weak<Shard>,
+    pub(super) previous_shard: Weak<Shard>,
     /// The last load of this log, for reuse.
-    pub(super) read: Option<LoadedLog>,
-    /// Sequence number of the election.
-    turn: u64,
-    pub(super) elected: Instant,
+    pub(super) last_load: Option<LoadedLog>,
+    /// The election's position among all elections that the manager has accepted.
+    election_number: u64,
+    pub(super) elected_at: Instant,
     /// When the first request arrived that could not be served.
-    pub(super) asked: Option<Instant>,
+    pub(super) first_request_at: Option<Instant>,
     /// The number of requests that could not be served since the election.
     requests: u64,
     /// The number of failed loads since the election.
@@ -96,53 +99,66 @@ pub(super) enum LoadState {
     /// The load failed, or the log is corrupt.
     Refused {
         reason: String,
-        /// Failure time and backoff in ms, if the error is transient.
-        retry: Option<(i64, i64)>,
+        /// When the load is retried, or `None` if only a new election loads the partition again.
+        retry: Option<LoadRetry>,
     },
 }
 
+/// The backoff after a load has failed with a transient error.
+#[derive(Clone, Copy)]
+pub(super) struct LoadRetry {
+    /// The Unix time in ms from which the backoff is measured.
+    failed_ms: i64,
+    backoff_ms: i64,
+}
+
 impl LedPartition {
-    pub(super) fn new(election: Election, turn: u64, before: Weak<Shard>) -> Self {
+    pub(super) fn new(election: Election, election_number: u64, previous_shard: Weak<Shard>) -> Self {
         Self {
             election,
             state: LoadState::Queued,
-            before,
-            read: None,
-            turn,
-            elected: Instant::now(),
-            asked: None,
+            previous_shard,
+            last_load: None,
+            election_number,
+            elected_at: Instant::now(),
+            first_request_at: None,
             requests: 0,
             failures: 0,
             progress: Progress::default(),
         }
     }
 
-    /// Whether an election is stale or a duplicate, and so must be ignored. An election with the known epoch is not a
-    /// duplicate if the load has failed, the shard has resigned by itself, or the log was reopened.
-    pub(super) fn knows(&self, election: &Election) -> bool {
-        let known = self.election.leadership.epoch;
-        let epoch = election.leadership.epoch;
-        let is_over = match &self.state {
+    /// Whether an election must be ignored. An election with the current epoch is a duplicate, unless the load has
+    /// failed, the shard has resigned by itself, or the log was reopened.
+    pub(super) fn is_stale_or_duplicate(&self, election: &Election) -> bool {
+        let current_epoch = self.election.leadership.epoch;
+        let new_epoch = election.leadership.epoch;
+        let has_stopped = match &self.state {
             LoadState::Refused { .. } => true,
             LoadState::Served(shard) => shard.has_resigned(),
             LoadState::Queued | LoadState::Loading(_) => false,
         };
-        let is_tried_again = is_over || !Arc::ptr_eq(&self.election.log, &election.log);
-        known > epoch || known == epoch && !is_tried_again
+        let is_reopened = !Arc::ptr_eq(&self.election.log, &election.log);
+        let needs_new_load = has_stopped || is_reopened;
+
+        let is_stale = new_epoch < current_epoch;
+        let is_duplicate = new_epoch == current_epoch && !needs_new_load;
+        is_stale || is_duplicate
     }
 
     /// Applies an election and returns the shard that must resign.
-    pub(super) fn elect(&mut self, election: Election, turn: u64) -> Option<Arc<Shard>> {
+    pub(super) fn elect(&mut self, election: Election, election_number: u64) -> Option<Arc<Shard>> {
         let is_same_log = Arc::ptr_eq(&self.election.log, &election.log);
         // The last load can be reused only for the same log.
-        let read = self.read.take().filter(|_| is_same_log);
+        let last_load = self.last_load.take().filter(|_| is_same_log);
         match &self.state {
             // The running load will be served under the new epoch.
             LoadState::Loading(_) if is_same_log => self.election = election,
             LoadState::Served(shard) => {
-                let ended = Arc::clone(shard);
-                *self = Self { read, ..Self::new(election, turn, Arc::downgrade(&ended)) };
-                return Some(ended);
+                let old_shard = Arc::clone(shard);
+                *self =
+                    Self { last_load, ..Self::new(election, election_number, Arc::downgrade(&old_shard)) };
+                return Some(old_shard);
             }
             state => {
                 if let LoadState::Loading(cancel) = state {
@@ -150,7 +166,7 @@ impl LedPartition {
                 }
                 self.election = election;
                 self.state = LoadState::Queued;
-                self.read = read;
+                self.last_load = last_load;
                 self.failures = 0;
             }
         }
@@ -162,21 +178,22 @@ impl LedPartition {
         match &self.state {
             LoadState::Served(shard) => Arc::downgrade(shard),
             LoadState::Queued | LoadState::Loading(_) | LoadState::Refused { .. } => {
-                Weak::clone(&self.before)
+                Weak::clone(&self.previous_shard)
             }
         }
     }
 
-    /// Returns the shard for a request, and counts the request if there is none.
-    pub(super) fn ask(&mut self) -> Result<Arc<Shard>, CoordinatorError> {
+    /// Like `shard`, but counts a request that cannot be served. That count moves the partition up in the load queue.
+    pub(super) fn shard_for_request(&mut self) -> Result<Arc<Shard>, CoordinatorError> {
         let shard = self.shard();
         if shard.is_err() {
             self.requests += 1;
-            self.asked.get_or_insert_with(Instant::now);
+            self.first_request_at.get_or_insert_with(Instant::now);
         }
         shard
     }
 
+    /// Returns the shard that serves the partition, or the error that a request would get.
     pub(super) fn shard(&self) -> Result<Arc<Shard>, CoordinatorError> {
         match &self.state {
             // A shard whose log has failed would respond with NotCoordinator, although this broker is still the leader.
@@ -203,21 +220,23 @@ impl LedPartition {
         matches!(self.state, LoadState::Queued | LoadState::Loading(_))
     }
 
-    /// Returns the current load window, if the partition is not served.
+    /// Returns the time since the election and the load's progress, for the metrics. `None` once the partition is
+    /// served.
     pub(super) fn open_window(&self) -> Option<OpenWindow> {
         let progress = match self.state {
             LoadState::Served(_) => return None,
             LoadState::Loading(_) => Some(self.progress),
             LoadState::Queued | LoadState::Refused { .. } => None,
         };
-        Some(OpenWindow { elapsed: self.elected.elapsed(), progress })
+        Some(OpenWindow { elapsed: self.elected_at.elapsed(), progress })
     }
 
+    /// Whether a load should start now.
     pub(super) fn is_due(&self, now_ms: i64) -> bool {
         match &self.state {
             LoadState::Queued => true,
             LoadState::Refused { retry, .. } => {
-                retry.is_some_and(|(failed_ms, wait_ms)| has_passed(failed_ms, wait_ms, now_ms))
+                retry.is_some_and(|retry| has_passed(retry.failed_ms, retry.backoff_ms, now_ms))
             }
             LoadState::Loading(_) | LoadState::Served(_) => false,
         }
@@ -225,15 +244,15 @@ impl LedPartition {
 
     /// The Unix time in ms at which a failed load is retried.
     pub(super) fn retry_ms(&self) -> Option<i64> {
-        let LoadState::Refused { retry: Some((failed_ms, wait_ms)), .. } = &self.state else { return None };
-        Some(failed_ms.saturating_add(*wait_ms))
+        let LoadState::Refused { retry: Some(retry), .. } = &self.state else { return None };
+        Some(retry.failed_ms.saturating_add(retry.backoff_ms))
     }
 
     /// The partition's rank in the load queue, where the highest rank loads first. The order is fewest failures, most
     /// requests, highest priority, then earliest election. Failures come first so that a failing partition cannot
     /// starve the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.turn))
+        (Reverse(self.failures), self.requests, self.election.priority, Reverse(self.election_number))
     }
 
     /// The options with which the partition is loaded.
@@ -244,8 +263,13 @@ impl LedPartition {
         replay.counts_live_bytes(false)
     }
 
+    /// Marks the partition unavailable until the next election, and cancels its load.
+    pub(super) fn refuse_without_retry(&mut self, reason: String) {
+        self.refuse(reason, None);
+    }
+
     /// Marks the partition unavailable and cancels its load.
-    pub(super) fn refuse(&mut self, reason: String, retry: Option<(i64, i64)>) {
+    fn refuse(&mut self, reason: String, retry: Option<LoadRetry>) {
         if let LoadState::Loading(cancel) = &self.state {
             cancel.cancel();
         }
@@ -262,15 +286,15 @@ impl LedPartition {
         now_ms: i64,
         config: &StateManagerConfig,
     ) {
-        let wait_ms = i64::from(config.retry_ms_min) << self.failures.min(31);
+        let doubled_ms = i64::from(config.retry_ms_min) << self.failures.min(31);
         self.failures += 1;
         // A zero backoff would make the loader spin.
-        let wait_ms = wait_ms.min(config.retry_ms_max.into()).max(1);
-        self.refuse(reason, is_transient.then_some((now_ms, wait_ms)));
+        let backoff_ms = doubled_ms.min(config.retry_ms_max.into()).max(1);
+        self.refuse(reason, is_transient.then_some(LoadRetry { failed_ms: now_ms, backoff_ms }));
     }
 
     /// Cancels the load or resigns the shard.
-    pub(super) fn end(self) {
+    pub(super) fn shut_down(self) {
         match self.state {
             LoadState::Loading(cancel) => cancel.cancel(),
             LoadState::Served(shard) => shard.resign(),

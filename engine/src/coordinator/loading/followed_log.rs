@@ -1,7 +1,8 @@
 //! The index of a *followed* log, which is kept current whether or not this broker leads it.
 //!
 //! The index is the result of replaying the log, and locates the latest record of each transactional id. With it, an
-//! election reads only the log's tail. Three background tasks maintain the index:
+//! election reads only the log's tail. On the leader, the *shard* that handles the partition's requests looks up ids in
+//! the index, and keeps the ids that it has used *decoded* in memory. Three background tasks maintain the index:
 //!
 //! - `catch_up` extends it to the high watermark, or rebuilds it after a compaction or truncation.
 //! - `verify` checks the CRCs of the batches that the load skipped because a checkpoint covered them.
@@ -9,6 +10,12 @@
 //!
 //! A second file, the *id offsets*, has the offset of each id's latest record, and is cheaper to keep current. An index
 //! that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
+//!
+//! An index is *valid* while it has the log's state as of the offset at which the index ends. It is *extensible* while
+//! the log has had only appends since the index was loaded. After a compaction pass, for example, an index is still
+//! valid, but it must be rebuilt to cover more records.
+//!
+//! The log's *compaction gate* is a lock that makes both the cleaner and a deletion of the log wait.
 
 use std::cell::Cell;
 use std::num::NonZero;
@@ -33,6 +40,10 @@ use crate::types::Offset;
 /// On the leader, the index advances only in steps of this many offsets. It can lag there, because the shard that
 /// serves the partition has the newer state in memory.
 const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
+/// The step for `advance` that makes it extend an index that lags by even one offset.
+pub(super) const ANY_LAG: i64 = 1;
+/// The `until` of a load that reads to the end of the log.
+const LOG_END: Option<Offset> = None;
 /// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task
 /// fails.
 const RETRY_MS: i64 = 10_000;
@@ -127,18 +138,30 @@ pub(crate) struct FollowedLog {
 #[derive(Default)]
 struct IndexState {
     index: Option<LoadedLog>,
-    /// Whether the shard may still use an older index, which pins replaced segments.
+    /// Whether the index was rebuilt since the shard last adopted one. The shard's older index pins replaced segments.
     is_rebuilt: bool,
     /// Whether a checkpoint file may exist that does not match the log.
     may_have_stale_file: bool,
-    /// The log's version when corruption was found, and the error. While this is set, loads use no checkpoint, because
-    /// they would skip the corrupt batches that it covers.
-    corrupt_at: Option<(LogVersion, String)>,
-    /// The time and reason of each task's failure, indexed by `StandbyTask`.
-    failures: [Option<(i64, String)>; 3],
+    /// While this is set, loads use no checkpoint, because they would skip the corrupt batches that it covers.
+    corruption: Option<FoundCorruption>,
+    /// The failure of each task's last attempt, indexed by `StandbyTask`.
+    failures: [Option<TaskFailure>; 3],
     schedule: CheckpointSchedule,
     bytes_replayed: u64,
     records_replayed: u64,
+}
+
+/// Corruption that a background task has found in the log.
+#[derive(Clone)]
+struct FoundCorruption {
+    /// The log's version when the task started.
+    version: LogVersion,
+    reason: String,
+}
+
+struct TaskFailure {
+    failed_ms: i64,
+    reason: String,
 }
 
 impl FollowedLog {
@@ -167,6 +190,10 @@ impl FollowedLog {
         self.state.lock().index.clone()
     }
 
+    fn has_extensible_index(&self) -> bool {
+        self.index().is_some_and(|index| index.is_extensible(&self.log))
+    }
+
     pub(crate) fn status(&self) -> StandbyStatus {
         let index = self.index().filter(|index| index.is_valid(&self.log));
         let indexed_offset = index.as_ref().map(LoadedLog::end);
@@ -182,21 +209,21 @@ impl FollowedLog {
             index_bytes: index.as_ref().and_then(|index| index.outcome.map()).map_or(0, |map| map.bytes()),
             bytes_replayed: state.bytes_replayed,
             records_replayed: state.records_replayed,
-            error: state.failures.iter().flatten().next().map(|(_, reason)| reason.clone()),
+            error: state.failures.iter().flatten().next().map(|failure| failure.reason.clone()),
         }
     }
 
     /// The damage that a background task has found, until a load succeeds.
     pub(crate) fn corruption(&self) -> Option<String> {
-        self.state.lock().corrupt_at.as_ref().map(|(_, reason)| reason.clone())
+        self.state.lock().corruption.as_ref().map(|corruption| corruption.reason.clone())
     }
 
     /// Counts the ids below the high watermark. While the index waits to be rebuilt, counts the ids of the old one.
     pub(crate) fn ids(&self) -> usize {
         // The background tasks report failures.
         let _ = self.replace_provisional();
-        if self.index().is_some_and(|index| index.is_extensible(&self.log)) {
-            let _ = self.advance(1);
+        if self.has_extensible_index() {
+            let _ = self.advance(ANY_LAG);
         }
         // Counting the ids of a provisional index would replay the whole log, which closing could not cancel.
         let index = self.index().filter(|index| !index.outcome.is_provisional());
@@ -218,7 +245,7 @@ impl FollowedLog {
             return Ok(index);
         }
         let _loading = self.loading.lock();
-        self.load(replay, None, Resume::Fastest, observer, cancel)
+        self.load(replay, LOG_END, Resume::Fastest, observer, cancel)
     }
 
     /// Advances the index to the high watermark if that is at least `step` offsets ahead, or rebuilds it.
@@ -226,18 +253,23 @@ impl FollowedLog {
         let Some(_loading) = self.loading.try_lock() else { return Ok(Attempt::Blocked) };
         let high_watermark = self.log.high_watermark();
         let earlier = self.index();
-        let until = match &earlier {
-            Some(index) if high_watermark.0 - index.end().0 < step && index.is_extensible(&self.log) => {
-                return Ok(Attempt::Done);
-            }
-            Some(index) if index.is_valid(&self.log) => Some(high_watermark.max(index.end())),
-            // Load the whole log. After a restart, the high watermark may be far below the end of the checkpoint.
-            _ => None,
-        };
+        if let Some(index) = &earlier
+            && high_watermark.0 - index.end().0 < step
+            && index.is_extensible(&self.log)
+        {
+            return Ok(Attempt::Done);
+        }
 
-        // A valid index can serve requests during the load, so the load need not settle for a provisional result.
-        let resume = if until.is_some() { Resume::FromIndex } else { Resume::Fastest };
-        self.load_in_background(until, resume).map(|()| Attempt::Done)
+        match &earlier {
+            // A valid index can serve requests during the load, so the load need not settle for a provisional result.
+            Some(index) if index.is_valid(&self.log) => {
+                let until = high_watermark.max(index.end());
+                self.load_in_background(Some(until), Resume::FromIndex)?;
+            }
+            // Load the whole log. After a restart, the high watermark may be far below the end of the checkpoint.
+            _ => self.load_in_background(LOG_END, Resume::Fastest)?,
+        }
+        Ok(Attempt::Done)
     }
 
     /// Replaces a provisional index with a complete one.
@@ -249,7 +281,11 @@ impl FollowedLog {
         let _loading = self.loading.lock();
         // Another thread may have replaced it while this one waited for the lock.
         let Some(index) = provisional() else { return Ok(()) };
-        let until = index.is_valid(&self.log).then(|| index.end().max(self.log.high_watermark()));
+        let until = if index.is_valid(&self.log) {
+            Some(index.end().max(self.log.high_watermark()))
+        } else {
+            LOG_END
+        };
         self.load_in_background(until, Resume::FromCheckpoint)
     }
 
@@ -274,41 +310,43 @@ impl FollowedLog {
     ) -> Result<LoadedLog, Error> {
         let log = &*self.log;
         let earlier = self.index();
-        // The *base* is the current index, if this load can extend it and need not start again.
-        let base =
-            || earlier.as_ref().filter(|index| resume != Resume::FromCheckpoint && index.is_extensible(log));
-
-        let is_corrupt = self.state.lock().corrupt_at.is_some();
+        let is_corrupt = self.state.lock().corruption.is_some();
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
-        // `None` keeps the load from using the id offsets.
-        let saved_bytes_min =
-            self.id_offsets.step_bytes().filter(|_| resume == Resume::Fastest && !is_corrupt);
-        // The replay is repeated if the log changes under it. `base_bytes` is the log bytes that the base of the last
-        // run covers, or `None` if that run had no base.
+        let may_use_id_offsets = resume == Resume::Fastest && !is_corrupt;
+        // The load uses the id offsets only if they save it this many bytes, and never if this is `None`.
+        let saved_bytes_min = if may_use_id_offsets { self.id_offsets.step_bytes() } else { None };
+
+        // The *base* of a replay is the current index, if the replay can extend it and need not start again. The replay
+        // is repeated if the log changes under it, so each run chooses its own base. `base_bytes` is the log bytes that
+        // the base of the last run covers, or `None` if that run had no base.
+        let may_extend = resume != Resume::FromCheckpoint;
         let base_bytes = Cell::new(None);
-        let replay = || {
+        let next_run = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
             let replay = replay.id_offsets_if_saving(saved_bytes_min);
-            let base = base();
+            let base = earlier.as_ref().filter(|index| may_extend && index.is_extensible(log));
             base_bytes.set(base.map(LoadedLog::bytes));
             match base {
                 Some(base) => replay.after(Arc::clone(&base.outcome), &base.version),
                 None => replay,
             }
         };
-        let index = LoadedLog::new(log, &replay, observer, cancel)?;
+        let index = LoadedLog::new(log, &next_run, observer, cancel)?;
+        let had_base = base_bytes.get().is_some();
 
         // Count only what this load replayed, and not what it took from its base or from a checkpoint.
         let mut state = self.state.lock();
         let checkpoint = index.outcome.checkpoint();
-        state.bytes_replayed +=
-            index.bytes().saturating_sub(base_bytes.get().unwrap_or(checkpoint.covered_bytes));
-        let records = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
-        // The skipped records are those of the base if there was one, and those of the checkpoint if not.
-        let skipped = base_bytes.get().and(earlier.as_ref()).map_or(checkpoint.covered_records, records);
-        state.records_replayed += records(&index).saturating_sub(skipped);
+        let records_of = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
+        let skipped_bytes = base_bytes.get().unwrap_or(checkpoint.covered_bytes);
+        let skipped_records = match &earlier {
+            Some(base) if had_base => records_of(base),
+            _ => checkpoint.covered_records,
+        };
+        state.bytes_replayed += index.bytes().saturating_sub(skipped_bytes);
+        state.records_replayed += records_of(&index).saturating_sub(skipped_records);
 
-        if base_bytes.get().is_none() {
+        if !had_base {
             tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
             if !index.outcome.is_provisional() {
                 state.schedule.loaded(&checkpoint);
@@ -318,7 +356,7 @@ impl FollowedLog {
         }
 
         state.index = Some(index.clone());
-        state.corrupt_at = None;
+        state.corruption = None;
         Ok(index)
     }
 
@@ -329,7 +367,7 @@ impl FollowedLog {
         let state = self.state.lock();
         state.failures[task as usize]
             .as_ref()
-            .is_some_and(|(failed_ms, _)| !has_passed(*failed_ms, RETRY_MS, now_ms))
+            .is_some_and(|failure| !has_passed(failure.failed_ms, RETRY_MS, now_ms))
     }
 
     /// Runs a task and records its result. If it finds the log corrupt, the index is discarded.
@@ -344,9 +382,10 @@ impl FollowedLog {
             return Ok(Attempt::Done);
         };
 
-        let corrupt_at = self.state.lock().corrupt_at.clone();
+        let corruption = self.state.lock().corruption.clone();
         // Only a truncation can remove the damage.
-        let is_corrupt = corrupt_at.is_some_and(|(corrupt_at, _)| !version.is_truncated_since(&corrupt_at));
+        let is_corrupt =
+            corruption.is_some_and(|corruption| !version.is_truncated_since(&corruption.version));
         if is_corrupt || self.cancel.is_cancelled() {
             return Ok(Attempt::Done);
         }
@@ -356,13 +395,13 @@ impl FollowedLog {
             result => result,
         };
         self.state.lock().failures[task as usize] =
-            result.as_ref().err().map(|error| (now_ms, error.to_string()));
+            result.as_ref().err().map(|error| TaskFailure { failed_ms: now_ms, reason: error.to_string() });
 
         if let Err(error @ Error::Corrupt(_)) = &result {
             let _loading = self.loading.lock();
             let mut state = self.state.lock();
             state.index = None;
-            state.corrupt_at = Some((version, error.to_string()));
+            state.corruption = Some(FoundCorruption { version, reason: error.to_string() });
         }
         result
     }
@@ -373,46 +412,51 @@ impl FollowedLog {
         match task {
             StandbyTask::CatchUp => {
                 let has_failed = self.state.lock().failures[task as usize].is_some();
-                has_failed || !self.index().is_some_and(|index| index.is_extensible(&self.log))
+                has_failed || !self.has_extensible_index()
             }
             StandbyTask::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
-            // After an error, run the task so that it reports the error.
+            // If the check fails, the task counts as due, so that it runs and reports the error.
             StandbyTask::Checkpoint => {
                 self.may_have_useless_file() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
             }
         }
     }
 
-    /// Brings the index up to date. If `shard` serves the log, lets it release what the index now covers.
+    /// Brings the index up to date. If `shard` serves the log, hands it the new index, so that it can drop the decoded
+    /// ids that the index now covers.
     pub(crate) fn catch_up(&self, shard: Option<&Shard>, now_ms: i64) -> Result<Attempt, Error> {
         self.state.lock().schedule.set_log_bytes(self.log.appended_size());
-        let attempt = self.advance(if shard.is_some() { LEADER_STEP.get() } else { 1 })?;
-        if let Some((shard, index)) = shard.zip(self.index())
-            && let Some(loaded_to) = shard.loaded_to()
-        {
-            // Renewing the shard visits every id that it has decoded in memory. To spread that cost, wait until the
-            // index has advanced by a number of offsets in proportion to those ids.
-            let has_grown = index.end().0 - loaded_to.0 >= LEADER_STEP.get().max(shard.decoded() as i64 / 4);
-            let is_due = has_grown || self.state.lock().is_rebuilt;
-            if is_due && !self.renew(shard, now_ms) && !shard.has_resigned() {
-                return Ok(Attempt::Blocked);
-            }
+        let step = if shard.is_some() { LEADER_STEP.get() } else { ANY_LAG };
+        let attempt = self.advance(step)?;
+
+        let Some((shard, index)) = shard.zip(self.index()) else { return Ok(attempt) };
+        let Some(shard_index_end) = shard.loaded_to() else { return Ok(attempt) };
+        // Renewing the shard visits every id that it has decoded in memory. To spread that cost, wait until the index
+        // has advanced by a number of offsets in proportion to those ids.
+        let growth_min = LEADER_STEP.get().max(shard.decoded() as i64 / 4);
+        let has_grown = index.end().0 - shard_index_end.0 >= growth_min;
+        let needs_renewal = has_grown || self.state.lock().is_rebuilt;
+        if !needs_renewal {
+            return Ok(attempt);
         }
-        Ok(attempt)
+
+        let is_renewed = self.renew(shard, now_ms);
+        if is_renewed || shard.has_resigned() { Ok(attempt) } else { Ok(Attempt::Blocked) }
     }
 
     /// Hands the index to the shard, and returns whether the shard has adopted it; see [`Shard::renew`].
     pub(super) fn renew(&self, shard: &Shard, now_ms: i64) -> bool {
+        // A scan of the shard's ids holds this lock, and needs the shard's index to stay the same.
         let Some(_no_scans) = shard.scanning.try_write() else { return false };
-        let is_rebuilt = std::mem::take(&mut self.state.lock().is_rebuilt);
-        // Check the acknowledgement before the validity. Acknowledged records are never truncated, so an index that
-        // passes both checks in this order cannot become invalid afterwards.
+        let was_rebuilt = std::mem::take(&mut self.state.lock().is_rebuilt);
         let is_renewed = self.index().is_some_and(|index| {
-            shard.has_acknowledged(&index.outcome)
-                && index.is_valid(&self.log)
-                && shard.renew(&index.outcome, now_ms)
+            // Check the acknowledgement before the validity. Acknowledged records are never truncated, so an index that
+            // passes both checks in this order cannot become invalid afterwards.
+            let is_current = shard.has_acknowledged(&index.outcome) && index.is_valid(&self.log);
+            if is_current { shard.renew(&index.outcome, now_ms) } else { false }
         });
-        self.state.lock().is_rebuilt |= is_rebuilt && !is_renewed;
+        // If the shard has not adopted a rebuilt index, set the flag again, so that the next call tries again.
+        self.state.lock().is_rebuilt |= was_rebuilt && !is_renewed;
         is_renewed
     }
 
@@ -464,15 +508,16 @@ impl FollowedLog {
         }
 
         let Ok(_gate) = self.log.compaction.enter() else { return Ok(0) };
-        if !self.index().is_some_and(|index| index.is_extensible(&self.log)) {
+        if !self.has_extensible_index() {
             // The load finds out whether the checkpoint on disk still matches the log.
             let _loading = self.loading.lock();
-            self.load(&self.replay(), None, Resume::FromCheckpoint, &mut (), &Cancel::new())?;
+            self.load(&self.replay(), LOG_END, Resume::FromCheckpoint, &mut (), &Cancel::new())?;
         }
-        match self.is_checkpoint_due(Occasion::Closing)? {
-            true => self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new()),
-            false => Ok(0),
+        // The wait for the gate or the load may have made the checkpoint unnecessary.
+        if !self.is_checkpoint_due(Occasion::Closing)? {
+            return Ok(0);
         }
+        self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new())
     }
 
     /// Whether an outdated checkpoint may exist that no new one will replace, because the log has shrunk below the
@@ -503,6 +548,7 @@ impl FollowedLog {
             return Ok(false);
         }
         let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
+            // The index must be rebuilt first. Only a close does that for the sake of a checkpoint.
             return Ok(occasion == Occasion::Closing);
         };
         // Skip the checkpoint while the id offsets are current. They too keep the load after a crash short, and take
@@ -523,7 +569,7 @@ impl FollowedLog {
 
     /// Replays the durable, replicated part of the log and writes its checkpoint. Returns the file's size.
     ///
-    /// The caller holds the log's compaction gate, a lock that makes both the cleaner and a deletion of the log wait.
+    /// The caller holds the log's compaction gate.
     fn write_checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>, cancel: &Cancel) -> Result<u64, Error> {
         let log = &*self.log;
         if log.durable_offset() < log.high_watermark() {
@@ -549,10 +595,10 @@ impl FollowedLog {
 
 /// The size of the batches below the high watermark.
 fn replicated_bytes(log: &Log) -> Result<u64, Error> {
-    let held = log.view();
-    let end = held.offsets().high_watermark;
-    let count = held.pinned_segments().partition_point(|segment| segment.base_offset() <= end);
-    let Some((last, before)) = held.pinned_segments()[..count].split_last() else { return Ok(0) };
+    let view = log.view();
+    let end = view.offsets().high_watermark;
+    let count = view.pinned_segments().partition_point(|segment| segment.base_offset() <= end);
+    let Some((last, before)) = view.pinned_segments()[..count].split_last() else { return Ok(0) };
     let in_last = last.find(end)?.map_or(last.size(), |batch| batch.position);
     Ok(in_last + before.iter().map(|segment| segment.size()).sum::<u64>())
 }

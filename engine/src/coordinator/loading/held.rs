@@ -3,6 +3,8 @@
 //! A client that gets a retriable error backs off for 100 to 500 ms, however short the load. Holding its request adds
 //! only the load time to its latency.
 //!
+//! A held request is answered with an error, or with the *shard* that now serves its partition.
+//!
 //! A loom test also compiles this file, with its own versions of the imports from `super`.
 
 use std::collections::BTreeMap;
@@ -41,9 +43,9 @@ type SlotKey = (i32, u64);
 /// The state shared by a request and the thread that answers it.
 struct AnswerSlot {
     /// The arrival by the monotonic clock, for metrics and for `wait`.
-    since: Instant,
+    arrived_at: Instant,
     /// The arrival by the coordinator's clock, for the timeout.
-    held_ms: i64,
+    arrived_ms: i64,
     delivery: Mutex<Delivery>,
 }
 
@@ -54,16 +56,17 @@ struct Delivery {
 }
 
 impl AnswerSlot {
-    /// Stores the callback. If the request is already answered, returns the answer and the callback as the `Err`.
+    /// Stores the callback. If the request is already answered, stores nothing, and returns the answer and the callback
+    /// as the `Err`.
     fn register(&self, callback: Callback) -> Result<(), (HoldResult, Callback)> {
         let mut delivery = self.delivery.lock();
         if let Some(answer) = &delivery.answer {
             return Err((answer.clone(), callback));
         }
-        let before = delivery.callback.replace(callback);
+        let previous = delivery.callback.replace(callback);
         // Drop the previous callback outside the lock.
         drop(delivery);
-        drop(before);
+        drop(previous);
         Ok(())
     }
 
@@ -100,8 +103,11 @@ impl HoldQueue {
         if waiting.slots.len() >= self.held_max {
             return HeldRequest::answered(Err(CoordinatorError::CoordinatorLoadInProgress));
         }
-        let slot =
-            Arc::new(AnswerSlot { since: Instant::now(), held_ms: now_ms, delivery: Mutex::default() });
+        let slot = Arc::new(AnswerSlot {
+            arrived_at: Instant::now(),
+            arrived_ms: now_ms,
+            delivery: Mutex::default(),
+        });
         let key = (partition, waiting.next);
         waiting.next += 1;
         waiting.slots.insert(key, Arc::clone(&slot));
@@ -110,35 +116,35 @@ impl HoldQueue {
 
     /// Removes all requests for a partition.
     pub(super) fn release(&self, partition: i32) -> Released {
-        self.take(|(of, _), _| *of == partition)
+        self.remove_where(|(request_partition, _), _| *request_partition == partition)
     }
 
     /// Removes all requests that have timed out.
     pub(super) fn release_overdue(&self, now_ms: i64) -> Released {
-        self.take(|_, slot| self.is_overdue(slot, now_ms))
+        self.remove_where(|_, slot| self.is_overdue(slot, now_ms))
     }
 
     fn is_overdue(&self, slot: &AnswerSlot, now_ms: i64) -> bool {
-        has_passed(slot.held_ms, self.hold_ms_max.into(), now_ms)
+        has_passed(slot.arrived_ms, self.hold_ms_max.into(), now_ms)
     }
 
-    fn take(&self, is_taken: impl Fn(&SlotKey, &AnswerSlot) -> bool) -> Released {
+    fn remove_where(&self, is_selected: impl Fn(&SlotKey, &AnswerSlot) -> bool) -> Released {
         let WaitingRequests { slots, waited, .. } = &mut *self.waiting.lock();
-        let mut taken = Vec::new();
+        let mut removed = Vec::new();
         slots.retain(|key, slot| {
-            let stays = !is_taken(key, slot);
-            if !stays {
-                waited.record(slot.since.elapsed());
-                taken.push(Arc::clone(slot));
+            let is_removed = is_selected(key, slot);
+            if is_removed {
+                waited.record(slot.arrived_at.elapsed());
+                removed.push(Arc::clone(slot));
             }
-            stays
+            !is_removed
         });
-        Released(taken)
+        Released(removed)
     }
 
     /// The Unix time in ms at which the next request times out.
     pub(super) fn next_overdue_ms(&self) -> Option<i64> {
-        let oldest_ms = self.waiting.lock().slots.values().map(|slot| slot.held_ms).min()?;
+        let oldest_ms = self.waiting.lock().slots.values().map(|slot| slot.arrived_ms).min()?;
         Some(oldest_ms.saturating_add(self.hold_ms_max.into()))
     }
 
@@ -197,7 +203,7 @@ impl HeldRequest {
             Held::Answered(answer) => Some(answer.clone()),
             Held::Waiting { hold_queue, slot, .. } => {
                 if hold_queue.is_overdue(slot, now_ms) {
-                    self.give_up();
+                    self.time_out();
                 }
                 slot.delivery.lock().answer.clone()
             }
@@ -214,11 +220,11 @@ impl HeldRequest {
         let left = match &self.0 {
             Held::Answered(_) => Duration::ZERO,
             Held::Waiting { hold_queue, slot, .. } => {
-                Duration::from_millis(hold_queue.hold_ms_max.into()).saturating_sub(slot.since.elapsed())
+                Duration::from_millis(hold_queue.hold_ms_max.into()).saturating_sub(slot.arrived_at.elapsed())
             }
         };
         receiver.recv_timeout(left).unwrap_or_else(|_| {
-            self.give_up();
+            self.time_out();
             // If another thread removed the request first, its answer is imminent.
             receiver.recv().unwrap_or(Err(CoordinatorError::CoordinatorLoadInProgress))
         })
@@ -243,11 +249,11 @@ impl HeldRequest {
     }
 
     /// Times the request out, unless another thread is answering it.
-    fn give_up(&self) {
+    fn time_out(&self) {
         let Held::Waiting { hold_queue, key, slot } = &self.0 else { return };
         let mut waiting = hold_queue.waiting.lock();
         if waiting.slots.remove(key).is_some() {
-            waiting.waited.record(slot.since.elapsed());
+            waiting.waited.record(slot.arrived_at.elapsed());
             drop(waiting);
             slot.deliver(&Err(CoordinatorError::CoordinatorLoadInProgress));
         }

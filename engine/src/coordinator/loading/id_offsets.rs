@@ -3,6 +3,8 @@
 //! The *id offsets* are a file with the offset of each transactional id's latest record. After a crash, a load uses it
 //! to serve requests without replaying the whole log. The file is extended in *steps*, each of which adds the records
 //! appended since the last one. Its *anchor* identifies the last batch that it covers.
+//!
+//! A *followed* log is one whose *index*, the result of replaying it, is kept current in the background.
 
 use super::loaded_log::LoadedLog;
 use crate::error::Error;
@@ -54,6 +56,19 @@ struct WrittenIdOffsets {
     step_bytes: u64,
 }
 
+impl WrittenIdOffsets {
+    /// Copies the position of a writer. Returns `None` if the writer has no file yet.
+    fn of(writer: &IdOffsetsWriter, step_bytes_min: u64) -> Option<Self> {
+        Some(Self {
+            anchor: writer.anchor()?.clone(),
+            log_start_offset: writer.log_start_offset(),
+            end_offset: writer.end_offset(),
+            ids: writer.oldest_run_entries(),
+            step_bytes: step_bytes_min.max(LOG_BYTES_PER_BYTE * writer.header_bytes()),
+        })
+    }
+}
+
 impl IdOffsetsUpkeep {
     pub(super) fn new(log: &Log, checkpoints: &Checkpoints, checkpoint_bytes_min: u64) -> Self {
         let step_bytes = checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
@@ -64,7 +79,7 @@ impl IdOffsetsUpkeep {
         }
     }
 
-    /// The growth of the log between two steps.
+    /// The least growth of the log between two steps, or `None` if the log gets no id offsets.
     pub(super) fn step_bytes(&self) -> Option<u64> {
         self.step_bytes
     }
@@ -78,6 +93,7 @@ impl IdOffsetsUpkeep {
             && written.anchor.is_in(&log.view())
     }
 
+    /// Whether the log is large enough to get id offsets.
     fn is_worthwhile(&self, log: &Log) -> bool {
         self.step_bytes.is_some_and(|step| log.appended_size() / LOG_STEPS_MIN.get() >= step)
     }
@@ -87,47 +103,54 @@ impl IdOffsetsUpkeep {
         let Some(step_bytes) = self.step_bytes else { return false };
         let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
         match &mut *self.progress.lock() {
-            // The first step may have to read the whole log to create the file, so it waits for enough appends. But a
-            // *provisional* index is one that was loaded from the file. The file then exists, and any append is enough.
+            // The first step may have to read the whole log to create the file, so it waits for enough appends. If the
+            // index was loaded from the file (it is *provisional*), the file exists already and any append is enough.
             IdOffsetsProgress::Waiting { log_bytes } => {
                 let size = log.appended_size();
                 *log_bytes = size.min(*log_bytes);
                 let grown_bytes = size - *log_bytes;
-                can_extend && (grown_bytes >= step_bytes || grown_bytes > 0 && index.outcome.is_provisional())
+                if !can_extend || grown_bytes == 0 {
+                    return false;
+                }
+                grown_bytes >= step_bytes || index.outcome.is_provisional()
             }
+            // The step will remove the file.
             IdOffsetsProgress::Extended(written) if is_mostly_deleted(written.ids, index) => true,
             IdOffsetsProgress::Extended(WrittenIdOffsets { anchor, end_offset, step_bytes, .. }) => {
                 let until = index.end().min(log.high_watermark());
-                // The anchor is behind if a step's worth of bytes follows it, or if its segment is no longer the active
-                // one. In the second case it must move at once, before the cleaner can replace that segment.
-                let is_behind =
-                    anchor.bytes_after_in_active(&log.view()).is_none_or(|bytes| bytes >= *step_bytes);
-                can_extend && is_behind && until > *end_offset
+                let needs_new_anchor = match anchor.bytes_after_in_active(&log.view()) {
+                    Some(bytes_after) => bytes_after >= *step_bytes,
+                    // The anchor's segment is no longer the active one. The anchor must move at once, before the
+                    // cleaner can replace that segment.
+                    None => true,
+                };
+                can_extend && needs_new_anchor && until > *end_offset
             }
         }
     }
 
     /// Takes a step if one is due, and returns whether another is.
     pub(super) fn write(&self, log: &Log, index: &LoadedLog, pace: Pacer<'_>) -> Result<bool, Error> {
-        let mut held = self.writer.lock();
-        let Some(step_bytes) = self.step_bytes.filter(|_| self.is_due(log, index)) else { return Ok(false) };
+        let mut current_writer = self.writer.lock();
+        let Some(step_bytes) = self.step_bytes else { return Ok(false) };
+        if !self.is_due(log, index) {
+            return Ok(false);
+        }
 
-        let earlier_end = held.as_ref().map(IdOffsetsWriter::end_offset);
-        let stepped = self.step(held.take(), log, index, pace);
-        let written = stepped.as_ref().ok().and_then(Option::as_ref);
-        *self.progress.lock() = match written.and_then(|writer| Some((writer, writer.anchor()?.clone()))) {
-            Some((writer, anchor)) => IdOffsetsProgress::Extended(WrittenIdOffsets {
-                anchor,
-                log_start_offset: writer.log_start_offset(),
-                end_offset: writer.end_offset(),
-                ids: writer.oldest_run_entries(),
-                step_bytes: step_bytes.max(LOG_BYTES_PER_BYTE * writer.header_bytes()),
-            }),
+        let earlier_end = current_writer.as_ref().map(IdOffsetsWriter::end_offset);
+        let stepped = self.step(current_writer.take(), log, index, pace);
+        // Update the progress even if the step has failed, so that the next attempt waits for more appends.
+        let written = match &stepped {
+            Ok(Some(writer)) => WrittenIdOffsets::of(writer, step_bytes),
+            Ok(None) | Err(_) => None,
+        };
+        *self.progress.lock() = match written {
+            Some(written) => IdOffsetsProgress::Extended(written),
             None => IdOffsetsProgress::Waiting { log_bytes: log.appended_size() },
         };
 
-        *held = stepped?;
-        let has_advanced = held.as_ref().map(IdOffsetsWriter::end_offset) > earlier_end;
+        *current_writer = stepped?;
+        let has_advanced = current_writer.as_ref().map(IdOffsetsWriter::end_offset) > earlier_end;
         Ok(has_advanced && self.is_due(log, index))
     }
 
@@ -148,12 +171,14 @@ impl IdOffsetsUpkeep {
             return remove_id_offsets(log).map(|()| None);
         }
 
-        // The writer relies on the index to have validated the records that the writer reads. An index that came
-        // from a checkpoint has skipped the records before `skipped.end_offset` until it is verified. Check the index
-        // only now, after the writer has noted the log's version.
-        let skipped = index.outcome.checkpoint();
-        let has_read = skipped.is_verified || writer.end_offset() >= skipped.end_offset;
-        if !index.is_valid(log) || !has_every_record(index) || !has_read {
+        // The writer does not validate the records that it reads, and relies on the index to have done so. An index
+        // that came from a checkpoint has not read the records that the checkpoint covers, unless it has been verified
+        // since. Such an index is enough only if the writer is already past those records.
+        let checkpoint = index.outcome.checkpoint();
+        let are_validated = checkpoint.is_verified || writer.end_offset() >= checkpoint.end_offset;
+        // Check the index only now, after the writer has noted the log's version.
+        let can_extend = index.is_valid(log) && has_every_record(index) && are_validated;
+        if !can_extend {
             return Ok(Some(writer));
         }
 
@@ -171,7 +196,7 @@ fn has_every_record(index: &LoadedLog) -> bool {
     index.outcome.stats().is_some_and(|stats| stats.unknown_records + stats.control_batches == 0)
 }
 
-/// Whether a file of `ids` ids has so many more than the log has records that it should be started again.
+/// Whether a file with `ids` ids has far more ids than the log has records, and so should be started again.
 fn is_mostly_deleted(ids: u64, index: &LoadedLog) -> bool {
     let records = index.outcome.stats().map_or(0, |stats| stats.records);
     index.outcome.counts_all_records() && ids > IDS_PER_RECORD_MAX * records

@@ -30,6 +30,7 @@ pub(crate) struct LoadedLog {
 
 /// Whether a log has had only appends since version `since`. It waits for a truncation in progress.
 pub(super) fn has_only_grown(log: &Log, since: &LogVersion) -> Result<bool, Error> {
+    // The offset matters only for telling the other kinds of change apart, so any value will do.
     Ok(log.settled_view()?.version().change_since(since, Offset(0)) == LogChange::Appended)
 }
 
@@ -50,6 +51,7 @@ impl LoadedLog {
                 continue;
             }
 
+            // Return the load's error, if it has one. Taking the error by value needs the `Arc` to be unwrapped.
             let outcome = match Arc::try_unwrap(outcome) {
                 Ok(ReplayedPartition { result: Err(error), .. }) => return Err(error),
                 Ok(outcome) => Arc::new(outcome),
@@ -68,12 +70,18 @@ impl LoadedLog {
         log: &Log,
         earlier: Option<&Self>,
     ) -> Result<PreparedTransactions, Error> {
-        if let Some(earlier) =
-            earlier.filter(|earlier| earlier.is_most_of(log) && earlier.end() <= self.end())
-            && let Some(Ok(prepared)) = earlier.prepared.as_ref().map(|known| known.advanced(log, self.end()))
-            && earlier.is_extensible(log)
+        if let Some(earlier) = earlier
+            && earlier.is_most_of(log)
+            && earlier.end() <= self.end()
+            && let Some(earlier_prepared) = &earlier.prepared
         {
-            return Ok(prepared);
+            let updated = earlier_prepared.advanced(log, self.end());
+            // The update is right only if the log has had nothing but appends, up to the end of the update's read.
+            if let Ok(prepared) = updated
+                && earlier.is_extensible(log)
+            {
+                return Ok(prepared);
+            }
         }
         PreparedTransactions::read(&self.outcome, self.end())
     }
@@ -114,6 +122,7 @@ impl LoadedLog {
             LogChange::Appended => Ok(true),
             // The log was compacted or truncated. Its tail can be applied only if no record of it was removed.
             LogChange::Rewritten { log_start: None, .. } => has_every_offset(log, self.end()),
+            // The log start offset has moved, or records that the map includes may be gone.
             LogChange::Rewritten { log_start: Some(_), .. } | LogChange::MustReload => Ok(false),
         }
     }

@@ -2,15 +2,19 @@
 //!
 //! A worker claims a queued partition and loads it without holding the manager's lock. A newer election or a
 //! resignation may supersede the load at any time, so each step checks that the claim still holds.
+//!
+//! The result of a load is a *map* from each transactional id to its latest record. A *followed* log has an index that
+//! is kept current in the background, so its load can start from that index.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 use std::{fmt, thread};
 
 use super::election::{LedPartition, LoadState};
+use super::followed_log::{ANY_LAG, FollowedLog};
 use super::loaded_log::{LoadedLog, has_only_grown};
 use super::state_manager::{LedPartitions, TransactionStateManager};
-use crate::coordinator::shard::{IdleValues, Shard};
+use crate::coordinator::shard::{IdleValues, Leadership, Shard};
 use crate::coordinator::state_machine::CoordinatorError;
 use crate::error::{Error, Reason};
 use crate::log::Log;
@@ -39,53 +43,59 @@ impl TransactionStateManager {
         next.progress = Progress::default();
         Some(PartitionLoad {
             manager: self,
-            // `own` promises that nothing appends during the load. That holds because the previous shard resigns first.
+            // `own` promises that nothing appends during the load, which holds because the previous shard resigns
+            // first.
             replay: next.replay().own(),
             log: Arc::clone(&next.election.log),
-            before: Weak::clone(&next.before),
-            read: next.read.take(),
+            previous_shard: Weak::clone(&next.previous_shard),
+            last_load: next.last_load.take(),
             cancel,
             now_ms,
             claimed_at: Instant::now(),
         })
     }
 
-    /// Resumes the unfinished transactions of served partitions, unless a load is due, which has priority. Calls
-    /// `refused` for each partition that fails.
+    /// Resumes the unfinished transactions of the served partitions. It stops as soon as a load is due, because loads
+    /// have priority. Calls `refused` for each partition that fails.
     pub(crate) fn take_over(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
-        loop {
-            let shard = {
-                let mut partitions = self.partitions.lock();
-                let is_left =
-                    |known: &mut LedPartition| known.shard().ok().filter(|shard| shard.needs_take_over());
-                let is_waiting = partitions.all().any(|known| known.is_due(now_ms));
-                if is_waiting { None } else { partitions.all().find_map(is_left) }
-            };
-
-            let Some(shard) = shard else { return };
+        while let Some(shard) = self.next_to_take_over(now_ms) {
             let Err(error) = shard.take_over() else { continue };
-            if let Some(known) = self.partitions.lock().served_by(&shard) {
-                // The next load must wait for this shard to resign.
-                known.read = None;
-                known.before = Arc::downgrade(&shard);
-                known.fail(error.to_string(), is_transient(&error), now_ms, &self.config);
+            if let Some(led) = self.partitions.lock().served_by(&shard) {
+                // The next load must read the log again, and must first wait for this shard to resign.
+                led.last_load = None;
+                led.previous_shard = Arc::downgrade(&shard);
+                led.fail(error.to_string(), is_transient(&error), now_ms, &self.config);
             }
             shard.resign();
             refused(shard.partition(), &error);
         }
     }
 
+    /// Returns a shard that has yet to resume its unfinished transactions, unless a load is due.
+    fn next_to_take_over(&self, now_ms: i64) -> Option<Arc<Shard>> {
+        let mut partitions = self.partitions.lock();
+        let is_load_due = partitions.all().any(|led| led.is_due(now_ms));
+        if is_load_due {
+            return None;
+        }
+        partitions.all().filter_map(|led| led.shard().ok()).find(|shard| shard.needs_take_over())
+    }
+
     /// Whether a served log has had only appends since its load. If not, drops the cached load, which cannot be reused
     /// and pins the disk space of compacted segments.
     pub(crate) fn has_only_grown(&self, shard: &Arc<Shard>) -> bool {
-        let before = |known: &mut LedPartition| Some(known.read.as_ref()?.version.clone());
-        let Some(before) = self.partitions.lock().served_by(shard).and_then(before) else { return false };
-        // Check without the lock, because this may wait for an append. A failed log needs a new election anyway.
-        let has_only_grown = has_only_grown(shard.log(), &before).unwrap_or(true);
-        if !has_only_grown && let Some(known) = self.partitions.lock().served_by(shard) {
-            known.read = None;
+        let version_at_load = |led: &mut LedPartition| Some(led.last_load.as_ref()?.version.clone());
+        let Some(version) = self.partitions.lock().served_by(shard).and_then(version_at_load) else {
+            return false;
+        };
+
+        // Check without the lock, because the check may wait for an append. An error means that the log has failed or
+        // is closed. Such a log needs a new election anyway, so it counts as unchanged.
+        let is_reusable = has_only_grown(shard.log(), &version).unwrap_or(true);
+        if !is_reusable && let Some(led) = self.partitions.lock().served_by(shard) {
+            led.last_load = None;
         }
-        has_only_grown
+        is_reusable
     }
 
     /// Reloads a served partition while it serves requests, so that its shard can drop the idle ids that it has decoded
@@ -97,31 +107,35 @@ impl TransactionStateManager {
     /// # Errors
     /// Any load error. The partition is still served.
     pub fn renew(&self, partition: i32, now_ms: i64) -> Result<bool, Error> {
-        let served = |known: &mut LedPartition| {
-            let shard = known.shard().ok()?;
-            (shard.leadership().idle_values == IdleValues::InLog).then(|| (shard, known.replay()))
+        // Only a shard that reads its idle ids from the log has a map to renew.
+        let renewable = |led: &mut LedPartition| {
+            let shard = led.shard().ok()?;
+            (shard.leadership().idle_values == IdleValues::InLog).then(|| (shard, led.replay()))
         };
-        let Some((shard, replay)) = self.partitions.lock().partition(partition).and_then(served) else {
+        let Some((shard, replay)) = self.partitions.lock().partition(partition).and_then(renewable) else {
             return Ok(false);
         };
 
         if let Some(followed) = self.followed(shard.log()) {
-            followed.advance(1)?;
+            followed.advance(ANY_LAG)?;
             return Ok(followed.renew(&shard, now_ms));
         }
 
-        let read = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
+        let loaded = LoadedLog::new(shard.log(), &|| replay.clone(), &mut (), &Cancel::new())?;
         // Check the acknowledgement first. Acknowledged records are never truncated, so no truncation can outdate the
         // new map after `has_only_grown` has returned.
-        if !shard.has_acknowledged(&read.outcome)
-            || !has_only_grown(shard.log(), &read.version)?
-            || !shard.renew(&read.outcome, now_ms)
-        {
+        let is_current =
+            shard.has_acknowledged(&loaded.outcome) && has_only_grown(shard.log(), &loaded.version)?;
+        if !is_current {
+            return Ok(false);
+        }
+        let is_adopted = shard.renew(&loaded.outcome, now_ms);
+        if !is_adopted {
             return Ok(false);
         }
 
-        if let Some(known) = self.partitions.lock().served_by(&shard) {
-            known.read = Some(read);
+        if let Some(led) = self.partitions.lock().served_by(&shard) {
+            led.last_load = Some(loaded);
         }
         Ok(true)
     }
@@ -134,9 +148,10 @@ pub struct PartitionLoad<'m> {
     log: Arc<Log>,
     replay: Replay,
     /// The previous shard, which must resign before the log is read.
-    before: Weak<Shard>,
+    previous_shard: Weak<Shard>,
     /// An earlier load of the log, which may be reused.
-    read: Option<LoadedLog>,
+    last_load: Option<LoadedLog>,
+    /// Cancels the load. It also identifies the claim, because the partition's state has a clone of it.
     cancel: Cancel,
     now_ms: i64,
     claimed_at: Instant,
@@ -173,56 +188,39 @@ impl PartitionLoad<'_> {
 
     /// Like `run`, but does not [resume](TransactionStateManager::take_over) unfinished transactions.
     pub(crate) fn serve(mut self) -> Result<Option<Arc<Shard>>, Error> {
-        match self.load() {
-            // The guard records the failure. It is false if this load was superseded, and the error is then ignored.
-            Err(error) if self.refuse(error.to_string(), is_transient(&error)) => Err(error),
-            Err(_) => Ok(None),
-            Ok(served) => Ok(served),
-        }
+        let error = match self.load() {
+            Ok(served) => return Ok(served),
+            Err(error) => error,
+        };
+        let is_recorded = self.record_failure(error.to_string(), is_transient(&error));
+        // The error of a superseded load is ignored.
+        if is_recorded { Err(error) } else { Ok(None) }
     }
 
     /// Loads until the log and the epoch have stayed the same throughout, then serves the shard. Returns `None` if this
     /// load was superseded.
     fn load(&mut self) -> Result<Option<Arc<Shard>>, Error> {
-        if let Some(before) = self.before.upgrade() {
+        if let Some(previous_shard) = self.previous_shard.upgrade() {
             // Resigning waits for the shard's append in progress.
-            before.resign();
+            previous_shard.resign();
         }
 
         let followed = self.manager.followed(&self.log);
         loop {
             let version = self.log.settled_view()?.version();
-            // Use the index of a followed log, or else an earlier load that is still recent, or else load the log.
-            let read = match (self.read.take(), &followed) {
-                (_, Some(followed)) => followed.for_election(&self.replay, &mut &*self, &self.cancel)?,
-                (Some(read), _)
-                    if has_only_grown(&self.log, &read.version)? && read.is_most_of(&self.log) =>
-                {
-                    read
-                }
-                (outdated, _) => {
-                    // There may not be enough memory for two maps.
-                    drop(outdated);
-                    LoadedLog::new(&self.log, &|| self.replay.clone(), &mut &*self, &self.cancel)?
-                }
-            };
+            let loaded = self.reuse_or_load(followed.as_deref())?;
 
-            let newest = self
-                .manager
-                .partitions
-                .lock()
-                .claimed_by(self)
-                .map(|partition| partition.election.leadership);
-            let Some(leadership) = newest else { return Ok(None) };
+            let Some(leadership) = self.latest_leadership() else { return Ok(None) };
             let shard = Arc::new(Shard::install(
                 Arc::clone(&self.log),
-                Arc::clone(&read.outcome),
+                Arc::clone(&loaded.outcome),
                 leadership,
                 Arc::clone(&self.manager.producer_ids),
                 self.now_ms,
             )?);
             if followed.is_some() {
-                shard.shorten_take_over(read.prepared.clone());
+                // The index may list the prepared transactions already, which spares the shard a search for them.
+                shard.shorten_take_over(loaded.prepared.clone());
             }
             self.check_epochs(leadership.epoch)?;
 
@@ -232,30 +230,54 @@ impl PartitionLoad<'_> {
                 let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
                 if partition.election.leadership.epoch == leadership.epoch {
                     // Keep the load for the next election. A followed log keeps its own index.
-                    partition.read = followed.is_none().then_some(read);
+                    partition.last_load = followed.is_none().then_some(loaded);
                     partition.state = LoadState::Served(Arc::clone(&shard));
-                    let elected = partition.elected;
-                    let asked = partition.asked;
+                    let elected_at = partition.elected_at;
+                    let first_request_at = partition.first_request_at;
                     let released = self.manager.hold_queue.release(self.partition());
 
+                    // Record for the metrics how long the partition was unavailable.
                     let windows = &mut partitions.windows;
-                    if let Some(asked) = asked {
-                        windows.asked.record(asked.elapsed());
+                    if let Some(first_request_at) = first_request_at {
+                        windows.asked.record(first_request_at.elapsed());
                     }
-                    windows.queued.record(self.claimed_at.duration_since(elected));
-                    windows.elected.record(elected.elapsed());
+                    windows.queued.record(self.claimed_at.duration_since(elected_at));
+                    windows.elected.record(elected_at.elapsed());
                     drop(partitions);
 
                     let partition = self.partition();
-                    let elapsed = elected.elapsed();
+                    let elapsed = elected_at.elapsed();
                     tracing::info!(partition, epoch = leadership.epoch, ?elapsed, "loaded and serving");
                     released.deliver(&Ok(Arc::clone(&shard)));
                     return Ok(Some(shard));
                 }
             }
 
-            self.read = Some(read);
+            // Try again. The next attempt reuses this load if it still can.
+            self.last_load = Some(loaded);
         }
+    }
+
+    /// Returns the index of a followed log, or else the last load if it is still recent, or else loads the log.
+    fn reuse_or_load(&mut self, followed: Option<&FollowedLog>) -> Result<LoadedLog, Error> {
+        let last_load = self.last_load.take();
+        if let Some(followed) = followed {
+            return followed.for_election(&self.replay, &mut &*self, &self.cancel);
+        }
+
+        if let Some(last_load) = last_load {
+            if has_only_grown(&self.log, &last_load.version)? && last_load.is_most_of(&self.log) {
+                return Ok(last_load);
+            }
+            // There may not be enough memory for two maps.
+            drop(last_load);
+        }
+        LoadedLog::new(&self.log, &|| self.replay.clone(), &mut &*self, &self.cancel)
+    }
+
+    /// The epoch and settings of the partition's latest election, or `None` if this load was superseded.
+    fn latest_leadership(&self) -> Option<Leadership> {
+        self.manager.partitions.lock().claimed_by(self).map(|partition| partition.election.leadership)
     }
 
     /// Fails if the log has records of a later leader epoch, which means that this election is stale.
@@ -271,8 +293,9 @@ impl PartitionLoad<'_> {
         }
     }
 
-    /// Records a failure. Returns `false` if this load was superseded.
-    fn refuse(&self, reason: String, is_transient: bool) -> bool {
+    /// Records a failure, and fails the requests that wait for the load. Returns `false`, and does neither, if this
+    /// load was superseded.
+    fn record_failure(&self, reason: String, is_transient: bool) -> bool {
         let mut partitions = self.manager.partitions.lock();
         let Some(partition) = partitions.claimed_by(self) else { return false };
         partition.fail(reason, is_transient, self.now_ms, &self.manager.config);
@@ -295,11 +318,14 @@ impl Observer for &PartitionLoad<'_> {
 impl Drop for PartitionLoad<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.refuse("its load panicked".to_owned(), true);
+            let is_transient = true;
+            self.record_failure("its load panicked".to_owned(), is_transient);
         }
-        let read = self.read.take();
+
+        // The partition is still claimed only if the load was never run. Queue it again.
+        let last_load = self.last_load.take();
         if let Some(partition) = self.manager.partitions.lock().claimed_by(self) {
-            partition.read = read;
+            partition.last_load = last_load;
             partition.state = LoadState::Queued;
         }
     }

@@ -1,7 +1,8 @@
 //! Decides when a checkpoint of a partition's index is worth writing.
 //!
 //! A checkpoint saves the next load from replaying the log bytes that it covers. To bound the extra writes, each
-//! checkpoint runs up a *debt* in proportion to its size, which appends to the log pay off before the next one.
+//! checkpoint adds a *debt* in proportion to its size: a number of bytes that must be appended to the log before the
+//! next checkpoint. After a checkpoint of 1 MiB, for example, the log must grow by 8 MiB.
 
 use crate::replay::CheckpointStatus;
 use crate::scheduler::{Occasion, Payoff};
@@ -13,6 +14,9 @@ const LOG_BYTES_PER_BYTE: u64 = 8;
 const GROWTH_DIVISOR: u64 = 8;
 /// At shutdown, a checkpoint is written once the log has grown by one part in this many.
 const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
+/// A cost that no saving reaches. It blocks a checkpoint while the log is in use, but not at a close, which ignores the
+/// cost.
+const PROHIBITIVE_COST: u64 = u64::MAX;
 
 /// A checkpoint file that matches the log.
 #[derive(Clone, Copy, Debug)]
@@ -22,7 +26,7 @@ struct CurrentCheckpoint {
     /// Whether the index was loaded from this file.
     is_loaded: bool,
     /// Whether every load must compare the whole log with this file, because the segments were copied.
-    is_slow: bool,
+    needs_full_read: bool,
 }
 
 /// One partition's checkpoint and write budget.
@@ -30,7 +34,7 @@ struct CurrentCheckpoint {
 pub(super) struct CheckpointSchedule {
     current: Option<CurrentCheckpoint>,
     /// The debt that the latest checkpoint added.
-    cost: u64,
+    latest_cost: u64,
     /// The log bytes still to be appended to pay for all checkpoints.
     debt: u64,
     /// The log's size at the last call of `set_log_bytes`.
@@ -52,15 +56,15 @@ impl CheckpointSchedule {
     /// Records what a load found on disk.
     pub(super) fn loaded(&mut self, status: &CheckpointStatus) {
         // A load that used a checkpoint and is already verified has had to read the whole log.
-        let CheckpointStatus { end_offset, covered_bytes, is_verified: is_slow, .. } = *status;
+        let CheckpointStatus { end_offset, covered_bytes, is_verified, .. } = *status;
         self.current = status.is_used.then_some(CurrentCheckpoint {
             end_offset,
             covered_bytes,
             is_loaded: true,
-            is_slow,
+            needs_full_read: is_verified,
         });
         if status.is_used {
-            self.cost = LOG_BYTES_PER_BYTE * status.bytes;
+            self.latest_cost = LOG_BYTES_PER_BYTE * status.bytes;
         }
     }
 
@@ -69,31 +73,37 @@ impl CheckpointSchedule {
         self.current.take_if(|current| current.is_loaded);
     }
 
-    /// Records a write. `covered` is its end offset and log bytes, unless it is already outdated.
+    /// Records that a checkpoint of `bytes` was written. `covered` is the offset at which it ends and the log bytes
+    /// that it covers, or `None` if the checkpoint is already outdated.
     pub(super) fn wrote(&mut self, bytes: u64, covered: Option<(Offset, u64)>) {
         self.current = covered.map(|(end_offset, covered_bytes)| CurrentCheckpoint {
             end_offset,
             covered_bytes,
             is_loaded: false,
-            is_slow: false,
+            needs_full_read: false,
         });
-        self.cost = LOG_BYTES_PER_BYTE * bytes;
-        self.debt += self.cost;
+        self.latest_cost = LOG_BYTES_PER_BYTE * bytes;
+        self.debt += self.latest_cost;
         self.bytes_written += bytes;
     }
 
     /// Whether to write a checkpoint that would cover `bytes` of the log.
     pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
-        let Some(CurrentCheckpoint { covered_bytes, is_slow: false, .. }) = self.current else {
-            // There is no useful checkpoint, so one may be written even if the debt of the last one is still unpaid.
-            // Older debt still prevents it: a cost of `u64::MAX` is never paid off.
-            let cost_bytes = if self.debt <= self.cost { 0 } else { u64::MAX };
+        let useful = self.current.filter(|current| !current.needs_full_read);
+        let Some(CurrentCheckpoint { covered_bytes, .. }) = useful else {
+            // There is no useful checkpoint, so the debt of the latest one does not delay a new one. Debt that remains
+            // from the checkpoints before the latest one does.
+            let has_older_debt = self.debt > self.latest_cost;
+            let cost_bytes = if has_older_debt { PROHIBITIVE_COST } else { 0 };
             return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);
         };
 
         let saved_bytes = bytes.saturating_sub(covered_bytes);
-        let cost_bytes =
-            if self.debt == 0 { self.cost.max(covered_bytes / GROWTH_DIVISOR) } else { u64::MAX };
+        let cost_bytes = if self.debt == 0 {
+            self.latest_cost.max(covered_bytes / GROWTH_DIVISOR)
+        } else {
+            PROHIBITIVE_COST
+        };
         let bytes_min = match occasion {
             Occasion::Closing => covered_bytes / SHUTDOWN_GROWTH_DIVISOR + 1,
             Occasion::Running | Occasion::Requested => bytes_min,

@@ -1,7 +1,10 @@
 //! Tracks the partitions that this broker leads (Kafka's TransactionStateManager).
 //!
-//! This file handles elections and resignations, and routes each request to the *shard* that serves its partition.
-//! `partition_load.rs` adds the loads.
+//! This file handles elections and resignations, and routes each request to its partition's *shard*, which holds the
+//! loaded state and handles the partition's requests. `partition_load.rs` adds the loads.
+//!
+//! A request that arrives during a load can be *held*, which means that it waits for the load. A partition whose load
+//! has failed is *refused*, and its requests fail with CoordinatorNotAvailable.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -66,13 +69,14 @@ pub struct TransactionStateManager {
 #[derive(Default)]
 pub(super) struct LedPartitions {
     led: BTreeMap<i32, LedPartition>,
-    /// The last shard of each partition that was resigned. A later load must wait until that shard has stopped
-    /// appending.
-    ended: BTreeMap<i32, Weak<Shard>>,
+    /// The last shard of each partition that this broker no longer leads. That shard may still be appending, so a later
+    /// load must wait for it.
+    former_shards: BTreeMap<i32, Weak<Shard>>,
     /// The number of elections so far.
     elections: u64,
     /// Whether `elections_known` has been called.
-    are_known: bool,
+    has_startup_elections: bool,
+    /// Metrics of the times from an election until its partition is served.
     pub(super) windows: Windows,
 }
 
@@ -83,20 +87,38 @@ impl LedPartitions {
 
     /// Returns a shard's partition, unless the shard was superseded.
     pub(super) fn served_by(&mut self, shard: &Arc<Shard>) -> Option<&mut LedPartition> {
-        let is_its = |known: &&mut LedPartition| matches!(&known.state, LoadState::Served(other) if Arc::ptr_eq(other, shard));
-        self.led.get_mut(&shard.partition()).filter(is_its)
+        let led = self.led.get_mut(&shard.partition())?;
+        let is_serving = matches!(&led.state, LoadState::Served(current) if Arc::ptr_eq(current, shard));
+        is_serving.then_some(led)
     }
 
     pub(super) fn partition(&mut self, number: i32) -> Option<&mut LedPartition> {
         self.led.get_mut(&number)
     }
 
+    /// Returns a log's partition, unless the latest election was for another instance of the log.
     fn of_log(&mut self, log: &Arc<Log>) -> Option<&mut LedPartition> {
-        self.partition(log.topic_partition().partition).filter(|known| Arc::ptr_eq(&known.election.log, log))
+        self.partition(log.topic_partition().partition).filter(|led| Arc::ptr_eq(&led.election.log, log))
     }
 
-    fn ask(&mut self, partition: i32) -> Result<Arc<Shard>, CoordinatorError> {
-        self.led.get_mut(&partition).map_or(Err(CoordinatorError::NotCoordinator), LedPartition::ask)
+    /// Returns a partition's shard. If the partition is led but not served, counts the request, which moves the
+    /// partition up in the load queue.
+    fn shard_for_request(&mut self, partition: i32) -> Result<Arc<Shard>, CoordinatorError> {
+        match self.led.get_mut(&partition) {
+            Some(led) => led.shard_for_request(),
+            None => Err(CoordinatorError::NotCoordinator),
+        }
+    }
+
+    /// Applies an election, and returns the shard of an older epoch that must resign.
+    fn elect(&mut self, partition: i32, election: Election) -> Option<Arc<Shard>> {
+        self.elections += 1;
+        if let Some(led) = self.led.get_mut(&partition) {
+            return led.elect(election, self.elections);
+        }
+        let previous_shard = self.former_shards.remove(&partition).unwrap_or_default();
+        self.led.insert(partition, LedPartition::new(election, self.elections, previous_shard));
+        None
     }
 }
 
@@ -143,7 +165,8 @@ impl TransactionStateManager {
         let topic_partition = election.log.topic_partition().clone();
         let number = topic_partition.partition;
         let count = election.partition_count;
-        if !u32::try_from(number).is_ok_and(|number| number < count.get()) {
+        let is_in_range = u32::try_from(number).is_ok_and(|number| number < count.get());
+        if !is_in_range {
             return Err(Error::NoPartitions {
                 topic: topic_partition.topic,
                 partitions: vec![number],
@@ -152,21 +175,12 @@ impl TransactionStateManager {
         }
 
         let mut partitions = self.partitions.lock();
-        if partitions.led.get(&number).is_some_and(|known| known.knows(&election)) {
+        if partitions.led.get(&number).is_some_and(|led| led.is_stale_or_duplicate(&election)) {
             return Ok(false);
         }
 
         tracing::info!(partition = number, epoch = election.leadership.epoch, "elected coordinator");
-        partitions.elections += 1;
-        let turn = partitions.elections;
-        let ended = match partitions.led.get_mut(&number) {
-            Some(known) => known.elect(election, turn),
-            None => {
-                let before = partitions.ended.remove(&number).unwrap_or_default();
-                partitions.led.insert(number, LedPartition::new(election, turn, before));
-                None
-            }
-        };
+        let old_shard = partitions.elect(number, election);
 
         let mut result = Ok(true);
         if count != self.partition_count
@@ -176,18 +190,18 @@ impl TransactionStateManager {
                 "{} has {count} partitions, but transaction.state.log.num.partitions is {}; make them equal",
                 topic_partition.topic, self.partition_count
             );
-            partition.refuse(reason.clone(), None);
+            partition.refuse_without_retry(reason.clone());
             result = Err(Error::Config { reason });
         }
 
-        // Callbacks must run without the lock.
+        // A refused partition's held requests fail. Their callbacks must run without the lock.
         let released = result.is_err().then(|| self.hold_queue.release(number));
         drop(partitions);
         if let Some(released) = released {
             released.deliver(&Err(CoordinatorError::CoordinatorNotAvailable));
         }
-        if let Some(ended) = ended {
-            ended.resign();
+        if let Some(old_shard) = old_shard {
+            old_shard.resign();
         }
         result
     }
@@ -196,22 +210,25 @@ impl TransactionStateManager {
     /// that arrives after a newer election is ignored (KAFKA-18137).
     pub fn resign(&self, partition: i32, epoch: Option<i32>) {
         let mut partitions = self.partitions.lock();
-        let is_over =
-            |known: &LedPartition| epoch.is_none_or(|epoch| known.election.leadership.epoch < epoch);
-        if !partitions.led.get(&partition).is_some_and(is_over) {
+        let Some(led) = partitions.led.get(&partition) else { return };
+        let is_stale = epoch.is_some_and(|epoch| epoch <= led.election.leadership.epoch);
+        if is_stale {
             return;
         }
 
-        let ended = partitions.led.remove(&partition);
-        // Another thread may process the next election before this shard has resigned.
-        partitions.ended.extend(ended.iter().map(|known| (partition, known.last_shard())));
+        let removed = partitions.led.remove(&partition);
+        if let Some(removed) = &removed {
+            // The shard resigns only after the lock is released, and another thread may process the next election
+            // before that. Remember the shard, so that the load for that election can wait for it.
+            partitions.former_shards.insert(partition, removed.last_shard());
+        }
         let released = self.hold_queue.release(partition);
         drop(partitions);
 
         tracing::info!(partition, epoch, "resigned as coordinator");
         released.deliver(&Err(CoordinatorError::NotCoordinator));
-        if let Some(ended) = ended {
-            ended.end();
+        if let Some(removed) = removed {
+            removed.shut_down();
         }
     }
 
@@ -224,11 +241,12 @@ impl TransactionStateManager {
     /// Declares that [`become_leader`](Self::become_leader) has been called for every partition that this broker leads
     /// at startup.
     pub fn elections_known(&self) {
-        self.partitions.lock().are_known = true;
+        self.partitions.lock().has_startup_elections = true;
     }
 
     // ---- followed logs ----
 
+    /// Returns the log with its background index, if it has one.
     pub(crate) fn followed(&self, log: &Arc<Log>) -> Option<Arc<FollowedLog>> {
         let all = self.followed.lock();
         all.get(&log.topic_partition().partition).filter(|followed| Arc::ptr_eq(&followed.log, log)).cloned()
@@ -238,21 +256,20 @@ impl TransactionStateManager {
         self.followed.lock().values().cloned().collect()
     }
 
+    /// Returns the shard that serves a log. Unlike `shard`, this does not count as a request.
     pub(crate) fn shard_of(&self, log: &Arc<Log>) -> Result<Arc<Shard>, CoordinatorError> {
-        self.partitions
-            .lock()
-            .of_log(log)
-            .map_or(Err(CoordinatorError::NotCoordinator), |known| known.shard())
+        self.partitions.lock().of_log(log).map_or(Err(CoordinatorError::NotCoordinator), |led| led.shard())
     }
 
     /// Stops serving or loading a corrupt log, until the next election.
     pub(crate) fn refuse(&self, log: &Arc<Log>, error: &Error) {
         let mut partitions = self.partitions.lock();
-        let Some(known) = partitions.of_log(log) else { return };
-        known.read = None;
-        known.before = known.last_shard();
-        let shard = known.before.upgrade();
-        known.refuse(error.to_string(), None);
+        let Some(led) = partitions.of_log(log) else { return };
+        // The next load must read the log again, and must first wait for the current shard to resign.
+        led.last_load = None;
+        led.previous_shard = led.last_shard();
+        let shard = led.previous_shard.upgrade();
+        led.refuse_without_retry(error.to_string());
 
         let released = self.hold_queue.release(log.topic_partition().partition);
         drop(partitions);
@@ -271,7 +288,7 @@ impl TransactionStateManager {
     /// failed.
     pub fn shard(&self, id: Option<&[u8]>) -> Result<Arc<Shard>, CoordinatorError> {
         let partition = partition_for(transactional_id(id)?, self.partition_count);
-        self.partitions.lock().ask(partition)
+        self.partitions.lock().shard_for_request(partition)
     }
 
     /// Like [`shard`](Self::shard), but holds the request while the partition loads.
@@ -281,7 +298,7 @@ impl TransactionStateManager {
             Err(error) => return HeldRequest::answered(Err(error)),
         };
         let mut partitions = self.partitions.lock();
-        match partitions.ask(partition) {
+        match partitions.shard_for_request(partition) {
             Err(CoordinatorError::CoordinatorLoadInProgress) => self.hold_queue.hold(partition, now_ms),
             answer => HeldRequest::answered(answer),
         }
@@ -308,7 +325,7 @@ impl TransactionStateManager {
     /// ListTransactions then fails with CoordinatorLoadInProgress.
     pub fn is_loading(&self) -> bool {
         let partitions = self.partitions.lock();
-        !partitions.are_known || partitions.led.values().any(LedPartition::is_loading)
+        !partitions.has_startup_elections || partitions.led.values().any(LedPartition::is_loading)
     }
 
     /// Returns the shard or error of every partition that this broker leads.
@@ -334,7 +351,7 @@ impl TransactionStateManager {
     /// [`become_leader`](Self::become_leader).
     pub fn refused(&self) -> BTreeMap<i32, String> {
         let partitions = self.partitions.lock();
-        let refused = partitions.led.iter().filter_map(|(number, known)| Some((*number, known.refusal()?)));
+        let refused = partitions.led.iter().filter_map(|(number, led)| Some((*number, led.refusal()?)));
         refused.cold_collect()
     }
 
