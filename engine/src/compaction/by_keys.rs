@@ -5,13 +5,16 @@
 //! keys into the key map. The scan has also given each dirty record *marks* that say whether the record is superseded
 //! or a tombstone. The sweep gives the older records marks too, by looking up their keys, and then copies, rewrites or
 //! drops each batch.
+//!
+//! Marks are indexed by a record's `number`: its position among the data records of the dirty range, or among the older
+//! data records of its segment.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use super::check::Check;
 use super::dirty::Dirty;
-use super::filter::{BatchMarks, BatchVerdict, Rules};
+use super::filter::{ALL_FINAL, BatchMarks, BatchVerdict, Rules};
 use super::key_map::KeyMap;
 use super::marks::Marks;
 use super::output::{Liveness, Output, SegmentSweep};
@@ -39,6 +42,7 @@ pub(super) struct ByKeys<'a> {
     /// The transaction state at the start of the current group. `expected` reads the group again from this state, to
     /// check the new segments before they replace it.
     transactions_before: CleanedTransactions,
+    /// Tombstones of magic 0 and 1 are kept if their segment was modified after this Unix time in ms.
     legacy_tombstones_from_ms: i64,
     /// The byte ranges of live batches that have been prefetched, but not yet passed to the output.
     live_ranges: Vec<Range<usize>>,
@@ -49,8 +53,8 @@ pub(super) struct ByKeys<'a> {
 struct SingleBatchTotals {
     bytes: usize,
     records: usize,
-    /// Records retained.
-    left: usize,
+    /// The number of those records that are retained.
+    retained: usize,
 }
 
 impl<'a> ByKeys<'a> {
@@ -89,7 +93,9 @@ impl<'a> ByKeys<'a> {
             let batch = self.reader.check(segment, found)?;
             if !batch.is_control() {
                 self.reader.each(&batch, |RecordFields { key, value, .. }| {
-                    let number = marks.push(key.is_none(), value.is_none());
+                    let is_dead = key.is_none();
+                    let is_tombstone = value.is_none();
+                    let number = marks.push(is_dead, is_tombstone);
                     if let Some(key) = key {
                         self.map.look_up(key, number, &mut marks);
                     }
@@ -102,26 +108,26 @@ impl<'a> ByKeys<'a> {
     }
 
     /// The fast path for the consecutive single-record batches that start at byte `position`. It drops superseded
-    /// batches and keeps live ones. It stops at a live tombstone, or at a batch of another shape. `number` is the first
-    /// record's index in the dirty range.
+    /// batches and keeps live ones. It stops at a live tombstone, or at a batch of another shape. `first_number` is the
+    /// first record's number in the dirty range.
     fn sweep_singles(
         &mut self,
         sweep: &mut SegmentSweep<'_, '_, '_>,
         position: usize,
-        number: usize,
+        first_number: usize,
         rules: &Rules<'_>,
         pace: &mut Pace<'_>,
     ) -> Result<SingleBatchTotals, Error> {
-        let Dirty { marks, known_end, .. } = self.dirty;
+        let Dirty { marks, mapped_end, .. } = self.dirty;
         let bytes = &sweep.bytes[position..];
         let mut singles = SingleBatchTotals::default();
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
-            let number = number + singles.records;
+            let number = first_number + singles.records;
             // Only the dirty records whose keys are in the map have final marks. The batch that ends at the high
             // watermark is left to the slow path too, because it must keep its header even if it is superseded.
-            let is_new = offset >= self.range.first_dirty_offset.0 && number < *known_end;
+            let has_final_marks = offset >= self.range.first_dirty_offset.0 && number < *mapped_end;
             let is_in_order = offset >= sweep.next_offset.0;
-            if !is_new || !is_in_order || Offset(offset).next() == rules.high_watermark {
+            if !has_final_marks || !is_in_order || Offset(offset).next() == rules.high_watermark {
                 break;
             }
 
@@ -131,7 +137,7 @@ impl<'a> ByKeys<'a> {
                 }
                 let start = position + singles.bytes;
                 sweep.keep(start..start + size, pace)?;
-                singles.left += 1;
+                singles.retained += 1;
             }
             sweep.next_offset = Offset(offset).next();
             singles.records += 1;
@@ -145,16 +151,17 @@ impl<'a> ByKeys<'a> {
     }
 
     /// Advances `singles` over the following batches without reading them. That is possible as long as the key scan
-    /// has recorded their sizes. `number` is the next record's index. The live batches are prefetched and added to
+    /// has recorded their sizes. `number` is the next record's number. The live batches are prefetched and added to
     /// `live_ranges`.
     fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut SingleBatchTotals) {
         let Dirty { marks, sizes, .. } = self.dirty;
+        // A size of 0 means that the key scan has recorded none.
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
         for (size, number) in sizes.zip(number..) {
             let start = position + singles.bytes;
             let size = usize::from(*size);
             if !marks.is_dead(number) {
-                singles.left += 1;
+                singles.retained += 1;
                 match self.live_ranges.last_mut() {
                     Some(last) if last.end == start => last.end += size,
                     _ => {
@@ -190,41 +197,41 @@ impl Liveness for ByKeys<'_> {
     ) -> Result<(), Error> {
         let base_offset = segment.base_offset();
         self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
-        let older = self.mark_older(segment, pace)?;
-        // Tombstones of magic 0 and 1 have not expired yet if their segment was modified recently.
-        let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        // The index of the next record's marks: `old_number` in `older`, and `number` in the marks of the dirty range.
-        let mut old_number = 0;
-        let mut number = self.dirty.first_number(base_offset);
+        let older_marks = self.mark_older(segment, pace)?;
+        let keeps_legacy_tombstones = segment.modified_ms()? > self.legacy_tombstones_from_ms;
+        // The next record's number in `older_marks`, and in the marks of the dirty range.
+        let mut older_number = 0;
+        let mut dirty_number = self.dirty.first_number(base_offset);
 
         let bytes = segment.bytes()?;
         let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
         segment.visit_runs_from(Offset(0), |found, _| {
             let batch = SegmentBatch::checked(segment, found);
-            sweep.reach(&batch)?;
+            sweep.advance_to(&batch)?;
             let role = batch.role(&mut self.transactions)?;
-            let count = match (&batch.frame, role) {
-                (Frame::Batch(frame), _) => frame.records_count() as usize,
-                (Frame::Legacy(_), _) => self.reader.count(&batch)?,
+            let count = match &batch.frame {
+                Frame::Batch(frame) => frame.records_count() as usize,
+                Frame::Legacy(_) => self.reader.count(&batch)?,
             };
 
+            // Find the batch's marks. Control records have none, and so use up no numbers.
             let is_data = matches!(role, BatchRole::Data | BatchRole::AbortedData);
             let records = if batch.last_offset() < self.range.first_dirty_offset {
-                let from = old_number;
-                old_number += if is_data { count } else { 0 };
-                BatchMarks { marks: &older, numbers: from..from + count, known_end: usize::MAX }
+                let from = older_number;
+                older_number += if is_data { count } else { 0 };
+                BatchMarks { marks: &older_marks, numbers: from..from + count, mapped_end: ALL_FINAL }
             } else {
-                let from = number;
-                number += if is_data { count } else { 0 };
+                let from = dirty_number;
+                dirty_number += if is_data { count } else { 0 };
                 BatchMarks {
                     marks: &self.dirty.marks,
                     numbers: from..from + count,
-                    known_end: self.dirty.known_end,
+                    mapped_end: self.dirty.mapped_end,
                 }
             };
 
             report.records_before += count as u64;
-            let left = match &batch.frame {
+            let retained = match &batch.frame {
                 Frame::Batch(frame) => {
                     let verdict = rules.decide(frame, role, &records);
                     if let (BatchVerdict::Keep, BatchRole::Marker(Some(aborted))) = (verdict, role) {
@@ -233,31 +240,31 @@ impl Liveness for ByKeys<'_> {
                     if verdict == BatchVerdict::Drop && rules.drops_markers {
                         self.transactions.discount(frame);
                     }
-                    let is_due = rules.is_due(frame);
-                    let stays = |index| role != BatchRole::Data || records.survives(index, is_due);
+                    let is_past_horizon = rules.is_past_horizon(frame);
+                    let stays = |index| role != BatchRole::Data || records.survives(index, is_past_horizon);
                     sweep.apply(verdict, &batch, frame, stays, (self.reader, rules.config), pace)?
                 }
                 Frame::Legacy(message) => {
-                    let stays = |index| records.survives(index, !is_modified_late);
+                    let stays = |index| records.survives(index, !keeps_legacy_tombstones);
                     match self.reader.rewrite_legacy(&batch, message, stays)? {
                         None => {
                             sweep.keep(batch.range(), pace)?;
                             count
                         }
-                        Some((new, left)) => {
-                            sweep.put(batch.range(), &new, pace)?;
-                            left
+                        Some((rewritten, retained)) => {
+                            sweep.replace(batch.range(), &rewritten, pace)?;
+                            retained
                         }
                     }
                 }
             };
 
-            let singles = self.sweep_singles(&mut sweep, batch.range().end, number, rules, pace)?;
-            number += singles.records;
+            let singles = self.sweep_singles(&mut sweep, batch.range().end, dirty_number, rules, pace)?;
+            dirty_number += singles.records;
             report.records_before += singles.records as u64;
-            report.records_after += (left + singles.left) as u64;
-            // `next_offset` may be too low after skipped batches, but the key scan has checked their offsets and the
-            // next batch's.
+            report.records_after += (retained + singles.retained) as u64;
+            // `skip_sized` reads no offsets, so `next_offset` may be too low. That is harmless, because the key scan
+            // has already checked the offsets of the skipped batches and of the batch after them.
             Ok(ControlFlow::Continue(Consumed { bytes: singles.bytes, end_offset: Some(sweep.next_offset) }))
         })?;
         sweep.end(pace)
@@ -287,8 +294,9 @@ fn legacy_tombstones_from_ms(
     range: CleaningRange,
     config: &LogConfig,
 ) -> Result<i64, Error> {
-    let clean = segments.partition_point(|segment| segment.base_offset() < range.first_dirty_offset);
-    match clean.checked_sub(1) {
+    // As in Kafka, the time is measured from the last segment that starts below the dirty range.
+    let clean_count = segments.partition_point(|segment| segment.base_offset() < range.first_dirty_offset);
+    match clean_count.checked_sub(1) {
         Some(last) => Ok(segments[last].modified_ms()?.saturating_sub(config.delete_retention_ms)),
         None => Ok(0),
     }

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::filter::{BatchMarks, BatchVerdict, Rules};
+use super::filter::{ALL_FINAL, BatchMarks, BatchVerdict, Rules};
 use super::marks::Marks;
 use super::output::{Liveness, Output, SegmentSweep};
 use super::records::{RecordReader, header, read_single};
@@ -46,7 +46,8 @@ pub(super) struct RetainedSpan {
     /// Their byte range in that segment.
     range: Range<usize>,
     /// Their byte position in the group's output.
-    written: u64,
+    output_position: u64,
+    /// Whether the batches were copied unchanged, and not rewritten.
     is_copied: bool,
     /// Whether the batch was rewritten after its delete horizon, so that any tombstones in it are gone.
     drops_tombstones: bool,
@@ -78,40 +79,73 @@ impl<'a> ByPositions<'a> {
             .map_err(|fault| segment.corrupt(position, base_offset, Reason::Frame(fault)))?;
         let found = FrameAt { position, size: frame.size() as u64, frame: Frame::Batch(frame) };
         let batch = self.reader.check(segment, &found)?;
-        sweep.reach(&batch)?;
+        sweep.advance_to(&batch)?;
 
+        // Give each record its marks, which say whether it is dead and whether it is a tombstone.
         let mut marks = Marks::default();
-        let mut live = live.iter().peekable();
-        let is_due = rules.is_due(&frame);
+        let mut unmatched = live.iter().peekable();
+        let is_past_horizon = rules.is_past_horizon(&frame);
         self.reader.each(&batch, |record| {
             // `marks.len()` is the index of this record in its batch.
-            let is_live = live.next_if(|live| live.index as usize == marks.len()).is_some();
-            marks.push(!is_live, record.value.is_none());
-            if is_live && !(is_due && record.value.is_none()) {
+            let is_live = unmatched.next_if(|live| live.index as usize == marks.len()).is_some();
+            let is_tombstone = record.value.is_none();
+            marks.push(!is_live, is_tombstone);
+            let is_expired_tombstone = is_past_horizon && is_tombstone;
+            if is_live && !is_expired_tombstone {
                 self.expected.add(&record);
             }
         })?;
         // A position that is left over names a record that the batch does not have.
-        if let Some(last) = live.next_back() {
+        if let Some(last) = unmatched.next_back() {
             let reason = format!("record {} is missing from a batch of {} records", last.index, marks.len());
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
 
-        let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), known_end: usize::MAX };
-        let written = sweep.position();
+        let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), mapped_end: ALL_FINAL };
+        let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);
-        let stays = |index| records.survives(index, is_due);
-        let left = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
+        let stays = |index| records.survives(index, is_past_horizon);
+        let retained = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
         report.records_before += marks.len() as u64;
-        report.records_after += left as u64;
+        report.records_after += retained as u64;
         let is_copied = verdict == BatchVerdict::Keep;
         Ok(RetainedSpan {
             base_offset,
             range: batch.range(),
-            written,
+            output_position,
             is_copied,
-            drops_tombstones: is_due && !is_copied,
+            drops_tombstones: is_past_horizon && !is_copied,
         })
+    }
+
+    /// Keeps the header of the batch that ends at the high watermark, if that batch is in this segment and has no live
+    /// record. Without it, the log would end below the high watermark. `swept_end` is the byte position after the
+    /// segment's last batch that has a live record.
+    fn keep_last_header(
+        &self,
+        segment: &Segment,
+        swept_end: usize,
+        high_watermark: Offset,
+        sweep: &mut SegmentSweep<'_, '_, '_>,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
+        let Some(last) = segment.find(Offset(high_watermark.0 - 1))? else { return Ok(()) };
+        let start = last.position as usize;
+        if last.last_offset.next() != high_watermark || start < swept_end {
+            return Ok(());
+        }
+        let bytes = sweep.bytes;
+        let Ok((frame, _)) = BatchFrame::parse(&bytes[start..]) else { return Ok(()) };
+
+        let found = FrameAt { position: last.position, size: last.size, frame: Frame::Batch(frame) };
+        let batch = self.reader.check(segment, &found)?;
+        let range = start..(last.position + last.size) as usize;
+        if frame.records_count() == 0 && frame.delete_horizon_ms().is_none() {
+            // An earlier pass has already emptied this batch.
+            sweep.keep(range, pace)
+        } else {
+            sweep.replace(range, &header(&batch, &frame)?, pace)
+        }
     }
 
     /// Records a retained batch, and merges adjacent copies.
@@ -147,17 +181,17 @@ impl Liveness for ByPositions<'_> {
         let base_offset = segment.base_offset();
         let mut sweep = SegmentSweep::new(base_offset, &bytes, output);
 
-        // `at` counts the live records so far, and `end` is the byte position after the last batch that was read.
-        let mut at = 0;
-        let mut end = 0;
+        let mut live_seen = 0;
+        // The byte position after the last batch that was read.
+        let mut swept_end = 0;
         for of_batch in live.chunk_by(|one, next| one.position == next.position) {
-            at += of_batch.len();
-            if let Some(soon) = live.get(at + AHEAD) {
-                prefetch_ahead(&bytes, soon.position as usize);
+            live_seen += of_batch.len();
+            if let Some(upcoming) = live.get(live_seen + AHEAD) {
+                prefetch_ahead(&bytes, upcoming.position as usize);
             }
 
             let start = of_batch[0].position as usize;
-            let retained = report.records_after;
+            let retained_before = report.records_after;
             // The fast path copies a single-record batch that is not a tombstone.
             let span = if let [LivePosition { index: 0, .. }] = of_batch
                 && let Some((size, record)) = bytes.get(start..).and_then(read_single)
@@ -165,40 +199,25 @@ impl Liveness for ByPositions<'_> {
                 && record.offset >= sweep.next_offset
             {
                 let range = start..start + size;
-                let written = sweep.position();
+                let output_position = sweep.position();
                 self.expected.add(&record);
                 sweep.next_offset = record.offset.next();
                 sweep.keep(range.clone(), pace)?;
                 report.records_before += 1;
                 report.records_after += 1;
-                RetainedSpan { base_offset, range, written, is_copied: true, drops_tombstones: false }
+                RetainedSpan { base_offset, range, output_position, is_copied: true, drops_tombstones: false }
             } else {
                 self.filter_batch(segment, of_batch, rules, &mut sweep, report, pace)?
             };
 
             pace.spend(span.range.len() as u64)?;
-            end = span.range.end;
-            if report.records_after > retained {
+            swept_end = span.range.end;
+            if report.records_after > retained_before {
                 self.add_span(span);
             }
         }
 
-        // The log must not end below the high watermark, so the batch before that offset keeps at least its header.
-        if let Some(last) = segment.find(Offset(rules.high_watermark.0 - 1))?
-            && last.last_offset.next() == rules.high_watermark
-            && last.position as usize >= end
-            && let Ok((frame, _)) = BatchFrame::parse(&bytes[last.position as usize..])
-        {
-            let found = FrameAt { position: last.position, size: last.size, frame: Frame::Batch(frame) };
-            let batch = self.reader.check(segment, &found)?;
-            let range = last.position as usize..(last.position + last.size) as usize;
-            if frame.records_count() == 0 && frame.delete_horizon_ms().is_none() {
-                // An earlier pass has already emptied this batch.
-                sweep.keep(range, pace)?;
-            } else {
-                sweep.put(range, &header(&batch, &frame)?, pace)?;
-            }
-        }
+        self.keep_last_header(segment, swept_end, rules.high_watermark, &mut sweep, pace)?;
         sweep.end(pace)
     }
 
@@ -213,29 +232,31 @@ impl Liveness for ByPositions<'_> {
     /// Reports each retained span to `moved`, with its segment and position after the swap.
     fn replaced(&mut self, new: &[Arc<Segment>]) {
         let mut new = new.iter().peekable();
-        // The position of the current output segment in the group's whole output.
-        let mut start = 0;
-        for RetainedSpan { base_offset, range, written, is_copied, drops_tombstones } in &self.spans {
-            let mut done = 0;
-            let len = range.len() as u64;
-            while done < len {
-                // A copied run may span output segments.
+        // The position of the current new segment in the group's whole output.
+        let mut segment_start = 0;
+        for RetainedSpan { base_offset, range, output_position, is_copied, drops_tombstones } in &self.spans {
+            let span_len = range.len() as u64;
+            let mut reported = 0;
+            while reported < span_len {
                 let Some(segment) = new.peek() else { return };
-                // The bytes of this output segment that follow the part of the span already reported.
-                let left = (start + segment.size()).saturating_sub(written + done);
-                if left == 0 {
-                    start += segment.size();
+                let position = output_position + reported;
+                let left_in_segment = (segment_start + segment.size()).saturating_sub(position);
+                if left_in_segment == 0 {
+                    segment_start += segment.size();
                     new.next();
                     continue;
                 }
-                let moved = if *is_copied { left.min(len - done) } else { len };
+
+                // A copied run may continue in the next segment, and is then reported in parts. A rewritten batch is
+                // reported whole, with its old length.
+                let len = if *is_copied { left_in_segment.min(span_len - reported) } else { span_len };
                 (self.moved)(Moved {
-                    from: (*base_offset, (range.start as u64 + done) as u32),
-                    len: moved as u32,
-                    to: (segment.base_offset(), (written + done - start) as u32),
+                    from: (*base_offset, (range.start as u64 + reported) as u32),
+                    len: len as u32,
+                    to: (segment.base_offset(), (position - segment_start) as u32),
                     drops_tombstones: *drops_tombstones,
                 });
-                done += moved;
+                reported += len;
             }
         }
     }

@@ -6,8 +6,8 @@
 //! general record parser, so it also catches a fault in the single-record parser. The old and new records are compared
 //! by order-independent sums of their hashes.
 //!
-//! The key map covers the *dirty range*, which no pass has compacted yet. It maps a key to the index of its latest
-//! record in that range.
+//! The key map covers the *dirty range*, which no pass has compacted yet. The data records of that range are numbered
+//! in log order, and the map has the *number* of each key's latest record. An older record has no number.
 
 use std::ops::ControlFlow;
 
@@ -31,11 +31,13 @@ pub(super) struct Check<'a> {
     pub(super) dirty: &'a Dirty,
     pub(super) map: &'a KeyMap,
     pub(super) now_ms: i64,
+    /// Tombstones of magic 0 and 1 are kept if their segment was modified after this Unix time in ms.
     pub(super) legacy_tombstones_from_ms: i64,
 }
 
 impl Check<'_> {
-    /// Adds the records of `segment` that must be retained to `sum`. `transactions` is the state at the segment's start.
+    /// Adds the records of `segment` that must be retained to `sum`. `transactions` is the state at the segment's
+    /// start.
     pub(super) fn add_newest(
         &self,
         segment: &Segment,
@@ -44,29 +46,29 @@ impl Check<'_> {
         sum: &mut Sum,
         pace: &mut Pace<'_>,
     ) -> Result<(), Error> {
+        // The number of the next dirty record.
         let mut number = self.dirty.first_number(segment.base_offset());
-        let is_modified_late = segment.modified_ms()? > self.legacy_tombstones_from_ms;
+        let keeps_legacy_tombstones = segment.modified_ms()? > self.legacy_tombstones_from_ms;
         segment.visit_runs_from(Offset(0), |at, rest| {
             pace.spend(at.size)?;
             let batch = SegmentBatch::checked(segment, at);
-            // Whether the batch's tombstones have expired.
-            let is_due = match &batch.frame {
+            let is_past_horizon = match &batch.frame {
                 Frame::Batch(frame) => frame.delete_horizon_ms().is_some_and(|ms| ms <= self.now_ms),
-                Frame::Legacy(_) => !is_modified_late,
+                Frame::Legacy(_) => !keeps_legacy_tombstones,
             };
             let role = batch.role(transactions)?;
             if batch.is_control() {
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
 
-            let is_old = batch.last_offset() < self.range.first_dirty_offset;
+            let is_dirty = batch.last_offset() >= self.range.first_dirty_offset;
             reader.each(&batch, |record| {
-                // Only dirty records have an index, so an older record does not advance `number`.
-                let own = (!is_old).then_some(number);
-                number += usize::from(!is_old);
-                let is_newest = |key| is_newest(own, self.map.newest(key));
-                let stays = self.is_unmapped(own)
-                    || record.key.is_some_and(is_newest) && !(record.value.is_none() && is_due);
+                let own_number = is_dirty.then_some(number);
+                number += usize::from(is_dirty);
+                let is_latest = |key| is_newest(own_number, self.map.newest(key));
+                let is_expired_tombstone = record.value.is_none() && is_past_horizon;
+                let stays = self.is_unmapped(own_number)
+                    || (record.key.is_some_and(is_latest) && !is_expired_tombstone);
                 if stays && role == BatchRole::Data {
                     sum.add(&record);
                 }
@@ -76,34 +78,36 @@ impl Check<'_> {
             let mut consumed = 0;
             loop {
                 let run = CheckSingles { check: self, bytes: &rest[consumed..], number: &mut number, sum };
-                match self.map.cpu().run(run) {
-                    0 => return Ok(ControlFlow::Continue(Consumed::unchecked(consumed))),
-                    bytes => consumed += pace.spend(bytes as u64).map(|()| bytes)?,
+                let checked_bytes = self.map.cpu().run(run);
+                if checked_bytes == 0 {
+                    return Ok(ControlFlow::Continue(Consumed::unchecked(consumed)));
                 }
+                pace.spend(checked_bytes as u64)?;
+                consumed += checked_bytes;
             }
         })
     }
 
-    /// Whether a record comes after the point at which the key map became full. Such a record is always retained. `own`
-    /// is its index in the dirty range, or `None` if it is older.
+    /// Whether a record comes after the point at which the key map became full. Such a record is always retained.
     #[inline(always)]
-    fn is_unmapped(&self, own: Option<usize>) -> bool {
-        own.is_some_and(|own| own >= self.dirty.known_end)
+    fn is_unmapped(&self, own_number: Option<usize>) -> bool {
+        own_number.is_some_and(|number| number >= self.dirty.mapped_end)
     }
 }
 
-/// Whether a record is the latest of its key. `own` is its index in the dirty range, and `newest` is the key map's
-/// entry. A key without an entry has no dirty record that could supersede this one.
+/// Whether the record with `own_number` is the latest of its key. `newest_number` is the key map's entry. A key without
+/// an entry has no dirty record that could supersede this one.
 #[inline(always)]
-fn is_newest(own: Option<usize>, newest: Option<usize>) -> bool {
-    newest.is_none() || newest == own
+fn is_newest(own_number: Option<usize>, newest_number: Option<usize>) -> bool {
+    newest_number.is_none() || newest_number == own_number
 }
 
-/// Fast path: checks up to [`QUEUE`] single-record batches with prefetched lookups, and returns their size. Such a batch
-/// has no producer, compression or delete horizon.
+/// Fast path: checks up to [`QUEUE`] single-record batches with prefetched lookups, and returns their size. Such a
+/// batch has no producer, compression or delete horizon.
 struct CheckSingles<'a> {
     check: &'a Check<'a>,
     bytes: &'a [u8],
+    /// The number of the next dirty record.
     number: &'a mut usize,
     sum: &'a mut Sum,
 }
@@ -119,12 +123,14 @@ impl Work for CheckSingles<'_> {
             return 0;
         }
 
-        // Collect the keys of the next batches, so that their lookups can be prefetched together.
+        // Collect the keys of the next batches, so that their lookups can be prefetched together. `keys` has the
+        // position and length of each key in `bytes`, and `starts` has the position of each batch.
         let mut keys = [(0, 0); QUEUE];
         let mut starts = [0; QUEUE + 1];
         let mut len = 0;
         let mut end = 0;
         let first_dirty = check.range.first_dirty_offset.0;
+        // How many of these records are below the dirty range.
         let mut old = 0;
         let records = |batch| Records::uncompressed(&BatchFrame::already_parsed(batch));
         while len < QUEUE
@@ -143,10 +149,10 @@ impl Work for CheckSingles<'_> {
 
         let hashes = check.map.hash_all(cpu, bytes, &keys[..len]);
         for (index, hash) in hashes[..len].iter().enumerate() {
-            // The first `old` records are below the dirty range, and have no index in it.
-            let own = index.checked_sub(old).map(|index| *number + index);
-            // A parse error cannot occur: the record was parsed whole before the sweep.
-            if (check.is_unmapped(own) || is_newest(own, check.map.newest_of(*hash)))
+            // The first `old` records are below the dirty range, and have no number.
+            let own_number = index.checked_sub(old).map(|index| *number + index);
+            // A parse error cannot occur, because the pass has already parsed the whole record.
+            if (check.is_unmapped(own_number) || is_newest(own_number, check.map.newest_of(*hash)))
                 && let Some(Ok(Record { offset, timestamp, key, value, .. })) =
                     records(&bytes[starts[index]..starts[index + 1]]).next()
             {

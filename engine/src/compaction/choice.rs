@@ -5,6 +5,9 @@
 //!                          ^ first dirty offset      ^ first uncleanable offset
 //! counts as    clean   clean, cleanable    cleanable   neither
 //! ```
+//!
+//! A segment is *clean* if an earlier pass has compacted it. It is *too young* if it has a record younger than
+//! `min.compaction.lag.ms`, and *undecided* if it has offsets from the last stable offset on.
 
 use std::collections::BTreeSet;
 
@@ -51,29 +54,32 @@ impl LogToClean {
         let first_dirty_offset = checkpoint.filter(is_inside).unwrap_or(log_start_offset);
 
         let segments = log.pinned_segments();
-        let last = segments.len().saturating_sub(1);
-        // `holder` returns the index of the segment that holds an offset. `first_dirty..end` are the cleanable ones.
-        let holder =
+        let active = segments.len().saturating_sub(1);
+        let segment_index_of =
             |offset| segments.partition_point(|segment| segment.base_offset() <= offset).saturating_sub(1);
-        let first_dirty = holder(first_dirty_offset);
-        let mut end = holder(last_stable_offset).max(first_dirty);
+        // The cleanable segments are those with the indexes `first_dirty..end`.
+        let first_dirty = segment_index_of(first_dirty_offset);
+        let mut end = segment_index_of(last_stable_offset).max(first_dirty);
         if config.min_compaction_lag_ms > 0 {
-            let old_until = now_ms.saturating_sub(config.min_compaction_lag_ms);
+            let old_enough_ms = now_ms.saturating_sub(config.min_compaction_lag_ms);
             for (number, segment) in segments.iter().enumerate().take(end).skip(first_dirty) {
-                if segment.largest_timestamp()? > old_until {
+                if segment.largest_timestamp()? > old_enough_ms {
                     end = number;
                     break;
                 }
             }
         }
 
-        // Find by how much the oldest dirty segment is overdue. The active segment, at index `last`, does not count.
+        // Find by how much the oldest dirty segment exceeds `max.compaction.lag.ms`. The active segment does not count.
         let mut compaction_delay_ms = 0;
-        let due_until = now_ms.saturating_sub(config.max_compaction_lag_ms);
-        if due_until > 0 {
-            for segment in &segments[first_dirty..last] {
-                let first = segment.first_batch_timestamp()?.filter(|timestamp| *timestamp > 0);
-                compaction_delay_ms = compaction_delay_ms.max(first.map_or(0, |first| due_until - first));
+        let overdue_before_ms = now_ms.saturating_sub(config.max_compaction_lag_ms);
+        if overdue_before_ms > 0 {
+            for segment in &segments[first_dirty..active] {
+                if let Some(first_ms) = segment.first_batch_timestamp()?
+                    && first_ms > 0
+                {
+                    compaction_delay_ms = compaction_delay_ms.max(overdue_before_ms - first_ms);
+                }
             }
         }
 
@@ -90,8 +96,8 @@ impl LogToClean {
             compaction_delay_ms,
             is_eligible: false,
         };
-        let is_due = compaction_delay_ms > 0 && found.cleanable_bytes > 0;
-        found.is_eligible = is_due || found.dirty_ratio() > config.min_cleanable_dirty_ratio;
+        let is_overdue = compaction_delay_ms > 0 && found.cleanable_bytes > 0;
+        found.is_eligible = is_overdue || found.dirty_ratio() > config.min_cleanable_dirty_ratio;
         Ok(found)
     }
 
@@ -102,7 +108,8 @@ impl LogToClean {
     }
 }
 
-/// The next Unix time in ms after `now_ms` at which a dirty segment passes `min.compaction.lag.ms` or `max.compaction.lag.ms`.
+/// The next Unix time in ms after `now_ms` at which a dirty segment passes `min.compaction.lag.ms` or
+/// `max.compaction.lag.ms`.
 pub(super) fn next_lag_ms(
     log: &LogView,
     config: &LogConfig,
@@ -112,8 +119,9 @@ pub(super) fn next_lag_ms(
     let mut deadlines = Vec::new();
     for pair in log.pinned_segments().windows(2) {
         let segment = &pair[0];
-        // Skip a clean segment: one that ends at or before the first dirty offset.
-        if pair[1].base_offset() <= range.first_dirty_offset {
+        let segment_end = pair[1].base_offset();
+        let is_clean = segment_end <= range.first_dirty_offset;
+        if is_clean {
             continue;
         }
         if config.min_compaction_lag_ms > 0 {
@@ -137,7 +145,8 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Sorts logs into compaction order. `key` returns the partition and dirty ratio.
+    /// Sorts logs into compaction order: those that have had no turn in this round come first, and then the dirtiest.
+    /// `key` returns the partition and dirty ratio.
     pub(super) fn sort<T>(&self, logs: &mut [T], key: impl Fn(&T) -> (&TopicPartition, f64)) {
         logs.cold_sort_by(|a, b| {
             let (a, a_ratio) = key(a);
@@ -149,7 +158,8 @@ impl Turns {
 
     /// Records a log's turn. A second turn means that no other log was waiting, and starts a new round.
     pub(super) fn take(&mut self, partition: &TopicPartition) {
-        if !self.served.insert(partition.clone()) {
+        let is_first_turn = self.served.insert(partition.clone());
+        if !is_first_turn {
             self.served = BTreeSet::from([partition.clone()]);
         }
     }

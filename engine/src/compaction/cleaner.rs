@@ -36,6 +36,7 @@ const MAP_BYTES_MAX: Threshold<usize> = Threshold::new(usize::MAX, &[128, 512]);
 pub struct Cleaner {
     map: KeyMap,
     reader: RecordReader,
+    /// Whether the new segments of every topic are verified, and not only those of `__transaction_state`.
     checks_all: bool,
 }
 
@@ -53,8 +54,8 @@ impl Cleaner {
     /// the bytes read or written, about every 1 MiB, and may block or cancel.
     ///
     /// Each group of segments is replaced atomically. An interrupted pass does not advance the first dirty offset.
-    /// After an I/O error before the first rename, the output is deleted. A failed sync of the directory, or any error from the
-    /// first rename on, [poisons](Log::is_poisoned) the log.
+    /// After an I/O error before the first rename, the output is deleted. A failed sync of the directory, or any error
+    /// from the first rename on, [poisons](Log::is_poisoned) the log.
     ///
     /// Cost: one read of the log up to the end of the range, then batch headers and retained data. Memory: the key map,
     /// 2 bits per dirty record and up to 20 MiB.
@@ -65,7 +66,8 @@ impl Cleaner {
     ///   offset or not at a segment boundary.
     /// - [`Error::Corrupt`] for a corrupt batch, which is never rewritten with a valid CRC.
     /// - [`Error::Unsupported`] for a missing codec or a batch over the log's [limits](Log::set_limits).
-    /// - [`Error::Config`] for a store's log whose `cleanup.policy` is not `compact`. **Any other log is compacted whatever its policy.**
+    /// - [`Error::Config`] for a store's log whose `cleanup.policy` is not `compact`. **Any other log is compacted
+    ///   whatever its policy.**
     /// - [`Error::CleaningDiffers`], [`Error::Poisoned`] or [`Error::Io`].
     pub fn clean(
         &mut self,
@@ -80,7 +82,7 @@ impl Cleaner {
                 "Topic::compact, on a topic whose cleanup.policy is compact",
             )?;
         }
-        self.run(log, range, now_ms, pace, false)
+        self.run(log, range, now_ms, pace, PassMode::Compact)
     }
 
     /// Runs [`clean`](Self::clean) as a dry run: the same reads, and no writes.
@@ -94,7 +96,7 @@ impl Cleaner {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
-        self.run(log, range, now_ms, pace, true)
+        self.run(log, range, now_ms, pace, PassMode::DryRun)
     }
 
     /// Compacts the segments below `end`, given the ascending positions of all live records, including tombstones. The
@@ -125,37 +127,38 @@ impl Cleaner {
         let config = log.config();
         let segments = view.pinned_segments();
         check_positions(log, segments, live)?;
-        let count = segments.partition_point(|segment| segment.base_offset() < end);
-        let count = count.min(segments.len().saturating_sub(1));
+        let below_end = segments.partition_point(|segment| segment.base_offset() < end);
+        // The active segment is never compacted.
+        let count = below_end.min(segments.len().saturating_sub(1));
         self.reader.limits = log.limits();
 
-        let known = ByPositions {
+        let by_positions = ByPositions {
             live,
             reader: &mut self.reader,
             moved,
             expected: Sum::default(),
             spans: Vec::new(),
         };
-        let mut round = Round {
+        let mut compactor = GroupCompactor {
             log,
             config: &config,
             high_watermark: view.offsets().high_watermark,
             kept_tombstones: kept_tombstones(log)?,
-            live: known,
-            is_plan: false,
+            liveness: by_positions,
+            is_dry_run: false,
             is_checked: true,
             report: CleaningReport { end_offset: end, segments: count, ..CleaningReport::default() },
         };
 
         let _running = log.compaction.enter()?;
-        let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
-        let mut pace = Pace { ask: &ask, spent: 0 };
+        let throttle = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
+        let mut pace = Pace { throttle: &throttle, spent: 0 };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
         for group in groups(&segments[..count], range, &config)? {
             // Pass all segments, because a superseding record may be in any of them, including the active one.
-            round.clean_group(segments, group, now_ms, &mut pace)?;
+            compactor.clean_group(segments, group, now_ms, &mut pace)?;
         }
-        Ok(round.finish())
+        Ok(compactor.finish())
     }
 
     fn run(
@@ -164,7 +167,7 @@ impl Cleaner {
         range: CleaningRange,
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
-        is_plan: bool,
+        mode: PassMode,
     ) -> Result<CleaningReport, Error> {
         let view = log.view();
         let end = range.first_uncleanable_offset;
@@ -177,42 +180,52 @@ impl Cleaner {
 
         tracing::debug!(partition = %log.topic_partition(), ?range, "compaction started");
         self.reader.limits = log.limits();
-        let task = PassInput { log, view: &view, range, now_ms, is_plan };
+        let is_dry_run = mode == PassMode::DryRun;
+        let input = PassInput { log, view: &view, range, now_ms, is_dry_run };
         let _running = log.compaction.enter()?;
-        let ask = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
-        let mut pace = Pace { ask: &ask, spent: 0 };
-        if !is_plan {
+        let throttle = |bytes| if log.compaction.is_closed() { ControlFlow::Break(()) } else { pace(bytes) };
+        let mut pace = Pace { throttle: &throttle, spent: 0 };
+        if !is_dry_run {
             // A poisoned log may show the segments of a failed swap, so even a pass that changes nothing must fail.
             log.check_not_poisoned()?;
         }
 
-        let dirty = self.find_keys(&task, &mut pace).and_then(|dirty| {
-            // Newer records must be durable before the ones they supersede are deleted.
-            if is_plan { Ok(dirty) } else { log.sync().map(|()| dirty) }
-        });
-        let cleaned = dirty.and_then(|dirty| self.sweep(&task, &dirty, &mut pace));
+        let cleaned = self.find_keys_and_sweep(&input, &mut pace);
         self.map.release();
         cleaned
     }
 
+    fn find_keys_and_sweep(
+        &mut self,
+        input: &PassInput<'_>,
+        pace: &mut Pace<'_>,
+    ) -> Result<CleaningReport, Error> {
+        let dirty = self.find_keys(input, pace)?;
+        if !input.is_dry_run {
+            // Newer records must be durable before the ones they supersede are deleted.
+            input.log.sync()?;
+        }
+        self.sweep(input, &dirty, pace)
+    }
+
     /// Builds the key map for the dirty range.
-    fn find_keys(&mut self, task: &PassInput<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
-        self.map.clear(keys_max(task.view, task.range)).map_err(|source| Error::Io {
+    fn find_keys(&mut self, input: &PassInput<'_>, pace: &mut Pace<'_>) -> Result<Dirty, Error> {
+        self.map.clear(keys_max(input.view, input.range)).map_err(|source| Error::Io {
             operation: "allocate the key map for",
-            path: task.log.directory(),
+            path: input.log.directory(),
             source,
         })?;
-        find_keys(task.view, task.range, &mut self.map, &mut self.reader, pace)
+        find_keys(input.view, input.range, &mut self.map, &mut self.reader, pace)
     }
 
     /// Compacts each group of segments, up to the end of the keys that were mapped.
     fn sweep(
         &mut self,
-        task: &PassInput<'_>,
+        input: &PassInput<'_>,
         dirty: &Dirty,
         pace: &mut Pace<'_>,
     ) -> Result<CleaningReport, Error> {
-        let PassInput { log, view, range, now_ms, is_plan } = *task;
+        let PassInput { log, view, range, now_ms, is_dry_run } = *input;
         let config = log.config();
         let segments = view.pinned_segments();
         let count = segments.partition_point(|segment| segment.base_offset() < dirty.end_offset);
@@ -224,33 +237,33 @@ impl Cleaner {
             ..CleaningReport::default()
         };
 
-        let mut round = Round {
+        let mut compactor = GroupCompactor {
             log,
             config: &config,
             high_watermark: view.offsets().high_watermark,
             kept_tombstones: kept_tombstones(log)?,
-            live: ByKeys::new(view, range, dirty, &config, &mut self.map, &mut self.reader)?,
-            is_plan,
+            liveness: ByKeys::new(view, range, dirty, &config, &mut self.map, &mut self.reader)?,
+            is_dry_run,
             is_checked: self.checks_all || log.topic_partition().topic == TRANSACTION_STATE_TOPIC,
             report,
         };
         for group in groups(&segments[..count], range, &config)? {
-            round.clean_group(&segments[..count], group, now_ms, pace)?;
+            compactor.clean_group(&segments[..count], group, now_ms, pace)?;
         }
-        Ok(round.finish())
+        Ok(compactor.finish())
     }
 }
 
 /// Checks that the positions are in ascending order, and that each names a segment of the log. The sweep would skip
 /// any other position, and so lose its record.
 fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) -> Result<(), Error> {
-    let is_rising = live.is_sorted_by(|one, next| one < next);
-    let mut of_segments = live.chunk_by(|one, next| one.base_offset == next.base_offset);
-    let is_there = of_segments.all(|live| {
-        let begins = |segment: &Arc<Segment>| segment.base_offset();
-        live.first().is_none_or(|live| segments.binary_search_by_key(&live.base_offset, begins).is_ok())
-    });
-    if is_rising && is_there {
+    let is_ascending = live.is_sorted_by(|one, next| one < next);
+    let has_segment = |base_offset: Offset| {
+        segments.binary_search_by_key(&base_offset, |segment| segment.base_offset()).is_ok()
+    };
+    let mut by_segment = live.chunk_by(|one, next| one.base_offset == next.base_offset);
+    let are_in_log = by_segment.all(|positions| has_segment(positions[0].base_offset));
+    if is_ascending && are_in_log {
         return Ok(());
     }
     let reason = format!(
@@ -260,22 +273,57 @@ fn check_positions(log: &Log, segments: &[Arc<Segment>], live: &[LivePosition]) 
     Err(Error::Config { reason })
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PassMode {
+    Compact,
+    DryRun,
+}
+
 /// The parameters of a pass.
 struct PassInput<'a> {
     log: &'a Log,
     view: &'a LogView,
     range: CleaningRange,
     now_ms: i64,
-    is_plan: bool,
+    is_dry_run: bool,
 }
 
 /// An upper bound on the keys in the dirty range.
 fn keys_max(view: &LogView, range: CleaningRange) -> u64 {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
-    first_uncleanable_offset
-        .0
-        .saturating_sub(first_dirty_offset.0.max(view.pinned_segments()[0].base_offset().0))
-        .max(1) as u64
+    let log_start = view.pinned_segments()[0].base_offset();
+    let start = first_dirty_offset.max(log_start);
+    first_uncleanable_offset.0.saturating_sub(start.0).max(1) as u64
+}
+
+/// The sizes in bytes of the files of a segment, or of several segments together.
+#[derive(Clone, Copy, Default)]
+struct GroupSizes {
+    batches: u64,
+    offset_index: u64,
+    time_index: u64,
+}
+
+impl GroupSizes {
+    fn of(segment: &Segment) -> Result<Self, Error> {
+        let [offset_index, time_index] = segment.index_sizes()?;
+        Ok(Self { batches: segment.size(), offset_index, time_index })
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self {
+            batches: self.batches + other.batches,
+            offset_index: self.offset_index + other.offset_index,
+            time_index: self.time_index + other.time_index,
+        }
+    }
+
+    fn fits_one_segment(self, config: &LogConfig) -> bool {
+        let index_bytes_max = u64::from(config.segment_index_bytes);
+        self.batches <= u64::from(config.segment_bytes)
+            && self.offset_index <= index_bytes_max
+            && self.time_index <= index_bytes_max
+    }
 }
 
 /// Returns the index ranges of segments to merge (Kafka's `groupSegmentsBySize`).
@@ -285,12 +333,10 @@ fn groups(
     config: &LogConfig,
 ) -> Result<Vec<Range<usize>>, Error> {
     let mut groups: Vec<Range<usize>> = Vec::new();
-    let mut first = Offset(0);
-    // The group's bytes so far: of its batches, its offset indexes and its time indexes.
-    let mut sums = [0; 3];
+    let mut group_base = Offset(0);
+    let mut group_sizes = GroupSizes::default();
     for (number, segment) in segments.iter().enumerate() {
-        let sizes = segment.index_sizes()?;
-        let sizes = [segment.size(), sizes[0], sizes[1]];
+        let sizes = GroupSizes::of(segment)?;
         let next = segments.get(number + 1).map_or(range.first_uncleanable_offset, |next| next.base_offset());
         let end = segment.next_offset()?;
         if end > next {
@@ -299,20 +345,19 @@ fn groups(
             return Err(segment.corrupt(segment.size(), next, reason));
         }
 
-        let together: [u64; 3] = std::array::from_fn(|kind| sums[kind] + sizes[kind]);
-        let limits = [config.segment_bytes, config.segment_index_bytes, config.segment_index_bytes];
+        let merged_sizes = group_sizes.plus(sizes);
         // A segment's indexes store offsets relative to its base offset, in 31 bits.
-        let is_in_reach = segment.size() == 0 || next.0 - 1 - first.0 <= i64::from(i32::MAX);
-        let fits = is_in_reach && together.iter().zip(limits).all(|(sum, limit)| *sum <= limit.into());
+        let do_offsets_fit = segment.size() == 0 || next.0 - 1 - group_base.0 <= i64::from(i32::MAX);
+        let fits = do_offsets_fit && merged_sizes.fits_one_segment(config);
         match groups.last_mut() {
             Some(group) if fits => {
                 group.end = number + 1;
-                sums = together;
+                group_sizes = merged_sizes;
             }
             _ => {
                 groups.push(number..number + 1);
-                first = segment.base_offset();
-                sums = sizes;
+                group_base = segment.base_offset();
+                group_sizes = sizes;
             }
         }
     }
@@ -320,24 +365,32 @@ fn groups(
 }
 
 /// The state of a pass while it sweeps and replaces its groups of segments.
-struct Round<'a, L> {
+struct GroupCompactor<'a, L> {
     log: &'a Log,
     config: &'a LogConfig,
     high_watermark: Offset,
+    /// The tombstones that must outlive their delete horizon, because they may hide a value in another partition.
     kept_tombstones: KeptTombstones,
     /// Decides which records are live: by their keys, or by their positions.
-    live: L,
-    /// Whether this is a dry run.
-    is_plan: bool,
+    liveness: L,
+    is_dry_run: bool,
     /// Whether the new segments are verified before each swap.
     is_checked: bool,
     report: CleaningReport,
 }
 
-impl<L: Liveness> Round<'_, L> {
+/// The result of sweeping a group.
+enum GroupOutput {
+    /// The group is a single segment in which nothing has changed, so nothing was written.
+    Unchanged,
+    /// New segments were written, or would have been in a dry run.
+    Written,
+}
+
+impl<L: Liveness> GroupCompactor<'_, L> {
     fn finish(self) -> CleaningReport {
-        let Self { log, report, is_plan, .. } = self;
-        tracing::info!(partition = %log.topic_partition(), dry_run = is_plan, ?report, "compaction finished");
+        let Self { log, report, is_dry_run, .. } = self;
+        tracing::info!(partition = %log.topic_partition(), dry_run = is_dry_run, ?report, "compaction finished");
         report
     }
 
@@ -353,11 +406,13 @@ impl<L: Liveness> Round<'_, L> {
         let after = &segments[group.end..];
         let group = &segments[group.clone()];
         let cleaned = self.replace_group(group, after, now_ms, pace);
-        let first = self.log.view().pinned_segments().first().map(|segment| segment.base_offset());
+        let log_start = self.log.view().pinned_segments().first().map(|segment| segment.base_offset());
+        let is_deleted =
+            |segment: &Arc<Segment>| log_start.is_some_and(|start| segment.base_offset() < start);
         match cleaned {
-            // Retention deleted the whole group concurrently.
-            Err(Error::Cancelled) if group.iter().all(|segment| Some(segment.base_offset()) < first) => {
-                self.live.deleted();
+            // Retention has deleted the whole group concurrently, so the pass can go on with the next group.
+            Err(Error::Cancelled) if group.iter().all(is_deleted) => {
+                self.liveness.deleted();
                 Ok(())
             }
             cleaned => cleaned,
@@ -382,24 +437,25 @@ impl<L: Liveness> Round<'_, L> {
             drops_markers: self.log.reclaim().drops_markers,
         };
 
-        let before: u64 = group.iter().map(|segment| segment.size()).sum();
-        self.report.bytes_before += before;
-        let mut output = Output::new(self.log, group, self.is_plan);
+        let group_bytes: u64 = group.iter().map(|segment| segment.size()).sum();
+        self.report.bytes_before += group_bytes;
+        let mut output = Output::new(self.log, group, self.is_dry_run);
         match self.write_group(group, &rules, &mut output, pace) {
-            // `false` means that nothing was written, because the group is one unchanged segment.
-            Ok(false) if !self.log.has_segments(group, after) => return Err(Error::Cancelled),
-            Ok(false) => {
-                self.report.bytes_after += before;
+            Ok(GroupOutput::Unchanged) => {
+                if !self.log.has_segments(group, after) {
+                    return Err(Error::Cancelled);
+                }
+                self.report.bytes_after += group_bytes;
                 return Ok(());
             }
-            Ok(true) => {}
+            Ok(GroupOutput::Written) => {}
             Err(error) => {
                 output.discard();
                 return Err(error);
             }
         }
 
-        if self.is_plan {
+        if self.is_dry_run {
             self.report.replaced += group.len();
             self.report.written += 1;
             self.report.bytes_after += output.bytes;
@@ -409,7 +465,7 @@ impl<L: Liveness> Round<'_, L> {
         let new = output.sealed();
         match self.log.replace_segments(group, after, new, now_ms) {
             Ok(true) => {
-                self.live.replaced(new);
+                self.liveness.replaced(new);
                 self.report.replaced += group.len();
                 self.report.written += new.len();
                 self.report.bytes_after += output.bytes;
@@ -431,34 +487,52 @@ impl<L: Liveness> Round<'_, L> {
         }
     }
 
-    /// Writes a group's retained records. Returns `false`, having written nothing, for a single unchanged segment.
+    /// Writes a group's retained records, and verifies them if that is enabled.
     fn write_group(
         &mut self,
         group: &[Arc<Segment>],
         rules: &Rules<'_>,
         output: &mut Output<'_>,
         pace: &mut Pace<'_>,
-    ) -> Result<bool, Error> {
+    ) -> Result<GroupOutput, Error> {
+        // Several segments are merged even if none of them changes.
         if group.len() > 1 {
             output.begin()?;
         }
-        self.live.begin_group();
+        self.liveness.begin_group();
         for segment in group {
-            self.live.sweep(segment, rules, output, &mut self.report, pace)?;
+            self.liveness.sweep(segment, rules, output, &mut self.report, pace)?;
         }
         pace.settle()?;
+        if !output.is_begun() {
+            return Ok(GroupOutput::Unchanged);
+        }
 
-        if output.is_begun() && !self.is_plan {
+        if !self.is_dry_run {
             output.finish(pace)?;
-            if self.is_checked
-                && let expected = self.live.expected(group, rules.now_ms, pace)?
-                && let Some(reason) =
-                    expected.difference(&Sum::of(output.sealed(), self.live.reader(), pace)?)
-            {
-                let partition = self.log.topic_partition().clone();
-                return Err(Error::CleaningDiffers { partition, reason });
+            if self.is_checked {
+                self.verify(group, output.sealed(), rules.now_ms, pace)?;
             }
         }
-        Ok(output.is_begun())
+        Ok(GroupOutput::Written)
+    }
+
+    /// Checks that the `new` segments have exactly the records that must be retained from `group`, by comparing
+    /// digests.
+    fn verify(
+        &mut self,
+        group: &[Arc<Segment>],
+        new: &[Arc<Segment>],
+        now_ms: i64,
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
+        let expected = self.liveness.expected(group, now_ms, pace)?;
+        let found = Sum::of(new, self.liveness.reader(), pace)?;
+        match expected.difference(&found) {
+            Some(reason) => {
+                Err(Error::CleaningDiffers { partition: self.log.topic_partition().clone(), reason })
+            }
+            None => Ok(()),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The first step of a pass: scans the *dirty range*, which no pass has compacted yet, and builds the key map (Kafka's
 //! Cleaner.buildOffsetMap).
 //!
-//! The data records are numbered in log order, and each gets *marks* that say whether it is superseded or a tombstone.
+//! Each data record gets a *number*, in log order, and *marks* that say whether it is superseded or a tombstone.
 //! When a key is seen again, its earlier record is marked as superseded at once. The next step, the *sweep*, copies the
 //! retained records. It needs only these marks, and does not hash the dirty range's keys again.
 
@@ -22,7 +22,7 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Bytes processed on the fast path between throttle checks.
-const RUN: Threshold<usize> = Threshold::new(64 << 10, &[200]);
+const RUN_BYTES: Threshold<usize> = Threshold::new(64 << 10, &[200]);
 /// The number of records whose batch sizes are kept, in 16 MiB.
 const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 
@@ -31,22 +31,35 @@ const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 pub(super) struct Dirty {
     /// Marks for data records, starting at the batch with the first dirty offset.
     pub(super) marks: Marks,
-    /// The size of each record's batch, by record index, which lets the sweep step over the batch without reading it.
+    /// The size of each record's batch, by record number, which lets the sweep step over the batch without reading it.
     /// The size is 0 if the sweep must read the batch. A batch gets a size only if it has one record that is not a
     /// tombstone, and its two neighbours are single-record batches too.
     pub(super) sizes: Vec<u16>,
-    /// Each segment's base offset and the index of its first record.
+    /// Each segment's base offset and the number of its first record.
     starts: Vec<(Offset, usize)>,
     /// The offset at which this pass ends and the next starts.
     pub(super) end_offset: Offset,
-    /// Index of the first record whose key is not in the map.
-    pub(super) known_end: usize,
+    /// The number of the first record that the scan has not put into the key map, because the map was full or the range
+    /// has ended.
+    pub(super) mapped_end: usize,
     /// Records without a key.
     pub(super) invalid_records: u64,
 }
 
 impl Dirty {
-    /// The index of a segment's first dirty record.
+    /// The result before any record is scanned.
+    fn empty(first_dirty_offset: Offset) -> Self {
+        Self {
+            marks: Marks::default(),
+            sizes: Vec::new(),
+            starts: Vec::new(),
+            end_offset: first_dirty_offset,
+            mapped_end: 0,
+            invalid_records: 0,
+        }
+    }
+
+    /// The number of a segment's first dirty record.
     pub(super) fn first_number(&self, base_offset: Offset) -> usize {
         self.starts.binary_search_by_key(&base_offset, |(base, _)| *base).map_or(0, |at| self.starts[at].1)
     }
@@ -61,22 +74,16 @@ pub(super) fn find_keys(
     pace: &mut Pace<'_>,
 ) -> Result<Dirty, Error> {
     let CleaningRange { first_dirty_offset, first_uncleanable_offset } = range;
-    let mut dirty = Dirty {
-        marks: Marks::default(),
-        sizes: Vec::new(),
-        starts: Vec::new(),
-        end_offset: first_dirty_offset,
-        known_end: 0,
-        invalid_records: 0,
-    };
+    let mut dirty = Dirty::empty(first_dirty_offset);
     let mut transactions = CleanedTransactions::default();
-    // The first batch may start below the first dirty offset. Those records supersede nothing, but may be superseded.
-    let mut early = Vec::new();
+    // The first batch may start below the first dirty offset. Its records below that offset supersede nothing, but may
+    // be superseded. Their keys and numbers are kept here, and looked up once the map is complete.
+    let mut older_keys = Vec::new();
 
     let segments = log.pinned_segments();
     let mut is_full = false;
-    for (number, segment) in segments.iter().enumerate() {
-        let next = segments.get(number + 1).map_or(first_uncleanable_offset, |next| next.base_offset());
+    for (index, segment) in segments.iter().enumerate() {
+        let next = segments.get(index + 1).map_or(first_uncleanable_offset, |next| next.base_offset());
         if next <= first_dirty_offset {
             continue;
         }
@@ -91,25 +98,29 @@ pub(super) fn find_keys(
             let batch = reader.check(segment, found)?;
             let role = batch.role(&mut transactions)?;
             match role {
-                BatchRole::Marker(_) | BatchRole::MarkerOfNothing => {}
-                // Count the actual records, because the header's count is not trusted.
+                BatchRole::Marker(_) | BatchRole::MarkerWithoutData => {}
+                // Aborted records need only their numbers, because the sweep drops their whole batch. Visit the actual
+                // records, because the header's count is not trusted.
                 BatchRole::AbortedData => reader.each(&batch, |_| {
-                    dirty.marks.push(false, false);
+                    dirty.marks.push_plain();
                 })?,
                 BatchRole::Data => reader.each(&batch, |RecordFields { offset, key, value, .. }| {
                     // A record without a key is marked dead at once.
-                    let number = dirty.marks.push(key.is_none() && !is_full, value.is_none());
+                    let is_dead = key.is_none() && !is_full;
+                    let is_tombstone = value.is_none();
+                    let number = dirty.marks.push(is_dead, is_tombstone);
                     let Some(key) = key else {
                         dirty.invalid_records += 1;
                         return;
                     };
                     if offset < first_dirty_offset {
-                        early.push((key.to_vec(), number));
+                        older_keys.push((key.to_vec(), number));
                     } else if !is_full {
-                        is_full = number >= RECORDS_MAX || !map.put(key, number, &mut dirty.marks);
-                        if !is_full {
+                        let is_mapped = number < RECORDS_MAX && map.put(key, number, &mut dirty.marks);
+                        is_full = !is_mapped;
+                        if is_mapped {
                             dirty.end_offset = offset.next();
-                            dirty.known_end = number + 1;
+                            dirty.mapped_end = number + 1;
                         }
                     }
                 })?,
@@ -119,12 +130,13 @@ pub(super) fn find_keys(
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
             dirty.end_offset = dirty.end_offset.max(batch.last_offset().next());
-            dirty.known_end = dirty.marks.len();
+            dirty.mapped_end = dirty.marks.len();
 
+            // Let the fast path take the single-record batches that follow.
             let cpu = map.cpu();
-            let run = cpu.run(ScanSingles { bytes: after, map, dirty: &mut dirty });
-            pace.spend(run as u64)?;
-            Ok(ControlFlow::Continue(Consumed { bytes: run, end_offset: Some(dirty.end_offset) }))
+            let run_bytes = cpu.run(ScanSingles { bytes: after, map, dirty: &mut dirty });
+            pace.spend(run_bytes as u64)?;
+            Ok(ControlFlow::Continue(Consumed { bytes: run_bytes, end_offset: Some(dirty.end_offset) }))
         })?;
         if !is_full {
             // Skip any offset gap at the end of the segment.
@@ -133,12 +145,12 @@ pub(super) fn find_keys(
     }
 
     map.finish_puts(&mut dirty.marks);
-    for (key, number) in early {
+    for (key, number) in older_keys {
         map.look_up(&key, number, &mut dirty.marks);
     }
     map.finish_look_ups(&mut dirty.marks);
     // The records after the point where the map became full are left to the next pass, even those without a key.
-    dirty.marks.revive_from(dirty.known_end);
+    dirty.marks.revive_from(dirty.mapped_end);
     Ok(dirty)
 }
 
@@ -158,27 +170,33 @@ impl Work for ScanSingles<'_> {
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { bytes, map, dirty } = self;
         let mut at = 0;
+        // The entry for `Dirty::sizes` of the previous batch, or 0 if that batch gets none.
         let mut previous_size = 0;
         fault_ahead(bytes, 0);
         if single_header_on(bytes, cpu).is_none() {
             return 0;
         }
 
-        while at < bytes.len().min(RUN.get()) {
+        while at < bytes.len().min(RUN_BYTES.get()) {
             fault_ahead(bytes, at);
-            let first = dirty.marks.len();
+            // Collect the positions and lengths of the next keys, so that the map can hash and insert them together.
+            let first_number = dirty.marks.len();
             let mut keys = [(0, 0); QUEUE];
             let mut count = 0;
-            let room = map.room(&mut dirty.marks).min(RECORDS_MAX.saturating_sub(first));
-            while count < room
+            let count_max = map.room(&mut dirty.marks).min(RECORDS_MAX.saturating_sub(first_number));
+            while count < count_max
                 && let Some(SingleRecord { size, offset, key, value }) = single_record(&bytes[at..], cpu)
                 && offset >= dirty.end_offset.0
             {
                 prefetch_ahead(bytes, at + AHEAD);
-                let number = dirty.marks.push(false, value.is_none());
+                let is_dead = false;
+                let number = dirty.marks.push(is_dead, value.is_none());
                 dirty.end_offset = Offset(offset).next();
-                keys[count] = (at + key.0, key.1);
+                let (key_position, key_len) = key;
+                keys[count] = (at + key_position, key_len);
+
                 // A batch's size is recorded only once the next batch has turned out to be a single-record batch too.
+                // The previous batch's record has `number - 1`, and any records without a size before it get a 0.
                 if previous_size > 0 && number <= SIZES_MAX.get() {
                     if dirty.sizes.len() < number - 1 {
                         dirty.sizes.resize(number - 1, 0);
@@ -194,8 +212,8 @@ impl Work for ScanSingles<'_> {
             if count == 0 {
                 break;
             }
-            map.put_all(cpu, bytes, &keys[..count], first, &mut dirty.marks);
-            dirty.known_end = first + count;
+            map.put_all(cpu, bytes, &keys[..count], first_number, &mut dirty.marks);
+            dirty.mapped_end = first_number + count;
         }
         at
     }

@@ -6,8 +6,8 @@
 //! with an estimate: first dirty offset i64 │ sampled bytes of the log u64 │ has a correction u8 │ correction i64 │ sample
 //! ```
 //!
-//! The file is a cache that only decides when a pass runs, never what the pass keeps. So it is not synced. A file that is
-//! damaged or does not match the log is ignored.
+//! The file is a cache that only decides when a pass runs, never what the pass keeps. So it is not synced. A file that
+//! is damaged or does not match the log is ignored.
 
 use std::io;
 
@@ -30,10 +30,11 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// The contents of the file.
 #[derive(Debug)]
 pub(super) struct CleanerState {
-    /// The log's size when the store was first closed before the cleaner had dealt with the log. `None` if no such
-    /// work is left over.
+    /// The log's size when it became *neglected*: the store was closed before the cleaner had dealt with the log.
+    /// `None` if the log is not neglected.
     pub(super) neglected_bytes: Option<u64>,
-    /// The Unix time in ms of the last pass. A tombstone that had expired before then and still exists could not be removed.
+    /// The Unix time in ms of the last pass, or `i64::MIN` if none is known. If a tombstone had expired before then and
+    /// still exists, that pass had to keep it.
     pub(super) compacted_ms: i64,
     pub(super) estimate: Option<Estimate>,
 }
@@ -73,6 +74,7 @@ impl Estimate {
 
     fn extend_sample(&mut self, view: &LogView, now_ms: i64, pace: &mut Pace<'_>) -> Result<(), Error> {
         let stable = view.offsets().last_stable_offset;
+        // Sample the compacted part first and alone, because the correction compares that sample with the real size.
         if self.correction.is_none() {
             self.sample.extend(view, self.first_dirty.min(stable), now_ms, pace)?;
             let clean_bytes = bytes_below(view, self.first_dirty)?;
@@ -86,8 +88,8 @@ impl Estimate {
         self.sample.bytes().saturating_add_signed(self.correction.unwrap_or(0))
     }
 
-    /// Whether the estimate still describes the log: the log must reach the sample's end, and have as many bytes below
-    /// that offset as were sampled. A crash or another program may have changed the log since the file was written.
+    /// Whether the estimate still describes the log, which a crash or another program may have changed since the file
+    /// was written. The log must reach the sample's end, and have as many bytes below that offset as were sampled.
     fn matches(&self, view: &LogView) -> bool {
         let end = self.sample.next_offset();
         end <= view.offsets().log_end_offset
@@ -96,7 +98,7 @@ impl Estimate {
 }
 
 impl CleanerState {
-    /// Reads a log's file. `None` if there is none.
+    /// Reads a log's file. Returns `None` if there is none, and the default state if it cannot be used.
     pub(super) fn read(log: &Log) -> Option<Self> {
         let path = Checkpoint::CleanerEstimate.path_in(&log.directory());
         let state = match read_small(&*log.storage(), &path, FILE_BYTES_MAX) {
@@ -164,11 +166,12 @@ impl CleanerState {
     }
 }
 
-/// The size of the stable batches below an offset.
+/// The size of the batches that are below both `offset` and the last stable offset.
 pub(super) fn bytes_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
     written_below(view, offset.min(view.offsets().last_stable_offset))
 }
 
+/// The size of the batches below `offset`.
 fn written_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
     let segments = view.pinned_segments();
     let count = segments.partition_point(|segment| segment.base_offset() <= offset);

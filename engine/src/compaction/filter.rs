@@ -1,8 +1,8 @@
 //! The rules that decide whether compaction keeps, drops, empties or rewrites a batch (Kafka's Cleaner.cleanInto and
 //! MemoryRecords.filterTo; KIP-534).
 //!
-//! A tombstone, or a marker whose transaction has no data left, is removed in two passes. The first pass gives its batch a
-//! *delete horizon*, and a pass after that time removes it.
+//! A tombstone, or a marker whose transaction has no data left, is removed in two passes. The first pass gives its
+//! batch a *delete horizon*, and a pass after that time removes it.
 
 use std::ops::Range;
 
@@ -13,16 +13,21 @@ use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord,
 use crate::log::{KeptTombstones, LastRecords, LogConfig};
 use crate::types::Offset;
 
+/// The `mapped_end` of records whose marks are all final.
+pub(super) const ALL_FINAL: usize = usize::MAX;
+
 /// The inputs, other than keys, that apply to a whole group of segments.
 #[derive(Debug)]
 pub(super) struct Rules<'a> {
     pub(super) now_ms: i64,
+    /// The tombstones that must outlive their delete horizon, because they may hide a value in another partition.
     pub(super) kept_tombstones: KeptTombstones,
     pub(super) config: &'a LogConfig,
     pub(super) high_watermark: Offset,
     /// Each producer's last record.
     pub(super) last_records: LastRecords,
-    /// Whether a marker is removed at once with the last batch of its transaction, unless it is its producer's latest batch.
+    /// Whether a marker is removed in the same pass as the last batch of its transaction, without a delete horizon.
+    /// This applies only to a marker whose producer has written since.
     pub(super) drops_markers: bool,
 }
 
@@ -48,16 +53,17 @@ pub(super) struct BatchMarks<'a> {
     pub(super) marks: &'a Marks,
     /// The records' indexes in `marks`.
     pub(super) numbers: Range<usize>,
-    /// Index of the first record whose key is not in the map.
-    pub(super) known_end: usize,
+    /// The index in `marks` at which the key map became full. The marks from there on are not final, so those records
+    /// are all retained.
+    pub(super) mapped_end: usize,
 }
 
 impl BatchMarks<'_> {
-    /// Whether the batch's record at `index` is retained. `is_due` means that tombstones have expired.
-    pub(super) fn survives(&self, index: usize, is_due: bool) -> bool {
+    /// Whether the batch's record at `index` is retained.
+    pub(super) fn survives(&self, index: usize, is_past_horizon: bool) -> bool {
         let number = self.numbers.start + index;
-        let is_deleted = self.marks.is_dead(number) || is_due && self.marks.is_tombstone(number);
-        number >= self.known_end || !is_deleted
+        let is_deleted = self.marks.is_dead(number) || (is_past_horizon && self.marks.is_tombstone(number));
+        number >= self.mapped_end || !is_deleted
     }
 
     fn is_tombstone(&self, index: usize) -> bool {
@@ -66,9 +72,9 @@ impl BatchMarks<'_> {
 }
 
 impl Rules<'_> {
-    /// Whether a batch's tombstones or marker may be removed now. Its delete horizon must have passed, and it must not
-    /// have tombstones that a table still needs to hide a value in another partition.
-    pub(super) fn is_due(&self, frame: &BatchFrame<'_>) -> bool {
+    /// Whether a batch's tombstones or marker may be removed now, because its delete horizon has passed. A batch in
+    /// `kept_tombstones` never counts as past its horizon.
+    pub(super) fn is_past_horizon(&self, frame: &BatchFrame<'_>) -> bool {
         frame.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.now_ms)
             && !self.kept_tombstones.has(frame)
     }
@@ -81,19 +87,21 @@ impl Rules<'_> {
         records: &BatchMarks<'_>,
     ) -> BatchVerdict {
         let count = records.numbers.len();
-        let is_due = self.is_due(frame);
+        let is_past_horizon = self.is_past_horizon(frame);
         let horizon_ms = frame.delete_horizon_ms();
-        // Count the records to keep, and note whether any is a tombstone. `MarkerOfNothing` is a marker whose
-        // transaction has no data left. Plain records are all live, and none is a tombstone.
+        // Count the records to keep, and note whether any of them is a tombstone.
         let (kept, has_tombstone) = match role {
             BatchRole::AbortedData => (0, false),
-            BatchRole::MarkerOfNothing if is_due || self.drops_markers && self.is_superseded(frame) => {
+            BatchRole::MarkerWithoutData
+                if is_past_horizon || (self.drops_markers && self.is_superseded(frame)) =>
+            {
                 (0, false)
             }
-            BatchRole::Marker(_) | BatchRole::MarkerOfNothing => (count, false),
+            BatchRole::Marker(_) | BatchRole::MarkerWithoutData => (count, false),
+            // The fast path: all records are live, and none is a tombstone.
             BatchRole::Data if records.marks.are_plain(records.numbers.clone()) => (count, false),
             BatchRole::Data => {
-                let survivors = (0..count).filter(|index| records.survives(*index, is_due));
+                let survivors = (0..count).filter(|index| records.survives(*index, is_past_horizon));
                 survivors.fold((0, false), |(kept, has_tombstone), index| {
                     (kept + 1, has_tombstone | records.is_tombstone(index))
                 })
@@ -101,20 +109,23 @@ impl Rules<'_> {
         };
 
         if kept == 0 {
-            return match self.needs_header(frame) {
-                // An earlier pass has already emptied this batch.
-                true if count == 0 && horizon_ms.is_none() => BatchVerdict::Keep,
-                true => BatchVerdict::Empty,
-                false => BatchVerdict::Drop,
-            };
+            if !self.needs_header(frame) {
+                return BatchVerdict::Drop;
+            }
+            let is_already_empty = count == 0 && horizon_ms.is_none();
+            return if is_already_empty { BatchVerdict::Keep } else { BatchVerdict::Empty };
         }
 
-        let needs_horizon = horizon_ms.is_none() && (has_tombstone || role == BatchRole::MarkerOfNothing);
+        let needs_horizon = horizon_ms.is_none() && (has_tombstone || role == BatchRole::MarkerWithoutData);
         if kept == count && !needs_horizon {
             return BatchVerdict::Keep;
         }
-        let new_ms = || self.now_ms.saturating_add(self.config.delete_retention_ms);
-        BatchVerdict::Rewrite { delete_horizon_ms: horizon_ms.or_else(|| needs_horizon.then(new_ms)) }
+        let delete_horizon_ms = if needs_horizon {
+            Some(self.now_ms.saturating_add(self.config.delete_retention_ms))
+        } else {
+            horizon_ms
+        };
+        BatchVerdict::Rewrite { delete_horizon_ms }
     }
 
     /// Whether a marker's producer has written since, so that a rebuild of its state does not need the marker.
@@ -133,7 +144,8 @@ impl Rules<'_> {
                 Some(offset) => offset == frame.last_offset(),
                 None => frame.is_control() && frame.producer_epoch() == last.producer_epoch,
             });
-        frame.producer_id().0 >= 0 && is_last || frame.last_offset().next() == self.high_watermark
+        let has_producer = frame.producer_id().0 >= 0;
+        (has_producer && is_last) || frame.last_offset().next() == self.high_watermark
     }
 }
 

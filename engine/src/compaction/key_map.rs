@@ -5,10 +5,11 @@
 //! crafted. Kafka uses 24 bytes per entry and unkeyed MD5.
 //!
 //! The table uses linear probing. It grows on demand, so a small one stays in cache. Operations are queued, prefetched
-//! and then applied in order.
+//! and then applied in order. Inserts and lookups share that queue, so the caller must finish one kind before it starts
+//! the other.
 //!
 //! A record is identified by its index, `number`. When the map finds that a record is superseded, it marks that index
-//! as dead in the caller's `Marks`. `own` is the hash or slot of the key in hand.
+//! as dead in the caller's `Marks`, a bitmap of the records.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,11 +23,14 @@ use crate::threshold::Threshold;
 
 use super::marks::Marks;
 
-/// The hash, whose first half selects the line, and the record index plus one (0 if free).
-type KeySlot = ([u64; 2], u32);
+/// A key's 128-bit hash. Its first half selects the line.
+type KeyHash = [u64; 2];
+/// A key's hash, and the index of its latest record plus one. A free slot has 0 there.
+type KeySlot = (KeyHash, u32);
 const FREE: KeySlot = ([0; 2], 0);
 /// The number of slots in a cache line. A line has their hashes first, and then their record indexes.
 const IN_LINE: usize = 3;
+/// The 64-bit word of a line at which its record indexes start. Each word holds two of them.
 const NUMBERS_AT: usize = 2 * IN_LINE;
 const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
 /// Upper bound on record indexes. The marks for this many take 32 MiB.
@@ -35,6 +39,8 @@ pub(super) const RECORDS_MAX: usize = 1 << 27;
 pub(super) const QUEUE: usize = 64;
 /// The typical distance in bytes between a key and the key [`QUEUE`] records later.
 const NEXT_RUN: usize = 12 << 10;
+/// The cache lines of the log that are prefetched for each key.
+const LINES_PER_KEY: usize = 3;
 /// Initial table size.
 const SLOTS_MIN: Threshold<usize> = Threshold::new(4096, &[6]);
 /// The table grows at this load while memory allows, because probes get long above it.
@@ -49,25 +55,27 @@ pub(super) struct KeyMap {
     cpu: CpuKind,
     /// Memory reserved for the largest table.
     lines: Lines,
-    /// Current table size.
+    /// The current size of the table.
     slots: usize,
-    /// The number of slots that `lines` has space for. `slots_max` is the configured limit.
+    /// The number of slots that `lines` has space for.
     slots_reserved: usize,
+    /// The configured limit on the slots.
     slots_max: usize,
     load_factor: f64,
     /// Key capacity at the current size.
     usable: usize,
     len: usize,
     /// Queued hashes and record indexes.
-    queue: Vec<([u64; 2], usize)>,
+    queue: Vec<(KeyHash, usize)>,
 }
 
 impl KeyMap {
-    /// Fails with [`Error::Config`] if the map could not hold one key.
+    /// Creates a map that may grow to `bytes`. Fails with [`Error::Config`] if it could not hold one key.
     pub(super) fn new(bytes: usize, load_factor: f64) -> Result<Self, Error> {
+        let has_digests = true;
         let cpu = CpuKind::detect();
         let map = Self {
-            hasher: IdHasher::new(true, cpu),
+            hasher: IdHasher::new(has_digests, cpu),
             cpu,
             lines: Lines::default(),
             slots: 0,
@@ -90,6 +98,7 @@ impl KeyMap {
         Ok(map)
     }
 
+    /// The number of keys that a table of `slots` may hold.
     fn keys_in(&self, slots: usize) -> usize {
         // One slot stays free, so that probing terminates.
         ((slots as f64 * self.load_factor) as usize).min(slots.saturating_sub(1))
@@ -101,7 +110,8 @@ impl KeyMap {
         self.release();
         let wanted = (keys_max as f64 / self.load_factor.min(GROWTH_LOAD)) as usize;
         let mut slots = wanted.saturating_add(2).min(self.slots_max);
-        // With sparse offsets, the estimate may exceed the machine's memory.
+        // `keys_max` counts offsets. If they are sparse, the table may exceed the machine's memory, so try smaller
+        // ones.
         self.lines = loop {
             match Lines::zeroed(slots.div_ceil(IN_LINE)) {
                 Ok(lines) => break lines,
@@ -114,6 +124,7 @@ impl KeyMap {
         Ok(())
     }
 
+    /// Sets the table's size and capacity, without moving any entry.
     fn resize(&mut self, slots: usize) {
         self.slots = slots.min(self.slots_reserved);
         self.usable = self.keys_in(self.slots);
@@ -140,36 +151,38 @@ impl KeyMap {
     /// Grows the table in place, up to the reservation. A key's first line rises with its hash, so the keys keep nearly
     /// the same order.
     fn grow(&mut self, factor: usize) {
-        let before = self.lines_used().len() * IN_LINE;
+        let old_slots = self.lines_used().len() * IN_LINE;
         self.resize(factor * self.slots);
         let lines = self.lines_used();
-        let more = lines.len() * IN_LINE - before;
+        let added_slots = lines.len() * IN_LINE - old_slots;
 
-        // Set aside the entries whose probes wrapped around.
-        let mut around = Vec::new();
-        for at in (0..before).take_while(|at| slot(lines, *at) != FREE) {
-            if home(slot(lines, at).0, before / IN_LINE) > at / IN_LINE {
-                around.push((at, slot(lines, at)));
+        // Set aside the entries whose probes wrapped around from the end of the table. They are all before the first
+        // free slot, and each is in an earlier line than the one at which its probe started.
+        let mut wrapped = Vec::new();
+        for at in (0..old_slots).take_while(|at| slot(lines, *at) != FREE) {
+            let (hash, _) = slot(lines, at);
+            if home(hash, old_slots / IN_LINE) > at / IN_LINE {
+                wrapped.push((at, slot(lines, at)));
             }
         }
-        around.iter().for_each(|(at, _)| set(lines, *at, FREE));
+        wrapped.iter().for_each(|(at, _)| set(lines, *at, FREE));
 
         // Shift all entries to the end of the table, and then reinsert them in order. An insert never reaches an entry
-        // that is still waiting: a key's slot moves by at most `more`, and only earlier keys can displace it.
-        for at in (0..before).rev() {
-            let own = slot(lines, at);
+        // that is still waiting: a key's slot moves by at most `added_slots`, and only earlier keys can displace it.
+        for at in (0..old_slots).rev() {
+            let entry = slot(lines, at);
             set(lines, at, FREE);
-            set(lines, at + more, own);
+            set(lines, at + added_slots, entry);
         }
-        for at in more..more + before {
-            let own = slot(lines, at);
-            if own != FREE {
+        for at in added_slots..added_slots + old_slots {
+            let entry = slot(lines, at);
+            if entry != FREE {
                 set(lines, at, FREE);
-                set(lines, find(lines, own.0), own);
+                reinsert(lines, entry);
             }
         }
-        for (_, own) in around {
-            set(lines, find(lines, own.0), own);
+        for (_, entry) in wrapped {
+            reinsert(lines, entry);
         }
     }
 
@@ -188,7 +201,8 @@ impl KeyMap {
         if self.len + self.queue.len() >= self.usable && !self.make_room(marks) {
             return false;
         }
-        if self.enqueue(self.hasher.two_digests_of(key), number) {
+        let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
+        if is_queue_full {
             self.finish_puts(marks);
         }
         true
@@ -223,7 +237,7 @@ impl KeyMap {
 
     /// Hashes up to [`QUEUE`] keys, and prefetches their slots. `cpu` must match [`cpu`](Self::cpu).
     #[inline(always)]
-    pub(super) fn hash_all(&self, cpu: impl Cpu, bytes: &[u8], keys: &[KeySpan]) -> [[u64; 2]; QUEUE] {
+    pub(super) fn hash_all(&self, cpu: impl Cpu, bytes: &[u8], keys: &[KeySpan]) -> [KeyHash; QUEUE] {
         cpu.call(
             loops::HashDirtyKeys,
             #[inline(always)]
@@ -235,7 +249,7 @@ impl KeyMap {
                     *hash = self.hasher.two_digests(cpu, &bytes[at..], len);
                     prefetch(lines, *hash);
                     // Hashing leaves the memory bus idle, so prefetch the log's next records.
-                    prefetch_far(bytes, at + NEXT_RUN, 3);
+                    prefetch_far(bytes, at + NEXT_RUN, LINES_PER_KEY);
                 }
                 hashes
             },
@@ -244,9 +258,9 @@ impl KeyMap {
 
     /// Queues an operation and prefetches its line. Returns whether the queue is full.
     #[inline(always)]
-    fn enqueue(&mut self, own: [u64; 2], number: usize) -> bool {
-        prefetch(self.lines_used(), own);
-        self.queue.push((own, number));
+    fn enqueue(&mut self, hash: KeyHash, number: usize) -> bool {
+        prefetch(self.lines_used(), hash);
+        self.queue.push((hash, number));
         self.queue.len() == QUEUE
     }
 
@@ -257,7 +271,9 @@ impl KeyMap {
         if self.len + QUEUE > self.usable && self.slots < self.slots_reserved {
             // If at least 15 of 16 records so far had a new key, many more keys are likely. Grow by a large step then,
             // because each step moves every entry.
-            self.grow(if self.len >= marks.len() / 16 * 15 { 8 } else { 2 });
+            let are_most_keys_new = self.len >= marks.len() / 16 * 15;
+            let factor = if are_most_keys_new { 8 } else { 2 };
+            self.grow(factor);
         }
         self.len < self.usable
     }
@@ -271,15 +287,16 @@ impl KeyMap {
     /// Marks a record dead if the map has its key.
     #[inline]
     pub(super) fn look_up(&mut self, key: &[u8], number: usize, marks: &mut Marks) {
-        if self.enqueue(self.hasher.two_digests_of(key), number) {
+        let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
+        if is_queue_full {
             self.finish_look_ups(marks);
         }
     }
 
     /// Applies the queued lookups.
     pub(super) fn finish_look_ups(&mut self, marks: &mut Marks) {
-        for (own, number) in &self.queue {
-            if slot(&self.lines, find(self.lines_used(), *own)) != FREE {
+        for (hash, number) in &self.queue {
+            if slot(&self.lines, find(self.lines_used(), *hash)) != FREE {
                 marks.kill(*number);
             }
         }
@@ -293,42 +310,51 @@ impl KeyMap {
 
     /// Like [`newest`](Self::newest), for a result of [`hash_all`](Self::hash_all).
     #[inline(always)]
-    pub(super) fn newest_of(&self, hash: [u64; 2]) -> Option<usize> {
+    pub(super) fn newest_of(&self, hash: KeyHash) -> Option<usize> {
         number_of(slot(&self.lines, find(self.lines_used(), hash)))
     }
 }
 
 #[inline(always)]
-fn prefetch(lines: &[Line], own: [u64; 2]) {
-    prefetch_at(lines, home(own, lines.len()));
+fn prefetch(lines: &[Line], hash: KeyHash) {
+    prefetch_at(lines, home(hash, lines.len()));
     // In a nearly full table, many probes reach the next line.
-    prefetch_at(lines, home(own, lines.len()) + 1);
+    prefetch_at(lines, home(hash, lines.len()) + 1);
 }
 
 /// Inserts hashes with their record indexes, and returns how many were new.
 #[inline(always)]
-fn put(lines: &[Line], records: impl Iterator<Item = ([u64; 2], usize)>, marks: &mut Marks) -> usize {
+fn put(lines: &[Line], records: impl Iterator<Item = (KeyHash, usize)>, marks: &mut Marks) -> usize {
     let mut added = 0;
-    for (own, number) in records {
-        let at = find(lines, own);
+    for (hash, number) in records {
+        let at = find(lines, hash);
         match number_of(slot(lines, at)) {
             None => added += 1,
-            Some(before) => marks.kill(before),
+            Some(superseded) => marks.kill(superseded),
         }
-        set(lines, at, (own, number as u32 + 1));
+        set(lines, at, (hash, number as u32 + 1));
     }
     added
 }
 
+/// Stores an entry that is not in the table.
+#[inline(always)]
+fn reinsert(lines: &[Line], entry: KeySlot) {
+    let (hash, _) = entry;
+    set(lines, find(lines, hash), entry);
+}
+
 /// Returns the slot with this hash, or the free slot for it. It branches once per line, which predicts well.
 #[inline(always)]
-fn find(lines: &[Line], own: [u64; 2]) -> usize {
-    let mut line = home(own, lines.len());
+fn find(lines: &[Line], hash: KeyHash) -> usize {
+    let mut line = home(hash, lines.len());
     loop {
         // Bit `at` is set if that slot of the line is free or has the hash.
         let ends_probe = |at: usize| {
-            let (hash, number) = slot(std::slice::from_ref(&lines[line]), at);
-            u32::from((number == 0) | ((hash[0] ^ own[0]) | (hash[1] ^ own[1]) == 0)) << at
+            let (stored, number) = slot(std::slice::from_ref(&lines[line]), at);
+            let is_free = number == 0;
+            let is_match = (stored[0] ^ hash[0]) | (stored[1] ^ hash[1]) == 0;
+            u32::from(is_free | is_match) << at
         };
         let found = ends_probe(0) | ends_probe(1) | ends_probe(2);
         if found != 0 {
@@ -340,16 +366,17 @@ fn find(lines: &[Line], own: [u64; 2]) -> usize {
 
 /// The line at which the probe for a hash starts. A larger hash never has an earlier line.
 #[inline(always)]
-fn home(own: [u64; 2], lines: usize) -> usize {
-    ((u128::from(own[0]) * lines as u128) >> 64) as usize
+fn home(hash: KeyHash, lines: usize) -> usize {
+    ((u128::from(hash[0]) * lines as u128) >> 64) as usize
 }
 
 /// The record index in a slot, or `None` if the slot is free.
 #[inline(always)]
-fn number_of(slot: KeySlot) -> Option<usize> {
-    (slot.1 as usize).checked_sub(1)
+fn number_of((_, number_plus_one): KeySlot) -> Option<usize> {
+    (number_plus_one as usize).checked_sub(1)
 }
 
+/// Reads the table's slot with index `at`.
 #[inline(always)]
 fn slot(lines: &[Line], at: usize) -> KeySlot {
     let line = &lines[at / IN_LINE].0;
@@ -358,12 +385,14 @@ fn slot(lines: &[Line], at: usize) -> KeySlot {
     ([line[2 * at].load(Relaxed), line[2 * at + 1].load(Relaxed)], (numbers >> (at % 2 * 32)) as u32)
 }
 
+/// Writes the table's slot with index `at`.
 #[inline(always)]
 fn set(lines: &[Line], at: usize, (hash, number): KeySlot) {
     let line = &lines[at / IN_LINE].0;
     let at = at % IN_LINE;
     line[2 * at].store(hash[0], Relaxed);
     line[2 * at + 1].store(hash[1], Relaxed);
+    // Two slots share a word for their record indexes, so keep the other slot's half.
     let numbers = &line[NUMBERS_AT + at / 2];
     let shift = at % 2 * 32;
     let others = numbers.load(Relaxed) & !(u64::from(u32::MAX) << shift);

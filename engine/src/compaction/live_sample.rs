@@ -24,11 +24,12 @@ use crate::types::Offset;
 
 /// The size of a full sample, whose standard error is 3%.
 const RECORDS_MAX: Threshold<usize> = Threshold::new(1500, &[8]);
-/// The size of a marker. It counts as live as long as its transaction's records are.
+/// The size of a transaction marker. A marker is live as long as its transaction's records are, so its size is added to
+/// each transactional batch.
 const MARKER_BYTES: u64 = 78;
 /// The least size of a record without its key and value.
 const RECORD_OVERHEAD: usize = 7;
-/// No stored size is larger, so that sums cannot overflow.
+/// The largest size that is accepted from a file, so that sums cannot overflow.
 const STORED_BYTES_MAX: u64 = 1 << 44;
 
 /// A sample of the latest records below an offset.
@@ -64,6 +65,15 @@ enum SampledKind {
     },
 }
 
+/// A record of the batch that is being added.
+#[derive(Clone, Copy)]
+struct ScannedKey {
+    hash: u64,
+    /// The record's approximate length before compression.
+    len: usize,
+    kind: SampledKind,
+}
+
 impl LiveSample {
     /// Creates a sample with about one record for each `threshold` live bytes, until it is full.
     pub(super) fn new(threshold: u64) -> Self {
@@ -85,7 +95,8 @@ impl LiveSample {
         self.records.values().map(|record| self.threshold.max(record.bytes)).sum()
     }
 
-    /// The times at which the sampled tombstones need a pass, in ascending order, each with the bytes that it stands for.
+    /// The times at which the sampled tombstones need a pass, in ascending order, each with the bytes that it stands
+    /// for.
     ///
     /// The last pass ran at `compacted_ms` and ended at `first_dirty`. The tombstones that it had to keep are omitted.
     pub(super) fn expiries(
@@ -162,7 +173,7 @@ impl LiveSample {
         batch: &SegmentBatch<'_>,
         now_ms: i64,
         reader: &mut RecordReader,
-        keys: &mut Vec<(u64, usize, SampledKind)>,
+        keys: &mut Vec<ScannedKey>,
     ) -> Result<(), Error> {
         let horizon_ms = match &batch.frame {
             Frame::Batch(frame) => frame.delete_horizon_ms(),
@@ -178,15 +189,16 @@ impl LiveSample {
                 (None, Some(delete_horizon_ms)) => SampledKind::OldTombstone { delete_horizon_ms },
             };
             let len = RECORD_OVERHEAD + key.len() + value.map_or(0, <[u8]>::len);
-            // The rank comes from the high bits. For numbered keys, the quick hash spreads those too evenly to be
-            // random, so mix again.
-            keys.push((mix(self.hasher.hash(key)), len, kind));
+            // The rank comes from the high bits. For numbered keys such as `key-1` and `key-2`, the hasher spreads
+            // those bits too evenly to be random, so mix them again.
+            keys.push(ScannedKey { hash: mix(self.hasher.hash(key)), len, kind });
         })?;
 
         let has_marker = matches!(&batch.frame, Frame::Batch(frame) if frame.is_transactional());
         let stored_bytes = batch.frame.size() + if has_marker { MARKER_BYTES } else { 0 };
-        let scale = stored_bytes as f64 / keys.iter().map(|(_, len, _)| len).sum::<usize>() as f64;
-        for &(hash, len, kind) in &*keys {
+        let total_len: usize = keys.iter().map(|key| key.len).sum();
+        let scale = stored_bytes as f64 / total_len as f64;
+        for &ScannedKey { hash, len, kind } in &*keys {
             let bytes = (len as f64 * scale) as u64;
             self.add(hash, Sampled { bytes: bytes.max(1), offset: batch.last_offset(), kind });
         }
@@ -208,6 +220,8 @@ impl LiveSample {
         }
     }
 
+    /// Appends the sample to `out`, in this layout:
+    ///
     /// ```text
     /// hash seed 2 × u64 │ threshold u64 │ size of the largest record u64 │ offset after the last batch i64
     /// for each record, by hash: hash u64 │ size u64 │ offset i64 │ kind u8 │ time i64
@@ -219,7 +233,7 @@ impl LiveSample {
         out.put_i64(self.next_offset.0);
 
         let mut records = Vec::from_iter(&self.records);
-        records.cold_sort_by(|one, other| one.0.cmp(other.0));
+        records.cold_sort_by(|(one_hash, _), (other_hash, _)| one_hash.cmp(other_hash));
         for (hash, record) in records {
             let (code, time_ms) = match record.kind {
                 SampledKind::Value => (0, 0),

@@ -1,4 +1,7 @@
 //! Background compaction of whole log directories (Kafka's LogCleaner and CleanerThread).
+//!
+//! A thread *claims* a log before it compacts it or applies retention, which keeps other threads away from that log. A
+//! `root` is a log directory.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,7 +10,7 @@ use std::time::Duration;
 
 use super::choice::Turns;
 use super::passes::{Chosen, Clean, CleanMethod, PassRunner, cleanable_range};
-use super::states::Busy;
+use super::states::PartitionClaim;
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::Error;
@@ -43,6 +46,13 @@ struct CleanerShared {
     turns: Mutex<Turns>,
 }
 
+/// A log that needs a pass.
+struct EligibleLog {
+    root: Arc<LogManager>,
+    log: Arc<Log>,
+    dirty_ratio: f64,
+}
+
 /// The log selected for compaction.
 struct ClaimedLog<'s> {
     root: Arc<LogManager>,
@@ -50,7 +60,7 @@ struct ClaimedLog<'s> {
     /// The log's truncation count when `range` was found.
     truncations: u64,
     range: CleaningRange,
-    busy: Busy<'s>,
+    claim: PartitionClaim<'s>,
 }
 
 impl fmt::Debug for LogCleaner {
@@ -72,6 +82,7 @@ impl LogCleaner {
         Self::start_method(roots, config, Box::new(clock), Cleaner::clean)
     }
 
+    /// Like `start`, but each pass calls `method` on a new `Cleaner`.
     pub(crate) fn start_method(
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
@@ -88,6 +99,7 @@ impl LogCleaner {
         Self::start_with(roots, config, clock, Arc::new(make))
     }
 
+    /// Like `start`, but each pass calls a new function from `make`.
     pub(super) fn start_with(
         roots: Vec<Arc<LogManager>>,
         config: LogCleanerConfig,
@@ -102,8 +114,9 @@ impl LogCleaner {
             role: Role::Queue,
             interval_ms: None,
         };
+        let before_pass = None;
         let shared = Arc::new(CleanerShared {
-            passes: PassRunner::new(roots, config, clock, None)?,
+            passes: PassRunner::new(roots, config, clock, before_pass)?,
             make,
             scheduler: Scheduler::new(move |_| policy, WallClock::system()),
             turns: Mutex::default(),
@@ -136,7 +149,7 @@ impl LogCleaner {
     /// Returns the range that is claimed if `between` runs after a log was found eligible.
     #[cfg(test)]
     pub(super) fn claimed_range(&self, between: impl FnOnce(&Arc<Log>)) -> Option<CleaningRange> {
-        let (root, log, _) = self.shared.eligible_logs().pop().expect("an eligible log");
+        let EligibleLog { root, log, .. } = self.shared.eligible_logs().pop().expect("an eligible log");
         between(&log);
         self.shared.claim(root, log).map(|chosen| chosen.range)
     }
@@ -190,9 +203,12 @@ impl Drop for LogCleaner {
 
 impl Runner<CleanNext> for CleanerShared {
     fn run(&self, _: &CleanNext, _: Occasion) -> Result<Option<Due>, Failure> {
-        // Each pass gets a new function from `make`. After a pass, look for another log at once.
-        if self.clean_next(&mut |log, range, now_ms, pace| (self.make)()?(log, range, now_ms, pace)).is_some()
-        {
+        let outcome = self.clean_next(&mut |log, range, now_ms, pace| {
+            let mut clean = (self.make)()?;
+            clean(log, range, now_ms, pace)
+        });
+        if outcome.is_some() {
+            // Look for another log at once.
             return Ok(Some(Due::Now));
         }
         // The logs' owner reports no changes, so the logs are polled, as in Kafka.
@@ -208,10 +224,10 @@ impl CleanerShared {
 
     /// Runs one pass on the next eligible log, if there is one, and then applies retention.
     fn clean_next(&self, clean: &mut Clean<'_>) -> Option<(TopicPartition, Result<CleaningReport, Error>)> {
-        let outcome = self.choose().map(|ClaimedLog { root, log, truncations, range, busy }| {
+        let outcome = self.choose().map(|ClaimedLog { root, log, truncations, range, claim }| {
             // Start another thread, which may find another log.
             self.wake();
-            let chosen = Chosen { root: &root, log: &log, truncations, range, busy: &busy };
+            let chosen = Chosen { root: &root, log: &log, truncations, range, claim: &claim };
             (log.topic_partition().clone(), self.passes.clean(&chosen, clean))
         });
         self.apply_retention();
@@ -222,14 +238,14 @@ impl CleanerShared {
     fn choose(&self) -> Option<ClaimedLog<'_>> {
         let mut turns = self.turns.lock();
         let mut eligible = self.eligible_logs();
-        turns.sort(&mut eligible, |(_, log, dirty_ratio)| (log.topic_partition(), *dirty_ratio));
-        let chosen = eligible.into_iter().find_map(|(root, log, _)| self.claim(root, log))?;
+        turns.sort(&mut eligible, |eligible| (eligible.log.topic_partition(), eligible.dirty_ratio));
+        let chosen = eligible.into_iter().find_map(|eligible| self.claim(eligible.root, eligible.log))?;
         turns.take(chosen.log.topic_partition());
         Some(chosen)
     }
 
-    /// Returns the logs that need a pass, with their dirty ratios, and updates the metrics.
-    fn eligible_logs(&self) -> Vec<(Arc<LogManager>, Arc<Log>, f64)> {
+    /// Returns the logs that need a pass, and updates the metrics.
+    fn eligible_logs(&self) -> Vec<EligibleLog> {
         let passes = &self.passes;
         let now_ms = (passes.clock)();
         let mut eligible = Vec::new();
@@ -243,7 +259,7 @@ impl CleanerShared {
                     passes.note_ratios(&log, &found);
                     examined.insert(log.topic_partition().clone());
                     if found.is_eligible {
-                        eligible.push((root, log, found.dirty_ratio()));
+                        eligible.push(EligibleLog { root, log, dirty_ratio: found.dirty_ratio() });
                     } else {
                         // The log needs no pass, so an earlier failure to compact it no longer matters.
                         passes.states.succeed(log.topic_partition());
@@ -256,19 +272,19 @@ impl CleanerShared {
 
         passes.retain_ratios(|partition| examined.contains(partition));
         // A log that is being deleted cancels each pass at once, so selecting it would make this thread spin.
-        eligible.retain(|(_, log, _)| !log.compaction.is_closed());
+        eligible.retain(|eligible| !eligible.log.compaction.is_closed());
         eligible
     }
 
     /// Claims a log that was eligible, unless it has been paused or compacted since.
     fn claim(&self, root: Arc<LogManager>, log: Arc<Log>) -> Option<ClaimedLog<'_>> {
         let passes = &self.passes;
-        let busy = passes.states.begin(log.topic_partition())?;
-        // Find the range again, now that the claim keeps other passes out. A pass on a caller's thread may have merged the
-        // segments of the range that made the log eligible.
+        let claim = passes.states.try_claim(log.topic_partition())?;
+        // Find the range again, now that the claim keeps other passes out. A pass on a caller's thread may have merged
+        // the segments of the range that made the log eligible.
         match cleanable_range(&root, &log, (passes.clock)()) {
             Ok(Some((truncations, found))) if found.is_eligible => {
-                Some(ClaimedLog { root, log, truncations, range: found.range, busy })
+                Some(ClaimedLog { root, log, truncations, range: found.range, claim })
             }
             Ok(_) => None,
             Err(error) => {
@@ -280,13 +296,13 @@ impl CleanerShared {
 
     /// Applies retention to compacted logs. The cleaner does this because it must not overlap with compaction.
     fn apply_retention(&self) {
-        // A concurrent selection would skip the logs that are briefly claimed here.
+        // Keep other threads from selecting a log now, because they would skip the logs that are briefly claimed here.
         let _turns = self.turns.lock();
         for (_, log) in self.passes.logs() {
             if log.is_poisoned() || !log.config().cleanup_policy.compact {
                 continue;
             }
-            let Some(_busy) = self.passes.states.begin(log.topic_partition()) else { continue };
+            let Some(_claim) = self.passes.states.try_claim(log.topic_partition()) else { continue };
             if let Err(error) = log.delete_old_segments((self.passes.clock)()) {
                 self.passes.fail(&log, &error);
             }

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-/// Record flags, indexed by position among the data records of a range.
+/// The marks of a range's data records, indexed by their `number`: their position in that range.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// Records that are superseded or have no key.
@@ -14,6 +14,7 @@ pub(super) struct Marks {
     len: usize,
 }
 
+/// The bits in a word of the bitmaps.
 const WORD: usize = u64::BITS as usize;
 
 impl Marks {
@@ -21,7 +22,7 @@ impl Marks {
         self.len
     }
 
-    /// Adds a record, and returns its index.
+    /// Adds a record, and returns its number.
     #[inline]
     pub(super) fn push(&mut self, is_dead: bool, is_tombstone: bool) -> usize {
         let number = self.len;
@@ -35,6 +36,13 @@ impl Marks {
         number
     }
 
+    /// Adds a record that is neither dead nor a tombstone.
+    #[inline(always)]
+    pub(super) fn push_plain(&mut self) {
+        self.push(false, false);
+    }
+
+    /// Marks a record dead.
     #[inline]
     pub(super) fn kill(&mut self, number: usize) {
         self.dead[number / WORD] |= 1 << (number % WORD);

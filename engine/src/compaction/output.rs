@@ -2,7 +2,7 @@
 //!
 //! The *sweep* is the step of a pass that filters the old batches. [`SegmentSweep`] collects the retained batches of
 //! one old segment into contiguous runs, and [`Output`] writes those runs. If the group is a single segment, no file is
-//! created until one of its batches changes. The trait `Liveness` is what the sweep asks which records to retain.
+//! created until one of its batches changes. The sweep asks a `Liveness` which records to retain.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +22,9 @@ use crate::threshold::Threshold;
 use crate::types::Offset;
 
 /// Bytes per write.
-const PIECE: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
+const WRITE_BYTES: Threshold<usize> = Threshold::new(1 << 20, &[256, 2048]);
+/// A run of batches is buffered if it is smaller than `WRITE_BYTES` divided by this.
+const SMALL_RUN_DIVISOR: usize = 16;
 /// Bytes per sync. A commit's sync has to wait for any output that is queued for the disk, so the output is synced
 /// often to keep that queue short.
 const SYNC_BYTES: Threshold<u64> = Threshold::new(4 << 20, &[1000]);
@@ -37,20 +39,21 @@ pub(super) struct Output<'a> {
     sealed: Vec<Arc<Segment>>,
     /// Coalesces small runs of batches into larger writes.
     buffer: Vec<u8>,
+    /// Scratch space in which the writer describes the batches that it appends.
     facts: Vec<BatchFacts>,
     /// Transaction index entries for the current segment.
     aborted: Vec<AbortedTransaction>,
     /// Total bytes of output.
     pub(super) bytes: u64,
     /// Dry run: count without writing.
-    is_plan: bool,
+    is_dry_run: bool,
     is_begun: bool,
 }
 
 impl<'a> Output<'a> {
-    pub(super) fn new(log: &'a Log, group: &'a [Arc<Segment>], is_plan: bool) -> Self {
+    pub(super) fn new(log: &'a Log, group: &'a [Arc<Segment>], is_dry_run: bool) -> Self {
         Self {
-            is_plan,
+            is_dry_run,
             is_begun: false,
             log,
             group,
@@ -73,7 +76,8 @@ impl<'a> Output<'a> {
     /// # Errors
     /// [`Error::Cancelled`] if the log was truncated concurrently, or [`Error::Io`].
     pub(super) fn begin(&mut self) -> Result<(), Error> {
-        if std::mem::replace(&mut self.is_begun, true) || self.is_plan {
+        let was_begun = std::mem::replace(&mut self.is_begun, true);
+        if was_begun || self.is_dry_run {
             return Ok(());
         }
         self.group.first().map_or(Ok(()), |first| self.begin_at(first.base_offset()))
@@ -88,12 +92,12 @@ impl<'a> Output<'a> {
     /// Writes contiguous batches.
     pub(super) fn copy(&mut self, batches: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
         self.bytes += batches.len() as u64;
-        if self.is_plan {
+        if self.is_dry_run {
             return Ok(());
         }
-        if batches.len() < PIECE.get() / 16 {
+        if batches.len() < WRITE_BYTES.get() / SMALL_RUN_DIVISOR {
             self.buffer.extend_from_slice(batches);
-            return if self.buffer.len() >= PIECE.get() { self.write_buffer(pace) } else { Ok(()) };
+            return if self.buffer.len() >= WRITE_BYTES.get() { self.write_buffer(pace) } else { Ok(()) };
         }
         self.write_buffer(pace)?;
         self.write(batches, pace)
@@ -147,20 +151,23 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
-    /// Closes the current segment. `next` is the following segment's base offset.
+    /// Closes the current segment. `next` is the following segment's base offset, or `None` if this is the last one.
     fn seal(&mut self, next: Option<Offset>) -> Result<(), Error> {
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
         // Register the segment first, so that it is discarded if a later step fails.
         self.sealed.push(Arc::clone(writer.segment()));
         // The segment's transaction index gets the aborted transactions whose markers are in this segment.
-        let own = self.aborted.partition_point(|aborted| next.is_none_or(|next| aborted.last_offset < next));
-        writer.append_aborted(&self.aborted[..own])?;
-        self.aborted.drain(..own);
+        let count = match next {
+            Some(next) => self.aborted.partition_point(|aborted| aborted.last_offset < next),
+            None => self.aborted.len(),
+        };
+        writer.append_aborted(&self.aborted[..count])?;
+        self.aborted.drain(..count);
         writer.close()?;
         Ok(())
     }
 
-    /// Finishes and syncs the new segments.
+    /// Finishes and syncs the new segments. They get the modification time of the last segment that they replace.
     pub(super) fn finish(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         self.write_buffer(pace)?;
         self.seal(None)?;
@@ -186,6 +193,7 @@ impl<'a> Output<'a> {
 
 /// Passes a segment's retained batches to the output in contiguous runs. Writes nothing if the segment is unchanged.
 pub(super) struct SegmentSweep<'s, 'o, 'l> {
+    /// The contents of the old segment. The ranges of batches refer to it.
     pub(super) bytes: &'s [u8],
     /// The retained run that is not yet written.
     kept: Range<usize>,
@@ -204,7 +212,7 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
     ///
     /// # Errors
     /// [`Error::Corrupt`] if it overlaps the previous batch.
-    pub(super) fn reach(&mut self, batch: &SegmentBatch<'_>) -> Result<(), Error> {
+    pub(super) fn advance_to(&mut self, batch: &SegmentBatch<'_>) -> Result<(), Error> {
         let expected = self.next_offset;
         let found = batch.frame.base_offset();
         if found < expected {
@@ -230,8 +238,13 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
         Ok(())
     }
 
-    /// Replaces a batch.
-    pub(super) fn put(&mut self, batch: Range<usize>, new: &[u8], pace: &mut Pace<'_>) -> Result<(), Error> {
+    /// Replaces a batch with the bytes `new`.
+    pub(super) fn replace(
+        &mut self,
+        batch: Range<usize>,
+        new: &[u8],
+        pace: &mut Pace<'_>,
+    ) -> Result<(), Error> {
         self.write_pending(pace)?;
         self.kept = batch.end..batch.end;
         self.output.copy(new, pace)
@@ -252,10 +265,10 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
         match verdict {
             BatchVerdict::Keep => self.keep(batch.range(), pace).map(|()| count),
             BatchVerdict::Drop => Ok(0),
-            BatchVerdict::Empty => self.put(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
+            BatchVerdict::Empty => self.replace(batch.range(), &header(batch, frame)?, pace).map(|()| 0),
             BatchVerdict::Rewrite { delete_horizon_ms } => {
                 let new = reader.rewrite(batch, frame, config, delete_horizon_ms, &stays)?;
-                self.put(batch.range(), &new, pace)?;
+                self.replace(batch.range(), &new, pace)?;
                 Ok((0..count).filter(|index| stays(*index)).count())
             }
         }
@@ -264,7 +277,11 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
     /// Finishes the segment.
     pub(super) fn end(mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
         let is_whole = self.kept == (0..self.bytes.len());
-        if is_whole && !self.output.is_begun() { Ok(()) } else { self.write_pending(pace) }
+        if is_whole && !self.output.is_begun() {
+            // The group is this one segment, and nothing in it has changed.
+            return Ok(());
+        }
+        self.write_pending(pace)
     }
 
     fn write_pending(&mut self, pace: &mut Pace<'_>) -> Result<(), Error> {
@@ -274,21 +291,21 @@ impl<'s, 'o, 'l> SegmentSweep<'s, 'o, 'l> {
 }
 
 /// Syncs the segment if its size has just crossed a multiple of `SYNC_BYTES`, or starts writeback if it has just
-/// crossed a multiple of `PIECE`. `written` is the number of bytes that were just appended.
+/// crossed a multiple of `WRITE_BYTES`. `written` is the number of bytes that were just appended.
 fn write_back(writer: &SegmentWriter, written: u64) -> Result<(), Error> {
     let has_crossed = |step: u64| writer.size() % step < written;
     if has_crossed(SYNC_BYTES.get()) {
         writer.segment().sync()?;
-    } else if has_crossed(PIECE.get() as u64) {
+    } else if has_crossed(WRITE_BYTES.get() as u64) {
         writer.segment().start_writeback();
     }
     Ok(())
 }
 
-/// Returns the length of a prefix of whole batches of about `PIECE` bytes.
+/// Returns the length of a prefix of whole batches of about `WRITE_BYTES` bytes.
 fn whole_batches(batches: &[u8]) -> usize {
     let mut end = 0;
-    while end < PIECE.get()
+    while end < WRITE_BYTES.get()
         && let Ok(prefix) = crate::batch::FramePrefix::parse(&batches[end..], (batches.len() - end) as u64)
     {
         end += prefix.size as usize;
@@ -322,5 +339,6 @@ pub(super) trait Liveness {
     /// Returns the digest that the group's output must have.
     fn expected(&mut self, group: &[Arc<Segment>], now_ms: i64, pace: &mut Pace<'_>) -> Result<Sum, Error>;
 
+    /// The reader to use for checking the group's output.
     fn reader(&mut self) -> &mut RecordReader;
 }

@@ -1,5 +1,7 @@
 //! The code that both background cleaners, `LogCleaner` and `StoreCleaner`, share. It runs a pass on a claimed log
 //! under the throttle, advances the log's cleaner checkpoint, and records the result for the backoff and the metrics.
+//!
+//! A *claim* keeps other threads from working on a log. A `root` is a log directory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -8,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::choice::LogToClean;
-use super::states::{Busy, States};
+use super::states::{PartitionClaim, States};
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use super::{Cleaner, CleaningRange, CleaningReport};
 use crate::error::{Error, panic_message};
@@ -40,16 +42,28 @@ pub(super) struct PassRunner {
     pub(super) throttle: Throttle,
     /// The partitions whose last pass was cancelled although no cause was visible afterwards.
     cancelled: Mutex<BTreeSet<TopicPartition>>,
-    figures: Mutex<Figures>,
+    measurements: Mutex<Measurements>,
 }
 
 /// The measurements from which the metrics are computed.
 #[derive(Debug, Default)]
-struct Figures {
-    /// The dirty ratio and the compaction delay in ms of each log, when it was last examined.
-    ratios: BTreeMap<TopicPartition, (f64, i64)>,
-    /// The bytes before and after each of the latest passes. There is one entry per cleaner thread.
-    sizes: VecDeque<(u64, u64)>,
+struct Measurements {
+    /// Each log as it was when it was last examined.
+    ratios: BTreeMap<TopicPartition, LogRatios>,
+    /// The latest passes. There is one entry per cleaner thread.
+    sizes: VecDeque<PassSizes>,
+}
+
+#[derive(Debug)]
+struct LogRatios {
+    dirty_ratio: f64,
+    compaction_delay_ms: i64,
+}
+
+#[derive(Debug)]
+struct PassSizes {
+    bytes_before: u64,
+    bytes_after: u64,
 }
 
 /// A log that is claimed for a pass.
@@ -60,7 +74,40 @@ pub(super) struct Chosen<'a> {
     /// The truncation count when the range was found.
     pub(super) truncations: u64,
     pub(super) range: CleaningRange,
-    pub(super) busy: &'a Busy<'a>,
+    pub(super) claim: &'a PartitionClaim<'a>,
+}
+
+impl Chosen<'_> {
+    /// Stores where a successful pass has ended. Fails if the pass has made no progress.
+    fn advance_checkpoint(&self, report: &CleaningReport) -> Result<(), Error> {
+        let Self { root, log, truncations, range, .. } = *self;
+        // A pass for expired tombstones may have no dirty records.
+        let has_dirty = range.first_dirty_offset < range.first_uncleanable_offset;
+        if has_dirty && report.end_offset <= range.first_dirty_offset {
+            // Without progress, the log would be selected forever.
+            let reason = format!(
+                "compaction of {} made no progress at offset {}",
+                log.topic_partition(),
+                report.end_offset
+            );
+            return Err(Error::Config { reason });
+        }
+
+        // The checkpoint is not stored if the log has been closed, deleted or truncated since the range was found.
+        let is_stored = root.set_cleaner_offset(log, truncations, report.end_offset)?;
+        if is_stored {
+            log.unmark_compacting(report.end_offset)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the cleaner is stopping, the log was paused, closed or truncated, or its high watermark was lowered.
+    fn has_cause_to_cancel(&self) -> bool {
+        !self.claim.may_go_on()
+            || self.log.compaction.is_closed()
+            || self.log.truncations().ok() != Some(self.truncations)
+            || self.log.last_stable_offset() < self.range.first_uncleanable_offset
+    }
 }
 
 impl PassRunner {
@@ -70,8 +117,8 @@ impl PassRunner {
         clock: Box<dyn Fn() -> i64 + Send + Sync>,
         before_pass: Option<BeforePass>,
     ) -> Result<Self, Error> {
-        let has_range = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
-        if !has_range {
+        let is_valid = config.io_max_bytes_per_second > 0.0 && config.retry_ms >= 1;
+        if !is_valid {
             let reason = "log.cleaner.io.max.bytes.per.second must be above 0, and retry_ms at least 1";
             return Err(Error::Config { reason: reason.to_owned() });
         }
@@ -83,7 +130,7 @@ impl PassRunner {
             clock,
             before_pass,
             cancelled: Mutex::default(),
-            figures: Mutex::default(),
+            measurements: Mutex::default(),
         })
     }
 
@@ -109,17 +156,18 @@ impl PassRunner {
     }
 
     /// Waits as long as the throttle asks after `bytes` of I/O, and returns `Break` if the pass must stop. It waits in
-    /// short steps, so that it notices when the log is being deleted. A *hurried* log is not throttled.
-    pub(super) fn pace(&self, log: &Log, busy: &Busy<'_>, bytes: u64) -> ControlFlow<()> {
+    /// short steps, so that it notices when the log is being deleted. A log is *hurried* while a startup or a close
+    /// waits for its pass, and is then not throttled.
+    pub(super) fn pace(&self, log: &Log, claim: &PartitionClaim<'_>, bytes: u64) -> ControlFlow<()> {
         const STEP: Duration = Duration::from_millis(50);
         let is_hurried = log.compaction.is_hurried();
         let mut left =
             if is_hurried { Duration::ZERO } else { self.throttle.wait_after(bytes, Instant::now()) };
         while !log.compaction.is_closed() {
             if left <= STEP {
-                return busy.wait(left);
+                return claim.wait(left);
             }
-            busy.wait(STEP)?;
+            claim.wait(STEP)?;
             left -= STEP;
         }
         ControlFlow::Break(())
@@ -127,57 +175,46 @@ impl PassRunner {
 
     /// Runs one pass, advances the cleaner checkpoint, and records the success or failure.
     pub(super) fn clean(&self, chosen: &Chosen<'_>, clean: &mut Clean<'_>) -> Result<CleaningReport, Error> {
-        let Chosen { root, log, truncations, range, busy } = *chosen;
+        let Chosen { log, range, claim, .. } = *chosen;
         let result = catch_panic(log, || {
             let now_ms = (self.clock)();
             if let Some(before_pass) = &self.before_pass {
                 before_pass(log, now_ms);
             }
+            // An interrupted pass can leave offset gaps above the cleaner checkpoint. Create the file that tells those
+            // gaps from lost segments.
             log.mark_compacting(range.first_uncleanable_offset)?;
-            clean(log, range, now_ms, &|bytes| self.pace(log, busy, bytes))
+            clean(log, range, now_ms, &|bytes| self.pace(log, claim, bytes))
         });
+        let result = result.and_then(|report| chosen.advance_checkpoint(&report).map(|()| report));
+        self.record_result(chosen, &result);
+        result
+    }
 
-        let result = result.and_then(|report| {
-            // A pass for expired tombstones may have no dirty records.
-            let has_dirty = range.first_dirty_offset < range.first_uncleanable_offset;
-            if has_dirty && report.end_offset <= range.first_dirty_offset {
-                // Without progress, the log would be selected forever.
-                let reason = format!(
-                    "compaction of {} made no progress at offset {}",
-                    log.topic_partition(),
-                    report.end_offset
-                );
-                return Err(Error::Config { reason });
-            }
-            if root.set_cleaner_offset(log, truncations, report.end_offset)? {
-                log.unmark_compacting(report.end_offset)?;
-            }
-            Ok(report)
-        });
-
-        let was_cancelled = self.cancelled.lock().remove(log.topic_partition());
-        match &result {
+    /// Updates a log's backoff and the metrics after a pass.
+    fn record_result(&self, chosen: &Chosen<'_>, result: &Result<CleaningReport, Error>) {
+        let log = chosen.log;
+        let was_cancelled_before = self.cancelled.lock().remove(log.topic_partition());
+        match result {
             Ok(report) => {
                 self.states.succeed(log.topic_partition());
-                let sizes = &mut self.figures.lock().sizes;
-                sizes.push_back((report.bytes_before, report.bytes_after));
+                let sizes = &mut self.measurements.lock().sizes;
+                sizes.push_back(PassSizes {
+                    bytes_before: report.bytes_before,
+                    bytes_after: report.bytes_after,
+                });
                 let surplus = sizes.len().saturating_sub(self.config.threads.max(1));
                 sizes.drain(..surplus);
             }
-            // Not a failure: the log was paused, closed or truncated, or its high watermark was lowered.
-            Err(Error::Cancelled)
-                if !busy.may_go_on()
-                    || log.compaction.is_closed()
-                    || log.truncations().ok() != Some(truncations)
-                    || log.last_stable_offset() < range.first_uncleanable_offset => {}
+            // A cancellation with a cause is not a failure.
+            Err(Error::Cancelled) if chosen.has_cause_to_cancel() => {}
             // No cause is visible, but the high watermark may have been lowered and raised again. So the first such
             // cancellation is tolerated. A second one in a row is a failure, so that the thread cannot spin.
-            Err(Error::Cancelled) if !was_cancelled => {
+            Err(Error::Cancelled) if !was_cancelled_before => {
                 self.cancelled.lock().insert(log.topic_partition().clone());
             }
             Err(error) => self.fail(log, error),
         }
-        result
     }
 
     /// Records a failure, which starts the log's backoff.
@@ -208,13 +245,14 @@ impl PassRunner {
     }
 
     pub(super) fn note_ratios(&self, log: &Log, found: &LogToClean) {
-        let ratios = (found.dirty_ratio(), found.compaction_delay_ms);
-        self.figures.lock().ratios.insert(log.topic_partition().clone(), ratios);
+        let ratios =
+            LogRatios { dirty_ratio: found.dirty_ratio(), compaction_delay_ms: found.compaction_delay_ms };
+        self.measurements.lock().ratios.insert(log.topic_partition().clone(), ratios);
     }
 
     /// Forgets the ratios of the partitions for which `is_kept` is false.
     pub(super) fn retain_ratios(&self, is_kept: impl Fn(&TopicPartition) -> bool) {
-        self.figures.lock().ratios.retain(|partition, _| is_kept(partition));
+        self.measurements.lock().ratios.retain(|partition, _| is_kept(partition));
     }
 
     pub(super) fn metrics(&self) -> CleanerMetrics {
@@ -229,11 +267,17 @@ impl PassRunner {
         }
 
         let in_progress = self.states.in_progress();
-        let figures = self.figures.lock();
-        let (before, after) = figures.sizes.iter().fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
-        let delay_ms = figures.ratios.values().map(|(_, delay_ms)| *delay_ms).max().unwrap_or(0);
+        let measurements = self.measurements.lock();
+        let before: u64 = measurements.sizes.iter().map(|sizes| sizes.bytes_before).sum();
+        let after: u64 = measurements.sizes.iter().map(|sizes| sizes.bytes_after).sum();
+        let delay_ms =
+            measurements.ratios.values().map(|ratios| ratios.compaction_delay_ms).max().unwrap_or(0);
         CleanerMetrics {
-            max_dirty_ratio: figures.ratios.values().map(|(ratio, _)| *ratio).fold(0.0, f64::max),
+            max_dirty_ratio: measurements
+                .ratios
+                .values()
+                .map(|ratios| ratios.dirty_ratio)
+                .fold(0.0, f64::max),
             max_compaction_delay_seconds: delay_ms as f64 / 1000.0,
             recopy_ratio: if before == 0 { 0.0 } else { after as f64 / before as f64 },
             in_progress,

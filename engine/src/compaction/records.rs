@@ -19,7 +19,7 @@ use super::transactions::{BatchRole, CleanedTransactions};
 /// Prefetch distance in bytes.
 pub(super) const AHEAD: usize = 2048;
 
-/// A batch with a verified CRC, and its position.
+/// A batch of any message format, and its position in its segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentBatch<'a> {
     segment: &'a Segment,
@@ -28,7 +28,7 @@ pub(super) struct SegmentBatch<'a> {
 }
 
 impl<'a> SegmentBatch<'a> {
-    /// Wraps a batch that was verified earlier.
+    /// Wraps a batch without verifying its CRC. The caller has verified it earlier, or does not depend on it.
     pub(super) fn checked(segment: &'a Segment, found: &FrameAt<'a>) -> Self {
         Self { segment, position: found.position, frame: found.frame }
     }
@@ -118,25 +118,25 @@ impl RecordReader {
         }
     }
 
-    /// Calls `see` with each record.
+    /// Calls `visit` with each record.
     pub(super) fn each(
         &mut self,
         batch: &SegmentBatch<'_>,
-        mut see: impl FnMut(RecordFields<'_>),
+        mut visit: impl FnMut(RecordFields<'_>),
     ) -> Result<(), Error> {
         match &batch.frame {
             Frame::Batch(frame) => self.with_records(batch, frame, |records| {
                 for record in records {
                     let record = record.map_err(|fault| batch.corrupt(Reason::Record(fault)))?;
                     let Record { offset, timestamp, key, value, .. } = record;
-                    see(RecordFields { offset, timestamp, key, value });
+                    visit(RecordFields { offset, timestamp, key, value });
                 }
                 Ok(())
             }),
             Frame::Legacy(message) => {
                 let records = self.legacy(batch, message)?;
                 for LegacyRecord { offset, timestamp, key, value, .. } in records {
-                    see(RecordFields { offset, timestamp, key, value });
+                    visit(RecordFields { offset, timestamp, key, value });
                 }
                 Ok(())
             }
@@ -164,7 +164,7 @@ impl RecordReader {
         records.map_err(|fault| batch.corrupt(Reason::legacy(fault)))
     }
 
-    /// Rebuilds the batch with its retained records.
+    /// Rebuilds the batch with its retained records. `stays` says whether the record with a given index is retained.
     pub(super) fn rewrite(
         &mut self,
         batch: &SegmentBatch<'_>,
@@ -198,8 +198,12 @@ impl RecordReader {
     ) -> Result<Option<(Vec<u8>, usize)>, Error> {
         let mut records = self.legacy(batch, message)?;
         let count = records.len();
-        let mut index = 0..;
-        records.retain(|_| index.next().is_some_and(&stays));
+        let mut next_index = 0;
+        records.retain(|_| {
+            let index = next_index;
+            next_index += 1;
+            stays(index)
+        });
         if records.len() == count {
             return Ok(None);
         }
@@ -219,5 +223,7 @@ fn not_built(batch: &SegmentBatch<'_>, fault: &BuildError) -> Error {
 
 /// Encodes the batch's header without any records.
 pub(super) fn header(batch: &SegmentBatch<'_>, frame: &BatchFrame<'_>) -> Result<Vec<u8>, Error> {
-    rewrite(frame, Compression::None, None, None, []).map_err(|fault| not_built(batch, &fault))
+    let level = None;
+    let delete_horizon_ms = None;
+    rewrite(frame, Compression::None, level, delete_horizon_ms, []).map_err(|fault| not_built(batch, &fault))
 }

@@ -37,7 +37,9 @@ pub(super) struct States {
 
 #[derive(Debug, Default)]
 struct PartitionStates {
+    /// The number of pauses of each paused partition.
     pauses: BTreeMap<TopicPartition, u32>,
+    /// The partitions that are claimed.
     busy: BTreeSet<TopicPartition>,
     /// Each failure is stored with its log, so that a recreated partition does not inherit the failure.
     failures: BTreeMap<TopicPartition, (Weak<Log>, Uncleanable)>,
@@ -53,19 +55,19 @@ impl PartitionStates {
 
 /// An exclusive claim on a partition, released on drop.
 #[derive(Debug)]
-pub(super) struct Busy<'s> {
+pub(super) struct PartitionClaim<'s> {
     states: &'s States,
     partition: TopicPartition,
 }
 
-impl Drop for Busy<'_> {
+impl Drop for PartitionClaim<'_> {
     fn drop(&mut self) {
         self.states.inner.lock().busy.remove(&self.partition);
         self.states.changed.notify_all();
     }
 }
 
-impl Busy<'_> {
+impl PartitionClaim<'_> {
     /// Returns `false` once the partition is paused or the cleaner stops.
     pub(super) fn may_go_on(&self) -> bool {
         self.states.inner.lock().may_work(&self.partition)
@@ -112,34 +114,42 @@ impl States {
     pub(super) fn is_free(&self, log: &Arc<Log>, now_ms: i64) -> bool {
         let inner = self.inner.lock();
         let partition = log.topic_partition();
-        let has_to_wait = inner
-            .failures
-            .get(partition)
-            .is_some_and(|(failed, uncleanable)| is_same(failed, log) && uncleanable.has_to_wait(now_ms));
+        let has_to_wait = inner.failures.get(partition).is_some_and(|(failed_log, uncleanable)| {
+            is_same(failed_log, log) && uncleanable.has_to_wait(now_ms)
+        });
         inner.may_work(partition) && !inner.busy.contains(partition) && !has_to_wait
     }
 
     /// The Unix time in ms at which a log's backoff ends, if it is backing off.
     pub(super) fn retry_at_ms(&self, log: &Arc<Log>, now_ms: i64) -> Option<i64> {
         let inner = self.inner.lock();
-        let (failed, uncleanable) = inner.failures.get(log.topic_partition())?;
-        let is_waiting = is_same(failed, log) && uncleanable.has_to_wait(now_ms);
+        let (failed_log, uncleanable) = inner.failures.get(log.topic_partition())?;
+        let is_waiting = is_same(failed_log, log) && uncleanable.has_to_wait(now_ms);
         is_waiting.then(|| uncleanable.failed_ms.saturating_add(uncleanable.retry_ms))
     }
 
     /// Claims a partition, unless it is paused or busy.
-    pub(super) fn begin(&self, partition: &TopicPartition) -> Option<Busy<'_>> {
-        let mut inner = self.inner.lock();
-        let is_taken = inner.may_work(partition) && inner.busy.insert(partition.clone());
-        is_taken.then(|| Busy { states: self, partition: partition.clone() })
+    pub(super) fn try_claim(&self, partition: &TopicPartition) -> Option<PartitionClaim<'_>> {
+        self.claim_if_free(&mut self.inner.lock(), partition)
     }
 
-    /// Like [`begin`](Self::begin), but waits while the partition is busy.
-    pub(super) fn begin_when_idle(&self, partition: &TopicPartition) -> Option<Busy<'_>> {
+    /// Like [`try_claim`](Self::try_claim), but waits while the partition is busy.
+    pub(super) fn claim_when_idle(&self, partition: &TopicPartition) -> Option<PartitionClaim<'_>> {
         let mut inner = self.inner.lock();
         self.changed.wait_while(&mut inner, |inner| inner.busy.contains(partition));
-        let is_taken = inner.may_work(partition) && inner.busy.insert(partition.clone());
-        is_taken.then(|| Busy { states: self, partition: partition.clone() })
+        self.claim_if_free(&mut inner, partition)
+    }
+
+    fn claim_if_free(
+        &self,
+        inner: &mut PartitionStates,
+        partition: &TopicPartition,
+    ) -> Option<PartitionClaim<'_>> {
+        if !inner.may_work(partition) {
+            return None;
+        }
+        let was_free = inner.busy.insert(partition.clone());
+        was_free.then(|| PartitionClaim { states: self, partition: partition.clone() })
     }
 
     pub(super) fn in_progress(&self) -> BTreeSet<TopicPartition> {
@@ -150,7 +160,8 @@ impl States {
     /// ignored.
     pub(super) fn fail(&self, log: &Arc<Log>, error: &Error, now_ms: i64, retry_ms: i64) {
         let mut inner = self.inner.lock();
-        let before = inner.failures.get(log.topic_partition()).filter(|(failed, _)| is_same(failed, log));
+        let before =
+            inner.failures.get(log.topic_partition()).filter(|(failed_log, _)| is_same(failed_log, log));
         let before = before.map(|(_, uncleanable)| uncleanable);
         if before.is_some_and(|before| before.has_to_wait(now_ms)) {
             return;
@@ -180,11 +191,10 @@ impl States {
     /// The logs whose last pass has failed. Logs that no longer exist are forgotten.
     pub(super) fn failures(&self) -> Vec<(Arc<Log>, Uncleanable)> {
         let mut found = Vec::new();
-        self.inner.lock().failures.retain(|_, (failed, uncleanable)| {
-            let log = failed.upgrade();
-            let is_there = log.is_some();
-            found.extend(log.map(|log| (log, uncleanable.clone())));
-            is_there
+        self.inner.lock().failures.retain(|_, (failed_log, uncleanable)| {
+            let Some(log) = failed_log.upgrade() else { return false };
+            found.push((log, uncleanable.clone()));
+            true
         });
         found
     }
@@ -208,12 +218,13 @@ impl States {
 }
 
 impl Uncleanable {
+    /// Whether the backoff is still running.
     fn has_to_wait(&self, now_ms: i64) -> bool {
         // A clock that was set back must not extend the backoff.
         (0..self.retry_ms).contains(&now_ms.saturating_sub(self.failed_ms))
     }
 }
 
-fn is_same(failed: &Weak<Log>, log: &Arc<Log>) -> bool {
-    std::ptr::eq(failed.as_ptr(), Arc::as_ptr(log))
+fn is_same(failed_log: &Weak<Log>, log: &Arc<Log>) -> bool {
+    std::ptr::eq(failed_log.as_ptr(), Arc::as_ptr(log))
 }

@@ -9,8 +9,8 @@
 //! A *run* is the time from opening a store to closing it. Every run may be too short for a pass to finish, and the
 //! logs would then grow without bound. Three rules prevent that:
 //!
-//! 1. Closing the store runs the passes that are due and short, and marks the other logs as *neglected*. A startup after a crash
-//!    marks all large logs.
+//! 1. Closing the store runs the passes that are due and short, and marks the other logs as *neglected*. A startup
+//!    after a crash marks all large logs.
 //! 2. The cleaner clears the mark as soon as it has dealt with the log.
 //! 3. Once a neglected log has grown by half, it is *overdue*, and the next close or startup waits for its pass. Since
 //!    the log must grow by half between such waits, they cost a constant time per byte written.
@@ -25,7 +25,7 @@ use super::Pace;
 use super::choice::next_lag_ms;
 use super::dead_data::{BYTES_MIN, DeadData, Forecast};
 use super::passes::{BeforePass, Chosen, CleanMethod, PassRunner, catch_panic, cleanable_range};
-use super::states::Busy;
+use super::states::PartitionClaim;
 use super::types::{CleanerMetrics, LogCleanerConfig};
 use crate::cold::ColdSort;
 use crate::error::Error;
@@ -49,10 +49,11 @@ const CRASHED_MINIMUMS: u64 = 4;
 
 pub(crate) struct StoreCleaner {
     passes: PassRunner,
+    /// Runs one pass.
     method: CleanMethod,
     dead_data: DeadData,
     /// Whether [`after_crash`](Self::after_crash) has yet to run.
-    awaits_catch_up: AtomicBool,
+    awaits_crash_handling: AtomicBool,
     /// Whether a log has taken a share of the allowed dead bytes since [`take_crowded`](Self::take_crowded) last ran.
     have_shares_shrunk: AtomicBool,
 }
@@ -62,11 +63,11 @@ pub(crate) struct StoreCleaner {
 pub(crate) enum Step {
     /// A pass has run, and another may be due.
     Compacted,
-    /// Nothing can be done until the log changes, or until this Unix time in ms.
+    /// Nothing can be done until the log changes. With a Unix time in ms, a pass may also become due at that time.
     Idle(Option<i64>),
     /// Another thread is working on the log.
     Blocked,
-    /// There may be work, but it was not worth its time.
+    /// There may be work, but it was skipped: it would take too long, or the cleaner was interrupted.
     Postponed,
 }
 
@@ -80,28 +81,33 @@ pub(crate) enum Interest {
     DeadData,
 }
 
-/// Limits the work that a caller waits for.
-struct Allowance {
+/// Limits the work that a caller waits for. Each field is the amount that is left.
+struct WorkBudget {
+    /// The bytes that estimates of dead data may read.
     read_bytes: Cell<u64>,
+    /// The total size of the logs that may be compacted.
     pass_bytes: Cell<u64>,
     passes: Cell<u32>,
 }
 
-impl Allowance {
+impl WorkBudget {
     fn new(read_bytes: u64, pass_bytes: u64, passes: u32) -> Self {
         Self { read_bytes: read_bytes.into(), pass_bytes: pass_bytes.into(), passes: passes.into() }
     }
 
     /// No limit on bytes. The number of passes is still bounded, because a broker's clients may keep appending.
     fn unlimited() -> Self {
-        Self::new(u64::MAX, u64::MAX, 64)
+        const PASSES_MAX: u32 = 64;
+        Self::new(u64::MAX, u64::MAX, PASSES_MAX)
     }
 
+    /// Deducts a read, and returns `Break` once the bytes for reads are used up.
     fn take_read(&self, bytes: u64) -> ControlFlow<()> {
         self.read_bytes.set(self.read_bytes.get().saturating_sub(bytes));
         if self.read_bytes.get() == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
+    /// Deducts a pass on a log of this size. Returns `false`, and deducts nothing, if too little is left.
     fn take_pass(&self, log_bytes: u64) -> bool {
         let is_allowed = self.passes.get() > 0 && log_bytes <= self.pass_bytes.get();
         if is_allowed {
@@ -125,7 +131,7 @@ impl StoreCleaner {
             passes,
             method,
             dead_data: DeadData::default(),
-            awaits_catch_up: AtomicBool::new(false),
+            awaits_crash_handling: AtomicBool::new(false),
             have_shares_shrunk: AtomicBool::new(false),
         })
     }
@@ -138,7 +144,7 @@ impl StoreCleaner {
     pub(crate) fn interest(&self, log: &Log) -> Interest {
         if self.passes.config.threads == 0 {
             Interest::None
-        } else if DeadData::covers(log) {
+        } else if DeadData::applies_to(log) {
             Interest::DeadData
         } else if log.segments_count() > 1 {
             Interest::SealedSegments
@@ -149,29 +155,29 @@ impl StoreCleaner {
 
     /// Examines a log, and runs one pass if that is due.
     pub(crate) fn step(&self, log: &Arc<Log>) -> Step {
-        if self.awaits_catch_up.load(Ordering::Acquire) {
+        if self.awaits_crash_handling.load(Ordering::Acquire) {
             return Step::Blocked;
         }
-        self.step_within(log, &Allowance::unlimited(), Occasion::Running)
+        self.step_within(log, &WorkBudget::unlimited(), Occasion::Running)
     }
 
     /// The logs that need a [`step`](Self::step) although they have not changed, because another log has reduced their
     /// share of dead bytes.
     pub(crate) fn take_crowded(&self) -> Vec<Arc<Log>> {
-        match self.have_shares_shrunk.swap(false, Ordering::AcqRel) {
-            true => self.dead_data.larger_than_share(),
-            false => Vec::new(),
-        }
+        let have_shares_shrunk = self.have_shares_shrunk.swap(false, Ordering::AcqRel);
+        if have_shares_shrunk { self.dead_data.larger_than_share() } else { Vec::new() }
     }
 
     fn add_share(&self, log: &Arc<Log>) {
         let all_logs = || self.passes.logs().into_iter().map(|(_, log)| log).collect();
-        if self.dead_data.add_share(log, all_logs) {
+        let is_new_share = self.dead_data.add_share(log, all_logs);
+        if is_new_share {
             self.have_shares_shrunk.store(true, Ordering::Release);
         }
     }
 
-    fn step_within(&self, log: &Arc<Log>, allowance: &Allowance, occasion: Occasion) -> Step {
+    /// Claims a log and takes a step on it, unless the log is closed or is backing off after a failure.
+    fn step_within(&self, log: &Arc<Log>, budget: &WorkBudget, occasion: Occasion) -> Step {
         let passes = &self.passes;
         let Some(root) = passes.root_of(log) else { return Step::Idle(None) };
         if log.compaction.is_closed() {
@@ -180,10 +186,12 @@ impl StoreCleaner {
         if let Some(retry_ms) = passes.states.retry_at_ms(log, (passes.clock)()) {
             return Step::Idle(Some(retry_ms));
         }
-        let Some(busy) = passes.states.begin(log.topic_partition()) else { return Step::Blocked };
-        match catch_panic(log, || self.try_step(&root, log, &busy, allowance, occasion)) {
+
+        let Some(claim) = passes.states.try_claim(log.topic_partition()) else { return Step::Blocked };
+        match catch_panic(log, || self.try_step(&root, log, &claim, budget, occasion)) {
             Ok(step) => step,
-            Err(_) if !busy.may_go_on() || log.compaction.is_closed() => Step::Postponed,
+            // The cleaner was interrupted or the log is being deleted, so the error is not the log's failure.
+            Err(_) if !claim.may_go_on() || log.compaction.is_closed() => Step::Postponed,
             Err(error) => {
                 passes.fail(log, &error);
                 Step::Idle(passes.states.retry_at_ms(log, (passes.clock)()))
@@ -191,16 +199,17 @@ impl StoreCleaner {
         }
     }
 
+    /// Runs a pass on a claimed log, if one is due and the budget permits it.
     fn try_step(
         &self,
         root: &Arc<LogManager>,
         log: &Arc<Log>,
-        busy: &Busy<'_>,
-        allowance: &Allowance,
+        claim: &PartitionClaim<'_>,
+        budget: &WorkBudget,
         occasion: Occasion,
     ) -> Result<Step, Error> {
         let now_ms = (self.passes.clock)();
-        let forecast = self.forecast(root, log, busy, allowance, occasion)?;
+        let forecast = self.forecast(root, log, claim, budget, occasion)?;
         let is_mostly_dead = matches!(forecast, Forecast::From(from_ms) if from_ms <= now_ms);
         let Some((_, found)) = cleanable_range(root, log, now_ms)? else { return Ok(Step::Idle(None)) };
         self.passes.note_ratios(log, &found);
@@ -213,24 +222,26 @@ impl StoreCleaner {
                 Forecast::Never => None,
                 Forecast::Unknown => return Ok(Step::Postponed),
             };
-            self.set_neglected(log, false);
+            self.clear_neglected(log);
             let lag_ms = next_lag_ms(&log.view(), &log.config(), found.range, now_ms)?;
             // The log is idle until dead data or a compaction lag makes a pass due, whichever comes first.
             return Ok(Step::Idle(dead_ms.into_iter().chain(lag_ms).min()));
         }
 
-        if !allowance.take_pass(log.size()) {
+        let is_allowed = budget.take_pass(log.size());
+        if !is_allowed {
             return Ok(Step::Postponed);
         }
         if is_mostly_dead {
             self.dead_data.roll(log, now_ms)?;
         }
 
-        // Find the range again, because the roll has extended it.
+        // Find the range again, because a roll extends it.
         match cleanable_range(root, log, now_ms)? {
             Some((truncations, found)) if found.is_eligible || self.dead_data.is_ready(log, found.range) => {
-                // A pass records its own failure, which the next step finds.
-                let _ = self.clean(&Chosen { root, log, truncations, range: found.range, busy }, self.method);
+                // A failed pass starts the log's backoff, which the next step finds. So the error is not needed here.
+                let _ =
+                    self.clean(&Chosen { root, log, truncations, range: found.range, claim }, self.method);
                 Ok(Step::Compacted)
             }
             _ => Ok(Step::Idle(None)),
@@ -238,26 +249,27 @@ impl StoreCleaner {
     }
 
     /// Estimates when the rule for dead data makes a pass due. The result is `Unknown` if the estimate is cancelled,
-    /// for example because it has used up the allowance for reads.
+    /// for example because it has used up the budget for reads.
     fn forecast(
         &self,
         root: &LogManager,
         log: &Arc<Log>,
-        busy: &Busy<'_>,
-        allowance: &Allowance,
+        claim: &PartitionClaim<'_>,
+        budget: &WorkBudget,
         occasion: Occasion,
     ) -> Result<Forecast, Error> {
-        if !DeadData::covers(log) {
+        if !DeadData::applies_to(log) {
             return Ok(Forecast::Never);
         }
         self.add_share(log);
-        let ask = |bytes| {
-            allowance.take_read(bytes)?;
-            self.passes.pace(log, busy, bytes)
+        let throttle = |bytes| {
+            budget.take_read(bytes)?;
+            self.passes.pace(log, claim, bytes)
         };
         let checkpoint = root.cleaner_offset(log.topic_partition());
         let now_ms = (self.passes.clock)();
-        let forecast = self.dead_data.examine(log, checkpoint, now_ms, &mut Pace { ask: &ask, spent: 0 });
+        let forecast =
+            self.dead_data.examine(log, checkpoint, now_ms, &mut Pace { throttle: &throttle, spent: 0 });
         self.dead_data.save_if_due(log, occasion);
         match forecast {
             Err(Error::Cancelled) => Ok(Forecast::Unknown),
@@ -265,6 +277,7 @@ impl StoreCleaner {
         }
     }
 
+    /// Runs one pass, and reports it to the rule for dead data.
     fn clean(&self, chosen: &Chosen<'_>, method: CleanMethod) -> Result<(), Error> {
         let started_ms = Cell::new(0);
         let report = self.passes.clean(chosen, &mut |log, range, now_ms, pace| {
@@ -286,7 +299,7 @@ impl StoreCleaner {
         let end = log.log_end_offset();
         // A pass ends where the key map is full, so several passes may be needed.
         loop {
-            let busy = passes.states.begin_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;
+            let claim = passes.states.claim_when_idle(log.topic_partition()).ok_or(Error::Cancelled)?;
             let root = passes.root_of(log).ok_or(Error::Cancelled)?;
             let Some((truncations, found)) = cleanable_range(&root, log, (passes.clock)())? else {
                 return Ok(());
@@ -295,13 +308,16 @@ impl StoreCleaner {
             if range.first_dirty_offset >= range.first_uncleanable_offset.min(end) {
                 return Ok(());
             }
-            self.clean(&Chosen { root: &root, log, truncations, range, busy: &busy }, super::Cleaner::clean)?;
+            self.clean(
+                &Chosen { root: &root, log, truncations, range, claim: &claim },
+                super::Cleaner::clean,
+            )?;
         }
     }
 
     /// Runs `work` while no pass can start on a log. Returns `None` if one is running.
     pub(crate) fn between_passes<T>(&self, log: &Log, work: impl FnOnce() -> T) -> Option<T> {
-        let _busy = self.passes.states.begin(log.topic_partition())?;
+        let _claim = self.passes.states.try_claim(log.topic_partition())?;
         Some(work())
     }
 
@@ -320,22 +336,22 @@ impl StoreCleaner {
         self.passes.states.reopen();
     }
 
-    /// Runs the short passes on `logs`, which this run has changed, and all passes on those that were neglected for too
-    /// long.
+    /// Runs the passes that a close waits for: short passes on `logs`, which this run has changed, and passes of any
+    /// length on those that are overdue.
     pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
         // A throttle must not make the close slow, so the bytes are also limited to what it allows in 0.1 s.
         let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
         let pass_bytes = QUICK_PASS_BYTES.get().min(throttled_bytes);
-        let quick = Allowance::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
+        let quick = WorkBudget::new(QUICK_READ_BYTES.min(throttled_bytes), pass_bytes, QUICK_PASSES);
 
-        logs.retain(|log| self.has_work(log));
-        logs.iter().filter(|log| DeadData::covers(log)).for_each(|log| self.add_share(log));
+        logs.retain(|log| self.may_need_pass(log));
+        logs.iter().filter(|log| DeadData::applies_to(log)).for_each(|log| self.add_share(log));
 
         // The changed logs may have reduced the shares of the others.
         for other in self.dead_data.larger_than_share() {
             let is_listed = logs.iter().any(|log| Arc::ptr_eq(log, &other));
             if !is_listed
-                && self.has_work(&other)
+                && self.may_need_pass(&other)
                 && self.dead_data.is_known_to_be_due(&other, (self.passes.clock)())
             {
                 logs.push(other);
@@ -344,14 +360,16 @@ impl StoreCleaner {
 
         // Take the largest logs first. A small log that is left out grows, and so gets its turn at a later close.
         let mut logs = Vec::from_iter(logs.into_iter().map(|log| (Reverse(log.size()), log)));
-        logs.cold_sort_by(|one, other| one.0.cmp(&other.0));
+        logs.cold_sort_by(|(one_size, _), (other_size, _)| one_size.cmp(other_size));
         for (_, log) in &logs {
-            let step = if self.is_overdue(log) { self.catch_up(log) } else { self.run_passes(log, &quick) };
+            let step =
+                if self.is_overdue(log) { self.compact_overdue(log) } else { self.run_passes(log, &quick) };
             if step == Step::Postponed {
-                // Only the mark bounds the disk usage, so it must be written. Wait for the log's compaction gate, a
-                // lock that a checkpoint in progress may hold, and lift that checkpoint's throttle while waiting.
+                // Only the mark of neglect bounds the disk usage, so it must be written. Writing it needs the log's
+                // compaction gate, a lock that a checkpoint in progress may hold. `hurry` lifts that checkpoint's
+                // throttle, so that the wait for the gate is short.
                 let _gate = log.compaction.hurry(|| log.compaction.enter());
-                self.set_neglected(log, true);
+                self.mark_neglected(log);
             }
         }
     }
@@ -359,25 +377,26 @@ impl StoreCleaner {
     /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. Otherwise `after_crash` could
     /// have to wait for a throttled step.
     pub(crate) fn expect_catch_up(&self) {
-        self.awaits_catch_up.store(true, Ordering::Release);
+        self.awaits_crash_handling.store(true, Ordering::Release);
     }
 
     /// Marks the large logs as neglected, because the crashed run had no chance to. An overdue log is compacted first.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
-            if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.has_work(log) {
+            if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.may_need_pass(log) {
                 continue;
             }
             if self.is_overdue(log) {
-                self.catch_up(log);
+                self.compact_overdue(log);
             }
             // Mark the log even after a pass, because this run may be as short as the last.
-            self.set_neglected(log, true);
+            self.mark_neglected(log);
         }
-        self.awaits_catch_up.store(false, Ordering::Release);
+        self.awaits_crash_handling.store(false, Ordering::Release);
     }
 
-    fn has_work(&self, log: &Log) -> bool {
+    /// Whether the log's policy is to compact, and any rule could make a pass due.
+    fn may_need_pass(&self, log: &Log) -> bool {
         self.interest(log) != Interest::None && log.config().cleanup_policy.compact
     }
 
@@ -391,17 +410,17 @@ impl StoreCleaner {
                 .is_some_and(|bytes| size >= bytes.saturating_add(bytes / 2))
     }
 
-    fn catch_up(&self, log: &Arc<Log>) -> Step {
+    fn compact_overdue(&self, log: &Arc<Log>) -> Step {
         tracing::info!(partition = %log.topic_partition(), "catching up on a log that short runs have neglected");
-        self.run_passes(log, &Allowance::unlimited())
+        self.run_passes(log, &WorkBudget::unlimited())
     }
 
-    /// Runs passes until none is due or the allowance is spent. The throttle is lifted, because a cancelled pass may
+    /// Runs passes until none is due or the budget is spent. The throttle is lifted, because a cancelled pass may
     /// have left it with minutes to wait.
-    fn run_passes(&self, log: &Arc<Log>, allowance: &Allowance) -> Step {
+    fn run_passes(&self, log: &Arc<Log>, budget: &WorkBudget) -> Step {
         log.compaction.hurry(|| {
             loop {
-                match self.step_within(log, allowance, Occasion::Closing) {
+                match self.step_within(log, budget, Occasion::Closing) {
                     Step::Compacted => {}
                     step => return step,
                 }
@@ -409,10 +428,16 @@ impl StoreCleaner {
         })
     }
 
-    /// Sets or clears the mark of neglect. A log below `BYTES_MIN` needs no mark, so no file is written for it.
-    fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
+    /// A log below `BYTES_MIN` needs no mark, so no file is written for it.
+    fn mark_neglected(&self, log: &Arc<Log>) {
         if log.size() >= BYTES_MIN.get() {
-            self.dead_data.set_neglected(log, is_neglected);
+            self.dead_data.set_neglected(log, true);
+        }
+    }
+
+    fn clear_neglected(&self, log: &Arc<Log>) {
+        if log.size() >= BYTES_MIN.get() {
+            self.dead_data.set_neglected(log, false);
         }
     }
 

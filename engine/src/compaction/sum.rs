@@ -51,18 +51,21 @@ impl Sum {
         Ok(sum)
     }
 
-    /// Describes the mismatch, if any.
+    /// Describes how `found` differs from this expected digest, if it does.
     pub(super) fn difference(&self, found: &Self) -> Option<String> {
-        let [before, after] = [self, found].map(|sum| sum.records);
-        (self != found).then(|| match before == after {
-            true => format!("the {before} retained records differ from the originals"),
-            false => format!("expected {before} retained records, found {after}"),
-        })
+        if self == found {
+            None
+        } else if self.records == found.records {
+            Some(format!("the {} retained records differ from the originals", self.records))
+        } else {
+            Some(format!("expected {} retained records, found {}", self.records, found.records))
+        }
     }
 
     #[inline]
     pub(super) fn add(&mut self, record: &RecordFields<'_>) {
         let RecordFields { offset, timestamp, key, value } = *record;
+        // A key or value is reduced to its CRC and length. A null one gets a digest of its own.
         let digest =
             |bytes: Option<&[u8]>| bytes.map_or(u64::MAX, |b| u64::from(crc32c(b)) << 32 | b.len() as u64);
         let fields = [offset.0.cast_unsigned(), timestamp.cast_unsigned(), digest(key), digest(value)];

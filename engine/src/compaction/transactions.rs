@@ -31,10 +31,10 @@ pub(super) enum BatchRole {
     Data,
     /// Aborted data, which is deleted.
     AbortedData,
-    /// A control batch that is still needed. An abort marker comes with its transaction index entry.
+    /// A control batch that is still needed. An abort marker has its transaction index entry, and any other has `None`.
     Marker(Option<AbortedTransaction>),
     /// A control batch of a transaction whose data is gone.
-    MarkerOfNothing,
+    MarkerWithoutData,
 }
 
 impl CleanedTransactions {
@@ -49,9 +49,9 @@ impl CleanedTransactions {
 
     /// Classifies the next batch. Fails if a control batch cannot be read.
     pub(super) fn observe(&mut self, frame: &BatchFrame<'_>) -> Result<BatchRole, Reason> {
-        self.reach(frame.last_offset());
+        self.open_aborted_up_to(frame.last_offset());
         if frame.is_control() {
-            return self.see_control(frame);
+            return self.observe_control(frame);
         }
         if !frame.is_transactional() {
             return Ok(BatchRole::Data);
@@ -79,7 +79,7 @@ impl CleanedTransactions {
     }
 
     /// Opens the aborted transactions that start at or before `offset`.
-    fn reach(&mut self, offset: Offset) {
+    fn open_aborted_up_to(&mut self, offset: Offset) {
         while let Some(&Reverse((first_offset, last_offset, producer_id, last_stable_offset))) =
             self.ahead.peek()
             && first_offset <= offset
@@ -90,13 +90,14 @@ impl CleanedTransactions {
         }
     }
 
-    fn see_control(&mut self, frame: &BatchFrame<'_>) -> Result<BatchRole, Reason> {
+    /// Classifies a control batch. A marker also closes its producer's transaction.
+    fn observe_control(&mut self, frame: &BatchFrame<'_>) -> Result<BatchRole, Reason> {
         let mut decompressor = Decompressor::new();
         let batch = frame.without_crc_check();
         let mut records = batch.records(&mut decompressor, &Limits::default()).map_err(Reason::records)?;
         let Some(record) = records.next() else {
             // An earlier pass has removed the marker's record.
-            return Ok(BatchRole::MarkerOfNothing);
+            return Ok(BatchRole::MarkerWithoutData);
         };
         let record = record.map_err(|fault| Reason::Records(fault.to_string()))?;
         let control = ControlRecord::parse(&record).map_err(|fault| Reason::Records(fault.to_string()))?;
@@ -104,12 +105,12 @@ impl CleanedTransactions {
         // A marker is needed only if at least one batch of its transaction was counted.
         Ok(match control.kind {
             ControlRecordType::Abort => match self.aborted.remove(&producer_id) {
-                Some((aborted, 1..)) => BatchRole::Marker(Some(aborted)),
-                _ => BatchRole::MarkerOfNothing,
+                Some((aborted, batches)) if batches > 0 => BatchRole::Marker(Some(aborted)),
+                _ => BatchRole::MarkerWithoutData,
             },
             ControlRecordType::Commit => match self.committed.remove(&producer_id) {
-                Some(1..) => BatchRole::Marker(None),
-                _ => BatchRole::MarkerOfNothing,
+                Some(batches) if batches > 0 => BatchRole::Marker(None),
+                _ => BatchRole::MarkerWithoutData,
             },
             ControlRecordType::Kraft(_) | ControlRecordType::Unknown(_) => BatchRole::Marker(None),
         })

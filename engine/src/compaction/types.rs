@@ -22,9 +22,9 @@ pub struct CleanerConfig {
     /// Size of the key map (`log.cleaner.dedupe.buffer.size` divided by `log.cleaner.threads`). Three keys take 64
     /// bytes. Default 128 MiB.
     ///
-    /// The map grows on demand, to at most 31 bytes per dirty offset. If it fills, or after 2²⁷ records, the rest of the log
-    /// waits for the next pass. It stores 128-bit keyed hashes, because comparing keys would mean reading and decompressing older
-    /// records again. Collisions cannot be crafted, and have a probability of 2⁻¹²⁶ per pair.
+    /// The map grows on demand, to at most 31 bytes per dirty offset. If it fills, or after 2²⁷ records, the rest of
+    /// the log waits for the next pass. It stores 128-bit keyed hashes, because comparing keys would mean reading and
+    /// decompressing older records again. Collisions cannot be crafted, and have a probability of 2⁻¹²⁶ per pair.
     pub dedupe_buffer_bytes: usize,
     /// `log.cleaner.io.buffer.load.factor`: the map's maximum load, above 0 and at most 1. Default 0.9.
     pub load_factor: f64,
@@ -42,7 +42,8 @@ impl Default for CleanerConfig {
 /// Settings of a [`LogCleaner`](super::LogCleaner). Kafka's settings have Kafka's defaults.
 #[derive(Clone, Debug)]
 pub struct LogCleanerConfig {
-    /// `log.cleaner.threads`: the most passes at once. With 0, the caller runs [`LogCleaner::clean_next`](super::LogCleaner::clean_next). Default 1.
+    /// `log.cleaner.threads`: the most passes at once. With 0, the caller runs
+    /// [`LogCleaner::clean_next`](super::LogCleaner::clean_next). Default 1.
     pub threads: usize,
     /// `log.cleaner.backoff.ms`: the sleep when there is nothing to compact. Default 15,000.
     pub backoff_ms: u64,
@@ -142,7 +143,9 @@ const STRIDE: u64 = 1 << 20;
 
 /// Counts I/O bytes and periodically calls the throttle, which may cancel.
 pub(super) struct Pace<'a> {
-    pub(super) ask: &'a dyn Fn(u64) -> ControlFlow<()>,
+    /// Receives the bytes since its last call. It may block, and cancels by returning `Break`.
+    pub(super) throttle: &'a dyn Fn(u64) -> ControlFlow<()>,
+    /// The bytes that the throttle has not been told about yet.
     pub(super) spent: u64,
 }
 
@@ -162,7 +165,7 @@ impl Pace<'_> {
     /// # Errors
     /// [`Error::Cancelled`]
     pub(super) fn settle(&mut self) -> Result<(), Error> {
-        match (self.ask)(std::mem::take(&mut self.spent)) {
+        match (self.throttle)(std::mem::take(&mut self.spent)) {
             ControlFlow::Continue(()) => Ok(()),
             ControlFlow::Break(()) => Err(Error::Cancelled),
         }

@@ -42,8 +42,8 @@ fn clean(log: &Log, checks_all: bool, mistake: fn(&mut Dirty)) -> Result<Vec<i64
     let range =
         CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: log.log_end_offset() };
     let view = log.view();
-    let task = PassInput { log, view: &view, range, now_ms: NOW, is_plan: false };
-    let mut pace = Pace { ask: &|_| ControlFlow::Continue(()), spent: 0 };
+    let task = PassInput { log, view: &view, range, now_ms: NOW, is_dry_run: false };
+    let mut pace = Pace { throttle: &|_| ControlFlow::Continue(()), spent: 0 };
     let mut dirty = cleaner.find_keys(&task, &mut pace)?;
     mistake(&mut dirty);
     cleaner.sweep(&task, &dirty, &mut pace)?;
