@@ -28,9 +28,9 @@ pub(super) struct GroupLog {
     /// The topic's partition count, if the cluster metadata has it.
     partition_count: Option<NonZero<u32>>,
     log_start: Offset,
-    /// `None` once the load has failed, or records could not be read.
+    /// A simulation of the group coordinator's load. `None` once the load has failed, or records could not be read.
     load: Option<LoadCheck>,
-    /// The committed topic partitions of each group that belongs in another partition.
+    /// For each group that belongs in another partition: the topics and partitions for which it has committed offsets.
     misplaced: BTreeMap<Vec<u8>, HashSet<(Vec<u8>, i32)>>,
 }
 
@@ -46,8 +46,8 @@ impl Contents {
     pub(super) fn can_skip(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> bool {
         match (self, key, value) {
             (Self::Opaque, ..) => true,
-            // This is one more offset commit of the same group as the last one. That commit has already shown that the
-            // group is not misplaced.
+            // A further offset commit of the group that made the previous commit cannot make the load fail. If no group
+            // is misplaced so far, that group is not misplaced either.
             (Self::Groups(log), Some(key), Some(value)) => {
                 log.misplaced.is_empty()
                     && log.load.as_ref().is_some_and(|load| load.is_further_commit(key, value))
@@ -75,8 +75,8 @@ impl Contents {
         }
     }
 
-    /// Stops the checks that need every record, after some were skipped.
-    pub(super) fn lose_track(&mut self) {
+    /// Stops the simulated load of the group coordinator. Call it when records were skipped, because it needs them all.
+    pub(super) fn stop_load_check(&mut self) {
         if let Self::Groups(log) = self {
             log.load = None;
         }
@@ -123,10 +123,10 @@ impl GroupLog {
             && partition_for(key.group, count) != self.partition
         {
             let offsets = self.misplaced.entry(key.group.to_vec()).or_default();
-            let position = (key.topic.to_vec(), key.partition);
+            let topic_partition = (key.topic.to_vec(), key.partition);
             match value {
-                Some(_) => offsets.insert(position),
-                None => offsets.remove(&position),
+                Some(_) => offsets.insert(topic_partition),
+                None => offsets.remove(&topic_partition),
             };
         }
     }

@@ -18,9 +18,10 @@ const CHUNK_BYTES: u64 = 64 << 10;
 /// batch. It may be longer, because a broker may have appended to it. After a read error the result is false, and the
 /// scan reports the error.
 pub(super) fn is_duplicate(storage: &dyn Storage, original: &SegmentInfo, copy: &SegmentInfo) -> bool {
-    (1..=copy.len).contains(&original.len)
-        && begins_below_base(storage, copy) == Some(true)
-        && has_prefix(storage, copy, original) == Some(true)
+    original.len > 0
+        && original.len <= copy.len
+        && begins_below_base(storage, copy).unwrap_or(false)
+        && has_prefix(storage, copy, original).unwrap_or(false)
         && last_offset_of_first_batch(storage, copy).is_some_and(|last| last >= copy.base_offset)
 }
 

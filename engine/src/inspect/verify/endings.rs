@@ -11,7 +11,8 @@ use crate::producer_state::ProducerHash;
 use crate::producer_state::transactions::CompletedTransaction;
 use crate::types::{Offset, ProducerId};
 
-/// Transactions seen in the log, and the aborts of the current segment. Takes about 40 bytes per producer.
+/// Tracks how transactions end: which are open at the current batch, and which were aborted in the current segment.
+/// Takes about 40 bytes per producer.
 #[derive(Debug, Default)]
 pub(super) struct Endings {
     /// No consumer reads the records below this offset, and a rebuilt index may ignore them.
@@ -37,12 +38,12 @@ struct Abort {
     /// Where its records begin, if any were seen.
     first_record: Option<Offset>,
     /// The producer's previous marker; the transaction began after it.
-    before: Option<Offset>,
-    /// First offset of the oldest open transaction with records, or the offset after the marker.
-    stable: Offset,
+    previous_marker: Option<Offset>,
+    /// First offset of the oldest transaction with records that is still open, or else the offset after the marker.
+    last_stable_offset: Offset,
     /// The aborted transaction according to producer state.
     transaction: Option<AbortedTransaction>,
-    /// From this offset on, producer state was known and no records were missing when the marker was reached.
+    /// The log is exact from this offset up to the marker: producer state was known, and no records were missing.
     exact_from: Offset,
 }
 
@@ -51,18 +52,19 @@ struct Abort {
 pub(super) enum IndexDifference {
     /// This entry is missing, so the records appear committed.
     Missing(AbortedTransaction),
-    /// The entry at this index contradicts the log, so records may appear aborted.
-    False(usize),
-    /// The entry at this index has a higher last stable offset than the given, correct one.
-    StableOffsetTooLarge(usize, Offset),
-    /// The entry at this index has a lower last stable offset than the correct one, which only makes lookups read further.
-    StableOffsetTooSmall(usize, Offset),
+    /// The entry with this number contradicts the log, so records may appear aborted.
+    Wrong { number: usize },
+    /// The entry with this number has a last stable offset above the `correct` one.
+    StableOffsetTooLarge { number: usize, correct: Offset },
+    /// The entry with this number has a last stable offset below the `correct` one, which only makes lookups read
+    /// further.
+    StableOffsetTooSmall { number: usize, correct: Offset },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EntryVerdict {
-    True,
-    False,
+    Correct,
+    Wrong,
     StableOffsetTooLarge,
     StableOffsetTooSmall,
 }
@@ -99,16 +101,23 @@ impl Endings {
 
         let Some(EndTransactionMarker { committed, .. }) = marker_of(frame) else { return };
         let marker = frame.base_offset();
-        let ProducerSinceMarker { marker: before, first_record } = *producer;
+        let ProducerSinceMarker { marker: previous_marker, first_record } = *producer;
         *producer = ProducerSinceMarker { marker: Some(marker), first_record: None };
         if let Some(first) = first_record {
             self.open.remove(&first);
         }
 
         if !committed {
-            let stable = self.open.first().copied().unwrap_or(marker.next());
+            let last_stable_offset = self.open.first().copied().unwrap_or(marker.next());
             let transaction = completed.and_then(CompletedTransaction::aborted);
-            let abort = Abort { producer_id, first_record, before, stable, transaction, exact_from };
+            let abort = Abort {
+                producer_id,
+                first_record,
+                previous_marker,
+                last_stable_offset,
+                transaction,
+                exact_from,
+            };
             self.aborts.insert(marker, abort);
         }
     }
@@ -116,28 +125,34 @@ impl Endings {
     /// Compares an index with the aborts seen since [`next_segment`](Self::next_segment).
     pub(super) fn compare(&self, entries: &[AbortedTransaction]) -> Vec<IndexDifference> {
         let mut differences = Vec::new();
-        let mut found = BTreeSet::new();
+        let mut indexed_markers = BTreeSet::new();
         for (number, entry) in entries.iter().enumerate() {
             let Some(abort) = self.aborts.get(&entry.last_offset) else {
-                differences.push(IndexDifference::False(number));
+                differences.push(IndexDifference::Wrong { number });
                 continue;
             };
-            let verdict = abort.check(entry);
-            // A second entry for the same marker is false, even if its fields are right.
-            let is_first = verdict != EntryVerdict::False && found.insert(entry.last_offset);
+            // A second entry for the same marker is wrong, even if its fields are right.
+            let is_repeated = indexed_markers.contains(&entry.last_offset);
+            let verdict = if is_repeated { EntryVerdict::Wrong } else { abort.check(entry) };
+            if verdict != EntryVerdict::Wrong {
+                indexed_markers.insert(entry.last_offset);
+            }
+
+            let correct = abort.last_stable_offset;
             match verdict {
-                EntryVerdict::True if is_first => {}
-                EntryVerdict::StableOffsetTooLarge if is_first => {
-                    differences.push(IndexDifference::StableOffsetTooLarge(number, abort.stable));
+                EntryVerdict::Correct => {}
+                EntryVerdict::Wrong => differences.push(IndexDifference::Wrong { number }),
+                EntryVerdict::StableOffsetTooLarge => {
+                    differences.push(IndexDifference::StableOffsetTooLarge { number, correct });
                 }
-                EntryVerdict::StableOffsetTooSmall if is_first => {
-                    differences.push(IndexDifference::StableOffsetTooSmall(number, abort.stable));
+                EntryVerdict::StableOffsetTooSmall => {
+                    differences.push(IndexDifference::StableOffsetTooSmall { number, correct });
                 }
-                _ => differences.push(IndexDifference::False(number)),
             }
         }
 
-        let missing = self.aborts.iter().filter(|(marker, _)| !found.contains(marker));
+        // An abort needs an entry only if the log still has some of its records.
+        let missing = self.aborts.iter().filter(|(marker, _)| !indexed_markers.contains(*marker));
         let missing = missing.filter(|(_, abort)| abort.first_record.is_some());
         differences.extend(
             missing.filter_map(|(marker, abort)| abort.expected(*marker).map(IndexDifference::Missing)),
@@ -163,38 +178,47 @@ fn marker_of(frame: &BatchFrame<'_>) -> Option<EndTransactionMarker> {
 impl Abort {
     /// The expected index entry; `None` if the marker ended no transaction.
     fn expected(&self, marker: Offset) -> Option<AbortedTransaction> {
-        let known = self.transaction.as_ref();
-        let first = [self.first_record, known.map(|known| known.first_offset)].into_iter().flatten().min()?;
+        let from_state = self.transaction.as_ref();
+        let first_offsets = [self.first_record, from_state.map(|aborted| aborted.first_offset)];
+        let from_log = self.last_stable_offset;
         Some(AbortedTransaction {
             producer_id: self.producer_id,
-            first_offset: first,
+            first_offset: first_offsets.into_iter().flatten().min()?,
             last_offset: marker,
-            last_stable_offset: known.map_or(self.stable, |known| known.last_stable_offset.min(self.stable)),
+            last_stable_offset: from_state
+                .map_or(from_log, |aborted| aborted.last_stable_offset.min(from_log)),
         })
     }
 
     /// Checks an entry that refers to this marker.
     fn check(&self, entry: &AbortedTransaction) -> EntryVerdict {
-        let may_be_true = entry.producer_id == self.producer_id
+        // The transaction must begin after the producer's previous marker, and no later than its first remaining
+        // record.
+        let is_possible = entry.producer_id == self.producer_id
             && entry.first_offset < entry.last_offset
-            && self.before.is_none_or(|before| entry.first_offset > before)
+            && self.previous_marker.is_none_or(|previous| entry.first_offset > previous)
             && self.first_record.is_none_or(|first| entry.first_offset <= first);
 
-        // Below `exact_from`, records may have been removed. The index may be from before that and the snapshots from
-        // after, or the reverse. So an offset in that range cannot be checked against the expected entry.
-        let is_unknown = |offset| (Offset(0)..self.exact_from).contains(&offset);
+        // Below `exact_from`, records may have been removed. The index may have been written before that removal and
+        // the producer snapshots after it, or the reverse. So an offset in that range cannot be checked against the
+        // expected entry.
+        let is_uncheckable = |offset| (Offset(0)..self.exact_from).contains(&offset);
         let expected = self.expected(entry.last_offset);
         let first = entry.first_offset;
         let stable = entry.last_stable_offset;
-        let is_true = is_unknown(first) || expected.is_some_and(|expected| first >= expected.first_offset);
-        let is_too_small =
-            !is_unknown(stable) && expected.is_some_and(|expected| stable < expected.last_stable_offset);
+        let is_start_accepted =
+            is_uncheckable(first) || expected.is_some_and(|expected| first >= expected.first_offset);
+        let is_stable_too_small =
+            !is_uncheckable(stable) && expected.is_some_and(|expected| stable < expected.last_stable_offset);
 
-        match may_be_true && is_true {
-            false => EntryVerdict::False,
-            true if stable > self.stable => EntryVerdict::StableOffsetTooLarge,
-            true if is_too_small => EntryVerdict::StableOffsetTooSmall,
-            true => EntryVerdict::True,
+        if !is_possible || !is_start_accepted {
+            EntryVerdict::Wrong
+        } else if stable > self.last_stable_offset {
+            EntryVerdict::StableOffsetTooLarge
+        } else if is_stable_too_small {
+            EntryVerdict::StableOffsetTooSmall
+        } else {
+            EntryVerdict::Correct
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The fast path for runs of single-record batches, which make up nearly all of a transaction log.
 //!
-//! It accepts a batch only if the slow path would find nothing wrong with it, and has no index entry or snapshot to
-//! compare it with. A run therefore ends at the next index entry, producer snapshot or leader epoch, and at the first
-//! unusual batch.
+//! It accepts a batch only if the slow path would find nothing wrong with it, and would not have to compare it with an
+//! index entry or a snapshot. A run therefore ends at the next index entry, producer snapshot or leader epoch, and at
+//! the first unusual batch.
 
 use crate::batch::{HEADER_LEN, SingleRecord, single_record};
 use crate::inspect::scan::Scan;
@@ -19,9 +19,11 @@ pub(super) struct FastRun<'a, 'w> {
     /// The offsets that the run may cover.
     pub(super) offsets: std::ops::Range<Offset>,
     pub(super) leader_epoch: i32,
+    /// Receives each record, if this is a transaction log whose state is checked against the data partitions.
     pub(super) scan: Option<&'a mut Scan<'w>>,
 }
 
+/// The batches that a run has accepted.
 pub(super) struct Checked {
     pub(super) bytes: usize,
     pub(super) batches: u64,

@@ -92,8 +92,8 @@ impl fmt::Display for Finding {
             write!(f, " at offset {offset}")?;
         }
         if let Some(position) = self.position {
-            let and = if self.offset.is_some() { "," } else { " at" };
-            write!(f, "{and} byte {position}")?;
+            let separator = if self.offset.is_some() { "," } else { " at" };
+            write!(f, "{separator} byte {position}")?;
         }
         write!(f, ": {}", self.kind)
     }
@@ -178,7 +178,7 @@ pub enum FindingKind {
     /// A batch with a record count of 0 has a payload.
     #[error("the batch has no records but a payload of {bytes} bytes")]
     PayloadOfNoRecords {
-        /// The count.
+        /// Size of the payload.
         bytes: u64,
     },
     /// The header's max timestamp does not match the records.
@@ -299,13 +299,13 @@ pub enum FindingKind {
     /// Trailing zeros of a preallocated file, normal under a running broker or after a crash.
     #[error("the file ends with {bytes} preallocated zero bytes")]
     Preallocated {
-        /// The count.
+        /// Number of zero bytes.
         bytes: u64,
     },
     /// Trailing zeros in an index that a broker will not rebuild, and so reads as entries.
     #[error("the index ends with {bytes} zero bytes, which a broker reads as entries")]
     Padding {
-        /// The count.
+        /// Number of zero bytes.
         bytes: u64,
     },
     /// Segments lack an index file. A broker creates it at startup.
@@ -415,7 +415,7 @@ pub enum FindingKind {
     /// Producers of the log are missing in a snapshot: expired before it was written, or lost.
     #[error("{count} producers in the log have no entry: they expired or were lost")]
     ProducersMissing {
-        /// The count.
+        /// Number of such producers.
         count: u64,
     },
     /// A producer's batches are inconsistent. A broker that replays them cannot load the partition.
@@ -453,7 +453,8 @@ pub enum FindingKind {
     /// A file or directory that Kafka did not create. A directory at the top level stops a broker, so it is an error.
     #[error("not a Kafka file or partition directory")]
     ForeignName,
-    /// A foreign file with the suffix of a segment file or a metadata snapshot. A broker fails on it or mistakes it for one.
+    /// A foreign file with the suffix of a segment file or a metadata snapshot. A broker fails on it or mistakes it for
+    /// one.
     #[error("not a valid name for a segment file or snapshot; a broker fails on it or mistakes it for one")]
     MisleadingName,
     /// A file from an interrupted or pending operation: `.deleted`, `.cleaned`, `.swap` or `.tmp`.
@@ -607,6 +608,7 @@ fn with_batch(last_offset: Option<Offset>) -> String {
     last_offset.map_or_else(String::new, |offset| format!(" (last offset {offset})"))
 }
 
+/// Completes the message "the entry points at byte 120, ".
 fn at_position(found: Option<Offset>) -> String {
     match found {
         Some(offset) => format!("where the batch has last offset {offset}"),
@@ -614,6 +616,7 @@ fn at_position(found: Option<Offset>) -> String {
     }
 }
 
+/// Completes the message "the entry has timestamp 1000, ".
 fn at_offset(found: Option<i64>) -> String {
     match found {
         Some(timestamp) => {

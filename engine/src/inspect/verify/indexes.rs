@@ -18,7 +18,7 @@ const INDEX_BYTES_MAX: usize = 256 << 20;
 
 /// The batch fields that indexes refer to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Indexed {
+pub(super) struct IndexedBatch {
     pub(super) position: u64,
     /// For a compressed message of magic 0 or 1 that cannot be decoded, the offset of its last record.
     pub(super) base_offset: Offset,
@@ -34,8 +34,20 @@ struct CheckedIndex<E> {
     entries: Vec<(E, u64)>,
     /// The number of leading `entries` that have been checked.
     checked: usize,
+    /// The number of entries in the file, including the invalid ones that `entries` leaves out.
     count: u64,
+    /// The number of bytes in the all-zero entries at the end of the file.
     padding: u64,
+}
+
+/// An offset index entry that points at an earlier batch than the one with its offset.
+#[derive(Clone, Copy, Debug)]
+struct EarlyEntry {
+    entry: OffsetIndexEntry,
+    /// The entry's byte position in the index.
+    at: u64,
+    /// The last offset of the batch that the entry points at.
+    found: Offset,
 }
 
 /// Whether a file exists.
@@ -52,20 +64,20 @@ pub(super) struct Indexes {
     time: Option<CheckedIndex<TimeIndexEntry>>,
     /// The path of the time index, if there is no such file.
     missing_time: Option<PathBuf>,
-    /// Offset index entries whose position is that of an earlier batch than the one that they name. Each comes with
-    /// its byte position in the index and the last offset of that earlier batch.
-    early: Vec<(OffsetIndexEntry, u64, Offset)>,
+    /// Early entries whose offsets the scan has not reached yet.
+    early: Vec<EarlyEntry>,
     largest_timestamp: i64,
-    first_batch: Option<Indexed>,
+    first_batch: Option<IndexedBatch>,
     /// Whether corrupt bytes were skipped since the previous batch.
     has_skipped: bool,
     base_offset: Offset,
+    /// Whether a broker rebuilds both indexes at startup.
     is_repaired_at_start: bool,
 }
 
 impl Indexes {
-    /// Reads both indexes, and checks the ranges and the order of their entries. `is_repaired_at_start` says whether a broker
-    /// rebuilds them.
+    /// Reads both indexes, and checks the ranges and the order of their entries. `is_repaired_at_start` says whether a
+    /// broker rebuilds them. Also returns whether the offset index and the time index exist, in that order.
     pub(super) fn read(
         storage: &dyn Storage,
         (offset_path, time_path): (&Path, &Path),
@@ -111,26 +123,26 @@ impl Indexes {
         )
     }
 
-    /// Checks the entries against the next batch. The time index is checked only if `is_above`, meaning that
+    /// Checks the entries against the next batch. The time index is checked only if `is_in_order`, meaning that
     /// the batch's offsets exceed all previous ones.
-    pub(super) fn observe(&mut self, batch: &Indexed, is_above: bool, findings: &mut Findings) {
+    pub(super) fn observe(&mut self, batch: &IndexedBatch, is_in_order: bool, findings: &mut Findings) {
         self.first_batch.get_or_insert(*batch);
-        self.see_offset(batch, findings);
-        if is_above {
-            self.see_time(batch, findings);
+        self.check_offset_entries(batch, findings);
+        if is_in_order {
+            self.check_time_entries(batch, findings);
         }
     }
 
-    /// The byte position and the offset of the next unchecked entries. The fast path may skip batches only until it
-    /// reaches either, and must then pass them to [`observe`](Self::observe) again.
+    /// The next byte position and the next offset of the segment that an unchecked entry refers to. Each is the maximum
+    /// of its type if there is none. The fast path may skip batches only until it reaches either, and must then pass
+    /// them to [`observe`](Self::observe) again.
     pub(super) fn next_entry(&self) -> (u64, Offset) {
-        let position = self.offset.as_ref().and_then(|index| index.entries.get(index.checked));
-        let time = self.time.as_ref().and_then(|index| index.entries.get(index.checked));
-        let offsets = self.early.iter().map(|early| early.0.offset).chain(time.map(|next| next.0.offset));
-        (
-            position.map_or(u64::MAX, |next| next.0.position.unsigned_abs().into()),
-            offsets.min().unwrap_or(Offset(i64::MAX)),
-        )
+        let offset_entry = self.offset.as_ref().and_then(|index| index.entries.get(index.checked));
+        let time_entry = self.time.as_ref().and_then(|index| index.entries.get(index.checked));
+        let early_offsets = self.early.iter().map(|early| early.entry.offset);
+        let offsets = early_offsets.chain(time_entry.map(|(entry, _)| entry.offset));
+        let position = offset_entry.map_or(u64::MAX, |(entry, _)| entry.position.unsigned_abs().into());
+        (position, offsets.min().unwrap_or(Offset(i64::MAX)))
     }
 
     /// Accounts for skipped batches before the [next entry](Self::next_entry), given their largest timestamp.
@@ -138,7 +150,9 @@ impl Indexes {
         self.largest_timestamp = self.largest_timestamp.max(max_timestamp);
     }
 
-    fn see_offset(&mut self, batch: &Indexed, findings: &mut Findings) {
+    /// Checks the offset index entries that point at or before `batch`. An entry should have the batch's position and
+    /// its last offset.
+    fn check_offset_entries(&mut self, batch: &IndexedBatch, findings: &mut Findings) {
         let Some(index) = &mut self.offset else { return };
         let path = &index.path;
         let location =
@@ -155,15 +169,15 @@ impl Indexes {
                 findings
                     .push(location(at, entry.offset), FindingKind::IndexEntryFalse { position, found: None });
             } else if entry.offset > batch.last_offset {
-                self.early.push((entry, at, batch.last_offset));
+                self.early.push(EarlyEntry { entry, at, found: batch.last_offset });
             } else if entry.offset < batch.last_offset {
                 let found = Some(batch.last_offset);
                 findings.push(location(at, entry.offset), FindingKind::IndexEntryFalse { position, found });
             }
         }
 
-        // An entry that points at an earlier batch is settled once the scan reaches its offset.
-        self.early.retain(|&(entry, at, found)| {
+        // An early entry is reported once the scan reaches its offset. It is harmless if a batch ends at that offset.
+        self.early.retain(|&EarlyEntry { entry, at, found }| {
             let position = u64::try_from(entry.position).unwrap_or(0);
             if entry.offset > batch.last_offset {
                 return true;
@@ -178,7 +192,9 @@ impl Indexes {
         });
     }
 
-    fn see_time(&mut self, batch: &Indexed, findings: &mut Findings) {
+    /// Checks the time index entries up to the last offset of `batch`. An entry should have the timestamp and the last
+    /// offset of a batch that has raised the segment's largest timestamp.
+    fn check_time_entries(&mut self, batch: &IndexedBatch, findings: &mut Findings) {
         let is_largest = batch.max_timestamp > self.largest_timestamp;
         self.largest_timestamp = self.largest_timestamp.max(batch.max_timestamp);
         let Some(index) = &mut self.time else { return };
@@ -242,8 +258,9 @@ impl Indexes {
 
         let is_incomplete = match last {
             Some((entry, _)) => entry.timestamp < self.largest_timestamp,
-            // With an empty index, a broker uses the file's modification time as the largest timestamp. That can
-            // attract the lookups that belong to later segments.
+            // With an empty index, a broker uses the file's modification time as the largest timestamp. That time may
+            // be later than the records of the following segments, so lookups for those records may choose this
+            // segment.
             None => !is_last && self.largest_timestamp >= 0,
         };
         if is_incomplete {
@@ -252,7 +269,8 @@ impl Indexes {
         }
     }
 
-    /// Reports the entries that remain after the last batch. `is_preallocated` says whether trailing zeros are expected.
+    /// Reports the entries that remain after the last batch, which ends at byte `data_end` and before offset `end`.
+    /// Then reports trailing zeros; `is_preallocated` says whether those are expected.
     pub(super) fn finish(
         mut self,
         data_end: u64,
@@ -264,17 +282,19 @@ impl Indexes {
         let beyond = FindingKind::IndexBeyondLog { data_end, end };
 
         if let Some(index) = &self.offset {
-            let early = self.early.iter().map(|&(entry, at, _)| (entry, at, None));
-            let ahead = index.entries[index.checked..].iter().map(|&(entry, at)| {
+            let location =
+                |at: u64, offset: Offset| Location::at(&index.path, at, offset).repaired_if(repaired);
+            for &(entry, at) in &index.entries[index.checked..] {
                 let position = u64::try_from(entry.position).unwrap_or(0);
-                (entry, at, (position < data_end).then_some(position))
-            });
-            for (entry, at, inside) in ahead.chain(early) {
-                let kind = match inside {
-                    Some(position) => FindingKind::IndexEntryFalse { position, found: None },
-                    None => beyond.clone(),
+                let kind = if position < data_end {
+                    FindingKind::IndexEntryFalse { position, found: None }
+                } else {
+                    beyond.clone()
                 };
-                findings.push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), kind);
+                findings.push(location(at, entry.offset), kind);
+            }
+            for early in &self.early {
+                findings.push(location(early.at, early.entry.offset), beyond.clone());
             }
         }
 
@@ -284,10 +304,10 @@ impl Indexes {
                     .push(Location::at(&index.path, at, entry.offset).repaired_if(repaired), beyond.clone());
             }
             // One all-zero entry is real, and not padding, if the first record has the base offset and timestamp 0.
-            let is_epoch = self
+            let has_zero_entry = self
                 .first_batch
                 .is_some_and(|first| first.last_offset == self.base_offset && first.max_timestamp == 0);
-            if index.count == 0 && is_epoch {
+            if index.count == 0 && has_zero_entry {
                 index.padding = index.padding.saturating_sub(TimeIndexEntry::BYTES as u64);
             }
         }
@@ -295,17 +315,27 @@ impl Indexes {
         // A broker reads unexpected padding as entries. In an offset index, a zero entry sends a lookup to the start of
         // the segment, which is only slower. In a time index it becomes the segment's largest timestamp, which is
         // wrong.
-        let paddings = [
-            self.offset.as_ref().map(|index| (&index.path, index.padding, Severity::Note)),
-            self.time.as_ref().map(|index| (&index.path, index.padding, Severity::Error)),
-        ];
-        for (path, bytes, severity) in paddings.into_iter().flatten().filter(|(_, bytes, _)| *bytes > 0) {
-            match is_preallocated {
-                true => {
-                    findings.push(Location::file(path).repaired_if(true), FindingKind::Preallocated { bytes })
-                }
-                false => findings.push_as(severity, Location::file(path), FindingKind::Padding { bytes }),
-            }
+        if let Some(index) = &self.offset {
+            index.report_padding(is_preallocated, Severity::Note, findings);
+        }
+        if let Some(index) = &self.time {
+            index.report_padding(is_preallocated, Severity::Error, findings);
+        }
+    }
+}
+
+impl<E> CheckedIndex<E> {
+    /// Reports the trailing zeros, if there are any. They get `severity` unless they are the expected preallocation.
+    fn report_padding(&self, is_preallocated: bool, severity: Severity, findings: &mut Findings) {
+        let bytes = self.padding;
+        if bytes == 0 {
+            return;
+        }
+        let location = Location::file(&self.path);
+        if is_preallocated {
+            findings.push(location.repaired_if(true), FindingKind::Preallocated { bytes });
+        } else {
+            findings.push_as(severity, location, FindingKind::Padding { bytes });
         }
     }
 }
@@ -327,6 +357,7 @@ fn split<'a, const N: usize>(
     (&entries[..used], ((entries.len() - used) * N) as u64)
 }
 
+/// Parses an offset index, and reports the entries that are out of order or point before the segment.
 fn offset_entries(
     path: &Path,
     bytes: &[u8],
@@ -363,6 +394,7 @@ fn offset_entries(
     CheckedIndex { path: path.to_path_buf(), entries, checked: 0, count: chunks.len() as u64, padding }
 }
 
+/// Parses a time index, and reports the entries that are out of order or point before the segment.
 fn time_entries(
     path: &Path,
     bytes: &[u8],

@@ -45,8 +45,9 @@ pub(super) fn check_metadata_log(
     files: &[PathBuf],
     findings: &mut Findings,
 ) {
-    let id = |path: &Path| snapshot_id(path.file_name()?.to_str()?);
-    let snapshots: BTreeMap<_, _> = files.iter().filter_map(|path| Some((id(path)?, path))).cold_collect();
+    // A snapshot's id is its end offset and its epoch.
+    let id_of = |path: &Path| snapshot_id(path.file_name()?.to_str()?);
+    let snapshots: BTreeMap<_, _> = files.iter().filter_map(|path| Some((id_of(path)?, path))).cold_collect();
     let latest = snapshots.keys().next_back().copied();
     for (&id, path) in &snapshots {
         // Only the latest snapshot is loaded.
@@ -58,8 +59,11 @@ pub(super) fn check_metadata_log(
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // Kafka reads a snapshot id from every such name, and then opens the highest id under its standard name. So a
         // name breaks startup if Kafka cannot parse it, or if it gives an id above that of the latest real snapshot.
-        let hides_latest = |id| name.ends_with(".checkpoint") && Some(id) > latest;
-        if id_by_position(&name).is_none_or(hides_latest) {
+        let breaks_startup = match id_by_position(&name) {
+            Some(id) => name.ends_with(".checkpoint") && Some(id) > latest,
+            None => true,
+        };
+        if breaks_startup {
             findings.push(Location::file(path), FindingKind::MisleadingName);
         }
     }
@@ -108,7 +112,10 @@ pub(super) fn check_snapshot(
             let location = Location::at(path, at.position, at.offset);
             findings.push_as(severity, location, FindingKind::Records(at.reason.to_string()));
         }
-        Err(error) => findings.push(Location::file(path), kind_of(&error, false)),
+        Err(error) => {
+            let is_held = false;
+            findings.push(Location::file(path), kind_of(&error, is_held));
+        }
     }
 }
 
@@ -126,13 +133,15 @@ fn read_snapshot(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
     let mut decompressor = Decompressor::new();
     let mut end = Offset(0);
     let mut ends_with_footer = false;
-    each_batch(storage, &listing, Offset(0), None, &Limits::default(), |frame, _, position| {
+    let stop_at = None;
+    each_batch(storage, &listing, Offset(0), stop_at, &Limits::default(), |frame, _, position| {
         let invalid = |reason: String| corrupt(path, position, frame.base_offset(), Reason::Records(reason));
         let records = frame.without_crc_check().records(&mut decompressor, &Limits::default());
         for record in records.map_err(|fault| invalid(fault.to_string()))? {
             let record = record.map_err(|fault| invalid(fault.to_string()))?;
             let control_key = record.key.filter(|_| frame.is_control());
-            if position == 0 && record.offset == frame.base_offset() && control_key != Some(SNAPSHOT_HEADER) {
+            let is_first_record = position == 0 && record.offset == frame.base_offset();
+            if is_first_record && control_key != Some(SNAPSHOT_HEADER) {
                 return Err(invalid("the snapshot does not begin with its header".to_owned()));
             }
             if !frame.is_control() {
@@ -161,7 +170,7 @@ fn check_quorum_state(bytes: &[u8]) -> Result<(), String> {
         _ => return Err("its data_version is neither 0 nor 1".to_owned()),
     };
 
-    // Kafka also parses the fields of the other version, if they are there.
+    // Checks one field. Kafka also parses the fields of the other version, so any field that is present must be valid.
     let field = |name: &str, kind: &str, is_valid: fn(&str) -> bool| match json_member(line, name) {
         None if required.contains(&name) => Err(format!("{name} is missing")),
         Some(value) if !is_valid(value) => Err(format!("{name} is not {kind}")),
@@ -205,16 +214,24 @@ pub(super) fn check_disks(dirs: &[&LogDir], findings: &mut Findings) {
         let mut conflict = |name: &str, reason: String| {
             findings.push(Location::file(&dir.root().join(name)), FindingKind::NodeConflict(reason));
         };
-        if dir.storage().resolve(&dir.root().join(METADATA_LOG)).is_ok()
-            && let Some(other) = metadata_logs.insert(node, dir.root())
-        {
-            conflict(METADATA_LOG, format!("node {node} has another metadata log in {}", other.display()));
+        let has_metadata_log = dir.storage().resolve(&dir.root().join(METADATA_LOG)).is_ok();
+        if has_metadata_log {
+            let previous = metadata_logs.insert(node, dir.root());
+            if let Some(other) = previous {
+                conflict(
+                    METADATA_LOG,
+                    format!("node {node} has another metadata log in {}", other.display()),
+                );
+            }
         }
 
         let Some(id) = meta.directory_id else { continue };
         if u128::from_be_bytes(id.0) < DIRECTORY_ID_MIN {
             conflict(META_PROPERTIES, format!("directory.id {id} is reserved"));
-        } else if let Some(other) = directory_ids.insert((node, id), dir.root()) {
+            continue;
+        }
+        let previous = directory_ids.insert((node, id), dir.root());
+        if let Some(other) = previous {
             conflict(
                 META_PROPERTIES,
                 format!("node {node} also has directory.id {id} in {}", other.display()),

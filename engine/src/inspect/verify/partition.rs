@@ -1,5 +1,8 @@
 //! Verification of one partition directory: its file names, its small files, its log with the indexes and snapshots,
 //! and finally whether the log ends where the checkpoints say.
+//!
+//! `RootOffsets` are the offsets in the checkpoint files of the partition's log directory. A directory is *held* if a
+//! running broker has locked it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
@@ -14,7 +17,7 @@ use super::kraft::{check_metadata_log, is_raft_file};
 use super::report::{Findings, Location, PartitionReport, VerifyCounts};
 use super::root::RootOffsets;
 use super::snapshots::Snapshots;
-use super::walk::{LogWalk, SegmentFacts, VerifyContext, kind_of};
+use super::walk::{LogWalk, SegmentFacts, StartOffsets, VerifyContext, kind_of};
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::inspect::assignment::METADATA_LOG;
@@ -43,6 +46,8 @@ const INDEX_KINDS: [SegmentFileKind; 2] = [SegmentFileKind::OffsetIndex, Segment
 /// A running broker updates related files one at a time, so a pass can see them in an inconsistent state. Under such a
 /// broker, a pass is repeated if it finds an error or a changed file. If no retry is clean, an error counts only if the
 /// last two passes both find it.
+///
+/// If there is a `scan`, the first pass shows it each record.
 pub(super) fn verify_partition(
     context: VerifyContext<'_>,
     dir: &LogDir,
@@ -50,42 +55,55 @@ pub(super) fn verify_partition(
     offsets: &RootOffsets,
     scan: Option<&mut Scan<'_>>,
 ) -> Result<PartitionReport, Error> {
-    let is_alarm = |finding: &Finding| {
-        finding.severity == Severity::Error || matches!(finding.kind, FindingKind::TornTail { .. })
-    };
-    let is_changed = |finding: &Finding| matches!(finding.kind, FindingKind::Changed(_));
-    let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
-
     let mut report = verify_once(context, dir, partition, offsets, scan)?;
-    for pause in RETRY_PAUSES.into_iter().filter(|_| dir.is_held()) {
-        if !report.findings.iter().any(|finding| is_alarm(finding) || is_changed(finding)) {
+    if !dir.is_held() {
+        return Ok(report);
+    }
+
+    let is_changed = |finding: &Finding| matches!(finding.kind, FindingKind::Changed(_));
+    for pause in RETRY_PAUSES {
+        if !report.findings.iter().any(|finding| is_error_or_torn_tail(finding) || is_changed(finding)) {
             break;
         }
         std::thread::sleep(pause);
         let Ok(dir) = dir.reread() else { break };
         let offsets = RootOffsets::read(context.storage, &dir, &mut Findings::default());
-        let earlier: HashSet<_> = report.findings.iter().map(key).collect();
-        report = verify_once(
-            VerifyContext { bytes: &AtomicU64::new(0), ..context },
-            &dir,
-            partition,
-            &offsets,
-            None,
-        )?;
-        // After the last retry, a finding that the previous pass did not have becomes a note about a change.
-        if Some(&pause) == RETRY_PAUSES.last() {
-            for finding in
-                report.findings.iter_mut().filter(|one| is_alarm(one) && !earlier.contains(&key(one)))
-            {
-                finding.severity = Severity::Note;
-                finding.kind = FindingKind::Changed(finding.kind.to_string());
-            }
-            report.left_out.retain(|more| more.errors == 0 || report.findings.iter().any(is_alarm));
+
+        // The first pass has already counted the bytes as progress, and has shown the records to `scan`.
+        let uncounted_bytes = AtomicU64::new(0);
+        let retry_context = VerifyContext { bytes: &uncounted_bytes, ..context };
+        let previous = report;
+        report = verify_once(retry_context, &dir, partition, &offsets, None)?;
+        let is_last_retry = Some(&pause) == RETRY_PAUSES.last();
+        if is_last_retry {
+            downgrade_new_errors(&mut report, &previous);
         }
     }
     Ok(report)
 }
 
+fn is_error_or_torn_tail(finding: &Finding) -> bool {
+    finding.severity == Severity::Error || matches!(finding.kind, FindingKind::TornTail { .. })
+}
+
+/// Turns each error or torn tail that the `previous` pass did not find into a note about a changed file.
+fn downgrade_new_errors(report: &mut PartitionReport, previous: &PartitionReport) {
+    let key = |finding: &Finding| (finding.path.clone(), finding.position, finding.kind.name());
+    let earlier: HashSet<_> = previous.findings.iter().map(key).collect();
+    for finding in &mut report.findings {
+        if is_error_or_torn_tail(finding) && !earlier.contains(&key(finding)) {
+            finding.severity = Severity::Note;
+            finding.kind = FindingKind::Changed(finding.kind.to_string());
+        }
+    }
+
+    // Unlisted errors cannot be compared between the passes. They count only if a listed finding has persisted.
+    if !report.findings.iter().any(is_error_or_torn_tail) {
+        report.left_out.retain(|omitted| omitted.errors == 0);
+    }
+}
+
+/// Makes one pass over the files of a partition.
 fn verify_once(
     context: VerifyContext<'_>,
     dir: &LogDir,
@@ -123,36 +141,10 @@ fn verify_once(
             let files = check_names(context.storage, &partition.path, &notices, &mut findings);
             let last_snapshot = files.snapshots.last().map(|(offset, _)| *offset);
             let end = check_log(context, dir, &listing, files, scan, &mut report, &mut findings)?;
+            check_for_lost_records(dir, partition, &listing, offsets, &report, &mut findings);
             let has_final_snapshot = last_snapshot == Some(end);
-            // A `redrive-server` node that installs a Raft snapshot replaces its partitions before it updates the
-            // checkpoints, and its startup completes that. Until then the two cannot be compared.
-            let is_final = !is_installing_snapshot(dir);
-
-            let is_end_uncertain = check_uncertain_end(&listing, offsets, &report, &mut findings);
-            let has_later_snapshot = findings.has_later_snapshot();
-            let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
-            if is_final && !is_end_uncertain && !listing.segments.is_empty() {
-                offsets.check(dir.root(), &partition.topic_partition, end, is_end_confirmed, &mut findings);
-            }
-            if is_end_confirmed {
-                findings.excuse_later_snapshots();
-            }
-
-            // Look for lost records. Errors are ignored, because the scan has reported any file that cannot be read.
-            let is_end_explained = is_end_confirmed || is_end_uncertain;
-            // Only the first loss is returned. If the end is explained, search only before it, so that an apparent loss
-            // at the end cannot hide a real one.
-            let find_missing =
-                if is_end_explained { LogDir::missing_before_end } else { LogDir::missing_records };
-            if is_final
-                && !is_metadata
-                && let Ok(Some(missing)) = find_missing(dir, partition)
-                && !(is_end_explained && missing.offsets.start >= end)
-            {
-                findings.push_missing(missing, end);
-            }
             if has_final_snapshot && listing.recovery.clean_shutdown {
-                findings.excuse_older_snapshots(end);
+                findings.downgrade_older_snapshots(end);
             }
         }
         Err(error) => {
@@ -166,10 +158,52 @@ fn verify_once(
 
     (report.findings, report.left_out) = findings.finish();
     // KRaft leaves its indexes preallocated even after a clean shutdown.
-    report
-        .findings
-        .retain(|finding| !(is_metadata && matches!(finding.kind, FindingKind::Preallocated { .. })));
+    if is_metadata {
+        report.findings.retain(|finding| !matches!(finding.kind, FindingKind::Preallocated { .. }));
+    }
     Ok(report)
+}
+
+/// Looks for signs that the scanned log has lost records, at its end or before. `report` has the results of the scan.
+fn check_for_lost_records(
+    dir: &LogDir,
+    partition: &PartitionDir,
+    log: &LogListing,
+    offsets: &RootOffsets,
+    report: &PartitionReport,
+    findings: &mut Findings,
+) {
+    let end = report.log_end_offset;
+    // A `redrive-server` node that installs a Raft snapshot replaces its partitions before it updates the
+    // checkpoints, and its startup completes that. Until then the two cannot be compared.
+    let can_compare = !is_installing_snapshot(dir);
+
+    let is_end_uncertain = check_uncertain_end(log, offsets, report, findings);
+    // The end is confirmed if a clean shutdown has checkpointed it. Files that refer to later offsets are then more
+    // likely to be wrong than the log.
+    let has_later_snapshot = findings.has_later_snapshot();
+    let is_end_confirmed = offsets.confirms_end(&partition.topic_partition, end, has_later_snapshot);
+    if can_compare && !is_end_uncertain && !log.segments.is_empty() {
+        offsets.check(dir.root(), &partition.topic_partition, end, is_end_confirmed, findings);
+    }
+    if is_end_confirmed {
+        findings.downgrade_later_snapshots();
+    }
+    if !can_compare || partition.path.ends_with(METADATA_LOG) {
+        return;
+    }
+
+    // A search returns only one loss. If the end is explained, search only before it, so that an apparent loss at the
+    // end cannot hide a real one.
+    let is_end_explained = is_end_confirmed || is_end_uncertain;
+    let search =
+        if is_end_explained { dir.missing_before_end(partition) } else { dir.missing_records(partition) };
+    // An error is ignored, because the scan has reported any file that cannot be read.
+    let Ok(Some(missing)) = search else { return };
+    let is_loss_explained = is_end_explained && missing.offsets.start >= end;
+    if !is_loss_explained {
+        findings.push_missing(missing, end);
+    }
 }
 
 /// Returns whether the files fit two causes equally: the log ends in a compaction gap, or it has lost its end. If so,
@@ -183,9 +217,9 @@ fn check_uncertain_end(
     let (Some(first), Some(last)) = (log.segments.first(), log.segments.last()) else { return false };
     let end = report.log_end_offset;
     let has_gaps = report.counts.records < end.0.abs_diff(first.base_offset.0);
-    offsets
-        .closed_in_gap(&log.topic_partition, end, last.base_offset, has_gaps)
-        .is_some_and(|closed_at| findings.merge_uncertain_end(&log.directory, end, closed_at))
+    let closed_at = offsets.closed_in_gap(&log.topic_partition, end, last.base_offset, has_gaps);
+    let Some(closed_at) = closed_at else { return false };
+    findings.merge_uncertain_end(&log.directory, end, closed_at)
 }
 
 /// The files of a partition other than its `.log` files.
@@ -215,7 +249,7 @@ fn beside(log: &Path, kind: SegmentFileKind) -> PathBuf {
     )
 }
 
-/// Checks the file names.
+/// Reports foreign, leftover and orphaned files by their names, and returns the files that the scan of the log needs.
 fn check_names(
     storage: &dyn Storage,
     directory: &Path,
@@ -243,11 +277,13 @@ fn check_names(
     let mut swaps = BTreeMap::new();
     let mut first_cleaned = Offset(i64::MAX);
     for entry in entries {
+        // A store keeps witness files, which show that no other program has opened the partition. They are named like
+        // deleted segments, but are not leftovers.
+        if entry.name == crate::journal::WITNESS || entry.name == crate::segment::OPENING_WITNESS {
+            continue;
+        }
         let path = directory.join(&entry.name);
         match (entry.name.to_str().and_then(SegmentFileName::parse), entry.kind) {
-            // A store's witness files show that no other program has opened the partition. They are named like
-            // deleted segments, but are not leftovers.
-            _ if entry.name == crate::journal::WITNESS || entry.name == crate::segment::OPENING_WITNESS => {}
             (Some(name), EntryKind::File { .. } | EntryKind::Link) => match name.state {
                 SegmentFileState::Live => files.push((name, path)),
                 state => {
@@ -277,8 +313,13 @@ fn check_names(
         match name.kind {
             SegmentFileKind::Snapshot => snapshots.push((name.offset, path)),
             SegmentFileKind::Log => {}
-            _ if logs.contains(&name.offset) => {}
-            _ => findings.push(Location::file(&path).repaired_if(true), FindingKind::NoSegment),
+            // Any other file is an index, which needs its segment.
+            _ => {
+                let has_segment = logs.contains(&name.offset);
+                if !has_segment {
+                    findings.push(Location::file(&path).repaired_if(true), FindingKind::NoSegment);
+                }
+            }
         }
     }
 
@@ -325,13 +366,14 @@ fn check_log(
     // Retention and DeleteRecords trim the leader epochs before they delete segments or checkpoint the new start
     // offset. So the first epoch may show a later start than the checkpoint does.
     let first_epoch = epochs.as_ref().and_then(|epochs| epochs.entries().first());
-    let start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
+    let latest_start = first_epoch.map_or(log_start, |first| first.start_offset.max(log_start));
     // After a clean shutdown the checkpointed start offset is exact. Consumers can read every record from there on, so
     // the transaction indexes must cover them all.
-    let aborts_from = if log.recovery.clean_shutdown { log_start } else { start };
+    let aborts_from = if log.recovery.clean_shutdown { log_start } else { latest_start };
+    let starts = StartOffsets { epochs_from: latest_start, aborts_from };
 
     let new_walk = |epochs, snapshots, contents, base| {
-        LogWalk::new(context, dir.is_held(), (start, aborts_from), epochs, snapshots, contents, base)
+        LogWalk::new(context, dir.is_held(), starts, epochs, snapshots, contents, base)
     };
     let contents = if log.directory.ends_with(METADATA_LOG) {
         Contents::Metadata
@@ -340,27 +382,32 @@ fn check_log(
     } else {
         Contents::Opaque
     };
-    let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, start);
+    let snapshots = Snapshots::new(storage, std::mem::take(&mut files.snapshots), first_base, latest_start);
     let mut walk = new_walk(epochs.clone(), snapshots, contents, first_base);
 
-    let mut missing_indexes = [0; 2];
+    let mut missing_indexes = [0_u64; INDEX_KINDS.len()];
     for number in 0..log.segments.len() {
         let (mut segment, indexes, presence) = open_segment(storage, log, number, &files, findings);
         segment.is_duplicate = number > 0 && originals.contains(&(number - 1));
         for (count, presence) in missing_indexes.iter_mut().zip(presence) {
-            *count += u64::from(presence == Presence::Missing);
+            if presence == Presence::Missing {
+                *count += 1;
+            }
         }
         let (offset_entries, time_entries) = indexes.entries();
         walk.counts.index_entries += offset_entries;
         walk.counts.time_index_entries += time_entries;
 
         if originals.contains(&number) {
-            // The batches count once, in the copy. A walk of its own checks the indexes of the original.
+            // The next segment duplicates this one, and the batches must count only once. So a separate walk checks
+            // this segment's indexes, without the leader epochs, producer snapshots or record contents.
             let base = segment.base_offset;
-            let snapshots = Snapshots::new(storage, Vec::new(), base, start.max(base));
-            new_walk(None, snapshots, Contents::Opaque, base).segment(&segment, indexes, None, findings)?;
+            let no_epochs = None;
+            let no_snapshots = Snapshots::new(storage, Vec::new(), base, latest_start.max(base));
+            let mut separate_walk = new_walk(no_epochs, no_snapshots, Contents::Opaque, base);
+            separate_walk.walk_segment(&segment, indexes, None, findings)?;
         } else {
-            walk.segment(&segment, indexes, scan.as_deref_mut(), findings)?;
+            walk.walk_segment(&segment, indexes, scan.as_deref_mut(), findings)?;
         }
     }
     for (count, kind) in missing_indexes.into_iter().zip(INDEX_KINDS) {
@@ -378,8 +425,8 @@ fn check_log(
     Ok(end)
 }
 
-/// Checks the topic id and the leader epochs. Returns the epochs with which a broker would start, or `None` if there are
-/// none to check the batches against.
+/// Checks the topic id and the leader epochs. Returns the epochs with which a broker would start, or `None` if there
+/// are none to check the batches against.
 fn check_small_files(
     storage: &dyn Storage,
     dir: &LogDir,
@@ -394,7 +441,7 @@ fn check_small_files(
         findings.push(Location::file(&metadata), FindingKind::Identity(fault));
     }
 
-    // Only a KRaft broker is known to write both files.
+    // Only a KRaft broker is known to write both `partition.metadata` and the leader epoch checkpoint.
     let is_kraft = dir.meta_properties().is_some_and(|meta| meta.version == 1)
         || storage.resolve(&dir.root().join(METADATA_LOG)).is_ok();
     let is_absent =
@@ -403,7 +450,8 @@ fn check_small_files(
         findings.push(Location::file(&metadata), FindingKind::MissingFile);
     }
 
-    // Without the file a broker starts with no epochs, and adds only those of the segments that it recovers.
+    // Without the checkpoint a broker starts with no epochs, and adds only those of the segments that it recovers. If
+    // no segment has an index, it recovers them all, and so gets every epoch back.
     let is_rebuilt = log.segments.iter().all(|segment| !segment.has_index);
     if is_kraft && !is_rebuilt && is_absent(&log.directory.join(LEADER_EPOCHS)) {
         return Some(LeaderEpochFileCache::default());
@@ -446,12 +494,14 @@ fn open_segment(
     let info = &log.segments[number];
     let next_base = log.segments.get(number + 1).map(|next| next.base_offset);
     let is_clean = log.recovery.clean_shutdown;
+    // A broker recovers from offset 0 if the recovery point is absent or unreadable.
     let recovery_point = log.recovery.recovery_point.as_broker();
     let is_recovered_at_start = !is_clean && next_base.is_none_or(|next| next > recovery_point);
 
-    let paths = INDEX_KINDS.map(|kind| files.index(info, kind));
+    let [offset_path, time_path] = INDEX_KINDS.map(|kind| files.index(info, kind));
     let (indexes, presence) =
-        Indexes::read(storage, (&paths[0], &paths[1]), info.base_offset, is_recovered_at_start, findings);
+        Indexes::read(storage, (&offset_path, &time_path), info.base_offset, is_recovered_at_start, findings);
+    let [offset_index, _] = presence;
 
     let segment = SegmentFacts {
         path: info.path.clone(),
@@ -460,7 +510,7 @@ fn open_segment(
         len: info.len,
         is_last: next_base.is_none(),
         is_recovered_at_start,
-        has_offset_index: presence[0] == Presence::Present,
+        has_offset_index: offset_index == Presence::Present,
         is_clean,
         flushed_below: match log.recovery.recovery_point {
             // Without a usable recovery point, no torn tail is tolerated.

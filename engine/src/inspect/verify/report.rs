@@ -117,15 +117,15 @@ impl VerifyReport {
 
     /// Number of errors, including omitted ones.
     pub fn errors(&self) -> u64 {
-        self.of(Severity::Error) + self.all_left_out().map(|more| more.errors).sum::<u64>()
+        self.listed(Severity::Error) + self.all_left_out().map(|more| more.errors).sum::<u64>()
     }
 
     /// Number of notes, including omitted ones.
     pub fn notes(&self) -> u64 {
-        self.of(Severity::Note) + self.all_left_out().map(|more| more.notes).sum::<u64>()
+        self.listed(Severity::Note) + self.all_left_out().map(|more| more.notes).sum::<u64>()
     }
 
-    fn of(&self, severity: Severity) -> u64 {
+    fn listed(&self, severity: Severity) -> u64 {
         self.all_findings().filter(|finding| finding.severity == severity).count() as u64
     }
 
@@ -148,13 +148,15 @@ pub(super) struct Findings {
     files: HashMap<PathBuf, Tally>,
 }
 
-/// The findings about one file: how many there were, which kinds of error are listed, and how many are not listed.
+/// Counts of the findings about one file.
 #[derive(Debug, Default)]
 struct Tally {
+    /// All findings, listed or not.
     found: u64,
+    /// The kinds of error that are listed.
     error_kinds: Vec<&'static str>,
-    errors: u64,
-    notes: u64,
+    omitted_errors: u64,
+    omitted_notes: u64,
 }
 
 /// Location of a finding.
@@ -176,6 +178,7 @@ impl<'a> Location<'a> {
         Self { position: Some(position), offset: Some(offset), ..Self::file(path) }
     }
 
+    /// Sets whether a broker repairs the fault at startup.
     pub(super) fn repaired_if(self, is_repaired_at_start: bool) -> Self {
         Self { is_repaired_at_start, ..self }
     }
@@ -190,15 +193,21 @@ impl Findings {
         self.push_as(kind.severity(), location, kind);
     }
 
-    /// Reports lost records. If the loss is at the log's `end` and findings already point past that end, it adds no new
-    /// one. It raises those to errors instead, unless a power failure can explain the loss.
+    /// Reports lost records.
+    ///
+    /// If the loss is at the log's `end`, a checkpoint, leader epoch or snapshot beyond that end may already have a
+    /// finding. Then no finding is added, and the existing ones become errors. A finding that startup repairs keeps its
+    /// severity if a power failure can explain the loss.
     pub(super) fn push_missing(&mut self, missing: MissingRecords, end: Offset) {
         use FindingKind::{CheckpointBeyondLog, EpochBeyondLog, SnapshotBeyondLog};
+        let is_at_end = missing.offsets.start >= end;
         let mut is_reported = false;
-        for finding in self.kept.iter_mut().filter(|_| missing.offsets.start >= end) {
-            if let CheckpointBeyondLog { .. } | EpochBeyondLog { .. } | SnapshotBeyondLog { .. } =
-                finding.kind
-            {
+        for finding in &mut self.kept {
+            let is_beyond_log = matches!(
+                finding.kind,
+                CheckpointBeyondLog { .. } | EpochBeyondLog { .. } | SnapshotBeyondLog { .. }
+            );
+            if is_at_end && is_beyond_log {
                 finding.is_repaired_at_start &= missing.may_be_unflushed;
                 if !finding.is_repaired_at_start {
                     finding.severity = Severity::Error;
@@ -224,7 +233,7 @@ impl Findings {
 
     /// Lowers each finding of a snapshot beyond the log to a note. Call it once the log is known to be complete: a
     /// broker then only deletes those snapshots.
-    pub(super) fn excuse_later_snapshots(&mut self) {
+    pub(super) fn downgrade_later_snapshots(&mut self) {
         for finding in &mut self.kept {
             if matches!(finding.kind, FindingKind::SnapshotBeyondLog { .. }) {
                 finding.severity = Severity::Note;
@@ -234,7 +243,7 @@ impl Findings {
 
     /// Lowers the findings of wrong snapshots before `latest` to notes, because a clean startup reads only the latest.
     /// It does nothing if there is any other fault, which can make a broker recover a segment from an older snapshot.
-    pub(super) fn excuse_older_snapshots(&mut self, latest: Offset) {
+    pub(super) fn downgrade_older_snapshots(&mut self, latest: Offset) {
         let is_older = |finding: &Finding| {
             finding.kind.is_wrong_snapshot() && finding.offset.is_some_and(|offset| offset < latest)
         };
@@ -248,12 +257,13 @@ impl Findings {
         }
         // The first error of each kind is always listed, so the omitted errors are of the kinds just lowered.
         for tally in self.files.values_mut() {
-            tally.notes += std::mem::take(&mut tally.errors);
+            tally.omitted_notes += std::mem::take(&mut tally.omitted_errors);
         }
     }
 
-    /// If the only signs of lost records are those that a truncation to `closed_at` also leaves, replaces them with one
-    /// note and returns true.
+    /// Handles a log whose batches stop at `end`, although it was closed at the later offset `closed_at`. A harmless
+    /// truncation to an offset in a compaction gap leaves such a log, with a producer snapshot at `closed_at`. If that
+    /// explains all signs of lost records, this replaces their findings with one note and returns true.
     pub(super) fn merge_uncertain_end(&mut self, directory: &Path, end: Offset, closed_at: Offset) -> bool {
         use FindingKind::{EpochBeyondLog, IndexBeyondLog, NoSegment, SnapshotBeyondLog};
         let is_explained = |finding: &Finding| {
@@ -262,8 +272,8 @@ impl Findings {
         };
         // A truncation would also have shortened or deleted the indexes, so leftover indexes indicate a loss.
         let is_other_sign = |finding: &Finding| {
-            finding.severity == Severity::Error && !is_explained(finding)
-                || matches!(finding.kind, NoSegment | IndexBeyondLog { .. })
+            let is_unexplained_error = finding.severity == Severity::Error && !is_explained(finding);
+            is_unexplained_error || matches!(finding.kind, NoSegment | IndexBeyondLog { .. })
         };
         let is_last_snapshot = |finding: &Finding| {
             matches!(finding.kind, SnapshotBeyondLog { .. }) && finding.offset == Some(closed_at)
@@ -300,8 +310,8 @@ impl Findings {
             tally.error_kinds.push(kind.name());
         } else if tally.found > FINDINGS_PER_FILE_MAX {
             match severity {
-                Severity::Error => tally.errors += 1,
-                Severity::Note => tally.notes += 1,
+                Severity::Error => tally.omitted_errors += 1,
+                Severity::Note => tally.omitted_notes += 1,
             }
             return;
         }
@@ -324,8 +334,8 @@ impl Findings {
         kept.cold_sort_by(|a, b| (&a.path, a.position).cmp(&(&b.path, b.position)));
         let mut left_out: Vec<LeftOut> = files
             .into_iter()
-            .filter(|(_, tally)| tally.errors + tally.notes > 0)
-            .map(|(path, Tally { errors, notes, .. })| LeftOut { path, errors, notes })
+            .filter(|(_, tally)| tally.omitted_errors + tally.omitted_notes > 0)
+            .map(|(path, tally)| LeftOut { path, errors: tally.omitted_errors, notes: tally.omitted_notes })
             .collect();
         left_out.cold_sort_by(|a, b| a.path.cmp(&b.path));
         (kept, left_out)

@@ -22,7 +22,7 @@ use crate::log_dir::{FileFault, JournalRecovery, JournalStatus, LogDir, NoticeKi
 use crate::types::{Offset, TopicPartition};
 
 /// Checkpoints whose offsets must not exceed the log end offset. The log start offset is checked separately.
-const BOUNDED: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
+const BOUNDED_BY_LOG_END: [&str; 3] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS];
 const META_BYTES_MAX: usize = 1 << 20;
 
 /// Checkpointed offsets of a log directory, by file name.
@@ -35,85 +35,22 @@ pub(super) struct RootOffsets {
 impl RootOffsets {
     /// Validates the top-level files of a log directory and reports skipped entries.
     pub(super) fn read(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) -> Self {
-        let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
-        for notice in dir.notices() {
-            let kind = match &notice.kind {
-                // The checkpoints are read again below, which reports these faults.
-                NoticeKind::Checkpoint(_) | NoticeKind::RepeatedPartition(_) => continue,
-                // A broker parses every subdirectory as a partition name, and follows links.
-                NoticeKind::Foreign | NoticeKind::Link
-                    if notice.kind == NoticeKind::Foreign || storage.list(&notice.path).is_ok() =>
-                {
-                    // A foreign directory stops a broker. But no broker starts on a log directory that has none of
-                    // these files, so there it is only a note.
-                    let is_brokers = [META_PROPERTIES, METADATA_LOG, BOOTSTRAP].into_iter().any(has);
-                    let severity = if is_brokers { Severity::Error } else { Severity::Note };
-                    findings.push_as(severity, Location::file(&notice.path), FindingKind::ForeignName);
-                    continue;
-                }
-                other => FindingKind::PassedOver(other.to_string()),
-            };
-            findings.push(Location::file(&notice.path), kind);
-        }
+        report_skipped_entries(storage, dir, findings);
         check_lookups(dir, findings);
         check_journal(dir, findings);
 
         let mut offsets = Self { files: Vec::new(), is_clean_shutdown: dir.is_clean_shutdown() };
         for name in [RECOVERY_POINTS, LOG_STARTS, HIGH_WATERMARKS, CLEANER_OFFSETS] {
-            let path = dir.root().join(name);
-            let Some(bytes) = read(storage, dir.root(), &path, CHECKPOINT_BYTES_MAX, findings) else {
-                continue;
-            };
-            let checkpoint = match OffsetCheckpoint::parse(&bytes) {
-                Ok(checkpoint) => checkpoint,
-                Err(fault) => {
-                    findings.push(Location::file(&path), FindingKind::Checkpoint(fault));
-                    continue;
-                }
-            };
-            for partition in checkpoint.repeated {
-                findings.push(Location::file(&path), FindingKind::RepeatedPartition(partition));
-            }
-
-            let mut entries = HashMap::new();
-            for (partition, offset) in checkpoint.entries {
-                if offset.0 < 0 {
-                    findings.push(
-                        Location::file(&path),
-                        FindingKind::NegativeOffset { partition, found: offset.0 },
-                    );
-                } else {
-                    entries.insert(partition, offset);
-                }
-            }
-
-            // Ignore the high watermarks of a running broker: a follower's stays too high for some seconds after a
-            // truncation.
-            if BOUNDED.contains(&name) && !(dir.is_held() && name == HIGH_WATERMARKS) {
+            let Some(entries) = read_checkpoint(storage, dir, name, findings) else { continue };
+            // Ignore the high watermarks of a running broker. After a follower has truncated its log, its checkpointed
+            // high watermark stays too high for some seconds.
+            let may_be_stale = dir.is_held() && name == HIGH_WATERMARKS;
+            if BOUNDED_BY_LOG_END.contains(&name) && !may_be_stale {
                 offsets.files.push((name, entries));
             }
         }
 
-        let path = dir.root().join(META_PROPERTIES);
-        if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings)
-            && let Err(fault) = MetaProperties::parse(&bytes)
-                .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")))
-        {
-            findings.push(Location::file(&path), FindingKind::Identity(fault));
-        }
-
-        // A broker reads `bootstrap.checkpoint` only in the directory that has the metadata log.
-        if !dir.is_single_partition() && has(METADATA_LOG) && has(BOOTSTRAP) {
-            check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
-        }
-        // `meta.properties` is required only in a broker's own directory, which the two files below identify. A copy of
-        // selected partitions may lack anything.
-        if !dir.is_single_partition()
-            && (has(METADATA_LOG) || has(BOOTSTRAP))
-            && matches!(dir.has_file(META_PROPERTIES), Ok(false))
-        {
-            findings.push(Location::file(&path), FindingKind::MissingFile);
-        }
+        check_node_files(storage, dir, findings);
         offsets
     }
 
@@ -122,7 +59,8 @@ impl RootOffsets {
     }
 
     fn get(&self, file: &str, partition: &TopicPartition) -> Option<Offset> {
-        self.files.iter().find(|(name, _)| *name == file)?.1.get(partition).copied()
+        let (_, entries) = self.files.iter().find(|(name, _)| *name == file)?;
+        entries.get(partition).copied()
     }
 
     /// Whether a clean shutdown recorded this log end offset. A higher offset in another file is then more likely to
@@ -134,10 +72,10 @@ impl RootOffsets {
         has_later_snapshot: bool,
     ) -> bool {
         let is_recorded = |file| self.get(file, partition) == Some(end);
-        // The high watermark alone is weaker evidence. A follower's lags, and may happen to equal the base offset of a
-        // lost segment. A producer snapshot after the end would show such a loss.
+        // The high watermark alone is weaker evidence. A follower's high watermark lags, and may happen to equal the
+        // base offset of a lost segment. A producer snapshot after the end would show such a loss.
         let is_confirmed =
-            is_recorded(RECOVERY_POINTS) || is_recorded(HIGH_WATERMARKS) && !has_later_snapshot;
+            is_recorded(RECOVERY_POINTS) || (is_recorded(HIGH_WATERMARKS) && !has_later_snapshot);
         // An end of 0 confirms nothing, because a replica also records 0 before it knows any high watermark.
         self.is_clean_shutdown && end.0 > 0 && is_confirmed
     }
@@ -184,6 +122,90 @@ impl RootOffsets {
     }
 }
 
+/// Reports the top-level entries that were skipped when the log directory was opened.
+fn report_skipped_entries(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) {
+    let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
+    for notice in dir.notices() {
+        // A broker parses every subdirectory as a partition name, and follows links.
+        let is_foreign_directory = match &notice.kind {
+            // `read_checkpoint` reports these faults.
+            NoticeKind::Checkpoint(_) | NoticeKind::RepeatedPartition(_) => continue,
+            NoticeKind::Foreign => true,
+            NoticeKind::Link => storage.list(&notice.path).is_ok(),
+            _ => false,
+        };
+
+        let location = Location::file(&notice.path);
+        if is_foreign_directory {
+            // A foreign directory stops a broker. But no broker starts on a log directory that has none of these
+            // files, so there it is only a note.
+            let has_broker_files = [META_PROPERTIES, METADATA_LOG, BOOTSTRAP].into_iter().any(has);
+            let severity = if has_broker_files { Severity::Error } else { Severity::Note };
+            findings.push_as(severity, location, FindingKind::ForeignName);
+        } else {
+            findings.push(location, FindingKind::PassedOver(notice.kind.to_string()));
+        }
+    }
+}
+
+/// Checks the offset checkpoint file `name`, and returns its valid entries. `None` if it is missing or unusable.
+fn read_checkpoint(
+    storage: &dyn Storage,
+    dir: &LogDir,
+    name: &str,
+    findings: &mut Findings,
+) -> Option<HashMap<TopicPartition, Offset>> {
+    let path = dir.root().join(name);
+    let location = Location::file(&path);
+    let bytes = read(storage, dir.root(), &path, CHECKPOINT_BYTES_MAX, findings)?;
+    let checkpoint = match OffsetCheckpoint::parse(&bytes) {
+        Ok(checkpoint) => checkpoint,
+        Err(fault) => {
+            findings.push(location, FindingKind::Checkpoint(fault));
+            return None;
+        }
+    };
+    for partition in checkpoint.repeated {
+        findings.push(location, FindingKind::RepeatedPartition(partition));
+    }
+
+    let mut entries = HashMap::new();
+    for (partition, offset) in checkpoint.entries {
+        if offset.0 < 0 {
+            findings.push(location, FindingKind::NegativeOffset { partition, found: offset.0 });
+        } else {
+            entries.insert(partition, offset);
+        }
+    }
+    Some(entries)
+}
+
+/// Checks `meta.properties` and `bootstrap.checkpoint`.
+fn check_node_files(storage: &dyn Storage, dir: &LogDir, findings: &mut Findings) {
+    let has = |name: &str| storage.resolve(&dir.root().join(name)).is_ok();
+    let path = dir.root().join(META_PROPERTIES);
+    if let Some(bytes) = read(storage, dir.root(), &path, META_BYTES_MAX, findings) {
+        let node_id = MetaProperties::parse(&bytes)
+            .and_then(|meta| meta.node_id.ok_or(IdentityError::Missing("node.id")));
+        if let Err(fault) = node_id {
+            findings.push(Location::file(&path), FindingKind::Identity(fault));
+        }
+    }
+    if dir.is_single_partition() {
+        return;
+    }
+
+    // A broker reads `bootstrap.checkpoint` only in the directory that has the metadata log.
+    if has(METADATA_LOG) && has(BOOTSTRAP) {
+        check_snapshot(storage, &dir.root().join(BOOTSTRAP), Severity::Error, findings);
+    }
+    // `meta.properties` is required only in a broker's own directory. A copy of selected partitions may lack anything.
+    let is_broker_directory = has(METADATA_LOG) || has(BOOTSTRAP);
+    if is_broker_directory && matches!(dir.has_file(META_PROPERTIES), Ok(false)) {
+        findings.push(Location::file(&path), FindingKind::MissingFile);
+    }
+}
+
 /// Reports the checkpointed partitions that are on none of their node's disks after a clean shutdown.
 pub(super) fn check_absent_partitions(disks: &[&LogDir], findings: &mut Findings) {
     let node = |dir: &LogDir| dir.meta_properties().and_then(|meta| meta.node_id);
@@ -216,8 +238,9 @@ fn check_lookups(dir: &LogDir, findings: &mut Findings) {
     }
 }
 
-/// Reports the files that contradict a store's journal.
-fn check_small_files(dir: &LogDir, plan: &JournalRecovery, findings: &mut Findings) {
+/// Reports the settings and other small files that contradict a store's journal. `plan` lists the repairs that opening
+/// the store would make.
+fn check_files_against_journal(dir: &LogDir, plan: &JournalRecovery, findings: &mut Findings) {
     match plan.check_policies() {
         Ok(()) => {}
         Err(Error::Io { path, source, .. }) => findings.push_io(Location::file(&path), &source),
@@ -239,11 +262,12 @@ fn check_small_files(dir: &LogDir, plan: &JournalRecovery, findings: &mut Findin
     }
 }
 
+/// Compares the directory with a store's journal, if it has one. The journal is the store's write-ahead log.
 fn check_journal(dir: &LogDir, findings: &mut Findings) {
     let is_selected = |name: &TopicPartition| dir.partitions().iter().any(|one| one.topic_partition == *name);
     let compared = dir.compare_with_journal();
     if let Ok(Some(plan)) = &compared {
-        check_small_files(dir, plan, findings);
+        check_files_against_journal(dir, plan, findings);
     }
 
     match compared.map(|plan| plan.map_or(JournalStatus::Complete, JournalRecovery::into_status)) {
@@ -260,17 +284,17 @@ fn check_journal(dir: &LogDir, findings: &mut Findings) {
         Ok(JournalStatus::Inconsistent(Error::Inconsistent { path, reason })) => {
             findings.push(Location::file(&path), FindingKind::Journal(reason));
         }
-        // The journal, or another of the store's own files.
-        Err(Error::Io { path, source, .. })
-            if path
-                .strip_prefix(dir.root())
-                .is_ok_and(|name| name.to_string_lossy().starts_with("redrive-")) =>
-        {
+        Err(Error::Io { path, source, .. }) if is_store_file(dir, &path) => {
             findings.push_io(Location::file(&path), &source);
         }
         // An unreadable partition has its own finding, and the parent of a copied one may not be listable.
         _ => {}
     }
+}
+
+/// Whether `path` is the journal, or another of the files that a store keeps for itself.
+fn is_store_file(dir: &LogDir, path: &Path) -> bool {
+    path.strip_prefix(dir.root()).is_ok_and(|name| name.to_string_lossy().starts_with("redrive-"))
 }
 
 /// Reads a top-level file. Returns `None` if it is missing, or unreadable (which is reported).
@@ -282,7 +306,7 @@ fn read(
     findings: &mut Findings,
 ) -> Option<Vec<u8>> {
     let bytes = match storage.resolve(path) {
-        // Already reported as a notice.
+        // A link that leads out of the log directory has been reported as a skipped entry.
         Ok(target) if !target.starts_with(root) => return None,
         Ok(_) => read_small(storage, path, bytes_max),
         Err(e) => Err(e),

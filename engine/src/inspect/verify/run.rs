@@ -1,4 +1,5 @@
-//! Runs a verification: checks the log directories themselves, then their partitions in parallel, then compares the replicas.
+//! Runs a verification: checks the log directories themselves, then their partitions in parallel, then compares the
+//! replicas.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -147,10 +148,13 @@ impl Verify {
         cancel: &AtomicBool,
         progress: &mut dyn FnMut(&VerifyProgress),
     ) -> Result<VerifyReport, Error> {
-        Ok(self.run_watching(cancel, None, progress)?.0)
+        let no_watch = None;
+        let (report, _) = self.run_watching(cancel, no_watch, progress)?;
+        Ok(report)
     }
 
-    /// As [`run`](Self::run). With a `watch`, also returns a scan of each `__transaction_state` directory.
+    /// As [`run`](Self::run). A `watch` names the transactional producers of the data partitions. With one, this also
+    /// returns a scan of each `__transaction_state` directory, which has what its records say about those producers.
     pub(in crate::inspect) fn run_watching<'w>(
         &self,
         cancel: &AtomicBool,
@@ -160,26 +164,10 @@ impl Verify {
         let began = Instant::now();
         let cluster = Cluster::new(&self.dirs)?;
         let mut findings = Findings::new(None);
-
-        // A partition directory and its log directory may both have been given. Check each log directory only once.
-        let mut roots: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
-        let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
-        let mut disks = Vec::new();
-        for dir in whole.into_iter().chain(single) {
-            if let Entry::Vacant(entry) = roots.entry(dir.root()) {
-                entry.insert(RootOffsets::read(&**dir.storage(), dir, &mut findings));
-                disks.extend(Some(dir).filter(|dir| !dir.is_single_partition()));
-            }
-        }
-
-        check_disks(&disks, &mut findings);
-        check_absent_partitions(&disks, &mut findings);
-        for dir in disks.iter().filter(|dir| !self.is_filtered && !dir.is_held()) {
-            self.check_inactive_replicas(dir, cancel, &mut findings)?;
-        }
+        let checkpoints = self.check_log_directories(cancel, &mut findings)?;
 
         let group_partitions = self.group_partitions();
-        let (order, bytes_total) = self.order();
+        let (order, bytes_total) = self.largest_first();
         let bytes = AtomicU64::new(0);
         let report_progress = |partitions| {
             let bytes = bytes.load(Ordering::Relaxed).min(bytes_total);
@@ -193,8 +181,8 @@ impl Verify {
             });
         };
         let reports = parallel_map(&order, self.threads, report_progress, |&number| {
-            let (dir, partition) = &self.partitions[number];
-            let dir = &self.dirs[*dir];
+            let (dir_index, partition) = &self.partitions[number];
+            let dir = &self.dirs[*dir_index];
             let context = VerifyContext {
                 storage: &**dir.storage(),
                 limits: &self.limits,
@@ -206,7 +194,7 @@ impl Verify {
             let name = &partition.topic_partition;
             let watch = watch.filter(|_| name.topic == TRANSACTION_STATE_TOPIC);
             let mut scan = watch.map(|watch| Scan::new(watch, name.partition));
-            let report = verify_partition(context, dir, partition, &roots[dir.root()], scan.as_mut())?;
+            let report = verify_partition(context, dir, partition, &checkpoints[dir.root()], scan.as_mut())?;
             Ok((report, scan.map(|scan| (partition.path.clone(), scan))))
         })?;
         let (mut reports, scans): (Vec<_>, Vec<_>) = reports.into_iter().collect::<Result<_, Error>>()?;
@@ -216,7 +204,7 @@ impl Verify {
 
         reports.cold_sort_by(|a, b| (&a.topic_partition, &a.path).cmp(&(&b.topic_partition, &b.path)));
         for replicas in reports.chunk_by_mut(|a, b| a.topic_partition == b.topic_partition) {
-            compare_replicas(&cluster, &roots, replicas, &mut findings);
+            compare_replicas(&cluster, &checkpoints, replicas, &mut findings);
         }
 
         let (findings, left_out) = findings.finish();
@@ -224,6 +212,37 @@ impl Verify {
         let report = VerifyReport { partitions: reports, findings, left_out, is_moving };
         tracing::info!(bytes = bytes_total, errors = report.errors(), elapsed = ?began.elapsed(), "verified log directories");
         Ok((report, scans.into_iter().flatten().cold_collect()))
+    }
+
+    /// Checks everything in the log directories except their active partitions. Returns the checkpointed offsets of
+    /// each log directory.
+    fn check_log_directories(
+        &self,
+        cancel: &AtomicBool,
+        findings: &mut Findings,
+    ) -> Result<BTreeMap<&Path, RootOffsets>, Error> {
+        // A partition directory and its log directory may both have been given. Check each log directory only once.
+        let mut checkpoints: BTreeMap<&Path, RootOffsets> = BTreeMap::new();
+        let (single, whole): (Vec<_>, Vec<_>) = self.dirs.iter().partition(|dir| dir.is_single_partition());
+        // The log directories that were given as a whole.
+        let mut disks: Vec<&LogDir> = Vec::new();
+        for dir in whole.into_iter().chain(single) {
+            if let Entry::Vacant(entry) = checkpoints.entry(dir.root()) {
+                entry.insert(RootOffsets::read(&**dir.storage(), dir, findings));
+                if !dir.is_single_partition() {
+                    disks.push(dir);
+                }
+            }
+        }
+
+        check_disks(&disks, findings);
+        check_absent_partitions(&disks, findings);
+        if !self.is_filtered {
+            for dir in disks.iter().filter(|dir| !dir.is_held()) {
+                self.check_inactive_replicas(dir, cancel, findings)?;
+            }
+        }
+        Ok(checkpoints)
     }
 
     /// The partition count of `__consumer_offsets`. It can only grow, so the highest that any node knows is the newest.
@@ -271,8 +290,8 @@ impl Verify {
         Ok(())
     }
 
-    /// Orders the partitions largest first to balance the threads, and sums their sizes.
-    fn order(&self) -> (Vec<usize>, u64) {
+    /// Returns the indexes of the partitions, largest first to balance the threads, and their total size in bytes.
+    fn largest_first(&self) -> (Vec<usize>, u64) {
         let mut sized: Vec<(u64, usize)> = self
             .partitions
             .iter()
@@ -290,16 +309,18 @@ impl Verify {
 /// Reports duplicate, lagging and diverging replicas of one partition. Damage is already in their reports.
 fn compare_replicas(
     cluster: &Cluster<'_>,
-    roots: &BTreeMap<&Path, RootOffsets>,
+    checkpoints: &BTreeMap<&Path, RootOffsets>,
     reports: &mut [PartitionReport],
-    root: &mut Findings,
+    directory_findings: &mut Findings,
 ) {
     let name = reports[0].topic_partition.clone();
-    let mut report = |severity, path: &Path, kind| {
+    // Adds a finding at the start of the report of the replica in `path`.
+    let mut add_finding = |severity, path: &Path, kind| {
         if let Some(report) = reports.iter_mut().find(|report| report.path == path) {
-            let mut found = Findings::new(Some(name.clone()));
-            found.push_as(severity, Location::file(path), kind);
-            report.findings.splice(..0, found.finish().0);
+            let mut collector = Findings::new(Some(name.clone()));
+            collector.push_as(severity, Location::file(path), kind);
+            let (findings, _) = collector.finish();
+            report.findings.splice(..0, findings);
         }
     };
 
@@ -313,30 +334,31 @@ fn compare_replicas(
     match &cluster.authoritative(&name) {
         Ok(chosen) => chosen.notices.iter().for_each(|notice| match &notice.kind {
             kind @ NoticeKind::ReplicaLags { .. } => {
-                report(Severity::Note, &notice.path, FindingKind::ReplicaLags(kind.to_string()))
+                add_finding(Severity::Note, &notice.path, FindingKind::ReplicaLags(kind.to_string()))
             }
             kind @ NoticeKind::ReplicaDiverges { offset, chosen } => {
                 // A former leader truncates its uncommitted tail when it becomes a follower (KIP-101). So it is only a
                 // note if the replica differs only from its high watermark on, and has an older leader epoch.
-                let committed = dir_of(&notice.path).and_then(|dir| roots[dir.root()].high_watermark(&name));
-                let is_tail = committed.is_some_and(|committed| committed <= *offset)
+                let high_watermark =
+                    dir_of(&notice.path).and_then(|dir| checkpoints[dir.root()].high_watermark(&name));
+                let is_uncommitted_tail = high_watermark
+                    .is_some_and(|high_watermark| high_watermark <= *offset)
                     && latest_epoch(&notice.path).is_some_and(|own| Some(own) < latest_epoch(chosen));
-                let severity = if is_tail { Severity::Note } else { Severity::Error };
-                report(severity, &notice.path, FindingKind::ReplicaDiverges(kind.to_string()))
+                let severity = if is_uncommitted_tail { Severity::Note } else { Severity::Error };
+                add_finding(severity, &notice.path, FindingKind::ReplicaDiverges(kind.to_string()))
             }
             _ => {}
         }),
-        // A duplicate is a fault only between a broker's directories, since only a broker has several.
-        Err(Error::DuplicatePartition { first, second, .. })
-            if [first, second]
-                .into_iter()
-                .filter_map(|path| dir_of(path))
-                .all(|dir| Origin::of(dir) == Origin::Broker) =>
-        {
-            root.push(Location::file(second), FindingKind::DuplicatePartition { other: first.clone() });
+        Err(Error::DuplicatePartition { first, second, .. }) => {
+            // A duplicate is a fault only between a broker's log directories, since only a broker has several.
+            let mut dirs = [first, second].into_iter().filter_map(|path| dir_of(path));
+            if dirs.all(|dir| Origin::of(dir) == Origin::Broker) {
+                let kind = FindingKind::DuplicatePartition { other: first.clone() };
+                directory_findings.push(Location::file(second), kind);
+            }
         }
         Err(error @ Error::InconsistentTopicId { path, .. }) => {
-            report(Severity::Error, path, FindingKind::ReplicaDiverges(error.to_string()))
+            add_finding(Severity::Error, path, FindingKind::ReplicaDiverges(error.to_string()))
         }
         Err(_) => {}
     }

@@ -1,5 +1,8 @@
 //! Checks producer snapshots against the state obtained by replaying the log to their offsets.
 //!
+//! The replay continues from each snapshot that it has found valid. A *gap* is a range of records that the broker saw
+//! and the replay does not, such as those that compaction has removed.
+//!
 //! A healthy snapshot can differ from that replay, because the log does not record these events:
 //!
 //! | Event | Effect on the snapshot |
@@ -32,17 +35,20 @@ const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 pub(super) struct Snapshots<'a> {
     storage: &'a dyn Storage,
     log_start: Offset,
+    /// The snapshots that the scan has not reached yet, in offset order.
     waiting: VecDeque<(Offset, PathBuf)>,
+    /// The replayed producer state.
     producers: ProducerStateManager,
     /// The offset of the last valid snapshot, or 0.
     loaded_at: Offset,
     /// Whether `producers` is current: the log was readable since its start or the last valid snapshot.
     is_known: bool,
-    /// Whether the snapshot's writer may have seen batches that this replay has not, since the last valid snapshot.
-    /// That is so if batches were removed, or are below the log start offset.
+    /// Whether there may have been a gap since the last valid snapshot. That is so if batches were removed, or are
+    /// below the log start offset.
     has_gaps: bool,
     /// The offset of the first valid snapshot after the last gap, or 0.
     intact_from: Offset,
+    /// The offset at which the next batch begins, unless there is a gap.
     next_offset: Offset,
 }
 
@@ -69,20 +75,21 @@ impl<'a> Snapshots<'a> {
     }
 
     /// Marks producer state as unknown until the next snapshot.
-    pub(super) fn lose_track(&mut self) {
+    pub(super) fn invalidate_state(&mut self) {
         self.is_known = false;
         self.producers.truncate_fully_and_start_at(self.next_offset);
     }
 
-    /// Advances over a batch without updating producer state.
-    pub(super) fn pass(
+    /// Advances over a batch with the offsets `first` to `last`, and checks the snapshots before it and inside it. This
+    /// does not apply the batch to producer state.
+    pub(super) fn advance(
         &mut self,
         first: Offset,
         last: Offset,
         counts: &mut VerifyCounts,
         findings: &mut Findings,
     ) {
-        self.reach(first, counts, findings);
+        self.check_up_to(first, counts, findings);
         self.check_inside(first, last, counts, findings);
         self.has_gaps |= first > self.next_offset;
         self.next_offset = last.next();
@@ -98,7 +105,7 @@ impl<'a> Snapshots<'a> {
         self.next_offset = next_offset;
     }
 
-    /// The offset from which producer state reflects every batch ever written.
+    /// The offset from which producer state reflects every batch ever written, or `i64::MAX` if there is none.
     pub(super) fn exact_from(&self) -> Offset {
         if self.is_known && !self.has_gaps { self.intact_from } else { Offset(i64::MAX) }
     }
@@ -114,10 +121,12 @@ impl<'a> Snapshots<'a> {
     ) -> Option<CompletedTransaction> {
         let first = frame.base_offset();
         let last = frame.last_offset();
-        self.pass(first, last, counts, findings);
+        self.advance(first, last, counts, findings);
+        // A batch that is not full has lost records to compaction.
         self.has_gaps |= !frame.is_full();
 
-        // Kafka's rebuild ignores the epoch of an emptied marker, so a healthy snapshot need not have it.
+        // An emptied marker is a control batch whose record compaction has removed. Kafka ignores its epoch when it
+        // rebuilds the state, so a healthy snapshot need not have that epoch.
         let is_emptied_marker = frame.is_control() && frame.records_count() == 0;
         if !frame.producer_id().is_some() || is_emptied_marker {
             return None;
@@ -132,11 +141,11 @@ impl<'a> Snapshots<'a> {
                 return completed;
             }
             // Compaction may have removed the marker between the producer's transaction and this batch.
-            Err(ProducerRejection::NotTransactional { .. }) if self.has_gaps => self.lose_track(),
+            Err(ProducerRejection::NotTransactional { .. }) if self.has_gaps => self.invalidate_state(),
             Err(rejection) => {
                 findings
                     .push(Location::at(path, position, first), FindingKind::Producer(rejection.to_string()));
-                self.lose_track();
+                self.invalidate_state();
             }
         }
         None
@@ -144,7 +153,7 @@ impl<'a> Snapshots<'a> {
 
     /// Checks the snapshots at or after the log end offset.
     pub(super) fn finish(mut self, end: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
-        self.reach(end, counts, findings);
+        self.check_up_to(end, counts, findings);
         while let Some((offset, path)) = self.waiting.pop_front() {
             let location = Location { offset: Some(offset), ..Location::file(&path).repaired_if(true) };
             findings.push(location, FindingKind::SnapshotBeyondLog { end });
@@ -152,33 +161,39 @@ impl<'a> Snapshots<'a> {
         }
     }
 
-    fn next_up_to(&mut self, offset: Offset) -> Option<(Offset, PathBuf)> {
+    /// Removes and returns the next snapshot, if it is at or before `offset`.
+    fn pop_up_to(&mut self, offset: Offset) -> Option<(Offset, PathBuf)> {
         let is_reached = self.waiting.front().is_some_and(|(at, _)| *at <= offset);
-        is_reached.then(|| self.waiting.pop_front()).flatten()
+        if is_reached { self.waiting.pop_front() } else { None }
     }
 
-    /// Compares the snapshots up to an offset.
-    fn reach(&mut self, offset: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
-        while let Some((at, path)) = self.next_up_to(offset) {
+    /// Checks the snapshots at or before `offset`, and continues the replay from each valid one.
+    fn check_up_to(&mut self, offset: Offset, counts: &mut VerifyCounts, findings: &mut Findings) {
+        while let Some((at, path)) = self.pop_up_to(offset) {
             // Compaction may have removed the last batches before the snapshot.
             self.has_gaps |= at > self.next_offset;
             let Some(snapshot) = self.read(at, &path, counts, findings) else { continue };
-            let is_right = !self.is_known || {
+            if self.is_known {
                 counts.snapshots_compared += 1;
-                self.compare(&snapshot, &path, at, findings)
-            };
-            // Adopting a wrong snapshot would make later ones look wrong.
-            if is_right {
-                self.intact_from = self.exact_from().min(at);
-                self.producers.load_snapshot(&snapshot, at, 0);
-                self.loaded_at = at;
-                self.is_known = true;
-                self.has_gaps = at <= self.log_start;
-                self.next_offset = self.next_offset.max(at);
+                let is_right = self.compare(&snapshot, &path, at, findings);
+                if !is_right {
+                    // Adopting a wrong snapshot would make later ones look wrong.
+                    continue;
+                }
             }
+
+            self.intact_from = self.exact_from().min(at);
+            // The time does not matter, because expiration is disabled.
+            let now_ms = 0;
+            self.producers.load_snapshot(&snapshot, at, now_ms);
+            self.loaded_at = at;
+            self.is_known = true;
+            self.has_gaps = at <= self.log_start;
+            self.next_offset = self.next_offset.max(at);
         }
     }
 
+    /// Reports the snapshots whose offsets are inside the batch with the offsets `first` to `last`.
     fn check_inside(
         &mut self,
         first: Offset,
@@ -186,7 +201,7 @@ impl<'a> Snapshots<'a> {
         counts: &mut VerifyCounts,
         findings: &mut Findings,
     ) {
-        while let Some((at, path)) = self.next_up_to(last) {
+        while let Some((at, path)) = self.pop_up_to(last) {
             let location = Location { offset: Some(at), ..Location::file(&path) };
             findings.push(location, FindingKind::SnapshotInsideBatch { first, last });
             self.read(at, &path, counts, findings);
@@ -235,7 +250,7 @@ impl<'a> Snapshots<'a> {
         is_good.then_some(snapshot)
     }
 
-    /// Whether the snapshot agrees with the log.
+    /// Reports the differences between a snapshot and the replayed state. Returns whether the snapshot may be right.
     fn compare(
         &self,
         snapshot: &ProducerSnapshot,
@@ -251,7 +266,7 @@ impl<'a> Snapshots<'a> {
         for entry in &snapshot.entries {
             let producer_id = entry.producer_id;
             let wrong = match self.producers.entry(producer_id) {
-                Some(known) => self.difference(*entry, expected_entry(&known, entry)),
+                Some(replayed) => self.difference(*entry, expected_entry(&replayed, entry)),
                 None if self.has_gaps || self.may_have_expired(entry) => None,
                 None => {
                     let last_offset = entry.last_batch.map(|batch| batch.last_offset);
@@ -265,15 +280,15 @@ impl<'a> Snapshots<'a> {
         }
 
         let mut missing = 0;
-        for known in self.producers.entries().filter(|known| !stored.contains_key(&known.producer_id())) {
-            match known.current_txn_first_offset() {
-                // A missing open transaction is an error only if the whole transaction is known. After a gap it may
-                // just look open, because compaction removes a marker without data but keeps the producer's last batch,
-                // emptied. And recovery ignores batches below the log start offset.
+        for replayed in self.producers.entries().filter(|entry| !stored.contains_key(&entry.producer_id())) {
+            match replayed.current_txn_first_offset() {
+                // A missing open transaction is an error only if the replay has seen all of it. After a gap, a
+                // completed transaction can look open: compaction removes a marker once its data is gone, but keeps the
+                // producer's last batch without its records. And recovery ignores batches below the log start offset.
                 Some(first_offset)
                     if !self.has_gaps && first_offset >= self.log_start.max(self.intact_from) =>
                 {
-                    let producer_id = known.producer_id();
+                    let producer_id = replayed.producer_id();
                     findings
                         .push(location, FindingKind::OpenTransactionMissing { producer_id, first_offset });
                     is_right = false;
@@ -294,85 +309,98 @@ impl<'a> Snapshots<'a> {
             && entry.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.loaded_at
     }
 
-    /// The first field that differs between the snapshot's entry, `stored`, and the replay's entry, `known`. It first
-    /// equalizes the fields in which a healthy snapshot may differ. If records are missing from the log, only a
-    /// snapshot that is older than the log counts as different.
-    fn difference(&self, mut stored: ProducerEntry, mut known: ProducerEntry) -> Option<FindingKind> {
+    /// Describes the first field that differs between the snapshot's entry, `stored`, and the replay's entry.
+    fn difference(&self, mut stored: ProducerEntry, mut replayed: ProducerEntry) -> Option<FindingKind> {
         /// The number of leading fields that never decrease: the epoch, and within an epoch the offset.
         const RISING: usize = 2;
-        forget_expired(&mut known, &stored);
+        self.equalize_harmless_differences(&mut stored, &mut replayed);
+
+        let mut pairs = fields(&stored).into_iter().zip(fields(&replayed));
+        let differing = if self.has_gaps {
+            // The snapshot's writer may have seen more batches than the replay, so the snapshot is wrong only if it is
+            // behind the replay. An entry with a newer epoch is not behind. An entry without an epoch cannot be
+            // compared: in Kafka, an emptied marker creates such an entry.
+            let is_comparable = (0..=replayed.producer_epoch).contains(&stored.producer_epoch);
+            pairs.take(RISING).find(|((_, snapshot), (_, log))| is_comparable && log > snapshot)
+        } else {
+            pairs.find(|((_, snapshot), (_, log))| snapshot != log)
+        };
+        let ((field, snapshot), (_, log)) = differing?;
+        Some(FindingKind::SnapshotDiffers { producer_id: stored.producer_id, field, snapshot, log })
+    }
+
+    /// Makes two entries equal in those fields in which a healthy snapshot may differ from the replay.
+    fn equalize_harmless_differences(&self, stored: &mut ProducerEntry, replayed: &mut ProducerEntry) {
+        forget_expired(replayed, stored);
+        // If the replay has continued from an earlier snapshot, that snapshot may also show an expiration.
         if self.loaded_at > Offset(0) {
-            forget_expired(&mut stored, &known);
+            forget_expired(stored, replayed);
         }
 
         // Compaction may have removed the first records of an open transaction. A broker that rebuilds its state then
         // starts the transaction at its first remaining record, if any. So accept a later start in the snapshot.
-        if let Some(first) = known.current_txn_first_offset.filter(|first| *first < self.intact_from)
+        if let Some(first) = replayed.current_txn_first_offset.filter(|first| *first < self.intact_from)
             && stored.current_txn_first_offset.is_none_or(|later| later > first)
         {
-            known.current_txn_first_offset = stored.current_txn_first_offset;
+            replayed.current_txn_first_offset = stored.current_txn_first_offset;
         }
         // The reverse: the previous snapshot, from which the replay continued, was rebuilt in that way. This snapshot
         // still has the original start.
         if let Some(first) = stored.current_txn_first_offset.filter(|first| *first < self.intact_from)
-            && known.current_txn_first_offset.is_none_or(|later| later > first)
+            && replayed.current_txn_first_offset.is_none_or(|later| later > first)
         {
-            known.current_txn_first_offset = Some(first);
+            replayed.current_txn_first_offset = Some(first);
         }
         // State that was rebuilt from a compacted range lacks the timestamp and coordinator epoch that the removed
         // markers had set.
-        if known.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.intact_from {
-            known.last_timestamp = stored.last_timestamp;
-            known.coordinator_epoch = stored.coordinator_epoch;
+        if replayed.last_batch.map_or(Offset(0), |batch| batch.last_offset) < self.intact_from {
+            replayed.last_timestamp = stored.last_timestamp;
+            replayed.coordinator_epoch = stored.coordinator_epoch;
         }
-
-        let mut pairs = fields(&stored).into_iter().zip(fields(&known));
-        let differs = if self.has_gaps {
-            // In Kafka, an emptied marker creates an entry without an epoch.
-            let is_comparable = (0..=known.producer_epoch).contains(&stored.producer_epoch);
-            pairs.take(RISING).find(|((_, stored), (_, known))| is_comparable && known > stored)
-        } else {
-            pairs.find(|((_, stored), (_, known))| stored != known)
-        };
-        let producer_id = stored.producer_id;
-        differs.map(|((field, snapshot), (_, log))| FindingKind::SnapshotDiffers {
-            producer_id,
-            field,
-            snapshot,
-            log,
-        })
     }
 }
 
 /// The entry that the log implies. Kafka 2.3 and older store the timestamp of the last data batch even after a marker,
 /// so that timestamp is accepted if `stored` has it.
-fn expected_entry(known: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
-    let mut expected = known.to_snapshot();
-    if stored.last_timestamp == known.newest_batch().map_or(-1, |batch| batch.timestamp) {
+fn expected_entry(replayed: &ProducerStateEntry<'_>, stored: &ProducerEntry) -> ProducerEntry {
+    let mut expected = replayed.to_snapshot();
+    if stored.last_timestamp == replayed.newest_batch().map_or(-1, |batch| batch.timestamp) {
         expected.last_timestamp = stored.last_timestamp;
     }
     expected
 }
 
-/// A field with a value that no producer can have in a snapshot of this offset.
+/// The name and value of the first field that no producer can have in a snapshot of this offset. In most fields, -1 is
+/// valid and means none.
 fn impossible_field(entry: &ProducerEntry, offset: Offset) -> Option<(&'static str, i64)> {
-    let is_wrong = |field, value: i64, is_wrong: bool| is_wrong.then_some((field, value));
-    let batch = entry.last_batch.and_then(|batch| {
+    if let Some(batch) = entry.last_batch {
         let last = batch.last_offset.0;
         let delta = i64::from(batch.offset_delta);
-        is_wrong("lastOffset", last, last >= offset.0)
-            .or_else(|| is_wrong("offsetDelta", delta, delta < 0 || delta > last))
-            .or_else(|| is_wrong("lastSequence", batch.last_sequence.into(), batch.last_sequence < -1))
-    });
-    let open = entry.current_txn_first_offset.map_or(-1, |first| first.0);
-    batch
-        .or_else(|| is_wrong("producerId", entry.producer_id.0, entry.producer_id.0 < 0))
-        .or_else(|| is_wrong("producerEpoch", entry.producer_epoch.into(), entry.producer_epoch < -1))
-        .or_else(|| is_wrong("timestamp", entry.last_timestamp, entry.last_timestamp < -1))
-        .or_else(|| {
-            is_wrong("coordinatorEpoch", entry.coordinator_epoch.into(), entry.coordinator_epoch < -1)
-        })
-        .or_else(|| is_wrong("currentTxnFirstOffset", open, open >= offset.0))
+        if last >= offset.0 {
+            return Some(("lastOffset", last));
+        }
+        if delta < 0 || delta > last {
+            return Some(("offsetDelta", delta));
+        }
+        if batch.last_sequence < -1 {
+            return Some(("lastSequence", batch.last_sequence.into()));
+        }
+    }
+
+    let open_from = entry.current_txn_first_offset.map_or(-1, |first| first.0);
+    if entry.producer_id.0 < 0 {
+        Some(("producerId", entry.producer_id.0))
+    } else if entry.producer_epoch < -1 {
+        Some(("producerEpoch", entry.producer_epoch.into()))
+    } else if entry.last_timestamp < -1 {
+        Some(("timestamp", entry.last_timestamp))
+    } else if entry.coordinator_epoch < -1 {
+        Some(("coordinatorEpoch", entry.coordinator_epoch.into()))
+    } else if open_from >= offset.0 {
+        Some(("currentTxnFirstOffset", open_from))
+    } else {
+        None
+    }
 }
 
 /// Clears the fields of `entry` that `other` lacks, if the producer's expiration can explain that.
@@ -386,6 +414,7 @@ fn forget_expired(entry: &mut ProducerEntry, other: &ProducerEntry) {
     }
 }
 
+/// The compared fields of an entry, with Kafka's names for them.
 fn fields(entry: &ProducerEntry) -> [(&'static str, i64); 7] {
     let batch = entry.last_batch;
     [

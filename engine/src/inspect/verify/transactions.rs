@@ -19,6 +19,7 @@ const INDEX_BYTES_MAX: usize = 256 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Walked<'a> {
     pub(super) base_offset: Offset,
+    /// The aborts that the scan has found in the segment.
     pub(super) endings: &'a Endings,
     /// Entries from this offset on were appended after the scan and are not checked.
     pub(super) end: Offset,
@@ -26,7 +27,7 @@ pub(super) struct Walked<'a> {
     pub(super) is_whole: bool,
     /// If false, this is a copy without indexes, which is reported once per partition.
     pub(super) has_offset_index: bool,
-    /// A broker rebuilds the index at startup.
+    /// Whether a broker rebuilds the index at startup.
     pub(super) is_repaired_at_start: bool,
 }
 
@@ -36,8 +37,9 @@ pub(super) struct Walked<'a> {
 #[derive(Debug, Default)]
 pub(super) struct StableOffsets {
     entries: Vec<TooLarge>,
-    /// The marker offset and first record of each abort that began before all later aborts. Both offsets increase, so
-    /// the first entry after a marker has the earliest start of all aborts after that marker.
+    /// The marker offset and the first offset of aborted transactions, in marker order. An abort is dropped when a
+    /// later one began earlier, so the first offsets increase too. Hence the first element after a given marker has the
+    /// earliest start of all aborts after that marker.
     aborts: Vec<(Offset, Offset)>,
 }
 
@@ -47,14 +49,17 @@ struct TooLarge {
     position: u64,
     entry: AbortedTransaction,
     /// The right last stable offset.
-    log: Offset,
+    correct_offset: Offset,
     is_repaired_at_start: bool,
 }
 
 impl StableOffsets {
     /// Adds the aborts of the segment that was just checked. They matter only after an entry that is too large.
     pub(super) fn add_aborts(&mut self, aborts: impl Iterator<Item = (Offset, Offset)>) {
-        for (marker, first) in aborts.filter(|_| !self.entries.is_empty()) {
+        if self.entries.is_empty() {
+            return;
+        }
+        for (marker, first) in aborts {
             self.aborts.truncate(self.aborts.partition_point(|(_, earlier)| *earlier < first));
             self.aborts.push((marker, first));
         }
@@ -62,15 +67,15 @@ impl StableOffsets {
 
     /// Reports each entry: as an error if it hides an aborted transaction, otherwise as a note.
     pub(super) fn report(self, findings: &mut Findings) {
-        for TooLarge { path, position, entry, log, is_repaired_at_start } in self.entries {
+        for TooLarge { path, position, entry, correct_offset, is_repaired_at_start } in self.entries {
             let marker = entry.last_offset;
-            let index = entry.last_stable_offset;
+            let wrong_offset = entry.last_stable_offset;
             let later = self.aborts.get(self.aborts.partition_point(|(other, _)| *other <= marker));
-            let hides_abort = later.is_some_and(|(_, first)| *first < index);
+            let hides_abort = later.is_some_and(|(_, first)| *first < wrong_offset);
             findings.push_as(
                 if hides_abort { Severity::Error } else { Severity::Note },
                 Location::at(&path, position, marker).repaired_if(is_repaired_at_start),
-                FindingKind::StableOffsetTooLarge { index, log },
+                FindingKind::StableOffsetTooLarge { index: wrong_offset, log: correct_offset },
             );
         }
     }
@@ -105,7 +110,7 @@ pub(super) fn check(
     // Kafka's sanity check reads the entries in order, and rebuilds the index at the first one below the segment.
     let mut readable = index.entries().map_while(Result::ok).enumerate();
     if let Some((number, entry)) = readable.find(|(_, entry)| entry.last_offset < walked.base_offset) {
-        let location = Location::at(path, position(number), entry.last_offset).repaired_if(true);
+        let location = Location::at(path, entry_position(number), entry.last_offset).repaired_if(true);
         return findings.push_as(Severity::Note, location, FindingKind::IndexBelowSegment);
     }
 
@@ -122,7 +127,7 @@ pub(super) fn check(
     let mut last = None;
     for (number, entry) in index.entries().enumerate() {
         counts.transaction_index_entries += 1;
-        let at = position(number);
+        let at = entry_position(number);
         let entry = match entry {
             Ok(entry) => entry,
             Err(fault) => {
@@ -145,11 +150,12 @@ pub(super) fn check(
 }
 
 /// The byte position of an index entry.
-fn position(number: usize) -> u64 {
+fn entry_position(number: usize) -> u64 {
     (number * AbortedTransaction::BYTES) as u64
 }
 
-/// Reports the differences between the markers of a segment and these entries, each of which has its number in the index.
+/// Reports the differences between the markers of a segment and these entries, each of which has its number in the
+/// index.
 fn compare_entries(
     path: &Path,
     entries: Vec<(usize, AbortedTransaction)>,
@@ -158,32 +164,34 @@ fn compare_entries(
     findings: &mut Findings,
 ) {
     let repaired = walked.is_repaired_at_start;
-    let (numbers, entries): (Vec<usize>, Vec<AbortedTransaction>) = entries.into_iter().unzip();
+    // A difference gives an entry's number in `entries`. That is not its number in the file if some were left out.
+    let (file_numbers, entries): (Vec<usize>, Vec<AbortedTransaction>) = entries.into_iter().unzip();
+    let position_of = |number: usize| entry_position(file_numbers[number]);
     for difference in walked.endings.compare(&entries) {
         let (position, offset, kind) = match difference {
             IndexDifference::Missing(AbortedTransaction {
                 producer_id, first_offset, last_offset, ..
             }) => (None, last_offset, FindingKind::AbortedTransactionMissing { producer_id, first_offset }),
             // The entry's marker may be in a corrupt range, so the entry may be right.
-            IndexDifference::False(_) if !walked.is_whole => continue,
-            IndexDifference::False(at) => {
-                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entries[at];
+            IndexDifference::Wrong { .. } if !walked.is_whole => continue,
+            IndexDifference::Wrong { number } => {
+                let AbortedTransaction { producer_id, first_offset, last_offset, .. } = entries[number];
                 let kind = FindingKind::AbortedTransactionFalse { producer_id, first_offset };
-                (Some(position(numbers[at])), last_offset, kind)
+                (Some(position_of(number)), last_offset, kind)
             }
-            IndexDifference::StableOffsetTooSmall(at, log) => {
-                let kind = FindingKind::StableOffsetTooSmall { index: entries[at].last_stable_offset, log };
-                (Some(position(numbers[at])), entries[at].last_offset, kind)
+            IndexDifference::StableOffsetTooSmall { number, correct } => {
+                let entry = entries[number];
+                let kind =
+                    FindingKind::StableOffsetTooSmall { index: entry.last_stable_offset, log: correct };
+                (Some(position_of(number)), entry.last_offset, kind)
             }
-            IndexDifference::StableOffsetTooLarge(at, log) => {
-                let path = path.to_path_buf();
-                let position = position(numbers[at]);
-                let entry = entries[at];
+            // The severity depends on later aborts, so this is reported at the end of the log.
+            IndexDifference::StableOffsetTooLarge { number, correct } => {
                 stable_offsets.entries.push(TooLarge {
-                    path,
-                    position,
-                    entry,
-                    log,
+                    path: path.to_path_buf(),
+                    position: position_of(number),
+                    entry: entries[number],
+                    correct_offset: correct,
                     is_repaired_at_start: repaired,
                 });
                 continue;

@@ -2,6 +2,9 @@
 //!
 //! Runs of plain single-record batches take the fast path in `fast.rs`. After invalid bytes, the walk searches for the
 //! next valid batch and resumes there.
+//!
+//! For a partition of `__transaction_state`, the caller may pass a `Scan`. It receives every record, and collects what
+//! is needed to check the coordinator's state against the data partitions.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -11,7 +14,7 @@ use super::contents::Contents;
 use super::endings::Endings;
 use super::fast::FastRun;
 use super::finding::{FindingKind, Severity};
-use super::indexes::{Indexed, Indexes};
+use super::indexes::{IndexedBatch, Indexes};
 use super::report::{Findings, Location, VerifyCounts};
 use super::snapshots::Snapshots;
 use super::transactions::{self, StableOffsets, Walked};
@@ -40,6 +43,7 @@ pub(super) struct VerifyContext<'a> {
     pub(super) storage: &'a dyn Storage,
     pub(super) limits: &'a Limits,
     pub(super) cancel: &'a AtomicBool,
+    /// The number of log bytes checked so far, for progress reports.
     pub(super) bytes: &'a AtomicU64,
     /// The partition count of `__consumer_offsets`, if the cluster metadata has it.
     pub(super) group_partitions: Option<NonZero<u32>>,
@@ -73,6 +77,15 @@ pub(super) struct SegmentFacts {
     pub(super) is_duplicate: bool,
 }
 
+/// The offsets below which two kinds of files need not cover the log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StartOffsets {
+    /// The leader epoch checkpoint must cover the batches from this offset on.
+    pub(super) epochs_from: Offset,
+    /// The transaction indexes must cover the aborted records from this offset on.
+    pub(super) aborts_from: Offset,
+}
+
 /// The walk over the segments of one partition.
 #[derive(Debug)]
 pub(super) struct LogWalk<'a> {
@@ -80,12 +93,16 @@ pub(super) struct LogWalk<'a> {
     /// Whether a broker is running on the log directory.
     is_held: bool,
     /// The leader epoch checkpoint need not cover batches below this offset.
-    log_start: Offset,
+    epochs_from: Offset,
     /// `None` if there is no checkpoint that can be read.
     epochs: Option<LeaderEpochFileCache>,
+    /// Checks the producer snapshots against a replay of the batches.
     snapshots: Snapshots<'a>,
+    /// Checks the keys and values, in the topics whose records a broker decodes.
     contents: Contents,
+    /// Tracks transactions and their markers, to check the transaction indexes.
     endings: Endings,
+    /// The transaction index entries whose severity is known only at the end of the log.
     stable_offsets: StableOffsets,
     decompressor: Decompressor,
     pub(super) counts: VerifyCounts,
@@ -97,8 +114,19 @@ pub(super) struct LogWalk<'a> {
     /// Below this offset, further batches of `latest_epoch` need no epoch check.
     epoch_end: Offset,
     cpu: CpuKind,
-    /// The last mismatching epochs, so that a run of batches is reported once.
+    /// The batch's and the checkpoint's epoch at the last mismatch, so that a run of such batches is reported once.
     last_mismatch: Option<(i32, Option<i32>)>,
+}
+
+/// How far the batches of a segment could be read.
+#[derive(Clone, Copy, Debug)]
+struct ReadableEnd {
+    /// The byte position at which the walk stopped.
+    position: u64,
+    /// One past the highest offset in the segment.
+    offset: Offset,
+    /// Whether the walk reached the end of the file without skipping any bytes.
+    is_whole: bool,
 }
 
 /// A position without a valid batch.
@@ -120,7 +148,7 @@ impl<'a> LogWalk<'a> {
     pub(super) fn new(
         context: VerifyContext<'a>,
         is_held: bool,
-        (log_start, aborts_from): (Offset, Offset),
+        starts: StartOffsets,
         epochs: Option<LeaderEpochFileCache>,
         snapshots: Snapshots<'a>,
         contents: Contents,
@@ -129,11 +157,11 @@ impl<'a> LogWalk<'a> {
         Self {
             context,
             is_held,
-            log_start,
+            epochs_from: starts.epochs_from,
             epochs,
             snapshots,
             contents,
-            endings: Endings::new(aborts_from),
+            endings: Endings::new(starts.aborts_from),
             stable_offsets: StableOffsets::default(),
             decompressor: Decompressor::new(),
             counts: VerifyCounts::default(),
@@ -154,15 +182,15 @@ impl<'a> LogWalk<'a> {
         (self.end, self.counts)
     }
 
-    /// Walks a segment.
+    /// Checks the batches of a segment and its three indexes.
     ///
     /// # Errors
     /// [`Error::Cancelled`] only.
-    pub(super) fn segment(
+    pub(super) fn walk_segment(
         &mut self,
         segment: &SegmentFacts,
         mut indexes: Indexes,
-        mut scan: Option<&mut Scan<'_>>,
+        scan: Option<&mut Scan<'_>>,
         findings: &mut Findings,
     ) -> Result<(), Error> {
         let path = &segment.path;
@@ -171,18 +199,34 @@ impl<'a> LogWalk<'a> {
         if self.expected > segment.base_offset {
             // The segments overlap. That is reported at the first overlapping batch and not here, because an empty
             // segment may have any base offset.
-            self.snapshots.lose_track();
+            self.snapshots.invalidate_state();
         }
 
         let mut reader =
             match SegmentReader::open(self.context.storage, path, segment.base_offset, segment.len, ACCESS) {
                 Ok(reader) => reader,
                 Err(error) => {
-                    self.failed(path, &error, findings);
+                    self.report_read_error(path, &error, findings);
                     return Ok(());
                 }
             };
 
+        let readable = self.walk_batches(segment, &mut reader, &mut indexes, scan, findings)?;
+        self.check_indexes(segment, indexes, readable, findings);
+        Ok(())
+    }
+
+    /// Checks each batch of a segment, and shows it to `indexes`. Fails only with `Error::Cancelled`.
+    #[inline(always)]
+    fn walk_batches(
+        &mut self,
+        segment: &SegmentFacts,
+        reader: &mut SegmentReader,
+        indexes: &mut Indexes,
+        mut scan: Option<&mut Scan<'_>>,
+        findings: &mut Findings,
+    ) -> Result<ReadableEnd, Error> {
+        let path = &segment.path;
         let len = reader.len();
         self.counts.bytes += len;
         // Bounds the search for valid batches after invalid bytes.
@@ -202,24 +246,30 @@ impl<'a> LogWalk<'a> {
                 self.context.bytes.fetch_add(position - counted, Ordering::Relaxed);
                 counted = position;
             }
-            let bad = match reader.next() {
+            let invalid = match reader.next() {
                 Ok(Next::End) => break position,
                 Ok(Next::Frame(at)) => {
-                    let is_single = matches!(&at.frame, Frame::Batch(frame) if frame.last_offset_delta() == 0 && !frame.producer_id().is_some());
+                    // A single record without a producer is usually followed by more, which the fast path can check.
+                    let is_single = match &at.frame {
+                        Frame::Batch(frame) => {
+                            frame.last_offset_delta() == 0 && !frame.producer_id().is_some()
+                        }
+                        Frame::Legacy(_) => false,
+                    };
                     let checked = match &at.frame {
                         Frame::Batch(frame) => {
-                            self.batch(segment, frame, position, scan.as_deref_mut(), findings)
+                            self.check_batch(segment, frame, position, scan.as_deref_mut(), findings)
                         }
-                        Frame::Legacy(message) => self.legacy(segment, message, position, findings),
+                        Frame::Legacy(message) => self.check_legacy(segment, message, position, findings),
                     };
                     match checked {
                         Ok(batch) => {
                             self.expected = batch.last_offset.next();
                             self.end = self.end.max(self.expected);
-                            let is_above = batch.base_offset >= highest || batch.position == 0;
-                            indexes.observe(&batch, is_above, findings);
-                            if is_above && is_single && matches!(self.contents, Contents::Opaque) {
-                                self.fast_run(segment, &mut reader, &mut indexes, scan.as_deref_mut());
+                            let is_in_order = batch.base_offset >= highest || batch.position == 0;
+                            indexes.observe(&batch, is_in_order, findings);
+                            if is_in_order && is_single && matches!(self.contents, Contents::Opaque) {
+                                self.fast_run(segment, reader, indexes, scan.as_deref_mut());
                             }
                             highest = highest.max(self.expected);
                             continue;
@@ -235,50 +285,50 @@ impl<'a> LogWalk<'a> {
                     InvalidBytes { position, reason: InvalidReason::Frame(fault), size: None }
                 }
                 Err(error) => {
-                    self.failed(path, &error, findings);
+                    self.report_read_error(path, &error, findings);
                     break position;
                 }
             };
 
-            match self.bad(segment, &reader, bad, &mut budget, findings) {
+            match self.report_invalid(segment, reader, invalid, &mut budget, findings) {
                 Ok(Some(next)) => {
                     reader.skip_to(next);
                     indexes.skip_corrupt(reader.position());
                 }
                 Ok(None) => break position,
                 Err(error) => {
-                    self.failed(path, &error, findings);
+                    self.report_read_error(path, &error, findings);
                     break position;
                 }
             }
-            self.snapshots.lose_track();
-            self.contents.lose_track();
+            self.snapshots.invalidate_state();
+            self.contents.stop_load_check();
             is_whole = false;
         };
 
         self.context.bytes.fetch_add(len - counted, Ordering::Relaxed);
         if data_end < len {
-            self.snapshots.lose_track();
+            self.snapshots.invalidate_state();
             // Records may have been skipped, unless this is the last segment: a torn tail has no records after it.
             if !segment.is_last {
-                self.contents.lose_track();
+                self.contents.stop_load_check();
             }
         }
 
-        self.check_indexes(segment, indexes, (data_end, highest), is_whole && data_end == len, findings);
-        Ok(())
+        Ok(ReadableEnd { position: data_end, offset: highest, is_whole: is_whole && data_end == len })
     }
 
-    /// Finishes the checks of a segment's three indexes. Its readable batches end at byte `data_end` and offset `highest`.
+    /// Finishes the checks of a segment's three indexes.
     fn check_indexes(
         &mut self,
         segment: &SegmentFacts,
         mut indexes: Indexes,
-        (data_end, highest): (u64, Offset),
-        is_whole: bool,
+        readable: ReadableEnd,
         findings: &mut Findings,
     ) {
-        let is_preallocated = segment.is_recovered_at_start || segment.is_last && !segment.is_clean;
+        // A broker trims the zeros at the end of an index only when it rolls or closes the segment.
+        let is_left_open = segment.is_last && !segment.is_clean;
+        let is_preallocated = segment.is_recovered_at_start || is_left_open;
         if self.is_held && segment.is_last {
             indexes.ignore_rest();
         }
@@ -289,13 +339,13 @@ impl<'a> LogWalk<'a> {
         if timestamp > self.context.future_ms {
             findings.push(Location::file(&segment.path), FindingKind::FutureTimestamp { timestamp });
         }
-        indexes.finish(data_end, highest, is_preallocated, findings);
+        indexes.finish(readable.position, readable.offset, is_preallocated, findings);
 
         let walked = Walked {
             base_offset: segment.base_offset,
             endings: &self.endings,
             end: if self.is_held { self.end } else { Offset(i64::MAX) },
-            is_whole,
+            is_whole: readable.is_whole,
             has_offset_index: segment.has_offset_index,
             is_repaired_at_start: segment.is_recovered_at_start || !segment.has_offset_index,
         };
@@ -315,10 +365,11 @@ impl<'a> LogWalk<'a> {
     ) {
         let position = reader.position();
         let (next_position, next_offset) = indexes.next_entry();
-        let reach = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
-        let end = next_offset.min(self.snapshots.next_snapshot()).min(self.epoch_end).min(reach);
-        let count = next_position.saturating_sub(position).min(FAST_RUN_BYTES_MAX);
-        let Ok(bytes) = reader.bytes_at(position, count) else { return };
+        // An index stores offsets as 32-bit distances from the base offset, so a segment can hold none above this.
+        let offset_max = Offset(segment.base_offset.0.saturating_add(i32::MAX.into()));
+        let end = next_offset.min(self.snapshots.next_snapshot()).min(self.epoch_end).min(offset_max);
+        let len = next_position.saturating_sub(position).min(FAST_RUN_BYTES_MAX);
+        let Ok(bytes) = reader.bytes_at(position, len) else { return };
         let offsets = self.expected.max(segment.base_offset)..end;
         let done = self.cpu.run(FastRun { bytes, offsets, leader_epoch: self.latest_epoch, scan });
         if done.batches > 0 {
@@ -332,23 +383,23 @@ impl<'a> LogWalk<'a> {
         }
     }
 
-    /// A file that cannot be read to its end.
-    fn failed(&mut self, path: &Path, error: &Error, findings: &mut Findings) {
-        self.snapshots.lose_track();
-        self.contents.lose_track();
+    /// Reports a file that cannot be read to its end, and stops the checks that need every batch.
+    fn report_read_error(&mut self, path: &Path, error: &Error, findings: &mut Findings) {
+        self.snapshots.invalidate_state();
+        self.contents.stop_load_check();
         findings.push(Location::file(path), kind_of(error, self.is_held));
     }
 
-    /// Reports an invalid batch, and returns the position to resume at, if any.
-    fn bad(
+    /// Reports an invalid batch, and returns the position to resume at, if any. `budget` limits the search for it.
+    fn report_invalid(
         &self,
         segment: &SegmentFacts,
         reader: &SegmentReader,
-        bad: InvalidBytes,
+        invalid: InvalidBytes,
         budget: &mut u64,
         findings: &mut Findings,
     ) -> Result<Option<u64>, Error> {
-        let InvalidBytes { position, reason, mut size } = bad;
+        let InvalidBytes { position, reason, mut size } = invalid;
         let path = reader.path();
         let len = reader.len();
         let is_stopped = || self.context.is_cancelled();
@@ -356,14 +407,16 @@ impl<'a> LogWalk<'a> {
         let mut may_be_tail =
             segment.is_last && segment.is_recovered_at_start && offset >= segment.flushed_below;
         if let InvalidReason::Frame(FrameError::Field { .. } | FrameError::Magic { .. }) = reason
-            && let Some(sealed) = sealed_size(reader, position).map_err(Error::io("read", path))?
+            && let Some(batch_size) =
+                size_if_crc_matches(reader, position).map_err(Error::io("read", path))?
         {
             // The CRC matches, so this is not a torn write and recovery keeps it.
-            size = Some(sealed);
+            size = Some(batch_size);
             may_be_tail = false;
         }
 
         // A survivor is a valid batch after the invalid bytes. With one, the bytes are corruption and not a torn tail.
+        // It also shows where to resume if the size of the invalid batch is unknown. Search only if either matters.
         let survivor = if size.is_none() || may_be_tail {
             find_survivor(reader.file(), position + 1, len, budget, &is_stopped)
                 .map_err(Error::io("read", path))?
@@ -398,51 +451,52 @@ impl<'a> LogWalk<'a> {
     }
 
     /// Checks a batch's offsets against the previous batch and the segment's base offset.
-    fn offsets(&mut self, segment: &SegmentFacts, batch: &Indexed, findings: &mut Findings) {
+    fn check_offsets(&mut self, segment: &SegmentFacts, batch: &IndexedBatch, findings: &mut Findings) {
         let location = Location::at(&segment.path, batch.position, batch.base_offset);
         let base = segment.base_offset;
         let found = batch.base_offset;
         if found < self.expected {
             findings.push(location, FindingKind::OffsetGoesBack { expected: self.expected, found });
-            self.snapshots.lose_track();
+            self.snapshots.invalidate_state();
         }
-        if found < base && !(segment.is_duplicate && batch.position == 0) {
+        let may_begin_below_base = segment.is_duplicate && batch.position == 0;
+        if found < base && !may_begin_below_base {
             findings.push(location, FindingKind::BelowBase { base, found });
         }
-        let found = batch.last_offset;
-        if found.0.checked_sub(base.0).is_none_or(|distance| distance > i64::from(i32::MAX)) {
-            findings.push(location, FindingKind::OutOfReach { base, found });
+        let last = batch.last_offset;
+        if last.0.checked_sub(base.0).is_none_or(|distance| distance > i64::from(i32::MAX)) {
+            findings.push(location, FindingKind::OutOfReach { base, found: last });
         }
     }
 
-    /// A batch of magic 2.
-    fn batch(
+    /// Checks a batch of magic 2.
+    fn check_batch(
         &mut self,
         segment: &SegmentFacts,
         frame: &BatchFrame<'_>,
         position: u64,
         scan: Option<&mut Scan<'_>>,
         findings: &mut Findings,
-    ) -> Result<Indexed, CrcMismatch> {
+    ) -> Result<IndexedBatch, CrcMismatch> {
         frame.verify()?;
-        let batch = Indexed {
+        let batch = IndexedBatch {
             position,
             base_offset: frame.base_offset(),
             last_offset: frame.last_offset(),
             max_timestamp: frame.max_timestamp(),
         };
         self.counts.batches += 1;
-        self.offsets(segment, &batch, findings);
+        self.check_offsets(segment, &batch, findings);
         let location = Location::at(&segment.path, position, batch.base_offset);
 
-        self.leader_epoch(segment, frame, location, findings);
+        self.check_leader_epoch(segment, frame, location, findings);
         check_header(frame, location, findings);
 
         let Self { decompressor, contents, .. } = self;
         let records =
             check_records(frame, location, decompressor, self.context.limits, scan, contents, findings);
         if records < u64::from(frame.records_count().unsigned_abs()) {
-            self.contents.lose_track();
+            self.contents.stop_load_check();
         }
         self.counts.records += records;
 
@@ -451,14 +505,14 @@ impl<'a> LogWalk<'a> {
         Ok(batch)
     }
 
-    /// A message of magic 0 or 1.
-    fn legacy(
+    /// Checks a message of magic 0 or 1.
+    fn check_legacy(
         &mut self,
         segment: &SegmentFacts,
         message: &LegacyMessage<'_>,
         position: u64,
         findings: &mut Findings,
-    ) -> Result<Indexed, CrcMismatch> {
+    ) -> Result<IndexedBatch, CrcMismatch> {
         message.verify()?;
         self.counts.batches += 1;
 
@@ -505,13 +559,15 @@ impl<'a> LogWalk<'a> {
         if is_first_of_log {
             base_offset = base_offset.max(segment.base_offset.min(last_offset));
         }
-        let batch = Indexed { position, base_offset, last_offset, max_timestamp: message.timestamp() };
-        self.offsets(segment, &batch, findings);
-        self.snapshots.pass(base_offset, last_offset, &mut self.counts, findings);
+        let batch = IndexedBatch { position, base_offset, last_offset, max_timestamp: message.timestamp() };
+        self.check_offsets(segment, &batch, findings);
+        self.snapshots.advance(base_offset, last_offset, &mut self.counts, findings);
         Ok(batch)
     }
 
-    fn leader_epoch(
+    /// Checks a batch's leader epoch against the previous batch and the checkpoint. Also sets `epoch_end`, up to which
+    /// the fast path may accept batches of the same epoch.
+    fn check_leader_epoch(
         &mut self,
         segment: &SegmentFacts,
         frame: &BatchFrame<'_>,
@@ -520,6 +576,7 @@ impl<'a> LogWalk<'a> {
     ) {
         let found = frame.partition_leader_epoch();
         if found < 0 {
+            // The batch has no epoch. An end of 0 keeps the fast path from accepting any batch.
             self.epoch_end = Offset(0);
             return;
         }
@@ -530,8 +587,8 @@ impl<'a> LogWalk<'a> {
         self.latest_epoch = found;
         self.epoch_end = Offset(i64::MAX);
         let Some(epochs) = &self.epochs else { return };
-        if frame.base_offset() < self.log_start {
-            self.epoch_end = self.log_start;
+        if frame.base_offset() < self.epochs_from {
+            self.epoch_end = self.epochs_from;
             return;
         }
 
@@ -540,7 +597,8 @@ impl<'a> LogWalk<'a> {
         let checkpoint = epochs.epoch_for_offset(frame.base_offset());
         if checkpoint == Some(found) {
             self.last_mismatch = None;
-        } else if self.last_mismatch.replace((found, checkpoint)) != Some((found, checkpoint)) {
+        } else if self.last_mismatch != Some((found, checkpoint)) {
+            self.last_mismatch = Some((found, checkpoint));
             // Recovery adds the increasing epochs of unflushed batches to the checkpoint, so it repairs this case.
             let is_rebuilt = segment.is_recovered_at_start
                 && frame.base_offset() >= segment.flushed_below
@@ -552,7 +610,7 @@ impl<'a> LogWalk<'a> {
     }
 }
 
-/// Converts a read error to a finding.
+/// Converts a read error to a finding. `is_held` says whether a broker is running, which may delete or truncate files.
 pub(super) fn kind_of(error: &Error, is_held: bool) -> FindingKind {
     match error {
         Error::Io { source, .. } if is_held && source.kind() == std::io::ErrorKind::NotFound => {
@@ -570,11 +628,12 @@ pub(super) fn kind_of(error: &Error, is_held: bool) -> FindingKind {
 }
 
 /// Size of the batch at `position`, if it is complete and has a valid magic 2 checksum.
-fn sealed_size(reader: &SegmentReader, position: u64) -> std::io::Result<Option<u64>> {
+fn size_if_crc_matches(reader: &SegmentReader, position: u64) -> std::io::Result<Option<u64>> {
     let mut header = [0; HEADER_LEN];
     if read_full_at(reader.file(), position, &mut header)? < HEADER_LEN {
         return Ok(None);
     }
+    // The length field ends at `LOG_OVERHEAD`. The CRC field ends at `CRC_START`, where the checksummed bytes begin.
     let [.., l0, l1, l2, l3] = header[..LOG_OVERHEAD] else { return Ok(None) };
     let size = LOG_OVERHEAD as i64 + i64::from(i32::from_be_bytes([l0, l1, l2, l3]));
     let Ok(size) = u64::try_from(size) else { return Ok(None) };
