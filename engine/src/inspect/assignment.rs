@@ -56,19 +56,21 @@ const BROKER_RESOURCE: u8 = 4;
 /// # Errors
 /// [`Error::Io`] or [`Error::Corrupt`] if the topic id or any part of the metadata log cannot be read.
 pub fn assigned_replicas(dir: &LogDir, partition: &PartitionDir) -> Result<Option<Vec<i32>>, Error> {
-    let Some(all) = Assignments::read(dir)? else { return Ok(None) };
-    if all.is_partial {
+    let Some(assignments) = Assignments::read(dir)? else { return Ok(None) };
+    if assignments.is_partial {
         let cause = io::Error::other("its latest snapshot or some of its records are missing or unreadable");
         return Err(Error::io("read", dir.root().join(METADATA_LOG))(cause));
     }
 
     let path = partition.path.join(PARTITION_METADATA);
-    let metadata = match read_small(&**dir.storage(), &path, PARTITION_METADATA_BYTES_MAX) {
+    let bytes = match read_small(&**dir.storage(), &path, PARTITION_METADATA_BYTES_MAX) {
+        Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        bytes => bytes.and_then(|bytes| PartitionMetadata::parse(&bytes).map_err(io::Error::other)),
+        Err(error) => return Err(Error::io("read", path)(error)),
     };
+    let metadata = PartitionMetadata::parse(&bytes).map_err(io::Error::other);
     let topic_id = metadata.map_err(Error::io("read", path))?.topic_id;
-    Ok(all.replicas(topic_id, partition.topic_partition.partition).map(<[i32]>::to_vec))
+    Ok(assignments.replicas(topic_id, partition.topic_partition.partition).map(<[i32]>::to_vec))
 }
 
 /// Whether a directory has a metadata log. A symlink to a disk that is not mounted is an error.
@@ -76,7 +78,8 @@ pub(super) fn has_metadata_log(dir: &LogDir) -> Result<bool, Error> {
     if dir.has_file(METADATA_LOG)? {
         return Ok(true);
     }
-    // The parent of a copied partition may not be listable.
+    // A symlink without a target still appears in the listing. A failed listing is ignored: if the input is a copy of
+    // one partition, the user may not be allowed to list its parent directory.
     let entries = dir.storage().list(dir.root()).unwrap_or_default();
     if entries.iter().any(|entry| entry.name == METADATA_LOG) {
         let cause = io::Error::other("it is a symlink whose target does not exist");
@@ -127,25 +130,29 @@ impl Assignments {
             return Ok(None);
         }
 
-        let (from, snapshot) = newest_snapshot(&**storage, &directory).unwrap_or_default();
-        let mut all = Self::default();
-        all.is_partial = all.apply_snapshot(&snapshot).is_none();
+        let (snapshot_end, snapshot) = newest_snapshot(&**storage, &directory).unwrap_or_default();
+        let mut assignments = Self::default();
+        if assignments.apply_snapshot(&snapshot).is_none() {
+            assignments.is_partial = true;
+        }
 
         // The records after the snapshot bring the state up to date, unless some of them are lost.
-        let dir = LogDir::open(Arc::clone(storage), &directory)?;
-        if let Some(log) = dir.partitions().first() {
-            let copy = dir.open_log(log)?;
+        let metadata_dir = LogDir::open(Arc::clone(storage), &directory)?;
+        if let Some(partition) = metadata_dir.partitions().first() {
+            let copy = metadata_dir.open_log(partition)?;
             // A torn tail is normal after a crash. Any other range that recovery would truncate is corruption.
             let is_corrupt = truncations(&copy).any(|(_, is_torn)| !is_torn);
-            let has_loss = dir.missing_records(log)?.is_some_and(|lost| lost.offsets.end > from);
-            all.is_partial |= is_corrupt || has_loss || from < copy.log.log_start_offset();
-            let mut records = copy.log.records(from, Isolation::ReadUncommitted);
+            let lost = metadata_dir.missing_records(partition)?;
+            let has_loss = lost.is_some_and(|lost| lost.offsets.end > snapshot_end);
+            assignments.is_partial |= is_corrupt || has_loss || snapshot_end < copy.log.log_start_offset();
+
+            let mut records = copy.log.records(snapshot_end, Isolation::ReadUncommitted);
             while let Some(record) = records.next()? {
-                all.apply(record.value.unwrap_or_default());
-                all.newest_ms = record.timestamp;
+                assignments.apply(record.value.unwrap_or_default());
+                assignments.newest_ms = record.timestamp;
             }
         }
-        Ok(Some(all))
+        Ok(Some(assignments))
     }
 
     /// The topic id in a partition's `partition.metadata`.
@@ -204,14 +211,15 @@ impl Assignments {
     }
 
     /// If `dirs` are only part of a cluster, returns the Unix time in ms at which the first of their brokers stopped.
-    /// They are only part of it if a replicated partition has a replica on some other broker.
+    /// They are only part of it if a replicated partition has a replica on a broker that is not among `dirs`.
     pub(super) fn partial_cluster_stopped_ms(dirs: &[LogDir]) -> Option<i64> {
         let given: Vec<_> = dirs.iter().filter_map(|dir| dir.meta_properties()?.node_id).collect();
-        let is_partial = |all: &Self| {
-            let mut replicas = all.topics.values().flat_map(|topic| topic.replicas.values());
+        let has_replica_elsewhere = |assignments: &Self| {
+            let mut replicas = assignments.topics.values().flat_map(|topic| topic.replicas.values());
             replicas.any(|brokers| brokers.len() > 1 && brokers.iter().any(|broker| !given.contains(broker)))
         };
-        dirs.iter().filter_map(|dir| Self::read(dir).ok()?).filter(is_partial).map(|all| all.newest_ms).min()
+        let readable = dirs.iter().filter_map(|dir| Self::read(dir).ok()?);
+        readable.filter(has_replica_elsewhere).map(|assignments| assignments.newest_ms).min()
     }
 
     /// Applies the batches of a snapshot. Returns `None` at the first corrupt one.
@@ -222,7 +230,10 @@ impl Assignments {
             bytes = rest;
             let batch = frame.verify().ok()?;
             let records = batch.records(&mut decompressor, &Limits::default()).ok()?;
-            for record in records.filter(|_| !frame.is_control()) {
+            if frame.is_control() {
+                continue;
+            }
+            for record in records {
                 self.apply(record.ok()?.value.unwrap_or_default());
             }
         }
@@ -318,16 +329,23 @@ pub(super) fn check_metadata_record(value: Option<&[u8]>) -> Result<(), &'static
 
 /// The type of a record and a reader of its fields; `None` if its frame is malformed.
 fn unframe(value: &[u8]) -> Option<(i32, Reader<'_>)> {
-    let mut fields = Reader::new(value, true);
+    let is_flexible = true;
+    let mut fields = Reader::new(value, is_flexible);
     let frame_version = fields.varint("frame version").ok()?;
     let record_type = fields.varint("record type").ok()?;
     fields.varint("record version").ok()?;
     (frame_version == FRAME_VERSION).then_some((record_type, fields))
 }
 
+/// The number of elements of the array that follows; `None` if it is null.
+fn array_length(fields: &mut Reader<'_>, name: &'static str) -> Result<Option<usize>, FormatError> {
+    let is_string = false;
+    fields.length(is_string, name)
+}
+
 /// An array of broker ids; `None` if it is null.
 fn brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
-    let Some(count) = fields.length(false, "replicas")? else { return Ok(None) };
+    let Some(count) = array_length(fields, "replicas")? else { return Ok(None) };
     let mut brokers = Vec::new();
     for _ in 0..count {
         brokers.push(fields.i32("a replica")?);
@@ -337,27 +355,32 @@ fn brokers(fields: &mut Reader<'_>) -> Result<Option<Vec<i32>>, FormatError> {
 
 /// An array of directory ids; `None` if it is null.
 fn directories(fields: &mut Reader<'_>) -> Result<Option<Vec<Uuid>>, FormatError> {
-    let Some(count) = fields.length(false, "directories")? else { return Ok(None) };
+    let Some(count) = array_length(fields, "directories")? else { return Ok(None) };
     (0..count).map(|_| fields.array("a directory").map(Uuid)).collect::<Result<_, _>>().map(Some)
 }
 
 /// Reads the rest of a PartitionRecord, starting at its `replicas` field.
 fn placement(fields: &mut Reader<'_>) -> Result<Placement, FormatError> {
     let replicas = brokers(fields)?;
-    let mut later_directories = || {
-        for _isr_removing_and_adding in 0..3 {
-            brokers(fields).ok()?;
-        }
-        fields.array::<12>("leader and epochs").ok()?;
-        // Version 0 has the count of its tagged fields here, which reads as a null or an empty array.
-        directories(fields).ok()?
-    };
-    Ok(Placement { replicas, directories: later_directories() })
+    Ok(Placement { replicas, directories: directories_after_replicas(fields) })
+}
+
+/// Skips the fields of a PartitionRecord between its replicas and its directories, and reads the directories. Returns
+/// `None` if they are null, or if a field is malformed.
+fn directories_after_replicas(fields: &mut Reader<'_>) -> Option<Vec<Uuid>> {
+    // Skip the ISR, the replicas being removed and the replicas being added.
+    for _ in 0..3 {
+        brokers(fields).ok()?;
+    }
+    fields.array::<12>("leader and epochs").ok()?;
+    // Version 0 has the count of its tagged fields here, which reads as a null or an empty array.
+    directories(fields).ok()?
 }
 
 /// Reads the tagged fields of a PartitionChangeRecord.
 fn changed_placement(fields: &mut Reader<'_>) -> Result<Placement, FormatError> {
     let mut changed = Placement::default();
+    // The closure returns whether it has read the field. The reader skips the other fields.
     fields.tagged_fields(|tag, field| {
         match tag {
             REPLICAS_TAG => changed.replicas = brokers(field)?,

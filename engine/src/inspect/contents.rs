@@ -29,9 +29,10 @@ pub(super) fn was_committed(
     limits: &Limits,
 ) -> bool {
     let key = (open.producer_id, name.clone());
-    let commit = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
+    let commit_ms = coordinators.partitions.values().find_map(|one| one.evidence.commits.get(&key));
 
     // Under transaction version 2 the epoch identifies the transaction, even after compaction.
+    // The coordinator bumps the epoch when a transaction ends, so the commit has the epoch after that of the records.
     let is_completed = coordinators.owner(open.producer_id).is_some_and(|owner| {
         let metadata = &owner.metadata;
         metadata.state == TransactionState::CompleteCommit
@@ -40,13 +41,16 @@ pub(super) fn was_committed(
             && Some(metadata.producer_epoch) == open.producer_epoch.checked_add(1)
     });
 
-    // `commit` is a commit of this producer on this partition, but it may belong to an earlier transaction. It does if
-    // the log has that commit's marker before the open transaction starts. If the log cannot show such a marker, the
-    // open transaction counts as committed, so that the user is warned before an abort.
-    is_completed
-        || commit.is_some_and(|&at_ms| {
-            !log.is_some_and(|log| has_marker(log, open, at_ms, limits).unwrap_or(false))
-        })
+    if is_completed {
+        return true;
+    }
+
+    // The producer has committed on this partition at `commit_ms`, but that may have been an earlier transaction. It
+    // was if the log has that commit's marker before the open transaction starts. If the log cannot show such a marker,
+    // the open transaction counts as committed, so that the user is warned before an abort.
+    let Some(&commit_ms) = commit_ms else { return false };
+    let is_earlier_commit = log.is_some_and(|log| has_marker(log, open, commit_ms, limits).unwrap_or(false));
+    !is_earlier_commit
 }
 
 /// Whether the producer has a marker between `since_ms` and the start of its open transaction.
@@ -54,9 +58,10 @@ fn has_marker(log: &Log, open: &OngoingTransaction, since_ms: i64, limits: &Limi
     let log = log.view();
     let mut found = false;
     let Some(first) = log.find_by_timestamp(since_ms, ReadUpTo::LogEnd, limits)? else { return Ok(false) };
-    let earlier = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
+    let next_segment = log.pinned_segments().partition_point(|segment| segment.base_offset() <= first.offset);
+    let first_segment = next_segment.saturating_sub(1);
 
-    for segment in &log.pinned_segments()[earlier.saturating_sub(1)..] {
+    for segment in &log.pinned_segments()[first_segment..] {
         segment.visit_from(first.offset, |at| {
             segment.check_crc(at)?;
             let Frame::Batch(batch) = &at.frame else { return Ok(ControlFlow::Continue(())) };
@@ -88,7 +93,7 @@ pub(super) fn count_records(
             continue;
         }
         count += 1;
-        // OffsetCommitKey: version 0 or 1, then the group as a string.
+        // An OffsetCommitKey starts with its version, 0 or 1, in two bytes. The group follows, after a two-byte length.
         if log.topic_partition().topic == CONSUMER_OFFSETS
             && groups.len() < GROUPS_MAX
             && let Some([0, 0 | 1, high, low, rest @ ..]) = record.key

@@ -1,7 +1,9 @@
 //! Loads `__transaction_state`, and keeps only the ids that concern the data partitions under inspection.
 //!
 //! A `Watch` names those partitions and their transactional producers, the *watched* producers. The result tells which
-//! id owns a producer id, and whether its coordinator will complete the producer's open transaction.
+//! transactional id owns a producer id, and whether its coordinator will complete the producer's open transaction. A
+//! bare "id" always means a transactional id. A *scan* is a pass over all records of a partition, including superseded
+//! ones, and its *evidence* is what those records say about the watched producers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -70,14 +72,20 @@ pub(super) enum Depth<'a> {
     OpenIds,
     /// Also scan the log for the watched producers.
     History,
-    /// Use the scans that verification made. With a partition count, also list the misplaced ids.
-    Scanned(&'a BTreeMap<PathBuf, Scan<'a>>, Option<NonZero<u32>>),
+    /// Use the scans that verification made.
+    Scanned {
+        /// The scan of each partition directory.
+        scans: &'a BTreeMap<PathBuf, Scan<'a>>,
+        /// If set, also find the ids that are in the wrong partition for this partition count.
+        placement_count: Option<NonZero<u32>>,
+    },
 }
 
 /// The partitions of the transaction log that the inputs have.
 #[derive(Debug, Default)]
 pub(super) struct Coordinators<'a> {
     pub(super) partitions: BTreeMap<i32, Coordinator<'a>>,
+    /// Partitions whose load failed.
     pub(super) refused: Vec<(TopicPartition, Error)>,
     pub(super) notices: Vec<Notice>,
     /// Partitions that exist but were not loaded. Any producer id may belong to them.
@@ -85,6 +93,7 @@ pub(super) struct Coordinators<'a> {
     /// The time of the transaction log's last record. It is set only if the data partitions may have been copied later,
     /// so that they may have transactions of which the log knows nothing.
     pub(super) known_until_ms: Option<i64>,
+    /// The state that the inputs may lack because a `redrive-server` node has not caught up with its leader.
     pub(super) server_lag: ServerLag,
     /// The ids of the watched producers, by current and by previous producer id.
     by_producer: BTreeMap<ProducerId, Vec<Arc<IdState>>>,
@@ -94,11 +103,14 @@ pub(super) struct Coordinators<'a> {
 #[derive(Debug)]
 pub(super) struct Coordinator<'a> {
     pub(super) partition: &'a PartitionDir,
+    /// Whether a broker is running on the partition's log directory.
     is_live: bool,
-    end: Offset,
+    log_end_offset: Offset,
     /// Whether the log still has every record ever written.
     pub(super) is_uncompacted: bool,
+    /// The number of transactional ids in the partition.
     pub(super) ids: u64,
+    /// The latest records of the ids that concern the data partitions.
     pub(super) states: Vec<Arc<IdState>>,
     pub(super) evidence: Evidence,
     /// The number of ids that are not in the partition that their hash selects, and the first `LISTED_MAX` of them.
@@ -132,7 +144,9 @@ impl<'a> Coordinators<'a> {
         let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {
             match read {
-                Ok(coordinator) => drop(all.partitions.insert(name.partition, coordinator)),
+                Ok(coordinator) => {
+                    all.partitions.insert(name.partition, coordinator);
+                }
                 Err(error) => all.refused.push((name, error)),
             }
         }
@@ -159,7 +173,9 @@ impl<'a> Coordinators<'a> {
             || all.partitions.values().all(|coordinator| coordinator.is_live);
         let newest_ms =
             all.partitions.values().filter_map(|coordinator| coordinator.evidence.newest_ms).max();
-        all.known_until_ms = newest_ms.filter(|_| !is_current);
+        if !is_current {
+            all.known_until_ms = newest_ms;
+        }
         Ok(all)
     }
 
@@ -186,7 +202,8 @@ impl<'a> Coordinators<'a> {
         self.partitions.values().map(|coordinator| coordinator.ids).sum()
     }
 
-    /// A multiple of the topic's partition count if every id is in its right partition; see `narrow`.
+    /// The greatest common divisor of `hash(id) - partition` over all ids. An id belongs in partition `hash(id)` modulo
+    /// the partition count. So if every id is in its right partition, the result is a multiple of that count.
     pub(super) fn divisor(&self) -> u32 {
         self.partitions.values().map(|coordinator| coordinator.evidence.divisor).fold(0, gcd)
     }
@@ -213,21 +230,10 @@ impl<'a> Coordinator<'a> {
 
         let mut evidence = match depth {
             Depth::OpenIds => Evidence::default(),
-            Depth::Scanned(scans, _) => scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone(),
-            Depth::History => {
-                let mut scan = Scan::new(watch, number);
-                let log = dir.pin(partition)?;
-                let history = IdHistory::new(&*log.storage, &log.snapshot).limits(inspector.limits.clone());
-                match history.cancel(inspector.cancel.clone()).each_record(|record, _, _| {
-                    scan.record(record.offset, record.timestamp, record.key, record.value);
-                    Ok(())
-                }) {
-                    // A torn tail that the load tolerated, or an append in flight.
-                    Err(Error::Corrupt(tail)) if tail.offset >= stats.log_end_offset => {}
-                    result => result?,
-                }
-                scan.evidence
+            Depth::Scanned { scans, .. } => {
+                scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone()
             }
+            Depth::History => scan_history(inspector, dir, partition, watch, stats.log_end_offset)?,
         };
 
         // Only the ids that concern the data partitions are kept, so that the map can be freed.
@@ -237,16 +243,21 @@ impl<'a> Coordinator<'a> {
             // The load validated every value.
             let Ok(view) = entry.view() else { return };
             let producers = [view.fields().producer_id, view.fields().previous_producer_id];
-            let mut included = view.partitions().into_iter().flatten();
-            if producers.iter().any(|id| watch.producers.contains_key(id))
-                || matches!(depth, Depth::Scanned(..))
-                    && included.any(|topic| topics.contains(topic.topic_name().as_bytes()))
+            let mut transaction_topics = view.partitions().into_iter().flatten();
+            let is_watched = producers.iter().any(|id| watch.producers.contains_key(id));
+            // Verification also reports the ongoing transactions that have written nothing to a data partition. Their
+            // producers may not be watched, so it needs every id whose transaction includes one of the topics.
+            let is_verification = matches!(depth, Depth::Scanned { .. });
+            if is_watched
+                || (is_verification
+                    && transaction_topics.any(|topic| topics.contains(topic.topic_name().as_bytes())))
             {
                 let id = entry.stored_id().to_vec();
                 let metadata = view.to_metadata();
                 states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
             }
         };
+        // Consider all ids with an open transaction, and then the other ids that the scan has found.
         map.for_each(&OPEN, |entry| {
             keep_if_relevant(entry);
             ControlFlow::Continue(())
@@ -259,29 +270,28 @@ impl<'a> Coordinator<'a> {
 
         let mut misplaced = 0;
         let mut first_misplaced = Vec::new();
-        if let Depth::Scanned(_, Some(count)) = depth {
+        if let Depth::Scanned { placement_count: Some(count), .. } = depth {
             // Compute the divisor again from the live ids, because the scan also counted ids that have expired since.
             evidence.divisor = 0;
             map.for_each(&TransactionState::ALL, |entry| {
                 evidence.divisor = narrow(evidence.divisor, entry.stored_id(), number);
                 if partition_for(entry.stored_id(), count) != number {
                     misplaced += 1;
-                    first_misplaced.extend((first_misplaced.len() < LISTED_MAX).then(|| entry.to_entry()));
+                    if first_misplaced.len() < LISTED_MAX {
+                        first_misplaced.push(entry.to_entry());
+                    }
                 }
                 ControlFlow::Continue(())
             })?;
         }
 
         let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
-        let is_live = dir.is_held();
-        let end = stats.log_end_offset;
-        let ids = map.len() as u64;
         Ok(Self {
             partition,
-            is_live,
-            end,
+            is_live: dir.is_held(),
+            log_end_offset: stats.log_end_offset,
             is_uncompacted,
-            ids,
+            ids: map.len() as u64,
             states,
             evidence,
             misplaced,
@@ -290,8 +300,37 @@ impl<'a> Coordinator<'a> {
     }
 }
 
+/// Reads all records of a transaction log partition, and returns what they say about the watched producers. The
+/// partition has been loaded up to `loaded_end`.
+fn scan_history(
+    inspector: &Inspector,
+    dir: &LogDir,
+    partition: &PartitionDir,
+    watch: &Watch<'_>,
+    loaded_end: Offset,
+) -> Result<Evidence, Error> {
+    let mut scan = Scan::new(watch, partition.topic_partition.partition);
+    let log = dir.pin(partition)?;
+    let history = IdHistory::new(&*log.storage, &log.snapshot).limits(inspector.limits.clone());
+    let result: Result<(), Error> = history.cancel(inspector.cancel.clone()).each_record(|record, _, _| {
+        scan.record(record.offset, record.timestamp, record.key, record.value);
+        Ok(())
+    });
+    match result {
+        // Invalid bytes after the loaded records are a torn tail that the load tolerated, or an append in flight.
+        Err(Error::Corrupt(tail)) if tail.offset >= loaded_end => {}
+        result => result?,
+    }
+    Ok(scan.evidence)
+}
+
 impl ReplicaRead for Coordinator<'_> {
-    fn extent(&self) -> (Offset, bool) {
-        (self.end, true)
+    fn log_end_offset(&self) -> Offset {
+        self.log_end_offset
+    }
+
+    /// The load of a damaged replica fails, so a loaded one is intact.
+    fn is_intact(&self) -> bool {
+        true
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::assignment::Assignments;
@@ -103,6 +103,39 @@ pub enum InconsistencyKind {
     },
 }
 
+/// An `Inconsistency` without its partition, which `CrossCheck::add` fills in.
+struct PartitionFinding {
+    severity: Severity,
+    offset: Option<Offset>,
+    kind: InconsistencyKind,
+}
+
+/// The hints at the partition count of `__transaction_state`, which no file records.
+#[derive(Clone, Copy)]
+struct CountHints {
+    /// The count that the caller has given.
+    given: Option<NonZero<u32>>,
+    /// The highest partition number among the inputs, plus one.
+    seen: NonZero<u32>,
+}
+
+impl CountHints {
+    fn assumed(self) -> NonZero<u32> {
+        self.given.unwrap_or(self.seen)
+    }
+
+    /// Whether all ids are in their right partitions. `divisor` is the greatest common divisor of
+    /// `hash(id) - partition` over the ids, so the ids are placed correctly for any count that divides it.
+    fn is_placement_right(self, divisor: u32) -> bool {
+        let count = self.assumed();
+        let fits_assumed_count = divisor % count == 0 && self.seen <= count;
+        // The last partitions may be on other brokers. So unless the count is given, the divisor itself may be the
+        // count.
+        let may_be_count = self.given.is_none() && (self.seen.get()..=PARTITIONS_MAX).contains(&divisor);
+        fits_assumed_count || may_be_count
+    }
+}
+
 impl Inspector {
     /// Runs [`Verify`] and, from the same pass, checks coordinator state against the data partitions. The cross-check
     /// is `None` without a `__transaction_state` partition, and under a running broker.
@@ -119,27 +152,23 @@ impl Inspector {
         let verify = Verify::new(self.dirs.clone()).threads(self.threads).limits(self.limits.clone());
         let verify = verify.now(self.now_ms);
         let names = self.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
-        let last =
-            names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max().filter(|_| !self.is_live());
-        let Some(seen) = last.and_then(|last| NonZero::new(last.partition.unsigned_abs() + 1)) else {
-            return Ok((verify.run(&self.cancel.flag(), progress)?, None));
+        let last = names.filter(|name| name.topic == TRANSACTION_STATE_TOPIC).max();
+        let seen = last.and_then(|last| NonZero::new(last.partition.unsigned_abs() + 1));
+        let seen = match seen {
+            Some(seen) if !self.is_live() => seen,
+            _ => return Ok((verify.run(&self.cancel.flag(), progress)?, None)),
         };
+        let hints = CountHints { given: partition_count, seen };
 
         // The data partitions are read first, so that the pass over the transaction log knows which producers to watch.
-        // Unreadable partitions are reported with their files.
-        let data = self.read_data(|_| true, true, &mut OpenTransactions::default())?;
+        // The file checks report the unreadable partitions, so the list that this read makes of them is dropped.
+        let with_markers = true;
+        let data = self.read_data(|_| true, with_markers, &mut OpenTransactions::default())?;
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 
-        // A scan's `divisor` is the greatest common divisor of `hash(id) - partition` over its ids. All ids are in
-        // their right partitions if the partition count divides it. Without a given count, a divisor above the highest
-        // partition seen also fits, because the last partitions may be on other brokers.
-        let count = partition_count.unwrap_or(seen);
-        let fits = |divisor: u32| {
-            divisor % count == 0 && seen <= count
-                || partition_count.is_none() && (seen.get()..=PARTITIONS_MAX).contains(&divisor)
-        };
-        let is_placed = fits(scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd));
+        let scanned_divisor = scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd);
+        let is_placed = hints.is_placement_right(scanned_divisor);
 
         let mut check = CrossCheck::default();
         if data.is_empty() && is_placed && !scans.values().any(|scan| scan.evidence.has_invalid) {
@@ -147,69 +176,88 @@ impl Inspector {
             return Ok((files, Some(check)));
         }
 
-        let depth = Depth::Scanned(&scans, (!is_placed).then_some(count));
+        let placement_count = if is_placed { None } else { Some(hints.assumed()) };
+        let depth = Depth::Scanned { scans: &scans, placement_count };
         let coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
         coordinators.refused.iter().for_each(|(name, error)| report_refusal(&mut files, name, error));
+        // Whether every partition of the transaction log was loaded. That needs a count that is given or confirmed.
         let is_complete = coordinators.missing.is_empty()
             && (partition_count.is_some() || coordinators.inferred_count() == Some(seen.get()));
-
-        // A wrong snapshot or a corrupt batch can make a completed transaction look open.
-        let unreliable: HashSet<_> = (files.all_findings())
-            .filter(|finding| finding.severity == Severity::Error && !finding.is_repaired_at_start)
-            .filter(|finding| {
-                finding.path.extension().is_some_and(|suffix| suffix == "snapshot" || suffix == "log")
-            })
-            .filter_map(|finding| finding.path.parent())
-            .collect();
-
         let stopped_ms = Assignments::partial_cluster_stopped_ms(&self.dirs);
-        let producer = |open: &Diagnosis| (open.transaction.producer_id, open.transaction.producer_epoch);
-        let mut open_producers = HashSet::new();
-        let mut undecided_producers = HashSet::new();
+        let may_lag = stopped_ms.is_some();
 
-        for producers in data.values() {
-            let is_reliable = !unreliable.contains(&*producers.partition.path);
-            let open = diagnose(producers, &coordinators);
-            open_producers.extend(open.iter().map(producer));
-            let open = open.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
-            // Report a transaction as hanging only if no damaged file, missing partition or replication lag can
-            // explain it. The others are undecided.
-            let (mut hanging, undecided): (Vec<_>, Vec<_>) = open.partition(|open| {
-                is_reliable
-                    && open.verdict == Verdict::Hanging
-                    && (open.owner.is_some() || is_complete)
-                    && !stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
-            });
-
-            self.add_contents(producers, &coordinators, &mut hanging);
-            check.open += producers.open.len();
-            check.undecided += undecided.len();
-            undecided_producers.extend(undecided.iter().map(producer));
-            check.add(
-                producers.partition,
-                hanging.into_iter().map(|open| {
-                    (
-                        Severity::Error,
-                        Some(open.transaction.first_offset),
-                        InconsistencyKind::Hanging(Box::new(open)),
-                    )
-                }),
-            );
-        }
-
-        check.distinct_open = open_producers.len();
-        check.distinct_undecided = undecided_producers.len();
-
-        check.markers(&watch, &coordinators, is_complete, stopped_ms.is_some());
+        self.check_open_transactions(&mut check, &files, &watch, &coordinators, is_complete, stopped_ms);
+        check.markers(&watch, &coordinators, is_complete, may_lag);
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
-        if !fits(coordinators.divisor()) {
-            check.placement(&self.dirs[0], &coordinators, count, partition_count.is_none());
+        if !hints.is_placement_right(coordinators.divisor()) {
+            check.placement(&self.dirs[0], &coordinators, hints);
         }
         check
             .findings
             .cold_sort_by(|a, b| (&a.topic_partition, a.offset).cmp(&(&b.topic_partition, b.offset)));
         Ok((files, Some(check)))
     }
+
+    /// Counts the open transactions of the data partitions, and reports those that are certainly hanging.
+    ///
+    /// `is_complete` says whether every partition of the transaction log was loaded. If the inputs are only part of a
+    /// cluster, `stopped_ms` is the Unix time in ms at which the first of their brokers stopped.
+    fn check_open_transactions(
+        &self,
+        check: &mut CrossCheck,
+        files: &VerifyReport,
+        watch: &Watch<'_>,
+        coordinators: &Coordinators<'_>,
+        is_complete: bool,
+        stopped_ms: Option<i64>,
+    ) {
+        let unreliable = unreliable_partitions(files);
+        let id_and_epoch = |open: &Diagnosis| (open.transaction.producer_id, open.transaction.producer_epoch);
+        let mut open_producers = HashSet::new();
+        let mut undecided_producers = HashSet::new();
+
+        for producers in watch.data.values() {
+            let is_reliable = !unreliable.contains(&*producers.partition.path);
+            let diagnoses = diagnose(producers, coordinators);
+            open_producers.extend(diagnoses.iter().map(id_and_epoch));
+            let uncoordinated = diagnoses.into_iter().filter(|open| open.verdict != Verdict::Coordinated);
+            // Report a transaction as hanging only if no damaged file, missing partition or replication lag can
+            // explain it. The others are undecided.
+            let (mut hanging, undecided): (Vec<_>, Vec<_>) = uncoordinated.partition(|open| {
+                is_reliable
+                    && open.verdict == Verdict::Hanging
+                    && (open.owner.is_some() || is_complete)
+                    && !stopped_ms.is_some_and(|stopped_ms| may_be_lag(open, producers, stopped_ms))
+            });
+
+            self.add_contents(producers, coordinators, &mut hanging);
+            check.open += producers.open.len();
+            check.undecided += undecided.len();
+            undecided_producers.extend(undecided.iter().map(id_and_epoch));
+            let findings = hanging.into_iter().map(|open| PartitionFinding {
+                severity: Severity::Error,
+                offset: Some(open.transaction.first_offset),
+                kind: InconsistencyKind::Hanging(Box::new(open)),
+            });
+            check.add(producers.partition, findings);
+        }
+
+        check.distinct_open = open_producers.len();
+        check.distinct_undecided = undecided_producers.len();
+    }
+}
+
+/// The partition directories with a wrong producer snapshot or a corrupt batch. Either can make a completed transaction
+/// look open.
+fn unreliable_partitions(files: &VerifyReport) -> HashSet<&Path> {
+    files
+        .all_findings()
+        .filter(|finding| finding.severity == Severity::Error && !finding.is_repaired_at_start)
+        .filter(|finding| {
+            finding.path.extension().is_some_and(|suffix| suffix == "snapshot" || suffix == "log")
+        })
+        .filter_map(|finding| finding.path.parent())
+        .collect()
 }
 
 /// Whether replication lag can explain a transaction that seems to hang. A follower outside the ISR copies each
@@ -225,9 +273,9 @@ fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> b
 /// The completed decisions whose markers are missing. The scan has found candidates from the partitions' producer
 /// state. This searches the logs themselves, and drops the candidates whose markers are there.
 fn without_marker(watch: &Watch<'_>, coordinator: &Coordinator<'_>) -> BTreeMap<Offset, Decision> {
-    let mut decisions = coordinator.evidence.skipped.clone();
+    let mut decisions = coordinator.evidence.lacking_markers.clone();
     let names: BTreeSet<_> =
-        coordinator.evidence.skipped.values().flat_map(|one| &one.partitions).cold_collect();
+        coordinator.evidence.lacking_markers.values().flat_map(|one| &one.partitions).cold_collect();
     for name in names {
         let Producers { dir, partition, .. } = watch.data[name];
         let Ok(log) = dir.open_log(partition).map(|log| log.completions()) else { continue };
@@ -285,26 +333,26 @@ impl CrossCheck {
     }
 
     /// Adds the findings of one kind about a partition. Those beyond [`LISTED_MAX`] are only counted.
-    fn add(
-        &mut self,
-        partition: &PartitionDir,
-        findings: impl IntoIterator<Item = (Severity, Option<Offset>, InconsistencyKind)>,
-    ) {
-        let mut more = LeftOut { path: partition.path.clone(), errors: 0, notes: 0 };
-        for (number, (severity, offset, kind)) in findings.into_iter().enumerate() {
+    fn add(&mut self, partition: &PartitionDir, findings: impl IntoIterator<Item = PartitionFinding>) {
+        let mut omitted = LeftOut { path: partition.path.clone(), errors: 0, notes: 0 };
+        for (number, PartitionFinding { severity, offset, kind }) in findings.into_iter().enumerate() {
             if number < LISTED_MAX {
                 let path = partition.path.clone();
                 let topic_partition = Some(partition.topic_partition.clone());
                 self.findings.push(Inconsistency { severity, path, topic_partition, offset, kind });
+            } else if severity == Severity::Error {
+                omitted.errors += 1;
             } else {
-                *if severity == Severity::Error { &mut more.errors } else { &mut more.notes } += 1;
+                omitted.notes += 1;
             }
         }
-        self.left_out.extend((more.errors + more.notes > 0).then_some(more));
+        if omitted.errors + omitted.notes > 0 {
+            self.left_out.push(omitted);
+        }
     }
 
-    /// Reports the markers whose producer id or epoch no coordinator has issued. `is_complete` says whether every partition
-    /// of the transaction log was loaded, and `may_lag` whether the inputs lack some replicas.
+    /// Reports the markers whose producer id or epoch no coordinator has issued. `is_complete` says whether every
+    /// partition of the transaction log was loaded, and `may_lag` whether the inputs lack some replicas.
     fn markers(
         &mut self,
         watch: &Watch<'_>,
@@ -320,9 +368,13 @@ impl CrossCheck {
             // A marker is stray if its producer id's owner has not reached the marker's epoch, or if a complete
             // transaction log never had the producer id. Markers that are newer than the transaction log are ignored.
             let stray = producers.markers.iter().filter(|&(&id, &(epoch, timestamp))| {
-                let is_unknown = is_complete && !issued.contains(&id);
-                coordinators.known_until_ms.is_none_or(|until| timestamp <= until)
-                    && coordinators.owner(id).map_or(is_unknown, |owner| owner.is_before(id, epoch))
+                if coordinators.known_until_ms.is_some_and(|until_ms| timestamp > until_ms) {
+                    return false;
+                }
+                match coordinators.owner(id) {
+                    Some(owner) => owner.is_before(id, epoch),
+                    None => is_complete && !issued.contains(&id),
+                }
             });
 
             let log = std::cell::LazyCell::new(|| {
@@ -334,16 +386,11 @@ impl CrossCheck {
                 let offset = log.and_then(|log| Some(log.newest_marker(producer_id).ok()??.offset));
                 let owner = coordinators.owner(producer_id).cloned();
                 let may_lag = may_lag || coordinators.server_lag.may_explain(owner.is_some());
-                let severity = if !may_lag && (is_uncompacted || owner.is_some()) {
-                    Severity::Error
-                } else {
-                    Severity::Note
-                };
-                (
-                    severity,
-                    offset,
-                    InconsistencyKind::MarkerWithoutTransaction { producer_id, producer_epoch, owner },
-                )
+                // Without an owner, compaction may have removed the records of the producer's transactional id.
+                let is_proven = is_uncompacted || owner.is_some();
+                let severity = if is_proven && !may_lag { Severity::Error } else { Severity::Note };
+                let kind = InconsistencyKind::MarkerWithoutTransaction { producer_id, producer_epoch, owner };
+                PartitionFinding { severity, offset, kind }
             });
             self.add(producers.partition, findings);
         }
@@ -351,47 +398,43 @@ impl CrossCheck {
 
     /// Notes the transactions of one coordinator that were completed without a marker, or are ongoing without data.
     fn transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
-        let skipped = without_marker(watch, coordinator).into_iter().map(|(offset, decision)| {
-            (Severity::Note, Some(offset), InconsistencyKind::CompletedWithoutMarker(decision))
+        let completed = without_marker(watch, coordinator).into_iter().map(|(offset, decision)| {
+            let kind = InconsistencyKind::CompletedWithoutMarker(decision);
+            PartitionFinding { severity: Severity::Note, offset: Some(offset), kind }
         });
-        self.add(coordinator.partition, skipped);
+        self.add(coordinator.partition, completed);
 
         let ongoing =
             coordinator.states.iter().filter(|state| state.metadata.state == TransactionState::Ongoing);
         let without_data = ongoing.filter_map(|state| {
-            let open = watch.producers.get(&state.metadata.producer_id);
+            // Find the transaction's partitions that were read without damage, and in which the producer has nothing
+            // open.
+            let open_in = watch.producers.get(&state.metadata.producer_id);
             let empty: Vec<_> = (partitions_of(&state.metadata).into_iter())
                 .filter(|name| watch.data.get(name).is_some_and(|producers| producers.damage.is_none()))
-                .filter(|name| !open.is_some_and(|open| open.contains(&name)))
+                .filter(|name| !open_in.is_some_and(|names| names.contains(&name)))
                 .collect();
-            let kind = (!empty.is_empty())
-                .then(|| InconsistencyKind::OngoingWithoutData(Arc::clone(state), empty))?;
-            Some((Severity::Note, Some(state.offset), kind))
+            if empty.is_empty() {
+                return None;
+            }
+            let kind = InconsistencyKind::OngoingWithoutData(Arc::clone(state), empty);
+            Some(PartitionFinding { severity: Severity::Note, offset: Some(state.offset), kind })
         });
         self.add(coordinator.partition, without_data);
     }
 
-    /// Reports the ids that are not in the partition that their hash selects among `count` partitions.
-    fn placement(
-        &mut self,
-        dir: &LogDir,
-        coordinators: &Coordinators<'_>,
-        count: NonZero<u32>,
-        is_assumed: bool,
-    ) {
+    /// Reports the ids that are not in the partition that their hash selects. If the partition count is only assumed
+    /// and most ids do not fit it, this reports the count as unknown instead.
+    fn placement(&mut self, dir: &LogDir, coordinators: &Coordinators<'_>, hints: CountHints) {
+        let count = hints.assumed();
         let ids = coordinators.ids();
         let misplaced = coordinators.partitions.values().map(|one| one.misplaced).sum();
-        if is_assumed && misplaced > ids / 2 {
+        if hints.given.is_none() && misplaced > ids / 2 {
             let kind = InconsistencyKind::PartitionCountUnknown { assumed: count.get(), misplaced, ids };
             let severity = Severity::Note;
             let path = dir.root().to_path_buf();
-            return self.findings.push(Inconsistency {
-                severity,
-                path,
-                topic_partition: None,
-                offset: None,
-                kind,
-            });
+            self.findings.push(Inconsistency { severity, path, topic_partition: None, offset: None, kind });
+            return;
         }
 
         for Coordinator { partition, misplaced, first_misplaced, .. } in coordinators.partitions.values() {
@@ -399,15 +442,13 @@ impl CrossCheck {
                 let id = entry.stored_id().to_vec();
                 let expected = partition_for(entry.stored_id(), count);
                 let kind = InconsistencyKind::MisplacedId { id, expected, partition_count: count.get() };
-                (Severity::Error, Some(entry.offset()), kind)
+                PartitionFinding { severity: Severity::Error, offset: Some(entry.offset()), kind }
             });
             self.add(partition, findings);
-            let errors = misplaced - first_misplaced.len() as u64;
-            self.left_out.extend((errors > 0).then(|| LeftOut {
-                path: partition.path.clone(),
-                errors,
-                notes: 0,
-            }));
+            let omitted = misplaced - first_misplaced.len() as u64;
+            if omitted > 0 {
+                self.left_out.push(LeftOut { path: partition.path.clone(), errors: omitted, notes: 0 });
+            }
         }
     }
 }

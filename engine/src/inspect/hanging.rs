@@ -116,7 +116,8 @@ impl Inspector {
         select: impl Fn(&TopicPartition) -> bool,
     ) -> Result<OpenTransactions, Error> {
         let mut report = OpenTransactions::default();
-        let data = self.read_data(select, false, &mut report)?;
+        let with_markers = false;
+        let data = self.read_data(select, with_markers, &mut report)?;
         report.partitions = data.len();
         report.damage = data.values().filter_map(|one| one.damage.clone()).collect();
         report.replicas = Vec::from_iter(data.values().map(|one| CheckedReplica {
@@ -125,19 +126,21 @@ impl Inspector {
             damage: one.damage.clone(),
         }));
 
-        // Usually every open transaction is coordinated, which the cheaper depth is enough to show. Read the history
-        // only if one is not.
+        // Usually every open transaction is coordinated, and the ids with an open transaction are enough to show that.
+        // The history of the transaction log costs more, so read it only if some transaction is not coordinated.
         let watch = Watch::new(&data);
         let mut coordinators = Coordinators::default();
-        let mut is_settled = watch.producers.is_empty();
+        let mut is_all_coordinated = watch.producers.is_empty();
         for depth in [Depth::OpenIds, Depth::History] {
-            if !is_settled {
-                coordinators = Coordinators::load(self, &watch, depth, None)?;
-                report.transactions =
-                    data.values().flat_map(|producers| diagnose(producers, &coordinators)).collect();
-                self.drop_completed(&data, &mut report)?;
-                is_settled = report.transactions.iter().all(|open| open.verdict == Verdict::Coordinated);
+            if is_all_coordinated {
+                break;
             }
+            let partition_count = None;
+            coordinators = Coordinators::load(self, &watch, depth, partition_count)?;
+            report.transactions =
+                data.values().flat_map(|producers| diagnose(producers, &coordinators)).collect();
+            self.drop_completed(&data, &mut report)?;
+            is_all_coordinated = report.transactions.iter().all(|open| open.verdict == Verdict::Coordinated);
         }
 
         for open in report.transactions.chunk_by_mut(|a, b| a.partition == b.partition) {
@@ -155,6 +158,7 @@ impl Inspector {
     }
 
     /// Reads the producers of the selected data partitions. Adds the notices and the unreadable partitions to `report`.
+    /// With `with_markers`, also reads the latest marker of each producer that has no open transaction.
     pub(super) fn read_data(
         &self,
         select: impl Fn(&TopicPartition) -> bool,
@@ -168,14 +172,16 @@ impl Inspector {
         let mut data = DataPartitions::new();
         for (name, read) in reads {
             match read {
-                Ok(producers) => drop(data.insert(name, producers)),
+                Ok(producers) => {
+                    data.insert(name, producers);
+                }
                 Err(error) => report.refused.push((name, error)),
             }
         }
         Ok(data)
     }
 
-    /// Fills in the fields that need the partition's records.
+    /// Fills in `committed`, `records` and `groups` for open transactions of one partition. These need its records.
     pub(super) fn add_contents(
         &self,
         producers: &Producers<'_>,
@@ -188,36 +194,36 @@ impl Inspector {
         });
         for Diagnosis { transaction, verdict, committed, records, groups, .. } in open {
             // Count the records of a coordinated transaction only in `__consumer_offsets`, where they name its groups.
-            if *verdict != Verdict::Coordinated {
-                let log = opened.as_ref().map(|(_, log)| log);
-                *committed = was_committed(name, transaction, coordinators, log, &self.limits);
-            } else if name.topic != CONSUMER_OFFSETS {
+            let is_coordinated = *verdict == Verdict::Coordinated;
+            if is_coordinated && name.topic != CONSUMER_OFFSETS {
                 continue;
             }
+
+            if !is_coordinated {
+                let log = opened.as_ref().map(|(_, log)| log);
+                *committed = was_committed(name, transaction, coordinators, log, &self.limits);
+            }
             *records = opened.as_ref().and_then(|(state, log)| {
-                count_records(
-                    log,
-                    transaction,
-                    state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset,
-                    groups,
-                )
+                let last_offset = state.entry(transaction.producer_id)?.to_snapshot().last_batch?.last_offset;
+                count_records(log, transaction, last_offset, groups)
             });
         }
     }
 
     /// Drops the transactions that a running broker completed between the reads of the data and of the coordinators.
     fn drop_completed(&self, data: &DataPartitions<'_>, report: &mut OpenTransactions) -> Result<(), Error> {
-        let is_live = |name: &TopicPartition| {
+        let needs_reread = |name: &TopicPartition| {
             data.get(name).is_some_and(|one| one.dir.is_held() && !one.open.is_empty())
         };
-        let now = self.read_data(is_live, false, &mut OpenTransactions::default())?;
+        let with_markers = false;
+        let reread = self.read_data(needs_reread, with_markers, &mut OpenTransactions::default())?;
         report.transactions.retain_mut(|diagnosis| {
             let name = &diagnosis.partition.topic_partition;
-            if let Some(now) = now.get(name) {
+            if let Some(now) = reread.get(name) {
                 return now.open.iter().any(|open| open.first_offset == diagnosis.transaction.first_offset);
             }
-            // The second read failed, so the transaction may have been completed since the first.
-            if is_live(name) && diagnosis.verdict == Verdict::Hanging {
+            // If the second read has failed, the transaction may have been completed since the first.
+            if needs_reread(name) && diagnosis.verdict == Verdict::Hanging {
                 diagnosis.verdict = Verdict::Undecided(UndecidedReason::IncompleteLog);
             }
             true
@@ -231,34 +237,39 @@ impl Diagnosis {
     /// (`transaction.max.timeout.ms`). A coordinated two-phase commit is never late. This ignores the transaction's own
     /// timeout, which is in the metadata of its [`owner`](Self::owner).
     pub fn is_late(&self, now_ms: i64, max_timeout_ms: i64) -> bool {
-        let owner = self.owner.as_ref().filter(|_| self.verdict == Verdict::Coordinated);
-        self.transaction.is_late(now_ms, max_timeout_ms)
-            && owner.is_none_or(|owner| owner.metadata.transaction_timeout_ms != TWO_PHASE_TIMEOUT_MS)
+        let has_no_timeout = (self.owner.as_ref())
+            .is_some_and(|owner| owner.metadata.transaction_timeout_ms == TWO_PHASE_TIMEOUT_MS);
+        let may_stay_open = self.verdict == Verdict::Coordinated && has_no_timeout;
+        self.transaction.is_late(now_ms, max_timeout_ms) && !may_stay_open
     }
 }
 
 /// Decides for each open transaction of a partition whether a coordinator will complete it.
 pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_>) -> Vec<Diagnosis> {
-    let diagnose = |&transaction: &OngoingTransaction| {
+    let diagnose_one = |&transaction: &OngoingTransaction| {
         let OngoingTransaction { producer_id, producer_epoch, last_timestamp, .. } = transaction;
         let completing = coordinators.completing(producer_id, &producers.partition.topic_partition);
         let owner = completing.or(coordinators.owner(producer_id)).cloned();
         let has_newer_epoch =
             owner.as_ref().is_some_and(|owner| owner.is_before(producer_id, producer_epoch));
 
-        let verdict = match coordinators.known_until_ms {
-            _ if completing.is_some() => Verdict::Coordinated,
-            _ if producers.damage.is_some() => Verdict::Undecided(UndecidedReason::IncompleteLog),
-            _ if coordinators.partitions.is_empty() => Verdict::Undecided(UndecidedReason::NoTransactionLog),
-            _ if owner.is_none() && !coordinators.missing.is_empty() => {
-                Verdict::Undecided(UndecidedReason::MissingPartitions(coordinators.missing.clone()))
-            }
-            Some(until) if last_timestamp > until || has_newer_epoch => {
-                Verdict::Undecided(UndecidedReason::NewerThanLog(until))
-            }
-            _ => Verdict::Hanging,
+        let verdict = if completing.is_some() {
+            Verdict::Coordinated
+        } else if producers.damage.is_some() {
+            Verdict::Undecided(UndecidedReason::IncompleteLog)
+        } else if coordinators.partitions.is_empty() {
+            Verdict::Undecided(UndecidedReason::NoTransactionLog)
+        } else if owner.is_none() && !coordinators.missing.is_empty() {
+            Verdict::Undecided(UndecidedReason::MissingPartitions(coordinators.missing.clone()))
+        } else if let Some(until_ms) = coordinators.known_until_ms
+            && (last_timestamp > until_ms || has_newer_epoch)
+        {
+            Verdict::Undecided(UndecidedReason::NewerThanLog(until_ms))
+        } else {
+            Verdict::Hanging
         };
 
+        // A `redrive-server` node that is behind its leader may not have the coordinator's latest state yet.
         let may_be_catching_up =
             verdict == Verdict::Hanging && coordinators.server_lag.may_explain(owner.is_some());
         let verdict =
@@ -276,5 +287,5 @@ pub(super) fn diagnose(producers: &Producers<'_>, coordinators: &Coordinators<'_
             groups: BTreeSet::new(),
         }
     };
-    producers.open.iter().map(diagnose).collect()
+    producers.open.iter().map(diagnose_one).collect()
 }

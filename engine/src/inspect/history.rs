@@ -172,12 +172,8 @@ impl<'a> IdHistory<'a> {
                 Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
             })?;
             records.try_for_each(|record| {
-                visit(
-                    frame,
-                    &record.map_err(|fault| corrupt(path, position, offset, fault.into()))?,
-                    path,
-                    position,
-                )
+                let record = record.map_err(|fault| corrupt(path, position, offset, fault.into()))?;
+                visit(frame, &record, path, position)
             })
         })
     }
@@ -196,11 +192,12 @@ pub(super) fn each_batch<E: From<Error>>(
     let first = log.segments.partition_point(|segment| segment.base_offset <= start).saturating_sub(1);
     for segment in &log.segments[first..] {
         let path = &*segment.path;
+        // The offset that the next batch is expected to have. It is reported if that batch is corrupt.
         let mut offset = segment.base_offset;
         let mut reader = SegmentReader::open(storage, path, offset, segment.len, ACCESS)?;
         loop {
             let position = reader.position();
-            if end.is_some_and(|end| end.1 == position && end.0 == path) {
+            if end.is_some_and(|(end_path, end_position)| end_position == position && end_path == path) {
                 return Ok(());
             }
 

@@ -31,8 +31,10 @@ pub struct Inspector {
 
 /// The result of reading one replica.
 pub(super) trait ReplicaRead: Send {
-    /// The log end offset, and whether the log is intact.
-    fn extent(&self) -> (Offset, bool);
+    fn log_end_offset(&self) -> Offset;
+
+    /// Whether the read found no damage in the log.
+    fn is_intact(&self) -> bool;
 }
 
 /// One result per partition, with notices about the replicas that were not used.
@@ -115,9 +117,10 @@ impl Inspector {
             while !self.cancel.is_cancelled() {
                 let result = read_best(&cluster, name, &read, &mut notices);
                 // Retry a failed or damaged read while delays are left, but only if a broker may have been writing.
-                match pauses.next().filter(|_| is_live && !is_intact(&result)) {
-                    Some(pause) => thread::sleep(*pause),
-                    None => return Some(((name.clone(), result), notices)),
+                let needs_retry = is_live && !is_intact(&result);
+                match pauses.next() {
+                    Some(pause) if needs_retry => thread::sleep(*pause),
+                    _ => return Some(((name.clone(), result), notices)),
                 }
             }
             None
@@ -134,13 +137,15 @@ impl fmt::Debug for Inspector {
     }
 }
 
-/// Whether a read succeeded and found no damage, which is the second part of its `extent`.
+/// Whether a read succeeded and found no damage.
 fn is_intact(result: &Result<impl ReplicaRead, Error>) -> bool {
-    result.as_ref().is_ok_and(|read| read.extent().1)
+    result.as_ref().is_ok_and(ReplicaRead::is_intact)
 }
 
-/// Reads the authoritative replica, or an in-sync replica if the authoritative one is damaged. Among copies without distinct
-/// node ids, such as bare `.log` files, the longest wins.
+/// Reads the authoritative replica, which is the one with the highest leader epoch and then the longest log. If that
+/// replica is damaged, reads an in-sync one instead.
+///
+/// Copies without distinct node ids, such as bare `.log` files, have no authoritative one. Then the longest is used.
 fn read_best<'a, T: ReplicaRead>(
     cluster: &Cluster<'a>,
     name: &TopicPartition,
@@ -150,8 +155,11 @@ fn read_best<'a, T: ReplicaRead>(
     let replicas = cluster.replicas(name).iter();
     let chosen = match cluster.authoritative(name) {
         Err(duplicate @ Error::DuplicatePartition { .. }) => {
+            // Among copies of equal length, prefer an intact one, and then the first. `max_by_key` returns the last of
+            // equal elements, so the order is reversed.
             let reads = replicas.rev().map(|(dir, copy)| read(dir, copy));
-            return reads.max_by_key(|read| read.as_ref().ok().map(T::extent)).unwrap_or(Err(duplicate));
+            let rank = |copy: &T| (copy.log_end_offset(), copy.is_intact());
+            return reads.max_by_key(|result| result.as_ref().ok().map(rank)).unwrap_or(Err(duplicate));
         }
         chosen => chosen?,
     };

@@ -32,6 +32,7 @@ impl Inspector {
         transactions: &[TransactionMetadata],
     ) -> Result<Vec<BTreeMap<TopicPartition, MarkerState>>, Error> {
         let mut markers = vec![BTreeMap::new(); transactions.len()];
+        // For each partition, the indexes of the transactions that wait for a marker in it.
         let mut waiting: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (number, transaction) in transactions.iter().enumerate() {
             for name in partitions_of(transaction) {
@@ -67,12 +68,17 @@ impl Inspector {
 /// What one replica shows about the markers that are awaited in its partition.
 struct Lookup {
     end: Offset,
+    /// One result for each transaction that waits for this partition, in the order of the transactions.
     found: Vec<Completion>,
     damage: Option<String>,
 }
 
 impl ReplicaRead for Lookup {
-    fn extent(&self) -> (Offset, bool) {
-        (self.end, self.damage.is_none())
+    fn log_end_offset(&self) -> Offset {
+        self.end
+    }
+
+    fn is_intact(&self) -> bool {
+        self.damage.is_none()
     }
 }

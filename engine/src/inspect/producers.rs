@@ -49,14 +49,23 @@ impl<'a> Producers<'a> {
 }
 
 impl ReplicaRead for Producers<'_> {
-    fn extent(&self) -> (Offset, bool) {
-        (self.offsets.log_end_offset, self.damage.is_none())
+    fn log_end_offset(&self) -> Offset {
+        self.offsets.log_end_offset
+    }
+
+    fn is_intact(&self) -> bool {
+        self.damage.is_none()
     }
 }
 
 /// Opens a log, with the reason why it is incomplete, if it is.
 pub(super) fn open_log(dir: &LogDir, partition: &PartitionDir) -> Result<(LogCopy, Option<String>), Error> {
     let copy = dir.open_log(partition)?;
-    let corrupt = truncations(&copy).find_map(|(message, is_torn)| (!is_torn).then_some(message));
-    Ok((copy, corrupt.or_else(|| Some(dir.check_complete(partition).err()?.to_string()))))
+    // A torn tail is normal after a crash, so it does not count as damage.
+    let corruption = truncations(&copy).find(|(_, is_torn)| !is_torn);
+    let damage = match corruption {
+        Some((message, _)) => Some(message),
+        None => dir.check_complete(partition).err().map(|error| error.to_string()),
+    };
+    Ok((copy, damage))
 }

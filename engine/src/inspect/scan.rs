@@ -51,28 +51,30 @@ impl<'a> Watch<'a> {
     /// Whether a partition has an open transaction that a decision could apply to.
     fn is_open(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
         // Under transaction version 2, a decision has an epoch one above that of the transaction's records.
-        let bump = i16::from(decided.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION);
+        let bumps_epoch = decided.client_transaction_version >= EPOCH_FOR_EACH_TRANSACTION;
+        let records_epoch =
+            if bumps_epoch { decided.producer_epoch.saturating_sub(1) } else { decided.producer_epoch };
         // The open transaction's epoch may also be newer, because a transaction that lost its marker absorbs the
         // producer's later records.
         self.producers.get(&decided.producer_id).is_some_and(|open| open.contains(&name))
-            && self.data[name].open.iter().any(|open| {
-                open.producer_id == decided.producer_id
-                    && open.producer_epoch >= decided.producer_epoch.saturating_sub(bump)
-            })
+            && self.data[name]
+                .open
+                .iter()
+                .any(|open| open.producer_id == decided.producer_id && open.producer_epoch >= records_epoch)
     }
 
     /// Whether a partition lacks the marker of a decision, because the producer's latest marker there is older. The
     /// result is false for a damaged partition, and for an unknown producer, whose state may just have expired.
     fn lacks_marker(&self, name: &TopicPartition, decided: &ValueFields<'_>) -> bool {
         let intact = self.data.get(name).filter(|producers| producers.damage.is_none());
-        intact.and_then(|producers| producers.markers.get(&decided.producer_id)).is_some_and(
-            |&(epoch, timestamp)| {
-                // Before transaction version 2, transactions share an epoch, so only the time tells them apart.
-                let is_older = decided.client_transaction_version < EPOCH_FOR_EACH_TRANSACTION
-                    && timestamp < decided.start_timestamp_ms;
-                epoch < decided.producer_epoch || epoch == decided.producer_epoch && is_older
-            },
-        )
+        let latest_marker = intact.and_then(|producers| producers.markers.get(&decided.producer_id));
+        let Some(&(epoch, timestamp)) = latest_marker else { return false };
+        if epoch != decided.producer_epoch {
+            return epoch < decided.producer_epoch;
+        }
+        // Before transaction version 2, transactions share an epoch, so only the time tells them apart.
+        decided.client_transaction_version < EPOCH_FOR_EACH_TRANSACTION
+            && timestamp < decided.start_timestamp_ms
     }
 }
 
@@ -82,13 +84,14 @@ pub(super) struct Scan<'a> {
     watch: &'a Watch<'a>,
     pub(super) partition: i32,
     pub(super) evidence: Evidence,
-    /// Decisions with missing markers that are not completed yet.
+    /// Decisions with missing markers that are not completed yet, each with the offset of its record.
     prepared: BTreeMap<ProducerId, (Offset, Decision)>,
 }
 
 /// What a [`Scan`] has found.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Evidence {
+    /// The largest timestamp of any record, as Unix time in ms.
     pub(super) newest_ms: Option<i64>,
     /// A multiple of the topic's partition count; see [`narrow`].
     pub(super) divisor: u32,
@@ -99,8 +102,8 @@ pub(super) struct Evidence {
     pub(super) ids: BTreeSet<Vec<u8>>,
     /// Time of the latest commit that matches the producer, epoch and partition of an open transaction.
     pub(super) commits: BTreeMap<(ProducerId, TopicPartition), i64>,
-    /// Decisions that were completed although markers are missing.
-    pub(super) skipped: BTreeMap<Offset, Decision>,
+    /// Decisions that were completed although markers are missing, by the offset of the decision's record.
+    pub(super) lacking_markers: BTreeMap<Offset, Decision>,
 }
 
 impl<'a> Scan<'a> {
@@ -121,37 +124,51 @@ impl<'a> Scan<'a> {
         let id = match key.map(Key::parse) {
             Some(Ok(Key::TransactionalId(id))) => id,
             Some(Ok(_)) => return,
-            _ => return evidence.has_invalid = true,
+            None | Some(Err(_)) => {
+                evidence.has_invalid = true;
+                return;
+            }
         };
         evidence.divisor = narrow(evidence.divisor, id, self.partition);
 
         let Some(value) = value else { return };
-        // Most records are of other producers, which a cheap look at the value shows.
+        // Most records are of other producers. `plain_producers` shows that cheaply: it returns the current and the
+        // previous producer id without parsing the whole value, if the value has the usual layout.
         let is_watched = |id| id >= 0 && self.watch.producers.contains_key(&ProducerId(id));
         if plain_producers(value)
             .is_some_and(|[current, previous]| !is_watched(current) && !is_watched(previous))
         {
             return;
         }
-        self.value(offset, timestamp, id, value);
+        self.parse_value(offset, timestamp, id, value);
     }
 
-    fn value(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &[u8]) {
+    fn parse_value(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &[u8]) {
         match Value::parse(value) {
             Ok(Value::Known(fields)) => match fields.transaction() {
-                Ok(value) => self.transaction(offset, timestamp, id, &value),
+                Ok(value) => self.observe_transaction(offset, timestamp, id, &value),
                 Err(_) => self.evidence.has_invalid = true,
             },
-            other => self.evidence.has_invalid |= other.is_err(),
+            // A value of an unknown version is ignored.
+            Ok(_) => {}
+            Err(_) => self.evidence.has_invalid = true,
         }
     }
 
-    fn transaction(&mut self, offset: Offset, timestamp: i64, id: &[u8], value: &TransactionView<'_>) {
+    /// Adds a record's state to the evidence, if one of its producer ids is watched.
+    fn observe_transaction(
+        &mut self,
+        offset: Offset,
+        timestamp: i64,
+        id: &[u8],
+        value: &TransactionView<'_>,
+    ) {
         let fields = value.fields();
         let watch = self.watch;
-        let ValueFields { producer_id, producer_epoch, previous_producer_id, next_producer_id, .. } = *fields;
-        let watched = [producer_id, previous_producer_id, next_producer_id].into_iter();
-        let mut watched = watched.filter(|id| id.is_some() && watch.producers.contains_key(id)).peekable();
+        let producer_ids =
+            [fields.producer_id, fields.previous_producer_id, fields.next_producer_id].into_iter();
+        let mut watched =
+            producer_ids.filter(|id| id.is_some() && watch.producers.contains_key(id)).peekable();
         if watched.peek().is_none() {
             return;
         }
@@ -162,46 +179,57 @@ impl<'a> Scan<'a> {
         }
 
         match value.state() {
-            state @ (TransactionState::PrepareCommit | TransactionState::PrepareAbort) => {
-                self.prepared.remove(&producer_id);
-                let names = value.partitions().into_iter().flatten().flat_map(|topic| {
-                    topic.partition_ids().map(move |number| TopicPartition::new(topic.topic_name(), number))
-                });
-                let mut partitions: Vec<_> = names.collect();
-                let commits = partitions
-                    .iter()
-                    .filter(|name| state == TransactionState::PrepareCommit && watch.is_open(name, fields));
-                self.evidence.commits.extend(
-                    commits.map(|name| ((producer_id, name.clone()), fields.last_update_timestamp_ms)),
-                );
-
-                partitions.retain(|name| watch.lacks_marker(name, fields));
-                if !partitions.is_empty() {
-                    let start_ms = fields.start_timestamp_ms;
-                    let decision = Decision {
-                        id: id.to_vec(),
-                        producer_id,
-                        producer_epoch,
-                        state,
-                        partitions,
-                        start_ms,
-                    };
-                    self.prepared.insert(producer_id, (offset, decision));
-                }
+            TransactionState::PrepareCommit | TransactionState::PrepareAbort => {
+                self.observe_decision(offset, id, value)
             }
             TransactionState::CompleteCommit | TransactionState::CompleteAbort => {
-                // Completion may rotate the producer id.
-                let prepared = [producer_id, previous_producer_id].map(|id| self.prepared.remove(&id));
-                for (offset, mut decision) in prepared.into_iter().flatten() {
-                    // Ignore a partition whose newest marker is older than this record. It may have been copied before
-                    // this transaction's marker arrived.
-                    decision.partitions.retain(|name| watch.data[name].newest_marker_ms >= Some(timestamp));
-                    if !decision.partitions.is_empty() {
-                        self.evidence.skipped.insert(offset, decision);
-                    }
-                }
+                self.observe_completion(timestamp, fields);
             }
             _ => {}
+        }
+    }
+
+    /// Handles a `PrepareCommit` or `PrepareAbort` record. It notes the open transactions that a commit may apply to,
+    /// and remembers the decision if some partitions lack its marker.
+    fn observe_decision(&mut self, offset: Offset, id: &[u8], value: &TransactionView<'_>) {
+        let fields = value.fields();
+        let ValueFields { producer_id, producer_epoch, .. } = *fields;
+        let state = value.state();
+        let watch = self.watch;
+
+        self.prepared.remove(&producer_id);
+        let names = value.partitions().into_iter().flatten().flat_map(|topic| {
+            topic.partition_ids().map(move |number| TopicPartition::new(topic.topic_name(), number))
+        });
+        let mut partitions: Vec<_> = names.collect();
+        if state == TransactionState::PrepareCommit {
+            for name in partitions.iter().filter(|name| watch.is_open(name, fields)) {
+                self.evidence.commits.insert((producer_id, name.clone()), fields.last_update_timestamp_ms);
+            }
+        }
+
+        partitions.retain(|name| watch.lacks_marker(name, fields));
+        if !partitions.is_empty() {
+            let start_ms = fields.start_timestamp_ms;
+            let decision =
+                Decision { id: id.to_vec(), producer_id, producer_epoch, state, partitions, start_ms };
+            self.prepared.insert(producer_id, (offset, decision));
+        }
+    }
+
+    /// Handles a `CompleteCommit` or `CompleteAbort` record. The coordinator writes one only after all markers, so a
+    /// remembered decision that lacks a marker now becomes evidence.
+    fn observe_completion(&mut self, timestamp: i64, fields: &ValueFields<'_>) {
+        let watch = self.watch;
+        // Completion may rotate the producer id, so the decision may be stored under the previous one.
+        let prepared = [fields.producer_id, fields.previous_producer_id].map(|id| self.prepared.remove(&id));
+        for (offset, mut decision) in prepared.into_iter().flatten() {
+            // Ignore a partition whose newest marker is older than this record. It may have been copied before
+            // this transaction's marker arrived.
+            decision.partitions.retain(|name| watch.data[name].newest_marker_ms >= Some(timestamp));
+            if !decision.partitions.is_empty() {
+                self.evidence.lacking_markers.insert(offset, decision);
+            }
         }
     }
 }
@@ -212,7 +240,9 @@ impl<'a> Scan<'a> {
 /// folding many ids with this function narrows the divisor down to the count.
 #[inline(always)]
 pub(super) fn narrow(divisor: u32, id: &[u8], partition: i32) -> u32 {
-    gcd(java_string_hash(id).checked_abs().unwrap_or(0).abs_diff(partition), divisor)
+    // Kafka takes the absolute value of the hash, and maps `i32::MIN` to 0.
+    let hash = java_string_hash(id).checked_abs().unwrap_or(0);
+    gcd(hash.abs_diff(partition), divisor)
 }
 
 #[inline]

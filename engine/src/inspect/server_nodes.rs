@@ -1,8 +1,9 @@
 //! How far the directories of `redrive-server` nodes can be trusted to be consistent across partitions.
 //!
-//! A Raft snapshot is the leader's partitions up to certain offsets. An id may have a newer record after those offsets,
-//! and the leader's compaction may then have removed all its older ones. A follower that installs the snapshot lacks
-//! such an id until it has caught up. The follower's files do not show whether it has caught up.
+//! A follower that is far behind installs a Raft snapshot, which is a copy of the leader's partitions up to certain
+//! offsets. A transactional id may have a newer record after those offsets, and the leader's compaction may then have
+//! removed all its older ones. The snapshot then has no record of that id, and the follower lacks the id until it has
+//! caught up. The follower's files do not show whether it has caught up.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -48,6 +49,7 @@ impl ServerLag {
             return Self::Partitions;
         }
 
+        // A node that has caught up is certain to be among the inputs only if they have the directories of all nodes.
         let mut given = BTreeSet::new();
         let mut nodes = 0;
         for dir in dirs {
@@ -100,7 +102,8 @@ impl Membership {
             return None;
         }
 
-        let mut fields = Reader::new(body, true);
+        let is_flexible = true;
+        let mut fields = Reader::new(body, is_flexible);
         let node_id = fields.varint("node id").ok()?;
         let nodes = fields.varint("number of nodes").ok()?;
         let nodes = usize::try_from(nodes).ok().filter(|nodes| *nodes > 0)?;
