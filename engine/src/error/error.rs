@@ -327,7 +327,8 @@ fn list_paths(paths: &[PathBuf]) -> String {
 }
 
 impl Error {
-    /// Returns a `map_err` adapter that builds an [`Io`](Self::Io) error.
+    /// Returns a `map_err` adapter that builds an [`Io`](Self::Io) error. If the call failed because the file was
+    /// changed under the reader, the adapter builds a `Changed` error instead.
     pub(crate) fn io(operation: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| {
@@ -353,7 +354,8 @@ impl Error {
         }
     }
 
-    /// Whether the failed call cannot have changed a file: descriptors ran out, or an open or a read was denied.
+    /// Whether the failed call cannot have changed a file. That is so if file descriptors ran out, or if the call was
+    /// an open, a read, a mapping or a listing. `EIO` never counts, because it shows that the disk is failing.
     pub(crate) fn is_transient(&self) -> bool {
         let Self::Io { operation, source, .. } = self else { return false };
         match source.raw_os_error() {
@@ -365,7 +367,8 @@ impl Error {
 
     /// Whether the disk or quota is full.
     pub(crate) fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        let Self::Io { source, .. } = self else { return false };
+        matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 
     /// Whether a sync failed, in which case the page cache may hold data that never reached the disk.

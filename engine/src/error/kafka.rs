@@ -73,15 +73,15 @@ pub fn error_code(name: &str) -> i16 {
     NAMES.iter().find(|(_, known)| *known == name).map_or(UNKNOWN_SERVER_ERROR, |(code, _)| *code)
 }
 
-/// The inverse of [`error_code`].
+/// The inverse of [`error_code`]. A code that this crate does not use gives "UNKNOWN_SERVER_ERROR".
 pub(crate) fn error_name(code: i16) -> &'static str {
-    NAMES.iter().find(|(known, _)| *known == code).unwrap_or(&NAMES[0]).1
+    NAMES.iter().find(|(known, _)| *known == code).map_or("UNKNOWN_SERVER_ERROR", |(_, name)| *name)
 }
 
 /// Replaces an error code that a client does not expect in response to this API key and version.
 ///
-/// [`StoreError::error_code_for`](crate::StoreError::error_code_for) applies these rules. Call this function for the codes of your
-/// own errors, such as a group coordinator's.
+/// [`StoreError::error_code_for`](crate::StoreError::error_code_for) applies these rules. Call this function for the
+/// codes of your own errors, such as a group coordinator's.
 ///
 /// | request | code | replacement |
 /// |---|---|---|
