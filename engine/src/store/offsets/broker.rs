@@ -53,8 +53,9 @@ impl Broker {
         require_stable: bool,
     ) -> Result<Vec<(TopicPartition, FetchedOffset)>> {
         self.requests.catalog.context.check_process()?;
-        if self.has_offsets() || self.requests.catalog.context.options.is_replicated {
-            return self.load(group, false).await?.fetch(group, partitions, require_stable).await;
+        // A store that is not replicated creates the topic at the first write. Until then, nothing is committed.
+        if self.has_offsets_topic() || self.requests.catalog.context.options.is_replicated {
+            return self.load_for_read(group).await?.fetch(group, partitions, require_stable).await;
         }
         Ok(partitions.unwrap_or_default().iter().map(|name| (name.clone(), FetchedOffset::None)).collect())
     }
@@ -62,17 +63,19 @@ impl Broker {
     /// Waits until no open transaction has committed an offset for the group.
     pub async fn wait_for_stable_offsets(&self, group: &str) -> Result<()> {
         self.requests.catalog.context.check_process()?;
-        if !self.has_offsets() {
+        if !self.has_offsets_topic() {
             return Ok(());
         }
 
-        let GroupPartition(shard) = self.load(group, false).await?;
+        let GroupPartition(shard) = self.load_for_read(group).await?;
         shard.acknowledged().await?;
-        // The condition cannot return an error, so it stores its result here, and also ends the wait after an error.
+
+        // The wait's condition cannot return an error. So it stores its result in `is_stable`, and ends the wait either
+        // when the group is stable or after an error.
         let mut is_stable = Ok(true);
         let wait = shard.partition.wait_until(shard.role, |_| {
             is_stable = shard.lock().map(|state| state.groups.is_stable(group));
-            !matches!(is_stable, Ok(false))
+            matches!(is_stable, Ok(true) | Err(_))
         });
         wait.await.and(is_stable.map(drop))
     }
@@ -86,7 +89,7 @@ impl Broker {
         version: TransactionVersion,
     ) -> Result<()> {
         self.requests.catalog.context.check_process()?;
-        let number = Offsets::partition(&self.requests.catalog, group, true)?.topic_partition().partition;
+        let number = Offsets::partition_for_write(&self.requests.catalog, group)?.topic_partition().partition;
         self.add_partitions(
             id,
             producer,
@@ -106,15 +109,17 @@ impl Broker {
         version: TransactionVersion,
     ) -> Result<OffsetsTransaction> {
         self.requests.catalog.context.check_process()?;
-        let partition = Offsets::partition(&self.requests.catalog, group, true)?;
+        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
         partition.check_writable()?;
-        Ok(OffsetsTransaction { producer, guard: self.verify(&partition, id, producer, 0, version).await? })
+        let base_sequence = 0;
+        let guard = self.verify(&partition, id, producer, base_sequence, version).await?;
+        Ok(OffsetsTransaction { producer, guard })
     }
 
     /// Deletes every group's offsets for a topic, in the partitions that this store leads.
     pub async fn delete_topic_offsets(&self, topic: &str) -> Result<()> {
         for partition in self.group_partitions().await? {
-            partition.0.acknowledged().await?;
+            partition.acknowledged().await?;
             if let Some(ack) = partition.delete_topic(topic)? {
                 ack.await?;
             }
@@ -124,7 +129,9 @@ impl Broker {
 
     /// Returns the partition that holds a group, once it is loaded.
     pub async fn group_partition(&self, group: &str) -> Result<GroupPartition> {
-        self.load(group, true).await
+        self.requests.catalog.context.check_process()?;
+        let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
+        loaded(self.requests.offsets.shard(&partition)?).await
     }
 
     /// Returns the partitions of `__consumer_offsets` that this store leads, once they are loaded.
@@ -137,25 +144,26 @@ impl Broker {
         Ok(partitions)
     }
 
-    /// Whether every partition of `__consumer_offsets` is loaded and current, as leader or as follower, so that an election
-    /// would load nothing. It never waits for a load, and is also false while another thread uses a partition.
+    /// Whether every partition of `__consumer_offsets` is loaded and current, as leader or as follower, so that an
+    /// election would load nothing. It never waits for a load, and is also false while another thread uses a partition.
     pub fn are_offsets_loaded(&self) -> bool {
         let Some(topic) = self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC) else { return true };
-        self.requests.offsets.all(&topic).iter().all(|followed| followed.is_warm_now())
+        self.requests.offsets.all(&topic).iter().all(|followed| followed.is_current_now())
     }
 
-    fn has_offsets(&self) -> bool {
+    fn has_offsets_topic(&self) -> bool {
         self.requests.catalog.topic(CONSUMER_OFFSETS_TOPIC).is_some()
     }
 
-    /// Waits until the group's partition is loaded. With `create`, it first creates `__consumer_offsets` if needed.
-    async fn load(&self, group: &str, create: bool) -> Result<GroupPartition> {
+    /// Like `group_partition`, but does not create `__consumer_offsets` if that is missing.
+    async fn load_for_read(&self, group: &str) -> Result<GroupPartition> {
         self.requests.catalog.context.check_process()?;
-        let partition = Offsets::partition(&self.requests.catalog, group, create)?;
+        let partition = Offsets::partition_for_read(&self.requests.catalog, group)?;
         loaded(self.requests.offsets.shard(&partition)?).await
     }
 }
 
+/// Waits until a shard is loaded. A shard serves one partition for the duration of one leadership.
 async fn loaded(shard: Arc<OffsetsShard>) -> Result<GroupPartition> {
     shard.loaded().await.map(|()| GroupPartition(shard))
 }

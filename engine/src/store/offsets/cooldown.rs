@@ -15,7 +15,7 @@ pub(super) struct Cooldown(Mutex<Option<Instant>>);
 
 impl Cooldown {
     /// Runs `work`, and starts a pause in proportion to its time.
-    pub(super) fn after<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(super) fn run_and_pause<T>(&self, work: impl FnOnce() -> T) -> T {
         let started = Instant::now();
         let result = work();
         *self.0.lock() = Some(started + started.elapsed() * COOLDOWN_FACTOR);

@@ -6,7 +6,8 @@
 //!
 //! A load resumes from the partition's checkpoint and applies the records after it, the *tail*. Without a usable
 //! checkpoint it replays the whole log. A checkpoint's blocks are read on demand, so damage may show late, and then
-//! also causes a replay.
+//! also causes a replay. *Replay* is the engine's bulk load of a log, which is much faster per record than applying the
+//! records one by one.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ const SHORT_TAIL_RECORDS: Threshold<u64> = Threshold::new(1 << 14, &[2]);
 /// If the tail has at most this many batches, the checkpoint is not read ahead, although each batch may then cost a
 /// random read of one block. That many reads take a fraction of a second on any disk.
 const FEW_BATCHES: u64 = 256;
+/// Why a checkpoint is rejected if one of its blocks cannot be read.
 const DAMAGED: Mismatch = Mismatch::Corrupt("a block is unreadable");
 
 /// One partition, with its state and the pauses of its background jobs.
@@ -52,6 +54,7 @@ pub(super) struct Followed {
     pub(super) checkpointing: Cooldown,
     /// Limits repeated loads. A follower that copies a compacted log meets a gap in every append.
     pub(super) loading: Cooldown,
+    /// Limits how often the recent changes are merged into the immutable part of the state.
     pub(super) merging: Cooldown,
 }
 
@@ -73,14 +76,33 @@ pub(super) struct AppliedLog {
     pub(super) changed_ms: i64,
     /// False if replay refuses the log. A load is then no faster than applying the records.
     can_replay: bool,
-    /// The segment in which the checkpoint file ends, if this state has read or written one.
+    /// Identifies the segment in which the checkpoint ends, if this state has read or written a checkpoint.
     pub(super) anchor: Option<Anchor>,
-    /// The checkpoint file, unless it may have been replaced since.
+    /// The checkpoint file, to which the next checkpoint can be appended. It is `None` if there is no file, or if the
+    /// file may have been replaced since this state read or wrote it.
     pub(super) file: Option<Updatable>,
     /// The size of the batches that were applied after the checkpoint.
     pub(super) tail_bytes: u64,
     /// The number of those batches, without markers.
     pub(super) tail_batches: u64,
+}
+
+/// The result of applying new records to a state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ApplyOutcome {
+    /// The state has all records up to the high watermark.
+    UpToDate,
+    /// The state cannot be extended, or a load would be faster.
+    NeedsLoad,
+}
+
+/// What to do at a gap in the offsets while records are applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OffsetGaps {
+    /// Stop, because the missing records may have deleted something that the state has.
+    Stop,
+    /// Continue. This is only for a state that is being built from the start of the log.
+    Skip,
 }
 
 /// Why a partition cannot be read.
@@ -112,19 +134,20 @@ impl Followed {
     pub(super) fn current(&self) -> Result<MappedMutexGuard<'_, AppliedLog>, FollowError> {
         let mut state = self.state.lock();
         let mut is_checkpoint_damaged = false;
-        if let Some(applied) = &mut *state
-            && !applied.catch_up(&self.partition)?
-        {
-            is_checkpoint_damaged = applied.groups.is_damaged();
-            // Free the old state first, so that the load does not need memory for two.
-            *state = None;
+        if let Some(applied) = &mut *state {
+            let outcome = applied.catch_up(&self.partition)?;
+            if outcome == ApplyOutcome::NeedsLoad {
+                is_checkpoint_damaged = applied.groups.is_damaged();
+                // Free the old state first, so that the load does not need memory for two.
+                *state = None;
+            }
         }
 
         match MutexGuard::try_map(state, Option::as_mut) {
             Ok(applied) => Ok(applied),
             Err(state) => {
                 let loaded = AppliedLog::load(&self.partition, is_checkpoint_damaged)?;
-                // The new state may need a checkpoint.
+                // The new state may need a checkpoint. Schedule the job that decides this.
                 self.partition.follow_soon();
                 Ok(MutexGuard::map(state, |state| state.insert(loaded)))
             }
@@ -140,33 +163,38 @@ impl Followed {
             let applied = self.current()?;
             // A failed read marks the checkpoint as damaged. The next round then replays the log. A replayed state is
             // wholly in memory, so its reads cannot fail, and the loop ends.
-            if wanted.iter().all(|part| applied.groups.read(*part)) {
+            let are_all_read = wanted.iter().all(|part| applied.groups.read(*part));
+            if are_all_read {
                 return Ok(applied);
             }
         }
     }
 
     /// Like [`current`](Self::current), but returns `None` instead of loading or failing.
-    pub(super) fn warm(&self) -> Option<MappedMutexGuard<'_, AppliedLog>> {
+    pub(super) fn current_without_load(&self) -> Option<MappedMutexGuard<'_, AppliedLog>> {
         self.caught_up(self.state.lock())
     }
 
-    /// Like [`warm`](Self::warm), but does not wait for another thread's load either.
-    pub(super) fn is_warm_now(&self) -> bool {
+    /// Brings the state up to the high watermark if that needs neither a load nor a wait for the lock. Returns whether
+    /// it did.
+    pub(super) fn is_current_now(&self) -> bool {
         self.state.try_lock().is_some_and(|state| self.caught_up(state).is_some())
     }
 
-    /// Like [`warm`](Self::warm), for a caller that already holds the lock.
+    /// Like `current_without_load`, for a caller that already holds the lock.
     pub(super) fn caught_up<'a>(
         &self,
         state: MutexGuard<'a, Option<AppliedLog>>,
     ) -> Option<MappedMutexGuard<'a, AppliedLog>> {
         let mut applied = MutexGuard::try_map(state, Option::as_mut).ok()?;
-        matches!(applied.catch_up(&self.partition), Ok(true)).then_some(applied)
+        match applied.catch_up(&self.partition) {
+            Ok(ApplyOutcome::UpToDate) => Some(applied),
+            Ok(ApplyOutcome::NeedsLoad) | Err(_) => None,
+        }
     }
 
     /// Converts an error for the store's caller.
-    pub(super) fn explain(&self, error: FollowError) -> StoreError {
+    pub(super) fn store_error(&self, error: FollowError) -> StoreError {
         match error {
             FollowError::Log(error) if error.is_transient() => StoreError::Storage(Arc::new(error)),
             _ => {
@@ -184,8 +212,9 @@ impl AppliedLog {
         let role = partition.role();
         let view = settled_view(partition.log());
         let log_start_offset = view.offsets().log_start_offset;
+        let live_bytes = 0;
         Self {
-            groups: Groups::new(Arc::new(GroupTree::default()), 0, Vec::new()),
+            groups: Groups::new(Arc::new(GroupTree::default()), live_bytes, Vec::new()),
             log_start_offset,
             next: log_start_offset,
             version: view.version(),
@@ -229,13 +258,14 @@ impl AppliedLog {
         let log = partition.log();
         let checkpoint = OffsetsCheckpoint::read(log, &|end, bytes| is_replay_faster(log, end, bytes))?;
 
-        // Each batch of the tail may need another block of the checkpoint. For a long tail, reading all blocks in order
-        // is faster.
+        // Each batch of the tail may need a random read of another block of the checkpoint. For a long tail, it is
+        // faster to read all blocks in order now.
         let seeks_max = FEW_BATCHES.max(checkpoint.file.map_or(0, |file| file.len) / BYTES_PER_SEEK);
-        if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)?
-            && !checkpoint.groups.read(Wanted::All)
-        {
-            return Err(DAMAGED);
+        if has_more_batches(&log.view(), checkpoint.end_offset, seeks_max)? {
+            let is_intact = checkpoint.groups.read(Wanted::All);
+            if !is_intact {
+                return Err(DAMAGED);
+            }
         }
 
         let mut applied = Self {
@@ -245,14 +275,15 @@ impl AppliedLog {
             file: checkpoint.file,
             ..empty
         };
-        match applied.apply(log.view(), false) {
-            Ok(true) => Ok(applied),
-            Ok(false) if applied.groups.is_damaged() => Err(DAMAGED),
-            Ok(false) => Err(Mismatch::Unsuitable("the records after it were compacted")),
+        match applied.apply(log.view(), OffsetGaps::Stop) {
+            Ok(ApplyOutcome::UpToDate) => Ok(applied),
+            Ok(ApplyOutcome::NeedsLoad) if applied.groups.is_damaged() => Err(DAMAGED),
+            Ok(ApplyOutcome::NeedsLoad) => Err(Mismatch::Unsuitable("the records after it were compacted")),
             Err(_) => Err(Mismatch::Unsuitable("the records after it cannot be read")),
         }
     }
 
+    /// Loads from the whole log, without a checkpoint.
     fn replay(partition: &Partition) -> Result<Self, FollowError> {
         let mut applied = Self::empty(partition);
         let log = partition.log();
@@ -273,7 +304,7 @@ impl AppliedLog {
             Err(error) if is_bad_key(&error) => {
                 tracing::warn!(%error, "reading the offsets record by record");
                 applied.can_replay = false;
-                applied.apply(view, true)?;
+                applied.apply(view, OffsetGaps::Skip)?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -281,32 +312,33 @@ impl AppliedLog {
         Ok(applied)
     }
 
-    /// Applies the records up to the high watermark. Returns false if the partition must be loaded instead.
-    fn catch_up(&mut self, partition: &Partition) -> Result<bool, FollowError> {
+    /// Applies the records up to the high watermark, unless the partition must be loaded instead.
+    fn catch_up(&mut self, partition: &Partition) -> Result<ApplyOutcome, FollowError> {
         if self.groups.is_damaged() {
-            return Ok(false);
+            return Ok(ApplyOutcome::NeedsLoad);
         }
 
         let log = partition.log();
         let role = partition.role();
+        // On a follower, and just after an election, all records so far count as another leader's.
         if role != self.role || role.leader_epoch.is_none() {
             self.role = role;
             self.inherited_end = log.log_end_offset();
         }
 
-        // If more than appends has happened to the log, find out whether the applied records are still valid.
+        // If the log has changed in another way than by appends, check that the applied records are still valid.
         if log.change_since(&self.version, self.next) != LogChange::Appended {
             let version = settled_view(log).version();
             // Compaction may have removed records that are not applied yet. `apply` notices that as a gap.
             if !version.change_since(&self.version, self.next).keeps_state() {
-                return Ok(false);
+                return Ok(ApplyOutcome::NeedsLoad);
             }
             self.version = version;
         }
 
         let offsets = log.offsets();
         if self.next >= offsets.high_watermark {
-            return Ok(true);
+            return Ok(ApplyOutcome::UpToDate);
         }
 
         // For a long backlog from another leader, a new load is faster than applying each record.
@@ -314,16 +346,16 @@ impl AppliedLog {
             && self.next < self.inherited_end
             && is_replay_faster(log, self.next, self.groups.committed.below.bytes() as u64)
         {
-            return Ok(false);
+            return Ok(ApplyOutcome::NeedsLoad);
         }
 
         self.changed_ms = partition.0.context.now_ms();
-        self.apply(log.view(), false)
+        self.apply(log.view(), OffsetGaps::Stop)
     }
 
-    /// Applies records up to the view's high watermark. Returns false if it has stopped early: at a damaged block of
-    /// the checkpoint, or at a gap in the offsets unless `allows_gaps` is set.
-    fn apply(&mut self, view: LogView, allows_gaps: bool) -> Result<bool, FollowError> {
+    /// Applies records up to the view's high watermark. It stops early, with `NeedsLoad`, at a damaged block of the
+    /// checkpoint, and at a gap in the offsets if `gaps` says so.
+    fn apply(&mut self, view: LogView, gaps: OffsetGaps) -> Result<ApplyOutcome, FollowError> {
         let high_watermark = view.offsets().high_watermark;
         let limits = view.limits.clone();
         let options = ConsumeOptions { control_records: true, limits, ..ConsumeOptions::default() };
@@ -331,20 +363,26 @@ impl AppliedLog {
 
         while let Some(record) = records.next()? {
             let at = record.offset;
-            if at != self.next && !allows_gaps {
-                return Ok(false);
+            if at != self.next && gaps == OffsetGaps::Stop {
+                return Ok(ApplyOutcome::NeedsLoad);
             }
             self.groups.apply(&record).map_err(|error| FollowError::Record(at, error.to_string()))?;
             if self.groups.is_damaged() {
-                return Ok(false);
+                return Ok(ApplyOutcome::NeedsLoad);
             }
             self.next = at.next();
+            // Count each batch once, at its first record.
             if at == record.batch.base_offset() {
                 self.tail_bytes += record.batch.size() as u64;
-                self.tail_batches += u64::from(!record.batch.is_control());
+                if !record.batch.is_control() {
+                    self.tail_batches += 1;
+                }
             }
         }
-        Ok(self.next >= high_watermark || self.next >= readable_end(records.log())?)
+
+        // If the records have ended before the readable part of the log does, the last offsets are a gap.
+        let is_complete = self.next >= high_watermark || self.next >= readable_end(records.log())?;
+        Ok(if is_complete { ApplyOutcome::UpToDate } else { ApplyOutcome::NeedsLoad })
     }
 }
 
@@ -366,7 +404,10 @@ fn has_more_batches(view: &LogView, from: Offset, count: u64) -> Result<bool, Er
     let mut batches = 0;
     for segment in &view.pinned_segments()[view.segment_number(from)..] {
         segment.visit_from(from, |found| {
-            batches += u64::from(!matches!(&found.frame, Frame::Batch(batch) if batch.is_control()));
+            let is_marker = matches!(&found.frame, Frame::Batch(batch) if batch.is_control());
+            if !is_marker {
+                batches += 1;
+            }
             Ok(if batches > count { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
     }

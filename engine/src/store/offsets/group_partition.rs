@@ -1,5 +1,8 @@
 //! [`GroupPartition`]: the reads and writes that a group coordinator makes on one loaded partition of
 //! `__consumer_offsets`.
+//!
+//! An offset that a transaction has committed is *pending* until the transaction's marker. A `GroupPartition` wraps a
+//! *shard*, which serves the partition during one leadership, and has the lock on its in-memory state.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,9 +26,19 @@ use crate::types::{Offset, TopicPartition};
 const RECORD_OVERHEAD: usize = 24;
 /// A deletion in all groups releases the lock after this many groups, so that other requests can run.
 const GROUPS_PER_LOCK: Threshold<usize> = Threshold::new(128, &[1]);
+const NO_TRANSACTION: Option<OffsetsTransaction> = None;
 
 /// A record's key, and its value unless it is a tombstone.
 type Encoded = Result<(Vec<u8>, Option<Vec<u8>>), FormatError>;
+
+/// What an append does with records that exceed the batch size limit together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchSplitting {
+    /// It fails, because the records must be written atomically.
+    Forbidden,
+    /// It writes as many batches as the records need.
+    Allowed,
+}
 
 /// A loaded partition of `__consumer_offsets`: the storage for a group coordinator, from
 /// [`Broker::group_partition`](crate::store::Broker::group_partition).
@@ -79,11 +92,11 @@ impl GroupPartition {
         Ok(self.0.listing()?.groups())
     }
 
-    /// Returns the metadata that [`groups`](Self::groups) has for one group, or `None` if the group does not exist. It reads
-    /// no other group, so a new coordinator can serve a member before it has listed them all.
+    /// Returns the metadata that [`groups`](Self::groups) has for one group, or `None` if the group does not exist. It
+    /// reads no other group, so a new coordinator can serve a member before it has listed them all.
     pub async fn group(&self, group: &str) -> Result<Option<Option<ClassicGroup>>> {
         self.0.acknowledged().await?;
-        Ok(self.0.lock_with(&[whole(group)])?.groups.find(group))
+        Ok(self.0.lock_with(&[whole_group(group)])?.groups.find(group))
     }
 
     /// Returns a group's offsets for `partitions` in that order, or else for all partitions with a committed offset.
@@ -96,7 +109,7 @@ impl GroupPartition {
         self.0.acknowledged().await?;
         let wanted = match partitions {
             Some(names) => names.iter().map(|name| Wanted::Offset(group.as_bytes(), name)).collect(),
-            None => vec![whole(group)],
+            None => vec![whole_group(group)],
         };
         let state = self.0.lock_with(&wanted)?;
         let groups = &state.groups;
@@ -115,8 +128,8 @@ impl GroupPartition {
         })
     }
 
-    /// Returns about how much memory the committed and pending offsets take, for a caller that limits it. A committed offset
-    /// counts as the size of its key and value.
+    /// Returns about how much memory the committed and pending offsets take, for a caller that limits it. A committed
+    /// offset counts as the size of its key and value.
     pub fn offset_bytes(&self) -> Result<usize> {
         Ok(self.0.lock()?.groups.offset_bytes())
     }
@@ -135,8 +148,10 @@ impl GroupPartition {
         let records = offsets.iter().map(|(partition, commit)| {
             Ok((offset_key(group, partition)?, Some(encoded(|out| commit.encode(out))?)))
         });
+        // Hold the state's lock until the commit is listed as in flight, so that `expire` cannot miss it.
         let _state = self.0.lock()?;
-        let ack = self.append(records, transaction, true)?.ok_or(CoordinatorError::InvalidRequest)?;
+        let ack = self.append(records, transaction, BatchSplitting::Forbidden)?;
+        let ack = ack.ok_or(CoordinatorError::InvalidRequest)?;
         self.0.committing.lock().insert(group.to_owned(), ack.info.last_offset);
         Ok(ack)
     }
@@ -147,12 +162,13 @@ impl GroupPartition {
     /// Those of [`commit`](Self::commit).
     pub fn store_group(&self, group: &str, metadata: &ClassicGroup) -> Result<Ack> {
         let record = group_key(group).and_then(|key| Ok((key, Some(encoded(|out| metadata.encode(out))?))));
-        Ok(self.append([record], None, true)?.ok_or(CoordinatorError::InvalidRequest)?)
+        let ack = self.append([record], NO_TRANSACTION, BatchSplitting::Forbidden)?;
+        Ok(ack.ok_or(CoordinatorError::InvalidRequest)?)
     }
 
     /// Deletes a group with its committed and pending offsets. A commit in flight may survive.
     pub fn delete_group(&self, group: &str) -> Result<Ack> {
-        let state = self.0.lock_with(&[whole(group)])?;
+        let state = self.0.lock_with(&[whole_group(group)])?;
         let partitions = state.groups.partitions(group, &|_| true);
         let keys = partitions.iter().map(|partition| offset_key(group, partition));
         Ok(self.delete(keys.chain([group_key(group)]))?.ok_or(CoordinatorError::InvalidRequest)?)
@@ -178,9 +194,10 @@ impl GroupPartition {
         let groups = match indexed {
             Some(groups) => groups,
             None => {
-                // The index by topic is incomplete, or has no list for this topic because it had too many groups. Those
-                // groups may have been of an earlier topic with the same name. So start a new index if one is due, and
-                // let the listing complete it.
+                // The index from topics to groups cannot answer. Either it is incomplete, or the topic had too many
+                // groups to list. Those groups may have belonged to an earlier topic with the same name, so a new index
+                // may do better. Start one if a rebuild is due. The listing then completes the index, and falls back to
+                // all groups if the index still has no list for the topic.
                 self.0.lock()?.groups.restart_topic_index();
                 self.0.listing()?.ids_for(topic)
             }
@@ -193,15 +210,17 @@ impl GroupPartition {
         groups: &[String],
         is_deleted: &dyn Fn(&TopicPartition) -> bool,
     ) -> Result<Option<Ack>> {
-        let mut last = None;
-        for groups in groups.chunks(GROUPS_PER_LOCK.get()) {
-            let state = self.0.lock_with(&Vec::from_iter(groups.iter().map(|id| whole(id))))?;
-            let keys = groups.iter().flat_map(|id| {
+        let mut last_ack = None;
+        for chunk in groups.chunks(GROUPS_PER_LOCK.get()) {
+            let state = self.0.lock_with(&Vec::from_iter(chunk.iter().map(|id| whole_group(id))))?;
+            let keys = chunk.iter().flat_map(|id| {
                 state.groups.partitions(id, is_deleted).into_iter().map(move |name| offset_key(id, &name))
             });
-            last = self.delete(keys)?.or(last);
+            if let Some(ack) = self.delete(keys)? {
+                last_ack = Some(ack);
+            }
         }
-        Ok(last)
+        Ok(last_ack)
     }
 
     /// Deletes a group's offsets that `is_expired` selects, and returns whether the group itself was deleted. That
@@ -214,7 +233,7 @@ impl GroupPartition {
         has_members: bool,
         is_expired: impl Fn(&TopicPartition, &OffsetCommit) -> bool,
     ) -> Result<bool> {
-        let state = self.0.lock_with(&[whole(group)])?;
+        let state = self.0.lock_with(&[whole_group(group)])?;
         // A commit is in flight if its record is in the log, but has not been applied to the state yet.
         if self.0.committing.lock().get(group).is_some_and(|last| *last >= state.next) {
             return Ok(false);
@@ -226,21 +245,24 @@ impl GroupPartition {
             .iter()
             .filter(|(name, commit)| !groups.is_pending(group, name) && is_expired(name, commit));
         let keys: Vec<_> = expired.map(|(name, _)| offset_key(group, name)).collect();
-        let is_deleted = !has_members && groups.is_stable(group) && keys.len() == committed.len();
-        self.delete(keys.into_iter().chain(is_deleted.then(|| group_key(group)))).map(|_| is_deleted)
+        let has_pending_offsets = !groups.is_stable(group);
+        let is_group_deleted = !has_members && !has_pending_offsets && keys.len() == committed.len();
+        let metadata_key = is_group_deleted.then(|| group_key(group));
+        self.delete(keys.into_iter().chain(metadata_key)).map(|_| is_group_deleted)
     }
 
+    /// Appends a tombstone for each key.
     fn delete(&self, keys: impl IntoIterator<Item = Result<Vec<u8>, FormatError>>) -> Result<Option<Ack>> {
-        self.append(keys.into_iter().map(|key| Ok((key?, None))), None, false)
+        let tombstones = keys.into_iter().map(|key| -> Encoded { Ok((key?, None)) });
+        self.append(tombstones, NO_TRANSACTION, BatchSplitting::Allowed)
     }
 
-    /// Appends records, and returns the acknowledgement of the last batch. With `is_atomic` they must fit in one batch.
-    /// Otherwise as many batches are written as they need.
+    /// Appends records, and returns the acknowledgement of the last batch, or `None` if there were no records.
     fn append(
         &self,
         records: impl IntoIterator<Item = Encoded>,
         transaction: Option<OffsetsTransaction>,
-        is_atomic: bool,
+        splitting: BatchSplitting,
     ) -> Result<Option<Ack>> {
         let partition = self.partition();
         let limit = partition.0.batch_bytes_max.load(Ordering::Relaxed);
@@ -265,12 +287,17 @@ impl GroupPartition {
             let (key, value) = record.map_err(|_| CoordinatorError::InvalidRequest)?;
             let size = RECORD_OVERHEAD + key.len() + value.as_ref().map_or(0, Vec::len);
             bytes += size;
-            if bytes > limit && is_atomic {
-                let partition = self.0.name().clone();
-                let property = "max.message.bytes";
-                return Err(StoreError::TooLarge { partition, bytes, limit, property });
-            } else if bytes > limit {
-                drop(batch.take().map(write).transpose()?);
+            if bytes > limit {
+                if splitting == BatchSplitting::Forbidden {
+                    let partition = self.0.name().clone();
+                    let property = "max.message.bytes";
+                    return Err(StoreError::TooLarge { partition, bytes, limit, property });
+                }
+                // Write the records so far, and start a new batch with this one. The acknowledgement of the last batch
+                // also covers the earlier batches.
+                if let Some(full_batch) = batch.take() {
+                    drop(write(full_batch)?);
+                }
                 bytes = HEADER_LEN + size;
             }
 
@@ -285,7 +312,7 @@ impl GroupPartition {
 }
 
 /// Selects all of a group's data for a read.
-fn whole(group: &str) -> Wanted<'_> {
+fn whole_group(group: &str) -> Wanted<'_> {
     Wanted::Group(group.as_bytes())
 }
 

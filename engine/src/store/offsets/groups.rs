@@ -2,6 +2,9 @@
 //! `OffsetMetadataManager`).
 //!
 //! An offset that is committed in a transaction is *pending* until the transaction's marker commits or discards it.
+//!
+//! The committed offsets may come from a checkpoint file whose blocks are read on demand. So a query must first `read`
+//! the part that it needs, and that read may find the checkpoint damaged.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::error::Error;
@@ -63,6 +66,7 @@ pub(super) struct Groups {
 pub(super) struct GroupListing {
     committed: OffsetsLayer,
     by_topic: Arc<TopicGroups>,
+    /// The ids of the groups that have pending offsets.
     pending: BTreeSet<String>,
 }
 
@@ -85,14 +89,15 @@ impl GroupListing {
             self.by_topic.complete(&self.committed);
         }
         match self.by_topic.get(topic) {
-            Some(committed) => &committed | &self.pending,
+            Some(with_committed) => &with_committed | &self.pending,
             None => self.ids(),
         }
     }
 
+    /// The id of each group that exists, with its metadata if it has any.
     pub(super) fn groups(&self) -> Vec<(String, Option<ClassicGroup>)> {
         let with_metadata = |id: String| {
-            let metadata = find(&self.committed, &id, self.pending.contains(&id))?;
+            let metadata = find_group(&self.committed, &id, self.pending.contains(&id))?;
             Some((id, metadata))
         };
         self.ids().into_iter().filter_map(with_metadata).collect()
@@ -101,7 +106,8 @@ impl GroupListing {
 
 impl Groups {
     pub(super) fn new(committed: Arc<dyn Mergeable>, live_bytes: u64, pending: Vec<StoredPending>) -> Self {
-        let by_topic = if live_bytes == 0 { TopicGroups::of_nothing() } else { TopicGroups::default() };
+        let by_topic =
+            if live_bytes == 0 { TopicGroups::complete_and_empty() } else { TopicGroups::default() };
         let mut groups = Self {
             by_topic: Arc::new(by_topic),
             committed: OffsetsLayer::above(committed),
@@ -111,7 +117,7 @@ impl Groups {
             transactions: HashMap::new(),
         };
         for StoredPending { producer_id, group, name, offset } in pending {
-            groups.hold(producer_id, &group, name, offset);
+            groups.add_pending(producer_id, &group, name, offset);
         }
         groups
     }
@@ -143,7 +149,8 @@ impl Groups {
         Some(ids)
     }
 
-    /// Starts a new index by topic if one is due. The caller [completes](TopicGroups::complete) it from the current state.
+    /// Starts a new index by topic if one is due. The caller [completes](TopicGroups::complete) it from the current
+    /// state.
     pub(super) fn restart_topic_index(&mut self) -> Option<Arc<TopicGroups>> {
         if !self.by_topic.needs_rebuild() {
             return None;
@@ -154,7 +161,8 @@ impl Groups {
 
     /// Returns `None` if the group does not exist, and otherwise its metadata, if it has any.
     pub(super) fn find(&self, group: &str) -> Option<Option<ClassicGroup>> {
-        find(&self.committed, group, !self.is_stable(group))
+        let has_pending = !self.is_stable(group);
+        find_group(&self.committed, group, has_pending)
     }
 
     pub(super) fn get(&self, group: &str, name: &TopicPartition) -> Option<OffsetCommit> {
@@ -219,31 +227,32 @@ impl Groups {
         let producer = record.batch.producer_id();
         if record.batch.is_control() {
             if let Some(marker) = ControlRecord::parse(record)?.marker {
-                self.complete(producer, marker.committed);
+                self.end_transaction(producer, marker.committed);
             }
             return Ok(());
         }
 
-        let stored = record.key.unwrap_or_default();
-        if is_untyped(stored) {
+        let raw_key = record.key.unwrap_or_default();
+        // A key that is too short to have a record type belongs to no group.
+        if is_untyped(raw_key) {
             return Ok(());
         }
-        let key = Key::parse(stored)?;
+        let key = Key::parse(raw_key)?;
         // Validate the record now. An offset's value is decoded only when it is fetched, and must not fail then. Other
         // values are checked too, even if they are not kept, because a load would refuse a malformed one.
-        check_offsets_record(key, stored, record.value)
+        check_offsets_record(key, raw_key, record.value)
             .map_err(|(part, fault)| format!("{part}: {fault}"))?;
 
         match key {
             Key::Offset(key) => {
                 let group = decode_utf8(key.group);
                 let name = TopicPartition::new(decode_utf8(key.topic), key.partition);
-                match record
+                let new_offset = record
                     .value
-                    .map(|value| StoredOffset { log_offset: record.offset, value: value.to_vec() })
-                {
+                    .map(|value| StoredOffset { log_offset: record.offset, value: value.to_vec() });
+                match new_offset {
                     Some(offset) if awaits_marker(&record.batch) => {
-                        self.hold(producer, &group, name, offset);
+                        self.add_pending(producer, &group, name, offset);
                     }
                     Some(offset) => self.commit(&group, name, offset),
                     None => self.remove(&group, name),
@@ -251,20 +260,25 @@ impl Groups {
             }
             Key::Group { record_type, group } if replaces_group(record_type, record.value) => {
                 // Only a classic group's metadata is kept. Any other record that replaces the group clears it.
-                let classic = record.value.filter(|_| record_type == GroupType::Classic.main_record());
-                self.committed.set_metadata(decode_utf8(group).as_bytes(), classic);
+                let is_classic = record_type == GroupType::Classic.main_record();
+                let metadata = if is_classic { record.value } else { None };
+                self.committed.set_metadata(decode_utf8(group).as_bytes(), metadata);
             }
             _ => {}
         }
         Ok(())
     }
 
+    /// Sets a committed offset, unless a later record has already set it. If the checkpoint is damaged, it does
+    /// nothing, and the caller finds that out from `is_damaged`.
     fn commit(&mut self, group: &str, name: TopicPartition, offset: StoredOffset) {
         if !self.read(Wanted::Offset(group.as_bytes(), &name)) {
             return;
         }
         let old = self.committed.get(group.as_bytes(), &name);
-        if count_commit(&self.by_topic, &mut self.live_bytes, group, &name, old, &offset) {
+        let replaces_old =
+            account_for_commit(&self.by_topic, &mut self.live_bytes, group, &name, old, &offset);
+        if replaces_old {
             self.committed.set_offset(group.as_bytes(), name, Some(offset));
         }
     }
@@ -281,20 +295,21 @@ impl Groups {
         if !self.read(Wanted::Group(id)) {
             return;
         }
-        // Both the old offsets and the entries are sorted, so one pass pairs them up.
-        let mut olds = self.committed.offsets(id).peekable();
+        // Keep only the entries that replace their old offset. Both the old offsets and the entries are sorted, so one
+        // pass pairs them up.
+        let mut old_offsets = self.committed.offsets(id).peekable();
         entries.retain(|name, offset| {
             let key = (name.topic.as_bytes(), name.partition);
-            while olds.next_if(|old| (old.topic, old.partition) < key).is_some() {}
-            let old = olds.next_if(|old| (old.topic, old.partition) == key);
-            count_commit(&self.by_topic, &mut self.live_bytes, group, name, old, offset)
+            // Skip the old offsets that sort before this entry.
+            while old_offsets.next_if(|old| (old.topic, old.partition) < key).is_some() {}
+            let old = old_offsets.next_if(|old| (old.topic, old.partition) == key);
+            account_for_commit(&self.by_topic, &mut self.live_bytes, group, name, old, offset)
         });
-        drop(olds);
+        drop(old_offsets);
         self.committed.set_offsets(id, entries);
     }
 
-    /// Adds a pending offset.
-    fn hold(&mut self, producer: ProducerId, group: &str, name: TopicPartition, offset: StoredOffset) {
+    fn add_pending(&mut self, producer: ProducerId, group: &str, name: TopicPartition, offset: StoredOffset) {
         let producers = match self.pending.get_mut(group) {
             Some(producers) => producers,
             None => self.pending.entry(group.to_owned()).or_default(),
@@ -308,15 +323,18 @@ impl Groups {
         let added_bytes = pending_bytes(&name, &offset);
         let key_bytes = added_bytes - offset.value.len() as u64;
         self.pending_bytes += added_bytes;
-        self.pending_bytes -=
-            entries.insert(name, offset).map_or(0, |old| key_bytes + old.value.len() as u64);
+        if let Some(old) = entries.insert(name, offset) {
+            self.pending_bytes -= key_bytes + old.value.len() as u64;
+        }
     }
 
     /// Applies a tombstone, which deletes both the pending and the committed offsets of a partition.
     fn remove(&mut self, group: &str, name: TopicPartition) {
         if let Some(producers) = self.pending.get_mut(group) {
             producers.retain(|_, entries| {
-                self.pending_bytes -= entries.remove(&name).map_or(0, |old| pending_bytes(&name, &old));
+                if let Some(old) = entries.remove(&name) {
+                    self.pending_bytes -= pending_bytes(&name, &old);
+                }
                 !entries.is_empty()
             });
             if producers.is_empty() {
@@ -324,9 +342,10 @@ impl Groups {
             }
         }
 
-        if self.read(Wanted::Offset(group.as_bytes(), &name))
-            && let Some(old) = self.committed.get(group.as_bytes(), &name)
-        {
+        if !self.read(Wanted::Offset(group.as_bytes(), &name)) {
+            return;
+        }
+        if let Some(old) = self.committed.get(group.as_bytes(), &name) {
             self.live_bytes = self.live_bytes.saturating_sub(record_bytes(group, &name, old.value_len()));
             self.committed.set_offset(group.as_bytes(), name, None);
             self.by_topic.note_deletion();
@@ -334,7 +353,7 @@ impl Groups {
     }
 
     /// Applies a marker, which commits or discards a transaction's pending offsets.
-    fn complete(&mut self, producer: ProducerId, is_committed: bool) {
+    fn end_transaction(&mut self, producer: ProducerId, is_committed: bool) {
         for group in self.transactions.remove(&producer).unwrap_or_default() {
             // Tombstones may have removed all pending offsets of the group.
             let Some(producers) = self.pending.get_mut(&group) else { continue };
@@ -353,9 +372,9 @@ impl Groups {
 
 /// Updates the index by topic and `live_bytes` for a new offset, and returns whether that offset replaces `old`.
 ///
-/// It does not if `old` comes from a later record. That happens when a transaction commits, and the partition got
-/// another offset between the transaction's record and its marker.
-fn count_commit(
+/// If `old` comes from a later record than `new`, it stays, and nothing is updated. That happens when a transaction
+/// commits, and the partition got another offset between the transaction's record and its marker.
+fn account_for_commit(
     by_topic: &TopicGroups,
     live_bytes: &mut u64,
     group: &str,
@@ -372,16 +391,19 @@ fn count_commit(
     true
 }
 
-fn find(committed: &OffsetsLayer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {
+/// Returns `None` if the group does not exist, and `Some(None)` if it has offsets but no metadata.
+fn find_group(committed: &OffsetsLayer, group: &str, has_pending: bool) -> Option<Option<ClassicGroup>> {
     let metadata = committed.metadata(group.as_bytes()).and_then(|value| ClassicGroup::parse(&value).ok());
     let exists = metadata.is_some() || has_pending || committed.offsets(group.as_bytes()).next().is_some();
     exists.then_some(metadata)
 }
 
+/// What a committed offset adds to `live_bytes`.
 fn record_bytes(group: &str, name: &TopicPartition, value_len: usize) -> u64 {
     (KEY_BYTES + group.len() + name.topic.len() + value_len) as u64
 }
 
+/// The estimated memory of a pending offset.
 fn pending_bytes(name: &TopicPartition, offset: &StoredOffset) -> u64 {
     (OFFSET_BYTES + name.topic.len() + offset.value.len()) as u64
 }

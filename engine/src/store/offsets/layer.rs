@@ -2,6 +2,9 @@
 //!
 //! A query looks at the changes first, and then at the state below. So applying a record never modifies the large
 //! state. A [merge](super::merge) later folds the changes into it.
+//!
+//! The result of a merge is a tree of blocks, whose leaves have the groups. A block is *unwritten* until a checkpoint
+//! has stored it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
@@ -25,6 +28,7 @@ pub(super) const OFFSET_BYTES: usize = 150;
 #[derive(Clone)]
 pub(super) struct OffsetsLayer {
     pub(super) below: Arc<dyn Mergeable>,
+    /// The changes, by group id.
     groups: Arc<HashMap<Arc<[u8]>, Arc<ChangedGroup>>>,
     /// The estimated memory of `groups`.
     changed_bytes: usize,
@@ -56,16 +60,19 @@ impl OffsetsLayer {
         Arc::clone(&self.below)
     }
 
+    /// Sets an offset, or deletes it if `offset` is `None`.
     pub(super) fn set_offset(&mut self, group: &[u8], name: TopicPartition, offset: Option<StoredOffset>) {
         let key_bytes = OFFSET_BYTES + name.topic.len();
         let bytes =
             |offset: &Option<StoredOffset>| key_bytes + offset.as_ref().map_or(0, |it| it.value.len());
         self.changed_bytes += bytes(&offset);
-        let old = self.change(group, |changed| changed.offsets.insert(name, offset));
-        self.changed_bytes -= old.as_ref().map_or(0, bytes);
-        self.changed_offsets += usize::from(old.is_none());
+        match self.change(group, |changed| changed.offsets.insert(name, offset)) {
+            Some(earlier_change) => self.changed_bytes -= bytes(&earlier_change),
+            None => self.changed_offsets += 1,
+        }
     }
 
+    /// Has the effect of `set_offset` for each offset, but is faster for a group that has no changes yet.
     pub(super) fn set_offsets(&mut self, group: &[u8], offsets: BTreeMap<TopicPartition, StoredOffset>) {
         if self.groups.contains_key(group) {
             return offsets.into_iter().for_each(|(name, offset)| self.set_offset(group, name, Some(offset)));
@@ -85,6 +92,7 @@ impl OffsetsLayer {
         self.changed_bytes -= old.flatten().map_or(0, |value| value.len());
     }
 
+    /// Runs `change` on a group's changes, which it first creates if there are none.
     fn change<T>(&mut self, group: &[u8], change: impl FnOnce(&mut ChangedGroup) -> T) -> T {
         let groups = Arc::make_mut(&mut self.groups);
         if let Some(changed) = groups.get_mut(group) {
@@ -142,6 +150,7 @@ impl CommittedGroups for OffsetsLayer {
                 if let Some(unchanged) = below.next_if(|old| (old.topic, old.partition) < key) {
                     return Some(unchanged);
                 }
+                // Drop the offset below, if there is one with this name.
                 below.next_if(|old| (old.topic, old.partition) == key);
                 changes.next();
                 if let Some(offset) = offset {
@@ -174,9 +183,12 @@ impl Mergeable for OffsetsLayer {
     }
 
     fn unwritten_bytes(&self) -> usize {
-        // Estimate the leaves of the tree that a merge will replace, assuming that each changed group is in a different
-        // leaf. That is at most the whole tree, but the result is never less than the changed offsets themselves.
-        let replaced = self.below.unwritten_bytes() + self.groups.len() * BLOCK_BYTES.get();
-        replaced.min(self.below.bytes()).max(self.changed_offsets * PACKED_OFFSET_BYTES)
+        // A merge replaces each leaf that has a change. Assume that each changed group is in a different leaf.
+        let replaced_bytes = self.below.unwritten_bytes() + self.groups.len() * BLOCK_BYTES.get();
+        // A merge cannot replace more than the whole tree. But it has to write at least the changed offsets, even if
+        // they are larger than that tree.
+        let bytes_max = self.below.bytes();
+        let bytes_min = self.changed_offsets * PACKED_OFFSET_BYTES;
+        replaced_bytes.min(bytes_max).max(bytes_min)
     }
 }

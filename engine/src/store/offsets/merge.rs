@@ -20,7 +20,7 @@ use std::time::Duration;
 use parking_lot::{MappedMutexGuard, MutexGuard};
 
 use super::followed::{AppliedLog, Followed};
-use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint};
+use super::tree::{GroupTree, Mergeable, OffsetsCheckpoint, WrittenTree};
 use crate::checkpoint::{BLOCK_BYTES, Placement};
 use crate::error::Error;
 use crate::log::LogChange;
@@ -37,10 +37,11 @@ const CHANGED_FRACTION: u64 = 4;
 /// A checkpoint costs a sync, so a running store waits until the tail has this multiple of
 /// `redrive.checkpoint.min.bytes`.
 const CHECKPOINT_STEP: u64 = 4;
-/// For a state of this size, a tail of `redrive.checkpoint.min.bytes` is enough. Most records of its tail change
-/// different offsets, which makes them slower to apply.
+/// A state of at least this size gets a checkpoint sooner, once its tail has `redrive.checkpoint.min.bytes`. Most
+/// records of such a tail change different offsets, which makes them slower to apply.
 const LARGE_STATE_BYTES: Threshold<usize> = Threshold::new(32 << 20, &[300]);
-/// A load replays the log instead of using a checkpoint whose tail is larger than about the log's size divided by this.
+/// A checkpoint is of use only while its tail is smaller than about the log's size divided by this. With a longer tail,
+/// a load replays the whole log instead.
 const USABLE_TAIL_FRACTION: u64 = 16;
 /// A checkpoint update of up to this size counts as cheap, however short the log is.
 const SMALL_UPDATE_BYTES: Threshold<u64> = Threshold::new(2 << 20, &[0]);
@@ -60,7 +61,8 @@ impl Followed {
         if changed_bytes > bytes_min.max(below_bytes) {
             Some(Due::Now)
         } else if changed_bytes > bytes_min.max(below_bytes / CHANGED_FRACTION) {
-            // While the same offsets are committed again and again, merging sooner would save little memory.
+            // While the same offsets are committed again and again, merging sooner would save little memory. So wait
+            // for the pause after the previous merge to end.
             Some(self.merging.end())
         } else {
             None
@@ -94,20 +96,22 @@ impl Followed {
     fn payoff(&self, applied: &AppliedLog) -> Payoff {
         let log = self.partition.log();
         // Without a checkpoint that matches the log, a new one saves a replay of the whole log.
-        if !applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view())) {
+        let has_valid_checkpoint = applied.anchor.as_ref().is_some_and(|anchor| anchor.is_in(&log.view()));
+        if !has_valid_checkpoint {
             return Payoff { saved_bytes: log.size(), cost_bytes: 0, discount: None };
         }
 
         let saved_bytes = applied.tail_bytes;
         let update_bytes = applied.groups.committed.unwritten_bytes() as u64;
         let usable_tail_bytes = log.size() / USABLE_TAIL_FRACTION;
-        // An update is appended to the file, and the file is rewritten whenever it has grown too much. So an update can
-        // cost twice its size.
-        let cost_bytes = if saved_bytes >= applied.tail_batches * BLOCK_BYTES.get() as u64 {
+        let has_large_batches = saved_bytes >= applied.tail_batches * BLOCK_BYTES.get() as u64;
+        let cost_bytes = if has_large_batches {
             // The tail's batches average a block or more. Such commits replace much of each block that they change, so
-            // waiting for more of them would save few writes.
+            // waiting for more of them would save few writes. The update therefore counts only once.
             update_bytes
         } else if update_bytes <= SMALL_UPDATE_BYTES.get().max(usable_tail_bytes) {
+            // An update is appended to the file, and the file is rewritten whenever it has grown too much. So an update
+            // can cost twice its size.
             2 * update_bytes
         } else {
             // To pay for so large an update, the tail would have to grow so long that a load would replay the log
@@ -115,6 +119,7 @@ impl Followed {
             u64::MAX
         };
 
+        // Once the log is idle, a lower cost applies: the checkpoint is due if its tail is too long to be of use.
         let is_idle = self.context().now_ms().abs_diff(applied.changed_ms) >= IDLE_MS.get();
         let from = if is_idle {
             Due::Now
@@ -127,7 +132,7 @@ impl Followed {
 
     /// Merges the changes if that is due now, and otherwise returns when it will be.
     pub(super) fn merge(&self, topic: &TopicState) -> Option<Due> {
-        let applied = self.warm()?;
+        let applied = self.current_without_load()?;
         match self.merge_due(&applied)? {
             Due::Now => {}
             later => return Some(later),
@@ -149,8 +154,8 @@ impl Followed {
         move |bytes| throttle.pace(bytes, &is_cancelled)
     }
 
-    /// Takes steps 1 to 3. Returns `None` if the merge was cancelled, or if the state came from a checkpoint that turns
-    /// out to be damaged.
+    /// Freezes the changes, merges them, and installs the result (steps 1 to 3 above). Returns `None` if the merge was
+    /// cancelled, or if the state came from a checkpoint that turns out to be damaged.
     fn merge_changes(
         &self,
         mut applied: MappedMutexGuard<'_, AppliedLog>,
@@ -159,28 +164,32 @@ impl Followed {
         let frozen = applied.groups.committed.freeze();
         drop(applied);
         tracing::debug!(partition = %self.partition.topic_partition(), "merging committed offsets");
-        let tree = self.merging.after(|| frozen.merged(pace)).ok().map(Arc::new);
+        let tree = self.merging.run_and_pause(|| frozen.merged(pace)).ok().map(Arc::new);
 
         if let Some(tree) = &tree
-            && let Some(mut applied) = self.lock_if_above(&*frozen)
+            && let Some(mut applied) = self.lock_if_based_on(&*frozen)
         {
             applied.groups.committed.below = tree.clone();
         }
-        // Run the job that follows the log again, for two reasons. If the merge has found damage, that job schedules a
-        // replay. It also decides again whether a merge is due. During this merge it compared new changes with the
-        // frozen state, which is larger than the merged one, and so may have decided against it.
+        // Run the job that follows the log again, for two reasons:
+        // - If the merge has found damage, that job schedules a replay.
+        // - The job decides whether the next merge is due, by comparing the new changes with the size of the state.
+        //   During this merge it saw the frozen state, which is larger than the merged one. So a merge that it found
+        //   unnecessary may be due now.
         self.partition.follow_soon();
         // The old state is freed here, outside the lock.
         tree
     }
 
-    /// Reads the whole tree into memory. Then rebuilds the index by topic, if that is due and `tree` is still the state
-    /// below the changes.
+    /// Reads the whole tree into memory. Then rebuilds the index from topics to groups, if that is due and `tree` is
+    /// still the state below the changes.
     fn rebuild_topic_index(&self, tree: &GroupTree, pace: Pacer<'_>) {
-        if tree.clone().fully_loaded(pace).is_err() {
+        let is_loaded = tree.clone().fully_loaded(pace).is_ok();
+        if !is_loaded {
+            // If the read has found damage, the job that follows the log schedules a replay.
             return self.partition.follow_soon();
         }
-        let Some(mut applied) = self.lock_if_above(tree) else { return };
+        let Some(mut applied) = self.lock_if_based_on(tree) else { return };
         let Some(by_topic) = applied.groups.restart_topic_index() else { return };
         let committed = applied.groups.committed.clone();
         drop(applied);
@@ -194,7 +203,7 @@ impl Followed {
             && self.context().settings.has_checkpoints()
             && self.state.lock().is_some();
 
-        let applied = if may_load { self.current().ok() } else { self.warm() };
+        let applied = if may_load { self.current().ok() } else { self.current_without_load() };
         let Some(applied) = applied else { return Ok(None) };
         match self.checkpoint_due(&applied, occasion) {
             Some(Due::Now) => {}
@@ -227,19 +236,20 @@ impl Followed {
         let version = applied.version.clone();
         let live_bytes = applied.groups.live_bytes();
         let pending = applied.groups.all_pending();
-        let earlier = applied.anchor.clone();
+        let earlier_anchor = applied.anchor.clone();
         let merged = self.merge_changes(applied, pace).ok_or(Error::Cancelled)?;
-        // Check again whether the checkpoint is due. Its cost was an estimate, which is too low for scattered changes
-        // in a large group.
-        if self
-            .lock_if_above(&*merged)
-            .is_some_and(|applied| self.checkpoint_due(&applied, occasion) != Some(Due::Now))
-        {
+
+        // Check again whether the checkpoint is due. Before the merge its cost was an estimate, which is too low for
+        // scattered changes in a large group.
+        let is_no_longer_due = self
+            .lock_if_based_on(&*merged)
+            .is_some_and(|applied| self.checkpoint_due(&applied, occasion) != Some(Due::Now));
+        if is_no_longer_due {
             return Ok(());
         }
 
         let log = self.partition.log();
-        let anchor = Anchor::new(log, end_offset, earlier.as_ref(), pace)?;
+        let anchor = Anchor::new(log, end_offset, earlier_anchor.as_ref(), pace)?;
         // Check for a truncation only after reading the anchor. With the opposite order, a truncation in between could
         // make the anchor describe other records at the same offsets.
         if log.change_since(&version, end_offset) == LogChange::MustReload {
@@ -254,25 +264,27 @@ impl Followed {
         let groups = GroupTree::clone(&merged);
         let checkpoint =
             OffsetsCheckpoint { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending };
-        // Until this is released, no deletion can move the directory.
+        // While this lock is held, no deletion of the topic can move the partition's directory.
         let files = topic.table_files.lock();
-        if topic.partitions_len.load(Ordering::Acquire) == 0 {
+        let is_topic_deleted = topic.partitions_len.load(Ordering::Acquire) == 0;
+        if is_topic_deleted {
             return Ok(());
         }
         let written = checkpoint.write(log, pace);
         drop(files);
 
-        // Forget the old file, so that no later update is appended to it. Even a failed write may have replaced it.
-        // This also applies to a state from a concurrent load, which may have opened the old file.
+        // Forget the old file, so that no later update is appended to it. Even a failed write may have replaced that
+        // file. Only a cancelled write is certain to have left it alone. If a concurrent load has replaced the state,
+        // the new state must forget its file too, because the load may have opened the old one.
         if !matches!(written, Err(Error::Cancelled))
             && let Some(applied) = &mut *self.state.lock()
         {
             applied.file = None;
         }
-        let (tree, file, placement) = written?;
+        let WrittenTree { tree, file, placement } = written?;
 
         let tree = Arc::new(tree);
-        if let Some(mut applied) = self.lock_if_above(&*merged) {
+        if let Some(mut applied) = self.lock_if_based_on(&*merged) {
             applied.groups.committed.below = tree.clone();
             applied.file = Some(file);
             applied.anchor = Some(checkpoint.anchor);
@@ -288,8 +300,8 @@ impl Followed {
         Ok(())
     }
 
-    /// Locks the state, if its immutable part is still `below`.
-    fn lock_if_above(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, AppliedLog>> {
+    /// Locks the state, if its immutable part is still `below`. Returns `None` if that part was replaced, as by a load.
+    fn lock_if_based_on(&self, below: &dyn Mergeable) -> Option<MappedMutexGuard<'_, AppliedLog>> {
         let applied = MutexGuard::try_map(self.state.lock(), Option::as_mut).ok()?;
         std::ptr::addr_eq(Arc::as_ptr(&applied.groups.committed.below), below).then_some(applied)
     }

@@ -3,6 +3,7 @@
 //! A position is stored as one of Kafka's committed offsets, with the reader's name as the group. It is set in a
 //! transaction, so that it moves atomically with the records that the reader has produced.
 
+use std::slice;
 use std::sync::Arc;
 
 use super::{FetchedOffset, Offsets};
@@ -40,7 +41,7 @@ impl Transaction {
     /// offset; those of [`send`](Self::send).
     pub fn set_position(&mut self, reader: &str, topic: &Topic, partition: i32, next: i64) -> Result<()> {
         let engine = &self.producer.engine;
-        check(engine, reader, topic, partition)?;
+        check_arguments(engine, reader, topic, partition)?;
         if next < 0 {
             return Err(StoreError::InvalidConfig(format!("position {next} is negative; use 0 or more")));
         }
@@ -55,10 +56,10 @@ impl Transaction {
             .and_then(|()| commit.encode(&mut value))
             .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
 
-        let partition = Offsets::partition(engine.catalog(), reader, true)?;
+        let offsets_partition = Offsets::partition_for_write(engine.catalog(), reader)?;
         self.push_position(PositionRecord {
             gate: Arc::clone(&topic.state.position_commits),
-            partition,
+            partition: offsets_partition,
             key,
             value,
         })
@@ -80,46 +81,60 @@ impl Store {
 
     /// Like [`position`](Self::position), as a future.
     pub async fn position_async(&self, reader: &str, topic: &Topic, partition: i32) -> Result<Option<i64>> {
-        check(&self.0, reader, topic, partition)?;
-        let broker = self.broker();
-        let name = [TopicPartition::new(topic.name(), partition)];
-        // Whether the fetch reports a pending offset as unstable, so that this loop waits for its transaction.
-        let mut may_wait = true;
-        let commit = loop {
-            match self.0.context().check() {
-                Ok(()) => {}
-                Err(_) if self.0.context().is_closed() => return Err(StoreError::Closed),
-                Err(_) => break self.replayed_position(reader, &name[0])?,
-            }
-
-            // Note the high watermark before the fetch, so that the wait below misses no record that comes after it.
-            let offsets = Offsets::partition(self.0.catalog(), reader, false).ok();
-            let seen = offsets.map(|offsets| (offsets.offsets().high_watermark, offsets));
-            match broker.fetch_offsets(reader, Some(&name), may_wait).await?.pop() {
-                Some((_, FetchedOffset::Committed(commit))) => break Some(commit),
-                Some((_, FetchedOffset::Unstable)) => {
-                    let Some((end, offsets)) = seen else { continue };
-                    let now = offsets.offsets();
-                    // If no transaction is open, the pending offset is from an idempotent producer, and no marker will
-                    // ever come.
-                    may_wait = now.high_watermark != end || now.last_stable_offset != end;
-                    if may_wait {
-                        // Ask again after any new record. Waiting until no transaction is open would also wait for
-                        // those that set the reader's other positions.
-                        offsets.wait_for(end, ReadUncommitted).await?;
-                    }
-                }
-                _ => break None,
-            }
-        };
+        check_arguments(&self.0, reader, topic, partition)?;
+        let name = TopicPartition::new(topic.name(), partition);
+        let commit = self.stable_commit(reader, &name).await?;
 
         // Fail if the topic was deleted, because the answer may then be about a later topic with the same name.
         topic.partition(partition)?;
         // Ignore a position that has another topic id. If either id is unknown, the position counts.
-        let is_of_topic =
-            |commit: &OffsetCommit| commit.topic_id.zip(topic.id()).is_none_or(|(a, b)| a == b.0);
+        let is_of_topic = |commit: &OffsetCommit| match (commit.topic_id, topic.id()) {
+            (Some(stored_id), Some(current_id)) => stored_id == current_id.0,
+            _ => true,
+        };
         // A Kafka client commits -1 for no position.
         Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
+    }
+
+    /// Returns a reader's committed offset for one partition. If an open transaction has set that offset, it is
+    /// *unstable*, and the call first waits for the transaction to end.
+    async fn stable_commit(&self, reader: &str, name: &TopicPartition) -> Result<Option<OffsetCommit>> {
+        let broker = self.broker();
+        let mut require_stable = true;
+        loop {
+            match self.0.context().check() {
+                Ok(()) => {}
+                Err(_) if self.0.context().is_closed() => return Err(StoreError::Closed),
+                Err(_) => return self.replayed_position(reader, name),
+            }
+
+            // Note the high watermark before the fetch, so that the wait below misses no record that comes after it.
+            let before_fetch = Offsets::partition_for_read(self.0.catalog(), reader)
+                .ok()
+                .map(|partition| (partition.offsets().high_watermark, partition));
+            let mut fetched =
+                broker.fetch_offsets(reader, Some(slice::from_ref(name)), require_stable).await?;
+            match fetched.pop() {
+                Some((_, FetchedOffset::Committed(commit))) => return Ok(Some(commit)),
+                Some((_, FetchedOffset::Unstable)) => {}
+                Some((_, FetchedOffset::None)) | None => return Ok(None),
+            }
+
+            let Some((seen_end, offsets_partition)) = before_fetch else { continue };
+            let now = offsets_partition.offsets();
+            let has_new_records = now.high_watermark != seen_end;
+            let has_open_transaction = now.last_stable_offset != seen_end;
+            if has_new_records || has_open_transaction {
+                // Ask again after any new record. Waiting until no transaction is open would also wait for those that
+                // set the reader's other positions.
+                require_stable = true;
+                offsets_partition.wait_for(seen_end, ReadUncommitted).await?;
+            } else {
+                // The offset is unstable although no transaction is open. So an idempotent producer has written it,
+                // and no marker will ever come. Ask for the last committed offset instead.
+                require_stable = false;
+            }
+        }
     }
 
     /// Reads a position in a store that is read-only or has failed, and so serves no requests.
@@ -127,12 +142,12 @@ impl Store {
         if self.0.catalog().topic(CONSUMER_OFFSETS_TOPIC).is_none() {
             return Ok(None);
         }
-        let partition = Offsets::partition(self.0.catalog(), reader, false)?;
+        let partition = Offsets::partition_for_read(self.0.catalog(), reader)?;
         self.0.requests.offsets.committed_after_stop(&partition, reader, name)
     }
 }
 
-fn check(engine: &SharedEngine, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
+fn check_arguments(engine: &SharedEngine, reader: &str, topic: &Topic, partition: i32) -> Result<()> {
     if !(1..=STRING_BYTES_MAX).contains(&reader.len()) {
         return Err(StoreError::invalid_name(reader, "a reader's name has 1 to 32767 bytes"));
     }

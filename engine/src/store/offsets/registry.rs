@@ -30,8 +30,8 @@ const KAFKA_PARTITIONS: i32 = 50;
 const LOCK_WAIT: Duration = Duration::from_millis(5);
 
 impl TopicConfig {
-    /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition and no `segment.bytes` when
-    /// it is first used, unless it is [replicated](super::super::StoreOptions::replicated).
+    /// Kafka's settings for `__consumer_offsets`. A store creates that topic with one partition and no `segment.bytes`
+    /// when it is first used, unless it is [replicated](super::super::StoreOptions::replicated).
     pub fn consumer_offsets(partitions: i32) -> Self {
         Self::partitions(partitions).compacted().set("segment.bytes", 100 << 20)
     }
@@ -41,16 +41,22 @@ impl TopicConfig {
 pub(crate) struct Offsets {
     /// The partitions that this store leads, by number.
     shards: Mutex<BTreeMap<i32, Arc<OffsetsShard>>>,
-    /// All partitions, by serial number. This lock is taken after `shards`.
+    /// All partitions, by their serial number, which is unique in the store. This lock is taken after `shards`.
     followed: Mutex<BTreeMap<usize, Arc<Followed>>>,
 }
 
 impl Offsets {
-    /// Returns the partition that holds a group. `create` creates the topic if it is missing.
-    pub(crate) fn partition(catalog: &Catalog, group: &str, create: bool) -> Result<Partition> {
-        if create && !catalog.context.options.is_replicated {
+    /// Returns the partition that holds a group. Unless the store is replicated, it creates the topic if that is
+    /// missing.
+    pub(crate) fn partition_for_write(catalog: &Catalog, group: &str) -> Result<Partition> {
+        if !catalog.context.options.is_replicated {
             prepare_for_writes(catalog)?;
         }
+        Self::partition_for_read(catalog, group)
+    }
+
+    /// Returns the partition that holds a group. It fails if the topic is missing.
+    pub(crate) fn partition_for_read(catalog: &Catalog, group: &str) -> Result<Partition> {
         let count = partition_count(catalog.topic(CONSUMER_OFFSETS_TOPIC).as_deref());
         let count = NonZero::new(count.unsigned_abs()).unwrap_or(NonZero::<u32>::MIN);
         catalog.partition(CONSUMER_OFFSETS_TOPIC, partition_for(group.as_bytes(), count))
@@ -58,25 +64,32 @@ impl Offsets {
 
     // ---- jobs ----
 
-    /// Applies a partition's new records, so that a request finds few left to apply. Then schedules any long work that
-    /// is due.
+    /// The *follow job*, which runs after a partition's log has changed. It applies the new records, so that a request
+    /// finds few left to apply. Then it schedules any long work that is due.
     pub(crate) fn follow(&self, partition: &Partition) {
         let number = partition.topic_partition().partition;
         let mut shards = self.shards.lock();
+        // Drop the shard if its leadership has ended, or if its failed load is due to be repeated.
         let shard = shards.get(&number).cloned().filter(|shard| shard.check().is_ok());
         if shard.is_none() {
             shards.remove(&number);
         }
         drop(shards);
 
-        if partition.leader_epoch().is_some() && !shard.as_ref().is_some_and(|shard| shard.is_loaded()) {
+        let is_leader = partition.leader_epoch().is_some();
+        let has_loaded_shard = shard.as_ref().is_some_and(|shard| shard.is_loaded());
+        if is_leader && !has_loaded_shard {
             // Leave a new leader's partition to its load job, which schedules this job again when it has finished.
             return;
         }
 
         let followed = self.followed(partition);
-        let Some(state) = followed.state.try_lock_for(LOCK_WAIT) else { return partition.follow_soon() };
+        let Some(state) = followed.state.try_lock_for(LOCK_WAIT) else {
+            // A load probably has the lock. Run this job again later.
+            return partition.follow_soon();
+        };
         let Some(applied) = followed.caught_up(state) else {
+            // The state is missing or cannot be extended, so it needs a load.
             return partition.schedule(Work::RebuildOffsets, followed.loading.end());
         };
 
@@ -101,10 +114,12 @@ impl Offsets {
     /// itself.
     pub(crate) fn rebuild(&self, partition: &Partition) -> Result<Option<Due>> {
         let followed = self.followed(partition);
-        if let due @ Due::At(_) = followed.loading.end() {
-            return Ok(Some(due));
+        if let pause_end @ Due::At(_) = followed.loading.end() {
+            // The pause after the previous load has not ended yet.
+            return Ok(Some(pause_end));
         }
-        followed.loading.after(|| followed.current().map(drop)).map_err(|error| followed.explain(error))?;
+        let loaded = followed.loading.run_and_pause(|| followed.current().map(drop));
+        loaded.map_err(|error| followed.store_error(error))?;
         Ok(None)
     }
 
@@ -126,7 +141,9 @@ impl Offsets {
     pub(crate) fn stop(&self, context: &Context) {
         self.shards.lock().clear();
         // A read-only store keeps its state, because its positions can still be read.
-        if !matches!(context.check(), Err(StoreError::ReadOnly)) || context.is_closed() {
+        let is_read_only = matches!(context.check(), Err(StoreError::ReadOnly));
+        let keeps_state = is_read_only && !context.is_closed();
+        if !keeps_state {
             self.followed.lock().clear();
         }
     }
@@ -151,7 +168,7 @@ impl Offsets {
     ) -> Result<Option<OffsetCommit>> {
         let followed = self.followed(partition);
         let wanted = [Wanted::Offset(group.as_bytes(), name)];
-        let applied = followed.current_with(&wanted).map_err(|error| followed.explain(error))?;
+        let applied = followed.current_with(&wanted).map_err(|error| followed.store_error(error))?;
         Ok(applied.groups.get(group, name))
     }
 
@@ -175,7 +192,9 @@ impl Offsets {
             return Ok(Arc::clone(shard));
         }
         let shard = Arc::new(OffsetsShard::new(self.followed(partition)));
-        shard.role.leader_epoch.ok_or_else(|| StoreError::NotLeader(name.clone()))?;
+        if shard.role.leader_epoch.is_none() {
+            return Err(StoreError::NotLeader(name.clone()));
+        }
         shards.insert(name.partition, Arc::clone(&shard));
         partition.schedule(Work::LoadOffsets, Due::Now);
         Ok(shard)
@@ -186,6 +205,7 @@ impl Offsets {
         partitions.values().map(|partition| self.followed(partition)).collect()
     }
 
+    /// Returns a partition's in-memory state, and registers an unloaded one if there is none yet.
     fn followed(&self, partition: &Partition) -> Arc<Followed> {
         let mut all = self.followed.lock();
         // A job may still hold a partition whose topic was deleted. Do not register it, because that would keep its
@@ -206,8 +226,8 @@ fn partition_count(topic: Option<&TopicState>) -> i32 {
     if topic.partitions.read().len() == count as usize { count } else { count.max(KAFKA_PARTITIONS) }
 }
 
-/// Creates the topic if it is missing. Then fixes its partition count, because more partitions would change the
-/// partition that each group is hashed to.
+/// Creates the topic if it is missing. Then forbids changes of its partition count, because more partitions would
+/// change the partition that each group is hashed to.
 fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
     // An older release could crash after it had created the partitions, and before it had stored their properties.
     let is_unfinished = |topic: &TopicState| topic.config.read().properties.is_empty() && topic.is_empty();
@@ -217,10 +237,12 @@ fn prepare_for_writes(catalog: &Catalog) -> Result<()> {
         found => {
             // Leave `segment.bytes` unset, so that the topic is compacted as soon as most of it is superseded.
             let config = TopicConfig::partitions(partition_count(found.as_deref())).compacted();
-            catalog.configure(CONSUMER_OFFSETS_TOPIC, config, false)?
+            let must_be_new = false;
+            catalog.configure(CONSUMER_OFFSETS_TOPIC, config, must_be_new)?
         }
     };
 
+    // A change of the partition count holds this lock, so it either ends before the flag is set or sees the flag.
     let _directory = catalog.directory()?;
     topic.is_count_fixed.store(true, Ordering::Release);
     Ok(())

@@ -23,14 +23,16 @@ const RETRY_MS: i64 = 10_000;
 
 pub(super) struct OffsetsShard {
     pub(super) partition: Partition,
+    /// The partition's role when the shard was created. The shard is valid while the partition keeps this role.
     pub(super) role: Role,
+    /// The partition's in-memory state, which follows its log in every role.
     followed: Arc<Followed>,
     /// The result of the first load. A follower that was up to date has done that load before it was elected.
     loaded: OnceLock<Result<()>>,
     /// The Unix time in ms at which an I/O error failed that load.
     failed_ms: OnceLock<i64>,
-    /// The log offset of each group's latest commit. It includes every commit that is not applied yet, and may still
-    /// have some that are. If the state's lock is needed too, take that first.
+    /// The log offset of each group's latest commit. Every commit that is not applied to the state yet is listed here.
+    /// Applied ones stay until a background job removes them. If the state's lock is needed too, take that first.
     pub(super) committing: Mutex<HashMap<String, Offset>>,
 }
 
@@ -77,7 +79,7 @@ impl OffsetsShard {
     pub(super) async fn loaded(&self) -> Result<()> {
         // If the state is already current, do not wait for the load job, whose thread may be busy with another
         // partition.
-        if self.loaded.get().is_none() && self.followed.is_warm_now() {
+        if self.loaded.get().is_none() && self.followed.is_current_now() {
             self.finish_load(Ok(()));
         }
         self.partition.wait_until(self.role, |_| self.loaded.get().is_some()).await?;
@@ -101,7 +103,7 @@ impl OffsetsShard {
         let applied = self.followed.current_with(wanted);
         // Check again, because the store may have become a follower during the read, and truncated the log.
         self.check()?;
-        applied.map_err(|error| self.followed.explain(error))
+        applied.map_err(|error| self.followed.store_error(error))
     }
 
     /// All groups at the high watermark. The checkpoint is read without the lock, so other requests can run.
@@ -123,11 +125,15 @@ impl OffsetsShard {
             let loaded = self.followed.current().map(drop);
             match &loaded {
                 Err(FollowError::Log(error)) if error.is_transient() => return Some(context.next_tick()),
-                Err(FollowError::Log(Error::Io { .. })) => _ = self.failed_ms.set(context.now_ms()),
+                Err(FollowError::Log(Error::Io { .. })) => {
+                    let _ = self.failed_ms.set(context.now_ms());
+                }
                 _ => {}
             }
-            let loaded = loaded.map_err(|error| self.followed.explain(error));
-            if let (Err(error), Ok(())) = (&loaded, self.check()) {
+            let loaded = loaded.map_err(|error| self.followed.store_error(error));
+            // A failure is worth reporting only while this shard is still in use.
+            let is_current = self.check().is_ok();
+            if is_current && let Err(error) = &loaded {
                 tracing::error!(%error, "cannot load committed offsets");
             }
             self.finish_load(loaded);

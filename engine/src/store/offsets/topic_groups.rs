@@ -33,7 +33,7 @@ struct GroupsByTopic {
 
 impl TopicGroups {
     /// The index of a state without offsets.
-    pub(super) fn of_nothing() -> Self {
+    pub(super) fn complete_and_empty() -> Self {
         Self(Mutex::new(GroupsByTopic { is_complete: true, ..GroupsByTopic::default() }))
     }
 
@@ -57,7 +57,9 @@ impl TopicGroups {
             index.topics.insert(topic.into(), Some(BTreeSet::from([group.into()])));
             return;
         };
-        if let Some(groups) = listed.as_mut().filter(|groups| !groups.contains(group)) {
+        if let Some(groups) = listed.as_mut()
+            && !groups.contains(group)
+        {
             groups.insert(group.into());
         }
         // Give up the list if it has become too long.
@@ -79,10 +81,11 @@ impl TopicGroups {
     /// been read whole.
     pub(super) fn complete(&self, committed: &dyn CommittedGroups) {
         for group in committed.ids() {
-            let mut previous = None;
+            let mut previous_topic = None;
             for offset in committed.offsets(group) {
                 // The offsets are sorted by topic. Add the group only at the first offset of each topic.
-                if previous.replace(offset.topic) != Some(offset.topic) {
+                if previous_topic != Some(offset.topic) {
+                    previous_topic = Some(offset.topic);
                     self.add(offset.topic, group);
                 }
             }

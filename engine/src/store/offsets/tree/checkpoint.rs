@@ -12,7 +12,8 @@
 //! ```
 //!
 //! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the
-//! headers. Each block of the [tree](super::tree) is checked when it is first read.
+//! headers. Each block of the [tree](super::tree) is checked when it is first read. A *pending* offset is one that an
+//! open transaction has committed. A block is *unwritten* while it is only in memory.
 //!
 //! The file has the values themselves, and no positions in the log. So compaction does not outdate it, and only the
 //! segment of its last batch, its [`Anchor`], must be unchanged. But compaction may have removed tombstones and markers
@@ -26,7 +27,7 @@ use super::packed::{put_sized, take_sized};
 use super::tree::{GroupBlock, GroupTree, TreeSource};
 use crate::checkpoint::{
     BlockSource, Checkpoint, Damage, HeaderBytes, LINK_BYTES, Mismatch, PlacedTree, Placement,
-    SMALL_TREE_BYTES, TRUNCATED, Updatable, count, linked_header,
+    SMALL_TREE_BYTES, TRUNCATED, Updatable, count as take_count, linked_header,
 };
 use crate::error::Error;
 use crate::io::Region;
@@ -55,19 +56,29 @@ pub(crate) struct OffsetsCheckpoint {
     pub(crate) pending: Vec<StoredPending>,
 }
 
+/// The result of writing a checkpoint.
+pub(crate) struct WrittenTree {
+    /// The groups, with their blocks' new positions in the file.
+    pub(crate) tree: GroupTree,
+    pub(crate) file: Updatable,
+    /// Whether all blocks or only the unwritten ones were written.
+    pub(crate) placement: Placement,
+}
+
 impl OffsetsCheckpoint {
     /// Reads a log's checkpoint. `is_too_old` gets its end offset and the size of its tree, and can reject it.
     pub(crate) fn read(log: &Log, is_too_old: &dyn Fn(Offset, u64) -> bool) -> Result<Self, Mismatch> {
         let path = Checkpoint::Offsets.path_in(&log.directory());
-        let HeaderBytes { file, end, .. } = Checkpoint::Offsets.open(&*log.storage(), &path)?;
-        let blocks = BlockSource::of_file(file, end)?;
+        let HeaderBytes { file, end: first_header_end, .. } =
+            Checkpoint::Offsets.open(&*log.storage(), &path)?;
+        let blocks = BlockSource::of_file(file, first_header_end)?;
         let header = linked_header(&blocks)?.ok_or(Mismatch::Corrupt("the newest header is damaged"))?;
         let body = &mut &header[..];
         let log_start_offset = Offset(body.try_get_i64()?);
         let end_offset = Offset(body.try_get_i64()?);
-        let live_bytes = count(body)?;
-        let tree_bytes = count(body)?;
-        let covered = CoveredSegment::parse(body)?;
+        let live_bytes = take_count(body)?;
+        let tree_bytes = take_count(body)?;
+        let last_segment = CoveredSegment::parse(body)?;
 
         if log_start_offset != log.log_start_offset() {
             return Err(Mismatch::LogStart(log_start_offset, log.log_start_offset()));
@@ -75,11 +86,11 @@ impl OffsetsCheckpoint {
         if is_too_old(end_offset, tree_bytes) {
             return Err(Mismatch::Unsuitable("a replay is faster than applying the records after it"));
         }
-        let anchor = Anchor::check(log, end_offset, covered)?;
+        let anchor = Anchor::check(log, end_offset, last_segment)?;
 
         let root = take_sized(body).and_then(GroupBlock::parse_root).ok_or(TRUNCATED)?;
         let pending = parse_pending(body)?;
-        let file = Some(Updatable { start: end, len: blocks.len() });
+        let file = Some(Updatable { start: first_header_end, len: blocks.len() });
         let source =
             TreeSource { blocks, partition: log.topic_partition().to_string(), damage: Damage::default() };
         let mut groups = GroupTree {
@@ -94,9 +105,7 @@ impl OffsetsCheckpoint {
         Ok(Self { log_start_offset, end_offset, live_bytes, anchor, groups, file, pending })
     }
 
-    /// Updates or replaces a log's checkpoint. Returns the tree with its blocks' new positions, the file, and whether
-    /// all blocks or only the unwritten ones were written. The caller must keep the log's directory from being moved or
-    /// deleted.
+    /// Updates or replaces a log's checkpoint. The caller must keep the log's directory from being moved or deleted.
     ///
     /// The log need not be durable first. If its last records are lost in a power failure, the anchor no longer
     /// matches, and a load rejects the file.
@@ -104,24 +113,23 @@ impl OffsetsCheckpoint {
     /// # Errors
     /// [`Error::Io`]. [`Error::Cancelled`] if `pace` breaks or the groups turn out to be damaged, which leaves the file
     /// as it was.
-    pub(crate) fn write(
-        &self,
-        log: &Log,
-        pace: Pacer<'_>,
-    ) -> Result<(GroupTree, Updatable, Placement), Error> {
+    pub(crate) fn write(&self, log: &Log, pace: Pacer<'_>) -> Result<WrittenTree, Error> {
         let storage = log.storage();
         let path = Checkpoint::Offsets.path_in(&log.directory());
+
+        // Append the unwritten blocks to the existing file, if that is possible and worthwhile.
         if let Some(mut file) = self.file.filter(|file| self.is_worth_updating(file))
-            && let Some(open) = file.open(&*storage, &path).map_err(Error::io("write", &path))?
+            && let Some(handle) = file.open(&*storage, &path).map_err(Error::io("write", &path))?
         {
             let (groups, blocks) = placed(self.groups.clone(), Placement::Unwritten, file.len);
             let blocks = slices(&blocks).concat();
             pace_or_cancel(pace, blocks.len())?;
-            file.append(&*open, &blocks, &self.header(&groups)).map_err(Error::io("write", &path))?;
+            file.append(&*handle, &blocks, &self.header(&groups)).map_err(Error::io("write", &path))?;
             tracing::debug!(target: "redrive::replay::offsets", partition = %log.topic_partition(), "updated the offsets checkpoint");
-            return Ok((groups, file, Placement::Unwritten));
+            return Ok(WrittenTree { tree: groups, file, placement: Placement::Unwritten });
         }
 
+        // Write a new file with all blocks.
         let groups = self.groups.clone().fully_loaded(pace).map_err(|_| Error::Cancelled)?;
         let (groups, blocks) = placed(groups, Placement::All, LINK_BYTES);
         let first_header = Checkpoint::Offsets.format().with_prefix(&[]);
@@ -135,19 +143,24 @@ impl OffsetsCheckpoint {
             &header,
             pace,
         )?;
-        Ok((groups, file, Placement::All))
+        Ok(WrittenTree { tree: groups, file, placement: Placement::All })
     }
 
     /// Whether to append to the file instead of replacing it.
     fn is_worth_updating(&self, file: &Updatable) -> bool {
-        // The first write after a load may leave a larger file than usual. Replacing the file may take longer than a
-        // crashing process lives. If each run tried that first, no checkpoint would ever be completed, and each load
-        // would have more records to apply.
-        let is_first = self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
-        let factor = FILE_FACTOR.get() + u64::from(is_first);
+        // The first write after a load may let the file grow larger than usual. The reason is a process that crashes
+        // repeatedly: replacing the file may take longer than that process lives. If each run began with a replacement,
+        // no checkpoint would ever be completed, and each load would have more records to apply.
+        let is_first_write =
+            self.groups.source.as_ref().is_some_and(|source| source.blocks.len() == file.len);
+        let factor = if is_first_write { FILE_FACTOR.get() + 1 } else { FILE_FACTOR.get() };
+
         // An update takes two syncs and a replacement only one, so a small tree is replaced.
-        self.groups.written_bytes as u64 > SMALL_TREE_BYTES.get()
-            && file.len + self.groups.unwritten_bytes as u64 <= factor * self.groups.bytes() as u64
+        if self.groups.written_bytes as u64 <= SMALL_TREE_BYTES.get() {
+            return false;
+        }
+        let updated_file_bytes = file.len + self.groups.unwritten_bytes as u64;
+        updated_file_bytes <= factor * self.groups.bytes() as u64
     }
 
     fn header(&self, groups: &GroupTree) -> Vec<u8> {

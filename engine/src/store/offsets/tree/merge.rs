@@ -52,7 +52,8 @@ impl Mergeable for GroupedMap {
             writer.push_metadata(id, &self.metadata(id).unwrap_or_default())?;
             self.offsets(id).try_for_each(|offset| writer.push_offset(id, offset))?;
         }
-        Ok(GroupTree::default().with_blocks(writer.finish()?, 0))
+        let replaced_bytes = 0;
+        Ok(GroupTree::default().with_blocks(writer.finish()?, replaced_bytes))
     }
 
     fn unwritten_bytes(&self) -> usize {
@@ -84,6 +85,8 @@ impl GroupTree {
         Ok(self.with_blocks(blocks, replaced_bytes))
     }
 
+    /// The tree that has `blocks` instead of this tree's root. `replaced_bytes` is the size of the written blocks that
+    /// it no longer has.
     fn with_blocks(&self, blocks: Blocks<PackedGroups>, replaced_bytes: usize) -> Self {
         let root = GroupBlock::new_root(blocks);
         Self {
@@ -103,7 +106,7 @@ impl GroupTree {
         replaced_bytes: &mut usize,
         pace: Pacer<'_>,
     ) -> Result<Blocks<PackedGroups>, Mismatch> {
-        let mut changed = Vec::new();
+        let mut new_blocks = Vec::new();
         // Neighbouring leaves share the writer, which joins those that have shrunk.
         let mut writer = LeafWriter::new(pace);
         for (number, block) in blocks.iter().enumerate() {
@@ -112,38 +115,40 @@ impl GroupTree {
                 Some(next) => changes.partition_point(|change| change.key() < next.summary().key()),
                 None => changes.len(),
             };
-            let (own, later) = changes.split_at(count);
-            changes = later;
-            if own.is_empty() {
-                changed.extend(writer.finish()?);
-                changed.push(Arc::clone(block));
+            let (own_changes, later_changes) = changes.split_at(count);
+            changes = later_changes;
+            if own_changes.is_empty() {
+                // The new tree shares this block. The leaves that were built so far come before it.
+                new_blocks.extend(writer.finish()?);
+                new_blocks.push(Arc::clone(block));
                 continue;
             }
 
             let content = self.read_block(block)?;
-            if matches!(content, Content::Leaf(leaf) if can_start_next_leaf(own, leaf)) {
-                changed.extend(writer.finish()?);
-                changed.push(Arc::clone(block));
-                own.iter().try_for_each(|change| writer.push_change(*change))?;
+            if matches!(content, Content::Leaf(leaf) if can_start_next_leaf(own_changes, leaf)) {
+                new_blocks.extend(writer.finish()?);
+                new_blocks.push(Arc::clone(block));
+                own_changes.iter().try_for_each(|change| writer.push_change(*change))?;
                 continue;
             }
 
+            // The block is replaced.
             if block.is_written() {
                 *replaced_bytes += block.bytes();
             }
             match content {
-                Content::Leaf(leaf) => writer.push_leaf(leaf, own)?,
+                Content::Leaf(leaf) => writer.push_leaf(leaf, own_changes)?,
                 Content::Inner(children) => {
-                    let children = self.change_blocks(children, own, replaced_bytes, pace)?;
-                    changed.extend(GroupBlock::new_parents(&children));
+                    let children = self.change_blocks(children, own_changes, replaced_bytes, pace)?;
+                    new_blocks.extend(GroupBlock::new_parents(&children));
                 }
             }
         }
 
         // Changes are left only if the tree is empty.
         changes.iter().try_for_each(|change| writer.push_change(*change))?;
-        changed.extend(writer.finish()?);
-        Ok(changed)
+        new_blocks.extend(writer.finish()?);
+        Ok(new_blocks)
     }
 }
 
@@ -161,10 +166,12 @@ struct LeafWriter<'a> {
     /// and a half times this size. So most leaves end between groups, and a commit of a whole group seldom changes the
     /// leaves of its neighbours.
     leaf_bytes: usize,
+    /// The finished leaves.
     leaves: Blocks<PackedGroups>,
+    /// The leaf that is being filled.
     leaf: PackedWriter,
-    /// `None` while the leaf is empty.
-    first: Option<FirstKey>,
+    /// The first key of that leaf, or `None` while it is empty.
+    first_key: Option<FirstKey>,
     /// The id of the leaf's last group.
     group: Vec<u8>,
 }
@@ -176,7 +183,7 @@ impl<'a> LeafWriter<'a> {
             leaf_bytes: BLOCK_BYTES.get(),
             leaves: Vec::new(),
             leaf: PackedWriter::default(),
-            first: None,
+            first_key: None,
             group: Vec::new(),
         }
     }
@@ -184,14 +191,14 @@ impl<'a> LeafWriter<'a> {
     /// Writes the contents of an old leaf, with its changes merged in.
     fn push_leaf(&mut self, leaf: &PackedGroups, mut changes: &[GroupChange<'_>]) -> Result<(), Mismatch> {
         for (id, metadata, offsets) in leaf.groups() {
-            if !self.push_changes_up_to((id, PlaceInGroup::Metadata), &mut changes)? {
+            let is_replaced = self.push_changes_up_to((id, PlaceInGroup::Metadata), &mut changes)?;
+            if !is_replaced {
                 self.push_metadata(id, metadata)?;
             }
             for offset in offsets {
-                if !self.push_changes_up_to(
-                    (id, PlaceInGroup::Offset(offset.topic, offset.partition)),
-                    &mut changes,
-                )? {
+                let key = (id, PlaceInGroup::Offset(offset.topic, offset.partition));
+                let is_replaced = self.push_changes_up_to(key, &mut changes)?;
+                if !is_replaced {
                     self.push_offset(id, offset)?;
                 }
             }
@@ -199,8 +206,8 @@ impl<'a> LeafWriter<'a> {
         changes.iter().try_for_each(|change| self.push_change(*change))
     }
 
-    /// Writes and removes the leading changes up to a key. Returns whether the last of them has that key, and so
-    /// replaces its old value.
+    /// Writes the changes whose keys are at most `key`, and removes them from the front of `changes`. Returns whether
+    /// one of them has exactly that key, and so replaces its old value.
     fn push_changes_up_to(
         &mut self,
         key: TreeKey<'_>,
@@ -236,29 +243,32 @@ impl<'a> LeafWriter<'a> {
         // Each leaf of a group repeats the group id, so the limit is raised by the id's length. Without that, a very
         // long id would give each offset a leaf of its own.
         let is_full = self.leaf.len() >= self.leaf_bytes.saturating_add(self.leaf_bytes / 2 + group.len());
-        if self.first.is_none() || self.group != group || is_full {
+        if self.first_key.is_none() || self.group != group || is_full {
             self.begin_group((group, PlaceInGroup::Offset(offset.topic, offset.partition)), &[])?;
         }
         self.leaf.push(offset);
         Ok(())
     }
 
-    fn begin_group(&mut self, key @ (group, _): TreeKey<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
+    /// Starts a group, or continues one in a new leaf. `key` is the key of the first value that follows. The current
+    /// leaf ends first if it has reached its target size.
+    fn begin_group(&mut self, key: TreeKey<'_>, metadata: &[u8]) -> Result<(), Mismatch> {
+        let (group, _) = key;
         // Count the metadata, so that large metadata starts a new leaf. Otherwise lookups of the earlier groups would
         // read it too.
         if self.leaf.len() + metadata.len() >= self.leaf_bytes {
             self.end_leaf()?;
         }
-        self.first.get_or_insert_with(|| FirstKey::new(key));
+        self.first_key.get_or_insert_with(|| FirstKey::new(key));
         self.leaf.begin_group(group, metadata);
         group.clone_into(&mut self.group);
         Ok(())
     }
 
     fn end_leaf(&mut self) -> Result<(), Mismatch> {
-        if let Some(first) = self.first.take() {
+        if let Some(first_key) = self.first_key.take() {
             pace_or_cancel(self.pace, self.leaf.len())?;
-            self.leaves.push(GroupBlock::new_leaf(first, self.leaf.finish()));
+            self.leaves.push(GroupBlock::new_leaf(first_key, self.leaf.finish()));
         }
         Ok(())
     }
@@ -273,6 +283,7 @@ impl<'a> LeafWriter<'a> {
             && last.bytes() < self.leaf_bytes / 2
             && previous.bytes() < 2 * self.leaf_bytes
         {
+            // Without a size limit, this writer puts the contents of both leaves into one.
             let mut joined = Self { leaf_bytes: usize::MAX, ..Self::new(self.pace) };
             for block in leaves.split_off(leaves.len() - 2) {
                 let Content::Leaf(leaf) = content(&block) else { unreachable!("the writer has only leaves") };

@@ -11,7 +11,7 @@ mod merge;
 mod packed;
 mod tree;
 
-pub(super) use checkpoint::OffsetsCheckpoint;
+pub(super) use checkpoint::{OffsetsCheckpoint, WrittenTree};
 pub(super) use merge::{GroupChange, Mergeable};
 pub(super) use packed::ENTRY_BYTES as PACKED_OFFSET_BYTES;
 pub(super) use tree::GroupTree;

@@ -48,6 +48,16 @@ struct PackedGroup<'a> {
     shared: &'a [u8],
 }
 
+/// The fields of an offset that neighbouring entries can share.
+#[derive(PartialEq, Eq)]
+struct SharedPart<'a> {
+    topic: &'a [u8],
+    /// The length of the value's head, which is stored in the entry.
+    head_len: u8,
+    /// The value after its head.
+    rest: &'a [u8],
+}
+
 impl PackedGroups {
     /// Returns `None` if the bytes do not end with the groups' positions.
     pub(super) fn new(bytes: Region) -> Option<Self> {
@@ -56,7 +66,8 @@ impl PackedGroups {
 
     /// The position of each group. The leaf's last 8 bytes are their number, and they come just before it.
     fn positions(&self) -> Option<&[GroupPosition]> {
-        let (count, words) = self.0.as_rchunks().1.split_last()?;
+        let (_, words) = self.0.as_rchunks();
+        let (count, words) = words.split_last()?;
         let count = usize::try_from(u64::from_be_bytes(*count)).ok()?;
         words.get(words.len().checked_sub(count)?..)
     }
@@ -66,8 +77,9 @@ impl PackedGroups {
         let id = take_sized(&mut bytes)?;
         let metadata = take_sized(&mut bytes)?;
         let count = usize::try_from(bytes.try_get_u64().ok()?).ok()?;
-        let (entries, shared) = bytes.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
-        Some(PackedGroup { id, metadata, entries: entries.as_chunks().0, shared })
+        let (entry_bytes, shared) = bytes.split_at_checked(count.checked_mul(ENTRY_BYTES)?)?;
+        let (entries, _) = entry_bytes.as_chunks();
+        Some(PackedGroup { id, metadata, entries, shared })
     }
 
     /// The id, metadata and offsets of each group. The metadata may be empty.
@@ -118,8 +130,9 @@ impl<'a> PackedGroup<'a> {
 
     fn offset(&self, entry: &PackedOffset) -> Option<OffsetRef<'a>> {
         let mut entry = &entry[..];
-        let mut shared = self.shared.get(usize::try_from(entry.get_uint(SHARED_POSITION_BYTES)).ok()?..)?;
-        let (topic, head_len, rest) = take_shared(&mut shared)?;
+        let shared_position = usize::try_from(entry.get_uint(SHARED_POSITION_BYTES)).ok()?;
+        let mut shared = self.shared.get(shared_position..)?;
+        let SharedPart { topic, head_len, rest } = take_shared(&mut shared)?;
         Some(OffsetRef {
             topic,
             partition: entry.get_i32(),
@@ -134,6 +147,7 @@ impl<'a> PackedGroup<'a> {
 pub(super) struct PackedWriter {
     /// The finished groups, followed by the current group's id and metadata.
     bytes: Vec<u8>,
+    /// Where each group starts in `bytes`.
     positions: Vec<u64>,
     /// The entries and shared parts of the current group.
     entries: Vec<u8>,
@@ -157,9 +171,10 @@ impl PackedWriter {
 
     /// Adds an offset to the current group.
     pub(super) fn push(&mut self, OffsetRef { topic, partition, log_offset, value }: OffsetRef<'_>) {
-        let part = (topic, value.head_len, value.rest);
+        let part = SharedPart { topic, head_len: value.head_len, rest: value.rest };
         // Write a new shared part only if it differs from the previous entry's.
-        if take_shared(&mut &self.shared[self.last_part..]) != Some(part) {
+        let previous_part = take_shared(&mut &self.shared[self.last_part..]);
+        if previous_part != Some(part) {
             self.last_part = self.shared.len();
             put_sized(&mut self.shared, topic);
             self.shared.put_u8(value.head_len);
@@ -193,9 +208,11 @@ impl PackedWriter {
     }
 }
 
-/// The topic, the length of the head, and the rest of the value.
-fn take_shared<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], u8, &'a [u8])> {
-    Some((take_sized(bytes)?, bytes.try_get_u8().ok()?, take_sized(bytes)?))
+fn take_shared<'a>(bytes: &mut &'a [u8]) -> Option<SharedPart<'a>> {
+    let topic = take_sized(bytes)?;
+    let head_len = bytes.try_get_u8().ok()?;
+    let rest = take_sized(bytes)?;
+    Some(SharedPart { topic, head_len, rest })
 }
 
 /// Writes a field with its length. That fits in a u32, because every field comes from one record.

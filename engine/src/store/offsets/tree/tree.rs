@@ -30,6 +30,7 @@ impl Leaf for PackedGroups {
 /// A tree whose blocks are read when they are first wanted. A clone shares them.
 #[derive(Clone, Default)]
 pub(crate) struct GroupTree {
+    /// The blocks of the top level. Each is a leaf, or an inner block whose content is further blocks.
     pub(super) root: Blocks<PackedGroups>,
     /// `None` if all blocks are in memory.
     pub(super) source: Option<Arc<TreeSource>>,
@@ -57,12 +58,14 @@ impl GroupTree {
 
     fn read_all(&self, pace: Pacer<'_>) -> Result<(), Mismatch> {
         let mut level = Vec::from_iter(&self.root);
+        // A tree without a source is in memory already.
         while self.source.is_some() && !level.is_empty() {
             // Updates of the checkpoint scatter the blocks over its file. Read each level of the tree in file order, so
             // that the kernel's read-ahead still helps.
             level.cold_sort_by_key(|block| block.position());
             for block in std::mem::take(&mut level) {
-                if block.content().is_none() {
+                let needs_read = block.content().is_none();
+                if needs_read {
                     pace_or_cancel(pace, block.bytes())?;
                 }
                 if let Content::Inner(children) = self.read_block(block)? {
@@ -115,8 +118,10 @@ impl GroupTree {
 
 impl CommittedGroups for GroupTree {
     fn read(&self, wanted: Wanted<'_>) -> bool {
+        if self.source.is_none() {
+            return true;
+        }
         match keys_of(wanted) {
-            _ if self.source.is_none() => true,
             Some(keys) => self.read_keys(&self.root, &keys).is_ok(),
             None => self.read_all(UNPACED).is_ok(),
         }
@@ -132,18 +137,16 @@ impl CommittedGroups for GroupTree {
         let keys = keys_of(Wanted::Group(group));
         let mut blocks = &self.root;
         loop {
-            match covering(blocks, keys.as_ref()) {
-                leaves if leaves.iter().all(|block| block.is_leaf()) => {
-                    // Leave out the first leaf, because most of it usually belongs to other groups.
-                    return leaves.iter().skip(1).map(|leaf| leaf.bytes()).sum::<usize>() / ENTRY_BYTES
-                        <= offsets;
-                }
-                [only] => match self.read_block(only) {
-                    Ok(Content::Inner(children)) => blocks = children,
-                    _ => return false,
-                },
-                _ => return false,
+            let candidates = covering(blocks, keys.as_ref());
+            if candidates.iter().all(|block| block.is_leaf()) {
+                // Leave out the first leaf, because most of it usually belongs to other groups.
+                let bytes = candidates.iter().skip(1).map(|leaf| leaf.bytes()).sum::<usize>();
+                return bytes / ENTRY_BYTES <= offsets;
             }
+
+            let [inner_block] = candidates else { return false };
+            let Ok(Content::Inner(children)) = self.read_block(inner_block) else { return false };
+            blocks = children;
         }
     }
 
@@ -186,12 +189,15 @@ fn keys_of(wanted: Wanted<'_>) -> Option<TreeKeyRange<'_>> {
     }
 }
 
-/// The blocks that can have any of the keys.
+/// The blocks that can have any of the keys. `None` stands for all keys. A block's `summary` is its first key.
 fn covering<'b>(blocks: &'b Blocks<PackedGroups>, keys: Option<&TreeKeyRange<'_>>) -> &'b [Arc<GroupBlock>] {
     let Some(keys) = keys else { return blocks };
-    let starting_up_to = |key: TreeKey<'_>| blocks.partition_point(|block| block.summary().key() <= key);
+    let count_starting_up_to =
+        |key: TreeKey<'_>| blocks.partition_point(|block| block.summary().key() <= key);
     // Start with the last block that begins at or before the first key, because that block may contain it.
-    &blocks[starting_up_to(*keys.start()).saturating_sub(1)..starting_up_to(*keys.end())]
+    let start = count_starting_up_to(*keys.start()).saturating_sub(1);
+    let end = count_starting_up_to(*keys.end());
+    &blocks[start..end]
 }
 
 /// The content of a block that is already in memory.
