@@ -51,8 +51,8 @@ impl Drop for Challenge<'_> {
     }
 }
 
-/// Takes a transactional id for a new producer: runs `init`, and fences the previous holder for good. Returns once the
-/// commits of all earlier holders have ended, and so are visible.
+/// Takes a transactional id for a new producer: runs `init`, the InitProducerId request, and fences the previous holder
+/// for good. Returns once the commits of all earlier holders have ended, and so are visible.
 pub(crate) async fn take(
     holders: &Arc<Holders>,
     id: &[u8],
@@ -73,35 +73,41 @@ pub(crate) async fn take(
     };
     let holder = Arc::new(holder);
 
-    // Wait for the commits of all earlier holders. The previous holder cannot be relied on to have waited for those
-    // before it: it may still be in this loop itself, or its request may have been cancelled.
+    // Wait for the commits of all earlier holders. It is not enough to wait for the previous holder, which may not have
+    // waited for its own predecessors: it may still be in this loop itself, or its request may have been cancelled.
     for commit in register(&holder) {
         let _ = commit.wait().await;
     }
     Ok(holder)
 }
 
-/// Makes `holder` the latest holder of its id, and returns the commits that earlier holders have in flight.
+/// Makes `holder` the latest holder of its id, and returns the commits that earlier holders have in flight. If the id
+/// already has a newer holder, `holder` is fenced instead.
 fn register(holder: &Arc<Holder>) -> Vec<NextIdentity> {
     let mut holders = holder.holders.lock();
-    let of_id = holders.entry(Arc::clone(&holder.id)).or_default();
-    let earlier = Vec::from_iter(of_id.iter().filter_map(Weak::upgrade));
+    let holders_of_id = holders.entry(Arc::clone(&holder.id)).or_default();
+    let earlier = Vec::from_iter(holders_of_id.iter().filter_map(Weak::upgrade));
     let mut in_flight = Vec::new();
 
     // Concurrent calls can arrive out of the order of their epochs, so the new holder may be the one that is fenced.
-    if earlier.last().is_some_and(|rival| !rival.fence_for(holder.first)) {
-        holder.is_replaced.store(true, Ordering::Release);
-    } else {
-        of_id.clear();
+    let is_newest = match earlier.last() {
+        Some(current) => current.fence_if_older_than(holder.first),
+        None => true,
+    };
+    if is_newest {
+        // Of the earlier holders, keep only those with a commit in flight.
+        holders_of_id.clear();
         for fenced in &earlier {
-            // A commit that starts after this finds its holder fenced.
+            // Only the latest commit needs a wait. A commit that starts after this finds its holder fenced.
             let commit = Arc::clone(&fenced.latest.lock());
             if commit.get().is_none() {
                 in_flight.push(commit);
-                of_id.push(Arc::downgrade(fenced));
+                holders_of_id.push(Arc::downgrade(fenced));
             }
         }
-        of_id.push(Arc::downgrade(holder));
+        holders_of_id.push(Arc::downgrade(holder));
+    } else {
+        holder.is_replaced.store(true, Ordering::Release);
     }
 
     // Unlock before `earlier` is dropped, because dropping a holder locks the map.
@@ -115,14 +121,14 @@ pub(crate) async fn replace(
     id: &[u8],
     init: impl Future<Output = Result<ProducerIdAndEpoch>>,
 ) -> Result<ProducerIdAndEpoch> {
-    let previous = holders.lock().get(id).and_then(|of_id| of_id.last()?.upgrade());
-    // While `init` runs, the previous holder counts as challenged, which keeps it from renewing its id. That lasts
-    // until it is fenced, so it can never take the id back between the two steps.
+    let previous = holders.lock().get(id).and_then(|holders_of_id| holders_of_id.last()?.upgrade());
+    // While `init` runs, the previous holder counts as challenged, which keeps it from renewing its id. The challenge
+    // lasts until that holder is fenced, so it cannot take the id back between `init` and the fencing.
     let challenge = previous.as_deref().map(Challenge::new);
 
     let producer = init.await?;
     if let Some(previous) = &previous {
-        previous.fence_for(producer);
+        previous.fence_if_older_than(producer);
     }
     drop(challenge);
     Ok(producer)
@@ -147,8 +153,9 @@ impl Holder {
         }
     }
 
-    /// Fences this holder unless it is newer than `other`, and returns whether it did.
-    fn fence_for(&self, other: ProducerIdAndEpoch) -> bool {
+    /// Fences this holder if it is older than `other`, and returns whether it is. A holder with another producer id
+    /// counts as older.
+    fn fence_if_older_than(&self, other: ProducerIdAndEpoch) -> bool {
         let is_older =
             self.first.producer_id != other.producer_id || self.first.producer_epoch < other.producer_epoch;
         self.is_replaced.fetch_or(is_older, Ordering::AcqRel);
@@ -163,7 +170,10 @@ impl Drop for Holder {
             return;
         }
         let mut holders = self.holders.lock();
-        if holders.get(&self.id).is_some_and(|of_id| of_id.iter().all(|holder| holder.strong_count() == 0)) {
+        let are_all_dropped = holders
+            .get(&self.id)
+            .is_some_and(|holders_of_id| holders_of_id.iter().all(|holder| holder.strong_count() == 0));
+        if are_all_dropped {
             holders.remove(&self.id);
         }
     }

@@ -89,7 +89,7 @@ impl Priority {
         let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         let attendance = Arc::new(queue.roll_call.join());
         // The offer starts empty. The task below puts the turn into it, and then signals through `sender`.
-        let offer = Self::new(None);
+        let offer = Self::with_turn(None);
         let (sender, receiver) = oneshot();
         let request = PriorityRequest {
             queue: Arc::clone(queue),
@@ -109,15 +109,18 @@ impl Priority {
 
             *request.offer.turn.lock() = Some(running);
             sender.send(());
-            if request.offer.expire_after(offer_time, &request.queue).await {
+            let was_unused = request.offer.expire_after(offer_time, &request.queue).await;
+            if was_unused {
                 tracing::trace!("an offer of priority has expired");
                 request.queue.roll_call.call();
             }
         });
 
-        // Wait for the offer, and answer roll calls during the wait. `keep_answering` never ends, so the result is
-        // `None` only if the task has dropped `sender` without making an offer.
-        if unless(queue.roll_call.keep_answering(&attendance), receiver).await.flatten().is_none() {
+        // Wait for the offer, and answer roll calls during the wait. `keep_answering` never ends, so `unless` always
+        // returns the receiver's result. That is `None` if the task has dropped `sender` without making an offer.
+        let answering = queue.roll_call.keep_answering(&attendance);
+        let has_offer = unless(answering, receiver).await.flatten().is_some();
+        if !has_offer {
             return Ok(PriorityOutcome::MissedRollCall);
         }
         // Take the turn out of the offer, unless that has expired, and start the real lease with it.
@@ -133,14 +136,14 @@ impl Priority {
         self.0.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
     }
 
-    fn new(turn: Option<RunningCommit>) -> Self {
+    fn with_turn(turn: Option<RunningCommit>) -> Self {
         Self(Arc::new(PriorityLease { turn: Mutex::new(turn), ended: Promise::new() }))
     }
 
     /// Starts a lease, and a background task that ends it after `time`.
     fn start(queue: &Arc<CommitQueue>, running: RunningCommit, time: Duration) -> Self {
         tracing::trace!("gave priority to a transaction");
-        let priority = Self::new(Some(running));
+        let priority = Self::with_turn(Some(running));
         let lease = Arc::clone(&priority.0);
         let executor = &queue.requests.catalog.context.executor;
         let queue = Arc::clone(queue);
@@ -162,14 +165,16 @@ impl PriorityLease {
     /// Gives the turn up after `time`, or once the caller has dropped its [`Priority`]. Returns whether the turn was
     /// still unused.
     async fn expire_after(&self, time: Duration, queue: &CommitQueue) -> bool {
-        unless(self.ended.wait(), queue.requests.catalog.context.sleep_until(Instant::now() + time)).await;
+        let expiry = queue.requests.catalog.context.sleep_until(Instant::now() + time);
+        unless(self.ended.wait(), expiry).await;
         self.give_up()
     }
 
     /// Passes the turn on to the producer's next commit. Returns whether the lease still had the turn.
     fn give_up(&self) -> bool {
-        let running = self.turn.lock().take();
-        running.map(RunningCommit::skip).is_some()
+        let Some(running) = self.turn.lock().take() else { return false };
+        running.skip();
+        true
     }
 }
 
@@ -184,9 +189,10 @@ struct PriorityRequest {
 impl PriorityRequest {
     /// Takes the exclusive claim. Returns `None` if the future was dropped or is not being polled.
     async fn claim(&self) -> Option<Claim> {
-        let claim = exclude_others(&self.queue, &self.scope, CallMode::Async);
-        let claim = unless(self.offer.ended.wait(), claim).await;
-        claim.filter(|_| !self.queue.roll_call.is_absent(&self.attendance))
+        let claiming = exclude_others(&self.queue, &self.scope, CallMode::Async);
+        // Stop waiting if the caller drops its future, which ends the offer.
+        let claim = unless(self.offer.ended.wait(), claiming).await?;
+        if self.queue.roll_call.is_absent(&self.attendance) { None } else { Some(claim) }
     }
 }
 
@@ -200,8 +206,8 @@ async fn exclude_others(queue: &Arc<CommitQueue>, scope: &Scope, caller: CallMod
     // First wait for the commits. A check of an empty set of reads returns only after all commits that are queued now.
     let _ = queue.check(Box::default(), caller).await;
 
-    // Then the appends. Each holds `roles` shared while it writes, so taking that lock exclusively waits for them. The
-    // flush makes their records visible.
+    // Then wait for the appends. Each append holds the store-wide `roles` lock shared while it writes, so taking that
+    // lock exclusively waits for them. The flush makes their records visible.
     let _roles = queue.requests.catalog.context.roles.write();
     let _ = scope.read_partitions.values().try_for_each(Partition::flush_appends);
     claim

@@ -2,6 +2,8 @@
 //!
 //! A transaction only buffers its records. Its commit hands them to the store's `commit` module, either on the caller's
 //! thread or on the store's.
+//!
+//! A *position* is a consumer's offset that a transaction commits along with its records.
 
 use std::collections::btree_map::Entry;
 use std::ops::Range;
@@ -40,7 +42,8 @@ pub struct Producer {
 /// Records that are committed atomically. Dropping it aborts.
 ///
 /// The records stay in memory until the commit, up to `buffer.memory` (256 MiB). So sending does no I/O, and an open
-/// transaction neither times out nor delays readers. If a new value depends on an old one, read that with [`get`](Self::get).
+/// transaction neither times out nor delays readers. If a new value depends on an old one, read that with
+/// [`get`](Self::get).
 #[derive(Debug)]
 #[must_use = "dropping a transaction aborts it"]
 pub struct Transaction {
@@ -113,14 +116,17 @@ impl Producer {
     pub fn begin(&self) -> Result<Transaction> {
         self.engine.context().check()?;
         // Fail if the latest commit has ended with an error that stops the producer. One in flight is not awaited.
-        self.holder.latest.lock().get().transpose()?;
+        let latest_outcome = self.holder.latest.lock().get();
+        if let Some(Err(error)) = latest_outcome {
+            return Err(error);
+        }
         Ok(Transaction { producer: self.clone(), buffered: Buffered::default(), positions: Vec::new() })
     }
 }
 
 impl Transaction {
-    /// Sets the value of a key in a table. It [sends](Self::send) a record to the [key's partition](Topic::partition_for) of the
-    /// table's topic.
+    /// Sets the value of a key in a table. It [sends](Self::send) a record to the [key's
+    /// partition](Topic::partition_for) of the table's topic.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -193,7 +199,9 @@ impl Transaction {
     /// Adds a record to the buffer of its partition. An error leaves the transaction unchanged.
     fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         let context = self.producer.engine.context();
-        let bytes = self.bytes_with(&partition, record);
+        // An error here is returned only below, after the checks of the partition and of the record's own size. Their
+        // errors take precedence.
+        let new_bytes = self.bytes_with(&partition, record);
         // `spare` is the unused capacity that this partition's buffer may allocate. It is divided among the partitions,
         // so that together they exceed the limit by only about a sixteenth.
         let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
@@ -202,28 +210,29 @@ impl Transaction {
         let serial = partition.0.serial;
         let topic_serial = partition.0.topic_serial;
         let Buffered { writes, reads, .. } = &mut self.buffered;
-        let (position, bytes) = match writes.entry(serial) {
+        let (place_in_buffer, new_bytes) = match writes.entry(serial) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
-                let bytes = bytes?;
-                (write.into_mut().push(record, now_ms, spare)?, bytes)
+                let new_bytes = new_bytes?;
+                let place_in_buffer = write.into_mut().push(record, now_ms, spare)?;
+                (place_in_buffer, new_bytes)
             }
             Entry::Vacant(entry) => {
                 partition.check_writable()?;
                 let mut write = Write::new(partition);
                 write.check_size(record)?;
-                let bytes = bytes?;
-                let position = write.push(record, now_ms, spare)?;
+                let new_bytes = new_bytes?;
+                let place_in_buffer = write.push(record, now_ms, spare)?;
                 entry.insert(write);
-                (position, bytes)
+                (place_in_buffer, new_bytes)
             }
         };
 
         // A transaction that has read the topic must be able to read this record back.
         if let Some(table_reads) = reads.as_mut().and_then(|reads| reads.tables.get_mut(&topic_serial)) {
-            table_reads.own_writes.add(writes, serial, position);
+            table_reads.own_writes.add(writes, serial, place_in_buffer);
         }
-        self.buffered.bytes = bytes;
+        self.buffered.bytes = new_bytes;
         Ok(())
     }
 
@@ -235,9 +244,9 @@ impl Transaction {
         if let Some(reads) = reads
             && let Some(key) = record.key
             && record.timestamp <= 0
-            && let Some(other) = reads.timestamp_outside(writes, partition, key)?
+            && let Some(other_timestamp) = reads.timestamp_outside(writes, partition, key)?
         {
-            return Ok(now_ms.max(other.saturating_add(1)));
+            return Ok(now_ms.max(other_timestamp.saturating_add(1)));
         }
         Ok(now_ms)
     }
@@ -259,14 +268,19 @@ impl Transaction {
     }
 
     /// The size of the buffered records once `record` is added. Fails if the transaction would then exceed
-    /// `buffer.memory`.
+    /// `buffer.memory`. The keys that the transaction has read count against that limit too, but are not in the result.
     fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
         let size = size_bound(record);
-        let bytes = self.buffered.total_bytes() + size;
+        let total_bytes = self.buffered.total_bytes() + size;
         let limit = self.producer.engine.context().settings.transaction_bytes_max;
-        if bytes > limit {
+        if total_bytes > limit {
             let partition = partition.topic_partition().clone();
-            return Err(StoreError::TooLarge { partition, bytes, limit, property: "buffer.memory" });
+            return Err(StoreError::TooLarge {
+                partition,
+                bytes: total_bytes,
+                limit,
+                property: "buffer.memory",
+            });
         }
         Ok(self.buffered.bytes + size)
     }
@@ -298,7 +312,7 @@ impl Transaction {
     /// [`TransactionAbortable`](crate::CoordinatorError::TransactionAbortable), nothing was committed. After any other
     /// error the transaction is either committed or aborted as a whole; reopen the store to see which.
     pub fn commit(self) -> Result<()> {
-        self.commit_here().map(drop)
+        self.commit_on_this_thread().map(drop)
     }
 
     /// Like [`commit`](Self::commit), and returns the offsets that the records were given.
@@ -314,12 +328,12 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn commit_with_offsets(self) -> Result<CommittedOffsets> {
-        self.commit_here().map(CommittedOffsets::new)
+        self.commit_on_this_thread().map(CommittedOffsets::new)
     }
 
     /// Like [`commit`](Self::commit), as a future. The commit starts now and continues if the future is dropped.
     pub fn commit_async(self) -> impl Future<Output = Result<()>> + Send + 'static {
-        let commit = self.spawn();
+        let commit = self.commit_in_background();
         async move { commit.await.map(drop) }
     }
 
@@ -327,19 +341,20 @@ impl Transaction {
     pub fn commit_with_offsets_async(
         self,
     ) -> impl Future<Output = Result<CommittedOffsets>> + Send + 'static {
-        let commit = self.spawn();
+        let commit = self.commit_in_background();
         async move { commit.await.map(CommittedOffsets::new) }
     }
 
     /// Discards the records, as dropping the transaction does.
     pub fn abort(self) {}
 
-    fn commit_here(mut self) -> Result<Placed> {
+    /// Commits, and returns the partition and the offsets of each batch.
+    fn commit_on_this_thread(mut self) -> Result<Placed> {
         let running = self.start()?;
-        self.run_here(running)
+        self.run_on_this_thread(running)
     }
 
-    fn spawn(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {
+    fn commit_in_background(mut self) -> impl Future<Output = Result<Placed>> + Send + 'static {
         let running = self.start();
         self.run_in_background(running)
     }
@@ -357,11 +372,12 @@ impl Transaction {
         RunningCommit::new(Arc::clone(&engine.commits), Arc::clone(holder))
     }
 
-    pub(super) fn run_here(self, running: RunningCommit) -> Result<Placed> {
+    pub(super) fn run_on_this_thread(self, running: RunningCommit) -> Result<Placed> {
         let context = self.producer.engine.context();
         context.stop_on_panic(|| block_on(running.run(self.buffered, CallMode::Blocking)))
     }
 
+    /// Starts the commit on the store's thread. If `running` is an error, the future only returns that error.
     pub(super) fn run_in_background(
         self,
         running: Result<RunningCommit>,
@@ -376,6 +392,7 @@ impl Transaction {
 
         async move {
             started?;
+            // The task ends without a result only if the store has stopped.
             receiver
                 .await
                 .unwrap_or_else(|| Err(engine.context().stopped.get().unwrap_or(StoreError::Closed)))

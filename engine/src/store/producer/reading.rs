@@ -23,8 +23,8 @@ use crate::types::{Offset, TopicPartition};
 const READ_OVERHEAD: usize = 192;
 
 impl Transaction {
-    /// Returns the value of a key, and has the commit fail with a [conflict](StoreError::is_conflict) if the key has changed by
-    /// then. It sees this transaction's own records and tombstones. It takes no lock.
+    /// Returns the value of a key, and has the commit fail with a [conflict](StoreError::is_conflict) if the key has
+    /// changed by then. It sees this transaction's own records and tombstones. It takes no lock.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -40,9 +40,9 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Transactions that read this way are serializable, across partitions and topics. Each call returns the latest value, so only
-    /// a successful commit shows that the values belong together: commit even if there is nothing to write.
-    /// [`Producer::transact`](crate::Producer::transact) repeats a transaction after a conflict.
+    /// Transactions that read this way are serializable, across partitions and topics. Each call returns the latest
+    /// value, so only a successful commit shows that the values belong together: commit even if there is nothing to
+    /// write. [`Producer::transact`](crate::Producer::transact) repeats a transaction after a conflict.
     ///
     /// A key can guard a scan of other data. After this call, every read sees the whole commit that wrote the key, also
     /// a read outside the transaction, unless an open transaction hides that commit. So if every writer of the data
@@ -62,8 +62,8 @@ impl Transaction {
     /// to different partitions, or partitions are added before the commit, read the key first. Otherwise the time of
     /// each `send` decides, not the order of the commits.
     ///
-    /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be back until
-    /// retention runs again.
+    /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be
+    /// back until retention runs again.
     ///
     /// # Cost
     /// - The key is looked up now and again in the commit. All appends of the store wait during the second lookup,
@@ -75,15 +75,16 @@ impl Transaction {
     /// - Each key counts against `buffer.memory`, with 192 bytes more.
     ///
     /// # Errors
-    /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for an internal topic or
-    /// a table of another store; [`StoreError::InvalidConfig`] in a [replicated](crate::StoreOptions::replicated) store or one with a
-    /// [marker transport](crate::StoreOptions::markers), which cannot make the check. The transaction is still usable.
+    /// Those of a [table's read](Table#errors); [`StoreError::TooLarge`]; [`StoreError::InvalidName`] for an internal
+    /// topic or a table of another store; [`StoreError::InvalidConfig`] in a
+    /// [replicated](crate::StoreOptions::replicated) store or one with a [marker
+    /// transport](crate::StoreOptions::markers), which cannot make the check. The transaction is still usable.
     pub fn get(&mut self, table: &Table, key: impl AsRef<[u8]>) -> Result<Option<Region>> {
         self.read(table, key.as_ref())
     }
 
-    /// Has the commit fail with a [conflict](StoreError::is_conflict) if a partition has a committed record at or after `offset` by
-    /// then. This is the check of [`get`](Self::get) for a log without a table, as in event sourcing.
+    /// Has the commit fail with a [conflict](StoreError::is_conflict) if a partition has a committed record at or after
+    /// `offset` by then. This is the check of [`get`](Self::get) for a log without a table, as in event sourcing.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -99,14 +100,15 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a transaction that a
-    /// [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and any offset from `offset` on that retention or
-    /// compaction has removed, because it may have had a record. So pass [`Records::next_offset`](crate::store::Records::next_offset),
-    /// which is beyond the last markers. Like `get`, the call can guard a scan, and may block briefly.
+    /// Markers, aborted records and the transaction's own records do not count. These do conflict: a record in a
+    /// transaction that a [`Broker`](crate::Broker) client keeps open, the deletion of the topic, and any offset from
+    /// `offset` on that retention or compaction has removed, because it may have had a record. So pass
+    /// [`Records::next_offset`](crate::store::Records::next_offset), which is beyond the last markers. Like `get`, the
+    /// call can guard a scan, and may block briefly.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset; [`StoreError::OffsetBeyondEnd`] for an
-    /// offset that the log has not reached; the refusals of [`get`](Self::get).
+    /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidConfig`] for a negative offset;
+    /// [`StoreError::OffsetBeyondEnd`] for an offset that the log has not reached; the refusals of [`get`](Self::get).
     pub fn expect_no_records_from(&mut self, topic: &Topic, partition: i32, offset: i64) -> Result<()> {
         self.check_readable(&topic.engine, topic.name())?;
         let partition = topic.partition(partition)?;
@@ -120,13 +122,15 @@ impl Transaction {
             return Err(StoreError::OffsetBeyondEnd { partition, offset, end });
         }
 
+        // A commit's markers become visible one partition after the other. If the caller has seen a commit in this
+        // partition, wait until it is visible in the others too.
         wait_for_whole_commits(&partition)?;
         // Of several expectations for one partition, the lowest offset is the strictest.
         let offset = Offset(offset);
-        let ends = &mut self.buffered.reads.get_or_insert_default().ends;
         // `ends` maps a partition's serial number to the partition and its expected end.
-        let (_, end) = ends.entry(partition.0.serial).or_insert((partition, offset));
-        *end = offset.min(*end);
+        let ends = &mut self.buffered.reads.get_or_insert_default().ends;
+        let (_, expected_end) = ends.entry(partition.0.serial).or_insert((partition, offset));
+        *expected_end = offset.min(*expected_end);
         Ok(())
     }
 
@@ -138,6 +142,8 @@ impl Transaction {
         let total_bytes = self.buffered.total_bytes();
         let Buffered { writes, reads, .. } = &mut self.buffered;
         let reads = &mut **reads.get_or_insert_default();
+        // For each table, the transaction keeps a reader, the version of each key that it has read, and an index of the
+        // records that it has sent itself.
         let TableReads { table, keys, own_writes } = reads.tables.entry(topic.serial).or_insert_with(|| {
             let own_writes = OwnWrites::new(writes, topic.serial);
             TableReads { table: table.reader(), keys: Default::default(), own_writes }
@@ -146,13 +152,16 @@ impl Transaction {
 
         // The transaction's own record comes first. If it has sent the key to several partitions, choose the record
         // that the table will show: by timestamp, then the key's default partition, then the higher partition.
-        let own = own_writes.of_key(writes, key).max_by(|one, other| {
-            let by_partition = |partition| (partition == default_partition(), partition);
+        let own_record = own_writes.of_key(writes, key).max_by(|one, other| {
+            let partition_rank = |partition| {
+                let is_default = partition == default_partition();
+                (is_default, partition)
+            };
             let by_time = one.timestamp.cmp(&other.timestamp);
-            by_time.then_with(|| by_partition(one.partition).cmp(&by_partition(other.partition)))
+            by_time.then_with(|| partition_rank(one.partition).cmp(&partition_rank(other.partition)))
         });
-        if let Some(own) = own {
-            return Ok(own.value.map(|value| Region::from(value.to_vec())));
+        if let Some(own_record) = own_record {
+            return Ok(own_record.value.map(|value| Region::from(value.to_vec())));
         }
 
         // A key that was read before keeps its first version. If the key has changed since, the commit must fail.

@@ -1,5 +1,8 @@
 //! The coordinator requests with which a producer takes its transactional id, and takes it back after the id has
 //! expired or a transaction has timed out.
+//!
+//! A `Holder` is the state of one producer in this process. It knows whether a newer producer of this process has taken
+//! the id, or is taking it.
 
 use std::future::ready;
 use std::sync::atomic::Ordering;
@@ -28,10 +31,13 @@ pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
     request: impl Fn() -> F,
 ) -> Result<T> {
     let mut timeouts = 0;
+    // The last attempt comes after the loop, because its result is returned whatever it is.
     for _ in 1..ATTEMPTS {
         let started = Instant::now();
         let result = request().await;
-        timeouts += usize::from(started.elapsed() >= requests.retry_timeout);
+        if started.elapsed() >= requests.retry_timeout {
+            timeouts += 1;
+        }
         let is_transient = matches!(
             result,
             Err(StoreError::Coordinator(CoordinatorNotAvailable | ConcurrentTransactions)
@@ -74,9 +80,9 @@ pub(crate) async fn renew(
     // Send InitProducerId only if the id is still ours. If a newer producer in another process has it, the request
     // would abort that producer's open transaction. The id is ours if it has our producer id and epoch, or if the
     // coordinator has aborted our transaction, which raised the epoch and kept ours as the last epoch.
-    let last = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
-    let is_own = found.producer() == producer
-        || last == producer && matches!(found.state(), PrepareAbort | CompleteAbort);
+    let before_bump = ProducerIdAndEpoch { producer_epoch: found.last_producer_epoch(), ..found.producer() };
+    let was_aborted = before_bump == producer && matches!(found.state(), PrepareAbort | CompleteAbort);
+    let is_own = found.producer() == producer || was_aborted;
     if is_own { init(requests, &holder.id, producer).await } else { Err(ProducerFenced.into()) }
 }
 
@@ -98,20 +104,21 @@ async fn create_again(
         answer
     };
     match with_retries(requests, attempt).await {
+        // One of our own attempts may have fenced us. That is examined below.
         Err(StoreError::Coordinator(ProducerFenced)) if has_timed_out.load(Ordering::Relaxed) => {}
         answer => return answer,
     }
 
-    // The attempt that timed out may be what has fenced us. If so, continue with the producer id that it created.
+    // The attempt that timed out may have created the id. If so, continue with the producer id that it assigned. But
+    // first make sure that no other producer has created the id instead.
     let (found, later_epoch) = describe(requests, &holder.id).await?;
-    // Make sure that no other producer has created the id. If the coordinator epoch is unchanged, as required below,
-    // such a producer can only belong to this process. It has then marked the holder, which this check detects.
+    // Another producer of this process would have marked the holder.
     holder.check_unchallenged()?;
-    let created = found.filter(|found| found.state() == Empty && found.producer().producer_epoch == 0);
-    match created {
-        Some(created) if later_epoch == coordinator_epoch => {
-            init(requests, &holder.id, created.producer()).await
-        }
+    // A producer of another process would have needed another coordinator, and so would have changed its epoch.
+    let is_same_coordinator = later_epoch == coordinator_epoch;
+    let just_created = found.filter(|found| found.state() == Empty && found.producer().producer_epoch == 0);
+    match just_created {
+        Some(created) if is_same_coordinator => init(requests, &holder.id, created.producer()).await,
         _ => Err(ProducerFenced.into()),
     }
 }
@@ -124,19 +131,23 @@ async fn describe(requests: &Requests, id: &[u8]) -> Result<(Option<TransactionS
 
 /// Waits until the id's partition is loaded and the id has no change in flight.
 pub(crate) async fn until_idle(requests: &Requests, id: &[u8]) -> Result<()> {
-    let is_idle = |shard: &Shard| {
+    // A change in flight is reported as ConcurrentTransactions, which `with_retries` repeats.
+    let check_idle = |shard: &Shard| {
         ready(shard.describe(id).and_then(|found| match found.and_then(|found| found.pending_state()) {
             Some(_) => Err(ConcurrentTransactions),
             None => Ok(()),
         }))
     };
-    with_retries(requests, || requests.retry(id, is_idle)).await
+    with_retries(requests, || requests.retry(id, check_idle)).await
 }
 
 /// Whether the coordinator has taken the id from `producer`, or is changing its state.
 pub(crate) fn is_fenced(requests: &Requests, id: &[u8], producer: ProducerIdAndEpoch) -> bool {
-    let current = requests.coordinator.states().shard(Some(id)).and_then(|shard| shard.describe(id));
-    current.is_ok_and(|current| {
-        current.is_none_or(|current| current.producer() != producer || current.pending_state().is_some())
-    })
+    let described = requests.coordinator.states().shard(Some(id)).and_then(|shard| shard.describe(id));
+    match described {
+        Ok(Some(current)) => current.producer() != producer || current.pending_state().is_some(),
+        // The coordinator has forgotten the id.
+        Ok(None) => true,
+        Err(_) => false,
+    }
 }

@@ -33,6 +33,7 @@ impl RollCall {
 
     /// Answers each call for as long as it is polled. It never returns.
     pub(super) async fn keep_answering(&self, attendance: &Attendance) {
+        // `until` runs this closure after each notification, until it returns a value. It never does.
         let answer = || {
             attendance.0.store(self.count.load(Ordering::Acquire), Ordering::Release);
             None

@@ -52,6 +52,7 @@ impl RunningCommit {
         self.next.set(self.previous.get().expect("the previous commit has ended"));
     }
 
+    /// Waits for the id's previous commit, and then commits. Returns the partition and the offsets of each batch.
     pub(super) async fn run(mut self, buffered: Buffered, caller: CallMode) -> Result<Placed> {
         let passes = std::mem::take(&mut self.passes);
         let claim = self.claim.take();

@@ -55,11 +55,13 @@ struct AttemptHistory {
     /// The time of the closure's longest run without priority. Runs with priority are left out, because such a closure
     /// may have been blocked until its own lease expired.
     longest_run: Duration,
-    /// A partition's serial number, and an offset for `expect_no_records_from` that is known to conflict for good.
+    /// The partition's serial number and the offset of an `expect_no_records_from` that will conflict in every later
+    /// attempt, if one was found.
     outdated_end: Option<(usize, Offset)>,
 }
 
 impl AttemptHistory {
+    /// Adds an attempt's topics and read partitions to `scope`, if those are being collected.
     fn note_topics(&mut self, buffered: &Buffered) {
         let Some(scope) = &mut self.scope else { return };
         scope.topics.extend(buffered.topics());
@@ -73,7 +75,7 @@ impl AttemptHistory {
     ///
     /// A retry is pointless if the closure has repeated an offset that was already outdated before it ran. Such a
     /// closure evidently does not take the offset from the log.
-    fn may_succeed_after(&mut self, conflict: &StoreError, ends: &[(Partition, Offset)]) -> bool {
+    fn note_conflict(&mut self, conflict: &StoreError, ends: &[(Partition, Offset)]) -> bool {
         let StoreError::OffsetConflict { partition: name, .. } = conflict else { return true };
         for (partition, end) in ends.iter().filter(|(partition, _)| partition.topic_partition() == name) {
             let expected = Some((partition.0.serial, *end));
@@ -105,10 +107,12 @@ impl Producer {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// **`body` must have no effect but its transaction and its result.** It sees only committed values, as in a loop of
-    /// [`begin`](Self::begin) and [`Transaction::commit`], but a run that is repeated may have read them from different commits.
+    /// **`body` must have no effect but its transaction and its result.** It sees only committed values, as in a loop
+    /// of [`begin`](Self::begin) and [`Transaction::commit`], but a run that is repeated may have read them from
+    /// different commits.
     ///
-    /// If `body` fails, nothing is written. Its reads are checked all the same, so its error is never due to an outdated value.
+    /// If `body` fails, nothing is written. Its reads are checked all the same, so its error is never due to an
+    /// outdated value.
     ///
     /// The call sleeps for 1 ms after its first conflict, and for 8 ms after its second. After the third it gets
     /// priority, in turn with other calls: while `body` runs, commits and [`Topic::append`](crate::Topic::append) on
@@ -150,19 +154,24 @@ impl Producer {
         caller: CallMode,
     ) -> Result<Result<T, E>> {
         let mut history = AttemptHistory::default();
-        for attempt in 1..=PLAIN_ATTEMPTS.get() {
-            history.scope = (attempt == PLAIN_ATTEMPTS.get()).then(Scope::default);
-            if let AttemptEnd::Done(result) = self.attempt(&mut body, None, &mut history, caller).await? {
+        let plain_attempts = PLAIN_ATTEMPTS.get();
+        for attempt in 1..=plain_attempts {
+            let is_last = attempt == plain_attempts;
+            history.scope = is_last.then(Scope::default);
+            let priority = None;
+            if let AttemptEnd::Done(result) = self.attempt(&mut body, priority, &mut history, caller).await? {
                 return Ok(result);
             }
-            if caller == CallMode::Blocking && attempt < PLAIN_ATTEMPTS.get() {
+            if caller == CallMode::Blocking && !is_last {
                 thread::sleep(BACKOFFS[attempt - 1]);
             }
         }
 
+        // All plain attempts have conflicted. Each further attempt first asks for priority.
         let queue = &self.engine.commits;
         let mut offer_time = FIRST_OFFER;
         let mut missed_offers = 0;
+        // The conflicts of attempts that had priority on all their topics.
         let mut conflicts = 0;
         loop {
             let scope = history.scope.get_or_insert_default();
@@ -227,25 +236,30 @@ impl Producer {
             transaction.discard_writes();
         }
 
+        // The passes keep the topics in which the transaction has set consumer offsets from being deleted.
         let passes = transaction.admit_positions()?;
         history.note_topics(&transaction.buffered);
-        let ends =
+        // The commit consumes the transaction, so first copy the offsets that it passed to `expect_no_records_from`.
+        let expected_ends =
             Vec::from_iter(transaction.buffered.reads.iter().flat_map(|reads| reads.ends.values().cloned()));
-        let mut running = match priority.and_then(|priority| priority.into_turn(&transaction.producer.holder))
-        {
+
+        // A producer's commits take turns. Priority includes a turn, unless its lease has expired.
+        let priority_turn = priority.and_then(|priority| priority.into_turn(&transaction.producer.holder));
+        let mut running = match priority_turn {
             Some(turn) => turn,
             None => transaction.take_turn()?,
         };
         running.passes = passes;
 
         let committed = match caller {
-            CallMode::Blocking => transaction.run_here(running),
+            CallMode::Blocking => transaction.run_on_this_thread(running),
             CallMode::Async => transaction.run_in_background(Ok(running)).await,
         };
         match committed {
             Ok(_) => Ok(AttemptEnd::Done(result)),
-            Err(error) if error.is_conflict() && history.may_succeed_after(&error, &ends) => {
-                Ok(AttemptEnd::Conflict(error))
+            Err(error) if error.is_conflict() => {
+                let may_succeed = history.note_conflict(&error, &expected_ends);
+                if may_succeed { Ok(AttemptEnd::Conflict(error)) } else { Err(error) }
             }
             Err(error) => Err(error),
         }
