@@ -44,13 +44,19 @@ impl Additions {
     /// The partition count that the topic had after its first `additions` additions. Returns `None` if no addition
     /// followed, so that the current count applies.
     pub(crate) fn partition_count_after(&self, additions: usize) -> Option<i32> {
+        // The next addition lists the partitions that existed before it, so the highest number gives the count.
         let (last, _) = self.0.get(additions)?.last_key_value()?;
         last.checked_add(1).filter(|count| *count > 0)
     }
 
-    /// The number of additions before a record was appended.
+    /// The number of additions that happened before the record at `offset` of `partition` was appended.
     pub(crate) fn count_before(&self, partition: i32, offset: Offset) -> usize {
-        self.0.iter().filter(|ends| ends.get(&partition).is_none_or(|end| *end <= offset)).count()
+        let precedes_record = |ends: &BTreeMap<i32, Offset>| match ends.get(&partition) {
+            Some(end) => *end <= offset,
+            // The partition did not exist before this addition, so all its records come after it.
+            None => true,
+        };
+        self.0.iter().filter(|ends| precedes_record(ends)).count()
     }
 }
 
@@ -59,21 +65,23 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
     // A replicated store records no offsets. Each replica adds partitions at other offsets, but all must order the
     // records alike.
     let earlier = if context.options.is_replicated { &[] } else { earlier };
-    // Block all appends, so that the end offsets are of one moment.
+    // Every append holds `roles` shared. Taking it exclusively blocks them, so the end offsets are of one moment.
     let roles = context.roles.write();
     let entries =
         Vec::from_iter(earlier.iter().map(|one| (one.topic_partition().clone(), one.log().log_end_offset())));
     drop(roles);
+
     // Make those offsets durable. If a power loss shortened a log, later records would get offsets below them.
     earlier.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
+
     let path = first_new.directory().join(FILE);
     let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
     Ok(replace_file(&*first_new.directory_storage(), &path, text.as_bytes())
         .map_err(Error::replace(&path))?)
 }
 
-/// Gives the journal a copy of the addition that is stored in this log. An unreadable file is ignored here, because
-/// only the topic's tables need it, and they report the error.
+/// Gives the journal a copy of the addition that is stored in this log, because the file has no checksum. An unreadable
+/// file is ignored here, because only the topic's tables need it, and they report the error.
 pub(crate) fn vouch(log: &Log) {
     if log.topic_partition().partition > 0
         && let Ok(Some(ends)) = read(log)

@@ -1,4 +1,7 @@
 //! Appends single records to a topic without a transaction, either on the caller's thread or on the store's.
+//!
+//! The store's *journal* is a write-ahead log that all partitions share, so that one sync makes all their appends
+//! durable. Every append holds the store-wide `roles` lock shared while it writes.
 
 use std::fmt;
 use std::pin::Pin;
@@ -32,8 +35,8 @@ impl Topic {
     /// ```
     ///
     /// # Errors
-    /// Those of [`send`](crate::store::Transaction::send), after which nothing was appended. After a storage error the record
-    /// may or may not be in the log.
+    /// Those of [`send`](crate::store::Transaction::send), after which nothing was appended. After a storage error the
+    /// record may or may not be in the log.
     pub fn append(&self, partition: i32, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<i64> {
         let key = Some(key.as_ref());
         let value = Some(value.as_ref());
@@ -45,18 +48,21 @@ impl Topic {
     pub fn append_record(&self, partition: i32, record: &NewRecord<'_>) -> Result<i64> {
         let context = self.engine.context();
         let now_ms = context.now_ms();
-        let mut write = self.write_of(partition, record, now_ms)?;
+        let mut write = self.encode(partition, record, now_ms)?;
         let partition = write.partition.clone();
         let role = partition.role();
-        let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let batch = seal_without_producer(&mut write);
         let (_claim, roles) = self.admit_append()?;
+
         // A small batch becomes durable with a flush of the journal. A large one, or any batch in a store without a
         // journal, waits for the log's own acknowledgement.
-        let offset = match context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get()) {
+        let journal = context.journal.as_ref().filter(|_| batch.len() < BYPASS_BYTES_MIN.get());
+        let offset = match journal {
             Some(journal) => {
                 let offset = partition.queue_built(batch, now_ms)?.last_offset;
                 drop(roles);
                 context.stop_on(journal.flush())?;
+                // Raise the high watermark over the record, and wake the readers.
                 partition.confirm(offset.next());
                 partition.notify();
                 offset
@@ -70,9 +76,9 @@ impl Topic {
         block_on(wait_visible(&self.engine.commits, &partition, role, offset))
     }
 
-    /// Like [`append`](Self::append), as a future. The append starts now, on a thread of the store, and continues if the
-    /// future is dropped. Such appends get their offsets in call order, and share syncs, so start many before awaiting
-    /// them. Each holds its record in memory until it is written.
+    /// Like [`append`](Self::append), as a future. The append starts now, on a thread of the store, and continues if
+    /// the future is dropped. Such appends get their offsets in call order, and share syncs, so start many before
+    /// awaiting them. Each holds its record in memory until it is written.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -92,10 +98,11 @@ impl Topic {
     /// Like [`append_async`](Self::append_async), with the record of [`append_record`](Self::append_record).
     pub fn append_record_async(&self, partition: i32, record: &NewRecord<'_>) -> Append {
         let engine = Arc::clone(&self.engine);
-        // The append is counted before the check in `write_of`, so that a close either waits for this append or refuses it.
+        // Count the append before `encode` checks whether the store is closing. A close then either waits for this
+        // append or refuses it.
         let in_flight = InFlight::new(Arc::clone(&engine.commits));
         let (sender, receiver) = oneshot();
-        let started = self.write_of(partition, record, engine.context().now_ms()).map(|write| {
+        let started = self.encode(partition, record, engine.context().now_ms()).map(|write| {
             // The executor first polls its tasks in the order of these calls, and that poll assigns the offset.
             engine.context().executor.spawn(async move { sender.send(in_flight.append(write).await) })
         });
@@ -109,14 +116,14 @@ impl Topic {
     /// Waits until an append may start. It needs space in the journal. It must also wait for any transaction that has
     /// an exclusive *claim* on the topic, which keeps other writers out.
     ///
-    /// Returns the append's own claim, if it needs one, and a shared hold of `roles`, the lock that every write takes.
+    /// Returns the append's own claim, if it needs one, and a shared guard of `roles`.
     fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {
         let context = self.engine.context();
         let admission = &self.engine.commits.admission;
         context.admit()?;
         let roles = context.roles.read();
-        // Check this under the lock. A transaction that gets an exclusive claim later takes the lock before it flushes
-        // the log, and so waits until this append is in the log.
+        // Check this while holding `roles`. A transaction that gets an exclusive claim after the check has to take that
+        // lock before it flushes the log, and so waits until this append is in the log.
         if !admission.has_exclusive() {
             return Ok((None, roles));
         }
@@ -127,14 +134,16 @@ impl Topic {
     }
 
     /// Checks a user's record, and encodes it as a batch.
-    fn write_of(&self, partition: i32, record: &NewRecord<'_>, now_ms: i64) -> Result<Write> {
+    fn encode(&self, partition: i32, record: &NewRecord<'_>, now_ms: i64) -> Result<Write> {
         if is_internal(self.name()) {
             return Err(StoreError::coordinator_only(self.name()));
         }
         let mut write = Write::new(self.partition(partition)?);
         self.engine.context().check_accepting()?;
         write.check_size(record)?;
-        write.push(record, now_ms, 0)?;
+        // No further record follows, so the buffer needs no spare capacity.
+        let spare_bytes = 0;
+        write.push(record, now_ms, spare_bytes)?;
         Ok(write)
     }
 }
@@ -171,7 +180,7 @@ impl InFlight {
     async fn append(self, mut write: Write) -> Result<i64> {
         let partition = write.partition.clone();
         let role = partition.role();
-        let batch = &mut write.seal(0, ProducerIdAndEpoch::NONE, 0).bytes;
+        let batch = seal_without_producer(&mut write);
         let ack = partition.append_built(batch, Verified::Exclusive)?;
         drop(write);
         let offset = ack.await?.last_offset;
@@ -185,6 +194,14 @@ impl Drop for InFlight {
     }
 }
 
+/// Completes the only batch of `write`, and returns its bytes.
+#[inline]
+fn seal_without_producer(write: &mut Write) -> &mut [u8] {
+    let batch_index = 0;
+    let base_sequence = 0;
+    &mut write.seal(batch_index, ProducerIdAndEpoch::NONE, base_sequence).bytes
+}
+
 /// Returns the offset of an acknowledged record, once no commit in flight hides it.
 async fn wait_visible(
     commits: &CommitQueue,
@@ -193,8 +210,8 @@ async fn wait_visible(
     offset: Offset,
 ) -> Result<i64> {
     if partition.log().last_stable_offset() <= offset {
-        // A commit in flight may hide the record. The partition's own wait below knows only of large and replicated
-        // commits, so first wait for the running batch of commits.
+        // A commit in flight may hide the record. `Partition::wait_visible` waits only for large and replicated
+        // commits. The small ones are committed together in groups, so first wait for the group that is running now.
         commits.wait_for_running();
     }
     partition.wait_visible(role, offset, || Ok(())).await.map(|()| offset.0)

@@ -1,11 +1,18 @@
 //! The catalog: finds the topics of a store, and creates, changes and deletes them so that a crash leaves each change
 //! whole or undone.
 //!
-//! A change is first recorded in a file of changes. Replacing the settings file then *decides* it. After a crash,
-//! recovery completes a decided change and undoes any other.
+//! Each change of a topic takes three steps:
 //!
-//! The store's journal keeps *facts* about small files, such as a checksum of each topic's settings, and `vouch` queues
-//! one. The *reserve* is a file that sets disk space aside, so that a deletion works on a full disk.
+//! 1. It is recorded in a file of changes, before any other file is touched.
+//! 2. The settings file, which lists all topics, is replaced. This is the commit point. After a crash, recovery
+//!    completes a change that has reached this point, and undoes any other.
+//! 3. The record from step 1 is removed.
+//!
+//! The store's journal keeps copies and checksums of small files, so that recovery can detect damage to them. Such an
+//! entry is a `Fact`, and `Log::vouch` queues one for the journal's next write.
+//!
+//! The *reserve* is a file that sets disk space aside, so that a deletion works on a full disk. `reserve::retry` runs
+//! an operation, and if the disk is full, removes that file and runs the operation again.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -42,6 +49,8 @@ const JOURNAL_TOPIC: &str = "redrive-journal";
 /// The lowest batch size limit for an internal topic. With less, a coordinator could not write its records, and
 /// transactions would never end.
 const INTERNAL_BATCH_BYTES_MIN: usize = 256;
+/// The journal's id for a topic that has none.
+const NO_TOPIC_ID: [u8; 16] = [0; 16];
 
 pub(crate) struct Catalog {
     pub(crate) context: Arc<Context>,
@@ -52,8 +61,10 @@ pub(crate) struct Catalog {
     pub(crate) directory: Mutex<Option<Directory>>,
 }
 
+/// The store's log directory, and the state of the files in it that describe topics.
 pub(crate) struct Directory {
     pub(crate) root: Arc<LogManager>,
+    /// The settings file.
     pub(crate) file: ConfigFile,
     /// The topic changes that have begun and not ended.
     pub(crate) changes: Vec<Change>,
@@ -75,11 +86,12 @@ pub(crate) struct TopicState {
     pub(crate) partitions: RwLock<BTreeMap<i32, Partition>>,
     /// The length of `partitions`, set under its lock, for a table to read without it.
     pub(crate) partitions_len: AtomicUsize,
-    /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed. Taken before `directory`.
+    /// Held while a checkpoint of a table or of offsets is written, and while the topic is removed. Taken before
+    /// `directory`.
     pub(crate) table_files: Mutex<()>,
     /// Set while a deletion waits for `table_files`, whose holder may be throttled and must then give up.
     pub(crate) is_deletion_waiting: AtomicBool,
-    /// The commits that set positions in this topic.
+    /// The commits that set positions (consumer offsets) in this topic. A deletion waits for them.
     pub(crate) position_commits: Arc<CommitGate>,
     /// For `__consumer_offsets`: whether a write has used the partition count to place a group, so that the count must
     /// no longer change. Set under `directory`.
@@ -151,6 +163,7 @@ impl Catalog {
         all
     }
 
+    /// The partitions of `__transaction_state`.
     pub(crate) fn state_partitions(&self) -> Vec<Partition> {
         let topic = self.topic(TRANSACTION_STATE_TOPIC);
         topic.map(|topic| topic.partitions.read().values().cloned().collect()).unwrap_or_default()
@@ -188,17 +201,19 @@ impl Catalog {
         config: TopicConfig,
         must_be_new: bool,
     ) -> Result<TopicConfig> {
-        let known = self.topic(name);
+        let existing = self.topic(name);
         // A topic that has neither settings nor records counts as new. An older release could crash after it had
         // created the partitions, and before it had stored the settings.
-        let is_unfinished =
-            |topic: &Arc<TopicState>| !directory.file.topics.contains_key(name) && topic.is_empty();
-        let is_new = known.as_ref().is_none_or(is_unfinished);
+        let is_new = match &existing {
+            Some(topic) => !directory.file.topics.contains_key(name) && topic.is_empty(),
+            None => true,
+        };
         if must_be_new && !is_new {
             return Err(StoreError::TopicExists(name.to_owned()));
         }
 
-        if let Some(id) = config.id.filter(|_| is_new)
+        if is_new
+            && let Some(id) = config.id
             && let Some(owner) = self.topic_by_id(id).filter(|owner| owner.name != name)
         {
             let reason =
@@ -206,11 +221,13 @@ impl Catalog {
             return Err(StoreError::InvalidConfig(reason));
         }
 
-        let mut config = match known {
-            Some(known) => {
-                let is_unused = || known.is_empty() && !known.is_count_fixed.load(Ordering::Relaxed);
+        let mut config = match existing {
+            Some(existing) => {
+                // A coordinator hashes its keys by the partition count. So `__transaction_state` can never grow, and
+                // `__consumer_offsets` can grow only before its first use.
+                let is_unused = || existing.is_empty() && !existing.is_count_fixed.load(Ordering::Relaxed);
                 let may_grow = name != TRANSACTION_STATE_TOPIC && (!is_internal(name) || is_unused());
-                merge(name, known.config.read().clone(), config, may_grow)?
+                merge(name, existing.config.read().clone(), config, may_grow)?
             }
             None => config,
         };
@@ -245,7 +262,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Creates the missing partitions and stores the settings. The settings file decides the change: until that file is replaced,
+    /// Creates the missing partitions and stores the settings. If a crash comes before the settings file is replaced,
     /// the next open removes what was created.
     fn apply(
         &self,
@@ -258,51 +275,27 @@ impl Catalog {
         let storage = &context.options.storage;
         let root = Arc::clone(&directory.root);
         if name == JOURNAL_TOPIC && context.journal.is_none() {
-            // An earlier run without replicas may have left journal files with the partitions' names. Opening has made them obsolete.
+            // An earlier run that had a journal may have left its files, whose names the new partitions need. This run
+            // has no journal, and opening the store has made those files obsolete.
             JournalFiles::list(storage, root.path())?.remove()?;
         }
 
-        let change = |action| Change { topic: name.to_owned(), id: config.id, action };
-        let numbers = new_partitions(directory, name, &config);
-        let gets_id = self.topic(name).is_some_and(|known| known.config.read().id != config.id);
-        let mut changes = Vec::new();
-        changes.extend((!numbers.is_empty()).then(|| change(Action::Create(numbers))));
-        changes.extend(gets_id.then(|| change(Action::AssignId)));
+        let changes = self.changes_for(directory, name, &config);
         directory.begin_changes(context, &changes)?;
+        let logs = self.open_logs(&root, name, &config, log_config)?;
+        let has_grown = self.record_addition(name, &logs)?;
 
-        let mut logs = Vec::new();
-        for number in 0..config.partitions {
-            let partition = TopicPartition::new(name, number);
-            // Reuse an open log. If that log has failed, `create` would open and recover it again, and the journal and
-            // the partition would still have the old one.
-            let log = match root.log(&partition) {
-                Some(log) => {
-                    config.id.map_or(Ok(()), |id| root.keep_topic_id(&log, id))?;
-                    log
-                }
-                None => root.create(&partition, config.id, log_config.clone(), context.now_ms())?,
-            };
-            logs.push(log);
-        }
-
-        let mut has_grown = false;
-        if let Some(known) = self.topic(name) {
-            let count = known.config.read().partitions as usize;
-            let earlier = Vec::from_iter(known.partitions.read().values().cloned());
-            if let Some(first_new) = logs.get(count) {
-                additions::write(context, &earlier, first_new)?;
-                has_grown = true;
+        // The journal has a checksum of the topic's settings, which it stores with partition 0. A crash during the
+        // change may leave either version of the settings file, so neither checksum would be safe. Clear it durably
+        // first. The new checksum is queued below.
+        let first_log = Arc::clone(&logs[0]);
+        let old_checksum = directory.file.topics.get(name).map(policies::checksum);
+        let new_checksum = Some(policies::checksum(&config));
+        if old_checksum != new_checksum {
+            let is_queued = first_log.vouch(Fact::Policy(None));
+            if is_queued {
+                first_log.sync_facts()?;
             }
-        }
-
-        let first = Arc::clone(&logs[0]);
-        let policy = Some(policies::checksum(&config));
-        // The journal has a checksum of the topic's settings. Clear it before they change, because a crash may leave
-        // either version of the settings file. The new checksum is queued below.
-        if directory.file.topics.get(name).map(policies::checksum) != policy
-            && first.vouch(Fact::Policy(None))
-        {
-            first.sync_facts()?;
         }
         directory.file.set_topic(&**storage, root.path(), name, Some(&config))?;
         directory.end_change(context, name)?;
@@ -312,18 +305,73 @@ impl Catalog {
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
         directory.fill_reserve(context);
-        // A broker's `-delete` directories are removed only once all topics are configured, which may now be the case.
+        // A broker may have left `-delete` directories. The store leaves them alone until every topic is in the
+        // settings file. This topic may have been the last one missing, so run the job that removes them.
         if directory.root.next_removal_ms().is_some() {
             context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
         }
         let topic = self.publish(name, config, logs, &directory.syncer)?;
-        first.vouch(Fact::Policy(policy));
+        first_log.vouch(Fact::Policy(new_checksum));
         if has_grown {
             // Sync the journal's copy of the offsets at which the partitions were added. Nothing else could restore
             // them if their file were damaged.
-            first.sync_facts()?;
+            first_log.sync_facts()?;
         }
         Ok(topic)
+    }
+
+    /// The changes that must be recorded before a topic is given the partitions and the id of `config`.
+    fn changes_for(&self, directory: &Directory, name: &str, config: &TopicConfig) -> Vec<Change> {
+        let change = |action| Change { topic: name.to_owned(), id: config.id, action };
+        let numbers = new_partitions(directory, name, config);
+        let gets_id = self.topic(name).is_some_and(|existing| existing.config.read().id != config.id);
+
+        let mut changes = Vec::new();
+        if !numbers.is_empty() {
+            changes.push(change(Action::Create(numbers)));
+        }
+        if gets_id {
+            changes.push(change(Action::AssignId));
+        }
+        changes
+    }
+
+    /// Returns the logs of all partitions of `config` in order, and creates those that are missing.
+    fn open_logs(
+        &self,
+        root: &Arc<LogManager>,
+        name: &str,
+        config: &TopicConfig,
+        log_config: &LogConfig,
+    ) -> Result<Vec<Arc<Log>>> {
+        let mut logs = Vec::new();
+        for number in 0..config.partitions {
+            let partition = TopicPartition::new(name, number);
+            // Reuse an open log. If that log has failed, `create` would open and recover it again, and the journal and
+            // the partition would still have the old one.
+            let log = match root.log(&partition) {
+                Some(log) => {
+                    if let Some(id) = config.id {
+                        root.keep_topic_id(&log, id)?;
+                    }
+                    log
+                }
+                None => root.create(&partition, config.id, log_config.clone(), self.context.now_ms())?,
+            };
+            logs.push(log);
+        }
+        Ok(logs)
+    }
+
+    /// If `logs` adds partitions to an existing topic, stores the offsets at which the earlier partitions end. Those
+    /// offsets order the records of a key that moves to another partition. Returns whether partitions were added.
+    fn record_addition(&self, name: &str, logs: &[Arc<Log>]) -> Result<bool> {
+        let Some(existing) = self.topic(name) else { return Ok(false) };
+        let old_count = existing.config.read().partitions as usize;
+        let earlier = Vec::from_iter(existing.partitions.read().values().cloned());
+        let Some(first_new) = logs.get(old_count) else { return Ok(false) };
+        additions::write(&self.context, &earlier, first_new)?;
+        Ok(true)
     }
 
     /// Makes a topic and its logs available.
@@ -349,15 +397,20 @@ impl Catalog {
             })
         });
 
-        // Once a compacted topic has gained partitions, its timestamps must never go back. If the file that records an
-        // addition is unreadable, assume an addition here. Only the topic's tables fail with that error.
-        let has_moved_keys =
-            |log: &Arc<Log>| log.config().cleanup_policy.compact && !matches!(additions::read(log), Ok(None));
-        if logs.iter().skip(1).any(has_moved_keys) {
+        // Adding partitions moves keys, so in a compacted topic the timestamps must never go back after that. The first
+        // new partition of each addition has a file that records it. If such a file is unreadable, assume an addition.
+        // The error is not returned here, because only the topic's tables need the file, and they report it.
+        let may_record_addition = |log: &Log| match additions::read(log) {
+            Ok(addition) => addition.is_some(),
+            Err(_) => true,
+        };
+        let may_have_moved_keys =
+            logs.iter().skip(1).any(|log| log.config().cleanup_policy.compact && may_record_addition(log));
+        if may_have_moved_keys {
             topic.clock.make_monotonic(logs.iter().map(|log| &**log))?;
         }
 
-        let topic_id = config.id.map_or([0; 16], |id| id.0);
+        let topic_id = config.id.map_or(NO_TOPIC_ID, |id| id.0);
         for log in logs {
             let number = log.topic_partition().partition;
             log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
@@ -367,24 +420,8 @@ impl Catalog {
                 continue;
             }
 
-            // The log is new to the store. Apply the store's settings before a `Partition` takes it over.
-            log.set_durability(self.context.options.durability, Some(Arc::clone(syncer)))?;
-            log.set_transaction_verification(true);
-            if let Some(count) = self.context.options.active_producers_min {
-                log.set_active_producers_min(count);
-            }
-            // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
-            log.set_write_coalescing(true);
-            if self.context.options.is_replicated && !self.context.options.durability.is_synced() {
-                // Write the file of leader epochs in the background. Writing it at once would make a failover wait for
-                // two syncs per partition, one after the other.
-                log.defer_epochs();
-            }
-            if let Some(journal) = &self.context.journal {
-                log.attach(journal, topic_id)?;
-                additions::vouch(&log);
-            }
-
+            // The log is new to the store.
+            self.prepare_log(&log, topic_id, syncer)?;
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
             if partition.is_state() {
@@ -413,12 +450,36 @@ impl Catalog {
         Ok(topic)
     }
 
-    /// The first three steps of a [deletion](super::deletion). The caller holds `changing`.
+    /// Applies the store's settings to a log and attaches it to the journal, before a `Partition` takes it over.
+    fn prepare_log(&self, log: &Arc<Log>, topic_id: [u8; 16], syncer: &Arc<Syncer>) -> Result<()> {
+        let options = &self.context.options;
+        log.set_durability(options.durability, Some(Arc::clone(syncer)))?;
+        log.set_transaction_verification(true);
+        if let Some(count) = options.active_producers_min {
+            log.set_active_producers_min(count);
+        }
+        // This has an effect only in a replicated store with a synced mode, because a journal combines writes itself.
+        log.set_write_coalescing(true);
+        if options.is_replicated && !options.durability.is_synced() {
+            // Write the file of leader epochs in the background. Writing it at once would make a failover wait for
+            // two syncs per partition, one after the other.
+            log.defer_epochs();
+        }
+        if let Some(journal) = &self.context.journal {
+            log.attach(journal, topic_id)?;
+            additions::vouch(log);
+        }
+        Ok(())
+    }
+
+    /// Records a topic's [deletion](super::deletion), takes the topic out of the settings file, and removes its
+    /// partitions. The caller must hold `changing`, and must then delete the topic's positions and end the change.
     pub(crate) fn delete(&self, name: &str) -> Result<Arc<TopicState>> {
         if name == TRANSACTION_STATE_TOPIC {
             return Err(StoreError::invalid_name(name, "the coordinator's topic cannot be deleted"));
         }
         let topic = self.topic(name);
+        // Wait for any checkpoint that is being written. The flag makes a throttled writer give up.
         let _table_files = topic.as_ref().map(|topic| {
             topic.is_deletion_waiting.store(true, Ordering::Release);
             let files = topic.table_files.lock();
@@ -431,7 +492,7 @@ impl Catalog {
             Err(error) => return Err(error),
         }
         let topic = topic.clone().ok_or_else(|| unknown(name, 0))?;
-        // Stop the store after an error, because only recovery can tell whether the deletion was decided.
+        // Stop the store after an error, because only recovery can tell whether the settings file was replaced.
         self.remove(&mut directory, &topic).inspect_err(|error| self.context.stopped.set(error.clone()))?;
         Ok(topic)
     }
@@ -465,9 +526,11 @@ impl Catalog {
             context.stopped.set(error.into());
         }
 
-        // Kafka's checkpoint files still have entries for the deleted topic. If every topic has settings, recovery can
-        // tell that they are obsolete. If not, it would take them for a lost topic, so rewrite those files now.
-        if directory.file.topics.len() < self.topics.read().len() {
+        // Kafka's checkpoint files still have entries for the deleted topic. If every topic is in the settings file,
+        // recovery can tell that an entry for any other topic is obsolete. But if some topics are not in that file,
+        // recovery would take the entries for signs of a lost topic. In that case, rewrite the checkpoint files now.
+        let has_unconfigured_topics = directory.file.topics.len() < self.topics.read().len();
+        if has_unconfigured_topics {
             reserve::retry(storage, root.path(), || Ok(root.checkpoint()?))?;
         }
         directory.fill_reserve(context);
@@ -481,8 +544,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Makes a topic unknown and ends its waits, at one moment for all writers. Returns the names of its partitions.
+    /// Removes a topic from the catalog, and fails every call that waits on one of its partitions. Returns the names of
+    /// the partitions, highest number first, which is the order in which they are deleted.
     fn withdraw(&self, topic: &TopicState) -> Vec<TopicPartition> {
+        // Every write holds this lock shared. So each write sees either all of the topic's partitions or none.
         let _roles = self.context.roles.write();
         topic.position_commits.close();
         self.topics.write().remove(&topic.name);
@@ -510,14 +575,19 @@ pub(crate) fn is_internal(name: &str) -> bool {
 fn merge(name: &str, mut config: TopicConfig, change: TopicConfig, may_grow: bool) -> Result<TopicConfig> {
     let count = config.partitions;
     let wanted = change.partitions;
-    if wanted < count || wanted > count && !may_grow {
+    let shrinks = wanted < count;
+    let grows = wanted > count;
+    if shrinks || (grows && !may_grow) {
         return Err(StoreError::InvalidConfig(format!(
             "topic {name} has {count} partitions and cannot change to {wanted}"
         )));
     }
-    if let Some((id, wanted)) = config.id.zip(change.id).filter(|(id, wanted)| id != wanted) {
+    if let Some(id) = config.id
+        && let Some(wanted_id) = change.id
+        && id != wanted_id
+    {
         return Err(StoreError::InvalidConfig(format!(
-            "topic {name} has id {id}, not {wanted}; delete it first"
+            "topic {name} has id {id}, not {wanted_id}; delete it first"
         )));
     }
     config.properties.extend(change.properties);

@@ -2,7 +2,8 @@
 //!
 //! 1. The deletion is recorded in `redrive-topic-change`. Before that, each partition gets a *witness* file, whose
 //!    absence would show that another program has opened the partition since.
-//! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes it.
+//! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes
+//!    it.
 //! 3. Its partitions are removed.
 //! 4. Its positions are deleted, once the commits that were setting any have ended.
 //! 5. The record from step 1 is removed. If the store has stopped, steps 4 and 5 are left to the next open.
@@ -15,20 +16,22 @@ use crate::store::task::block_on;
 
 impl Store {
     /// Deletes a topic, its records and its readers' positions, atomically. Its waits end with
-    /// [`UnknownPartition`](StoreError::UnknownPartition), and so do open transactions that have records for it. Those that only set a
-    /// position in it commit without that position.
+    /// [`UnknownPartition`](StoreError::UnknownPartition), and so do open transactions that have records for it. Those
+    /// that only set a position in it commit without that position.
     ///
-    /// It also works on a full disk, before or after reopening. The space is free once no [`Record`](crate::store::Record),
-    /// [`PartitionSnapshot`](crate::store::PartitionSnapshot) or
-    /// [`Partition`](crate::store::Partition) of the topic is left, or in a replicated store after `file.delete.delay.ms`. A
-    /// replicated store leaves the positions to [`Broker::delete_topic_offsets`](crate::store::Broker::delete_topic_offsets).
+    /// It also works on a full disk, before or after reopening. The space is free once no
+    /// [`Record`](crate::store::Record), [`PartitionSnapshot`](crate::store::PartitionSnapshot) or
+    /// [`Partition`](crate::store::Partition) of the topic is left, or in a replicated store after
+    /// `file.delete.delay.ms`. A replicated store leaves the positions to
+    /// [`Broker::delete_topic_offsets`](crate::store::Broker::delete_topic_offsets).
     ///
     /// Deleting the positions needs a load of `__consumer_offsets`, which can fail in two ways:
     ///
-    /// - No file descriptor is free. The deletion waits for the load, or the store stops and the next open deletes the positions.
-    /// - That log is corrupt or keeps returning EIO, or a tombstone exceeds its batch limit. The positions stay, with a warning,
-    ///   and each open tries again until the name is reused. [`position`](Self::position) ignores positions that have the deleted
-    ///   topic's id.
+    /// - No file descriptor is free. The deletion waits for the load, or the store stops and the next open deletes the
+    ///   positions.
+    /// - That log is corrupt or keeps returning EIO, or a tombstone exceeds its batch limit. The positions stay, with a
+    ///   warning, and each open tries again until the name is reused. [`position`](Self::position) ignores positions
+    ///   that have the deleted topic's id.
     ///
     /// | file system | behaviour |
     /// |---|---|
@@ -54,7 +57,8 @@ impl Store {
         if !catalog.context.options.is_replicated {
             block_on(topic.position_commits.drained());
         }
-        // The deletion is durable whatever happens now. After a failure the store has stopped, and says so.
+        // The deletion is durable whatever happens now, so this call succeeds. A failure below has stopped the store,
+        // and later calls report it.
         if let Err(error) = self.finish_deletion(name) {
             tracing::warn!(topic = name, %error, "the next open will delete the topic's positions");
         }
@@ -68,7 +72,7 @@ impl Store {
         deletions.iter().try_for_each(|deletion| self.finish_deletion(&deletion.topic))
     }
 
-    /// Steps 4 and 5.
+    /// Deletes a topic's positions, and then removes the record of its deletion (steps 4 and 5 above).
     fn finish_deletion(&self, name: &str) -> Result<()> {
         let catalog = self.0.catalog();
         let context = &catalog.context;
@@ -99,9 +103,11 @@ impl Store {
         block_on(broker.delete_topic_offsets(topic))?;
         // Check again. A store that is closing may have given up its partitions, so that the call above searched none.
         self.0.context().check()?;
+        // In a mode without syncs, the tombstones are not durable yet. Sync them before the deletion's record is
+        // removed.
         if !options.durability.is_synced() {
-            for groups in block_on(broker.group_partitions())? {
-                let partition = groups.partition();
+            for group_partition in block_on(broker.group_partitions())? {
+                let partition = group_partition.partition();
                 partition.watch(partition.log().sync())?;
             }
         }

@@ -1,8 +1,9 @@
 //! Topics and their partitions: creation, deletion, appends outside transactions, reads and waits.
 //!
-//! Start with `topic`, the application's handle, and `partition`, which has one log's role and high watermark. `catalog` creates and
-//! finds topics, and `deletion` removes them. `append`, `records` and `wait` implement the calls of those names. `additions` and
-//! `clock` order a key's records after a topic has grown. `moment` and `recovered_commits` give readers whole transactions.
+//! Start with `topic`, the application's handle, and `partition`, which has one log's role and high watermark.
+//! `partition_wait` has the waits for one partition. `catalog` creates and finds topics, and `deletion` removes them.
+//! `append`, `records` and `wait` implement the calls of those names. `additions` and `clock` order a key's records
+//! after a topic has grown. `moment` and `recovered_commits` give readers whole transactions.
 
 pub(super) mod additions;
 pub(super) mod append;
@@ -11,6 +12,7 @@ mod clock;
 mod deletion;
 pub(super) mod moment;
 pub(super) mod partition;
+mod partition_wait;
 pub(crate) mod partitioner;
 pub(super) mod record;
 pub(super) mod records;

@@ -13,7 +13,7 @@ use crate::store::task::block_on;
 use crate::threshold::Threshold;
 use crate::types::Offset;
 
-/// How often a reader tries to take its views while nothing becomes visible, before it blocks the writers.
+/// How often a reader tries to take its views without a lock, before it blocks the writers.
 const ATTEMPTS: Threshold<usize> = Threshold::new(4, &[1]);
 
 /// A note in one partition that a transaction's markers are being written. It lasts from before the partition's marker
@@ -35,8 +35,9 @@ impl Marking {
         }
         partitions.sort_unstable_by_key(|partition| partition.0.topic_serial);
         let mut markings = Vec::with_capacity(partitions.len());
-        for topic in partitions.chunk_by(|one, other| one.0.topic_serial == other.0.topic_serial) {
-            markings.extend(topic.iter().map(|partition| Self::new(partition, topic.len() > 1)));
+        for of_one_topic in partitions.chunk_by(|one, other| one.0.topic_serial == other.0.topic_serial) {
+            let spans_topic = of_one_topic.len() > 1;
+            markings.extend(of_one_topic.iter().map(|partition| Self::new(partition, spans_topic)));
         }
         markings
     }
@@ -51,10 +52,13 @@ impl Marking {
         Self { partition: partition.clone(), from }
     }
 
+    /// Removes the marking, once the transaction's markers are visible in all its partitions.
     pub(crate) fn end(self) {
         let mut markings = self.partition.0.markings.lock();
         let index = markings.iter().position(|from| *from == self.from).expect("it has listed itself");
         markings.swap_remove(index);
+        // Readers wait until no marking is below some offset. If another marking has the same offset as this one, no
+        // reader can continue yet, so none is woken.
         let is_last_at_offset = !markings.contains(&self.from);
         drop(markings);
         if is_last_at_offset {
@@ -63,10 +67,11 @@ impl Marking {
     }
 }
 
-/// Waits until each commit that is visible in a partition now is visible in its other partitions too. Their markers are appended
-/// together, so that takes at most one sync.
+/// Waits until each commit that is visible in a partition now is visible in its other partitions too. Their markers are
+/// appended together, so that takes at most one sync.
 pub(crate) fn wait_for_whole_commits(partition: &Partition) -> Result<()> {
     let visible_end = partition.log().high_watermark();
+    // A marking below the high watermark may belong to a marker that is visible here, but not yet elsewhere.
     let are_whole = || partition.0.markings.lock().iter().all(|from| *from >= visible_end);
     if are_whole() {
         return Ok(());
@@ -87,12 +92,13 @@ pub(crate) struct Moment {
 impl Moment {
     /// Takes the views. The store must have no replicas and no marker transport.
     pub(crate) fn of(partitions: &[&Partition]) -> Result<Self> {
-        let views = match (0..ATTEMPTS.get()).find_map(|_| views_at_rest(partitions)) {
+        let views = match (0..ATTEMPTS.get()).find_map(|_| try_views_without_lock(partitions)) {
             Some(views) => views,
             None => views_without_writers(partitions)?,
         };
-        // `spanning_end` is above the records of every ended transaction with several partitions in this topic. If the
-        // last stable offset is lower, such a transaction may be hidden here and visible elsewhere.
+        // A transaction that has written to several partitions of this topic, and has ended, has all its records below
+        // `spanning_end`. If a partition's last stable offset is lower than that, an open transaction may hide those
+        // records there, while another partition shows the rest.
         let may_hide_commit = partitions.iter().zip(&views).any(|(partition, view)| {
             let offsets = view.offsets();
             let spanning_end = Offset(partition.0.spanning_end.load(Ordering::Acquire));
@@ -114,7 +120,7 @@ fn may_show_some_markers(partitions: &[&Partition], views: &[LogView]) -> bool {
 }
 
 /// Takes the views without waiting for a writer or a sync. Returns `None` if records or markers were becoming visible.
-fn views_at_rest(partitions: &[&Partition]) -> Option<Vec<LogView>> {
+fn try_views_without_lock(partitions: &[&Partition]) -> Option<Vec<LogView>> {
     let views = views(partitions);
     are_of_one_moment(partitions, &views).then_some(views)
 }

@@ -1,4 +1,13 @@
 //! One replica: its role, high watermark and waiters (Kafka's Partition).
+//!
+//! A `Partition` wraps a log. It lets only a leader append new batches, raises the high watermark once records are
+//! durable and replicated, and wakes the futures that wait for that. Those futures are in `partition_wait`.
+//!
+//! - `roles` is a store-wide lock. Every write holds it shared, and a change of role holds it exclusively.
+//! - The *journal* is a write-ahead log that all partitions share, so that one sync makes all their appends durable. A
+//!   large batch *bypasses* it, and is synced in its own segment.
+//! - A store's log refuses direct writes, because the store would not learn of them. So this file calls the log's
+//!   `_unguarded` methods, which skip that refusal.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,14 +32,17 @@ use crate::store::context::{Context, next_tick};
 use crate::store::error::{Result, StoreError};
 use crate::store::job::{Job, Work};
 use crate::store::offsets::user_records;
-use crate::store::task::{BoxFuture, until};
+use crate::store::task::BoxFuture;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::{Offset, TopicPartition};
 
+/// A value of `announced` that equals no log end offset, so that the next `announce` calls `on_append`.
+const NOT_ANNOUNCED: i64 = -1;
+
 /// A partition as a broker sees it. Unlike the other handles, it does not keep its store open.
 ///
-/// Changing the role or the high watermark needs a [replicated](crate::store::StoreOptions::replicated) store, and fails
-/// with [`StoreError::InvalidConfig`] otherwise. Every change fails once the store has stopped.
+/// Changing the role or the high watermark needs a [replicated](crate::store::StoreOptions::replicated) store, and
+/// fails with [`StoreError::InvalidConfig`] otherwise. Every change fails once the store has stopped.
 #[derive(Clone)]
 pub struct Partition(pub(crate) Arc<Replica>);
 
@@ -46,16 +58,18 @@ pub(crate) struct Replica {
     name: Arc<TopicPartition>,
     /// The log end offset when the store opened or created the log.
     opened_at: Offset,
+    /// The topic's source of timestamps, which keeps them from going back after the topic has gained partitions.
     pub(crate) clock: Arc<TopicClock>,
     role: Mutex<Role>,
     replicated: Mutex<Replicated>,
     /// Notified when the high watermark or role changes, when a coordinator is refused, and when the store stops.
     pub(crate) changed: Event,
-    /// The log end offset at the last `on_append` call.
+    /// The log end offset at the last call of `on_append`, the user's callback for a log that has grown.
     announced: AtomicI64,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
     pub(crate) committing: Mutex<Vec<FirstOffset>>,
-    /// An offset for each [`Marking`](super::moment::Marking) that has not ended.
+    /// An offset for each [`Marking`](super::moment::Marking) that has not ended. A marking shows that a transaction is
+    /// writing its markers, and that the one in this partition is at or after that offset.
     pub(super) markings: Mutex<Vec<Offset>>,
     /// The records of every ended transaction that spans several partitions of the topic are below this offset.
     pub(super) spanning_end: AtomicI64,
@@ -78,13 +92,16 @@ struct Replicated {
 /// Where a commit's records start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstOffset {
-    /// The first batch is being appended.
+    /// The first batch is being appended, so only a lower bound is known.
     AtLeast(Offset),
+    /// The first batch has been appended at this offset.
     At(Offset),
 }
 
+/// Whether a partition is a leader or a follower. A wait compares two of these to detect any change in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Role {
+    /// `None` on a follower.
     pub(crate) leader_epoch: Option<i32>,
     /// Distinguishes two leaderships with the same epoch, between which offsets may have been reused.
     changes: u64,
@@ -138,8 +155,8 @@ impl Partition {
 
     /// The log, for producer state and replica reads.
     ///
-    /// A write that the store would not learn of changes nothing, and fails with an [`Error::Config`](crate::Error::Config) that
-    /// names the right call:
+    /// A write that the store would not learn of changes nothing, and fails with an
+    /// [`Error::Config`](crate::Error::Config) that names the right call:
     ///
     /// | refused | use instead |
     /// |---|---|
@@ -155,10 +172,11 @@ impl Partition {
     /// | `set_config`, `set_durability` | [`Store::topic`](crate::Store::topic), [`StoreOptions::durability`](crate::StoreOptions::durability) |
     /// | `rename_directory`, `close` | [`Store::delete_topic`](crate::Store::delete_topic), [`Store::close`](crate::Store::close) |
     ///
-    /// The other writes work, such as `roll`, `flush` and `delete_old_segments`. The other `set_` methods apply until the store is
-    /// closed. Two calls give up a protection: `set_transaction_verification(false)` permits hanging transactions, and an early
-    /// `remove_expired_producers` forgets what detects duplicates. Prefer [`Topic::delete_records`](crate::Topic::delete_records) to
-    /// `increment_log_start_offset`. Only the former is durable on return, so that no commit depends on a deletion that a crash undoes.
+    /// The other writes work, such as `roll`, `flush` and `delete_old_segments`. The other `set_` methods apply until
+    /// the store is closed. Two calls give up a protection: `set_transaction_verification(false)` permits hanging
+    /// transactions, and an early `remove_expired_producers` forgets what detects duplicates. Prefer
+    /// [`Topic::delete_records`](crate::Topic::delete_records) to `increment_log_start_offset`. Only the former is
+    /// durable on return, so that no commit depends on a deletion that a crash undoes.
     pub fn log(&self) -> &Arc<Log> {
         &self.0.log
     }
@@ -174,44 +192,11 @@ impl Partition {
     /// Waits until `offset` can be fetched, for long polling. Drop the future to cancel the wait.
     ///
     /// # Errors
-    /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the error
-    /// that stopped the store; [`StoreError::OffsetBeyondEnd`] with
+    /// [`StoreError::NotLeader`] if the role changes; [`StoreError::UnknownPartition`] if the topic is deleted; the
+    /// error that stopped the store; [`StoreError::OffsetBeyondEnd`] with
     /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets).
     pub async fn wait_for(&self, offset: Offset, isolation: Isolation) -> Result<()> {
         self.wait_as_reader(offset, offset, isolation).await
-    }
-
-    /// Waits until `offset` can be fetched, for a caller whose own offset is `reader`.
-    pub(crate) async fn wait_as_reader(
-        &self,
-        reader: Offset,
-        offset: Offset,
-        isolation: Isolation,
-    ) -> Result<()> {
-        self.0.context.check_process()?;
-        let mut checked = Ok(());
-        let wait = self.wait_until(self.role(), |offsets| {
-            checked = self.check_reader(reader, offsets);
-            let readable_end = match isolation {
-                Isolation::ReadCommitted => offsets.last_stable_offset,
-                Isolation::ReadUncommitted => offsets.high_watermark,
-            };
-            checked.is_err() || readable_end > offset
-        });
-        wait.await.and(checked)
-    }
-
-    /// With strict offsets, refuses a reader's offset that is beyond the end of the log.
-    pub(crate) fn check_reader(&self, offset: Offset, offsets: LogOffsets) -> Result<()> {
-        if self.0.context.options.has_strict_offsets && offset > offsets.log_end_offset {
-            let partition = self.topic_partition().clone();
-            return Err(StoreError::OffsetBeyondEnd {
-                partition,
-                offset: offset.0,
-                end: offsets.log_end_offset.0,
-            });
-        }
-        Ok(())
     }
 
     /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
@@ -219,7 +204,8 @@ impl Partition {
     ///
     /// # Errors
     /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
-    /// [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in `__consumer_offsets`.
+    /// [`StoreError::InvalidName`] for `__transaction_state`, and for a malformed offset or group in
+    /// `__consumer_offsets`.
     pub fn append(&self, batch: &mut [u8], guard: Option<VerificationGuard>) -> Result<Ack> {
         if self.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
             user_records::check_batch(batch, &self.log().limits())?;
@@ -244,13 +230,15 @@ impl Partition {
             verification_guard: guard,
             ..LeaderRequest::new(epoch, context.now_ms())
         };
-        let Some(appended) = self.watch(self.log().append_as_leader_unguarded(batch, &request))? else {
+        let appended = self.watch(self.log().append_as_leader_unguarded(batch, &request))?;
+        let Some(appended) = appended else {
+            // The log found nothing to append. Parse the bytes again to tell the caller why.
             return Err(match BatchFrame::parse(batch) {
                 Err(fault) => AppendError::from(AppendRejection::Frame { position: 0, fault }).into(),
                 Ok(_) => CoordinatorError::InvalidRequest.into(),
             });
         };
-        Ok(self.appended(appended, role))
+        Ok(self.finish_append(appended, role))
     }
 
     /// Appends a batch that this store has built.
@@ -261,24 +249,26 @@ impl Partition {
         self.append_admitted(batch, verified)
     }
 
-    /// Like [`append_built`](Self::append_built), for a caller that has waited for space in the journal, and holds `roles`.
+    /// Like [`append_built`](Self::append_built), for a caller that has waited for space in the journal, and holds
+    /// `roles`.
     pub(super) fn append_admitted(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
         let role = self.role();
         let epoch = self.check_writable()?;
         let now_ms = self.append_time(self.0.context.now_ms());
         let appended = self.watch(self.log().append_built(batch, verified, epoch, now_ms))?;
-        Ok(self.appended(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
+        Ok(self.finish_append(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
     }
 
-    fn appended(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
+    /// Reports a leader's append to the clock and the user, and has the high watermark raised once it is durable.
+    fn finish_append(&self, Appended { info, ticket }: Appended, role: Role) -> Ack {
         self.0.clock.observe(info.max_timestamp);
         self.announce();
         self.advance_after(ticket);
         Ack { info, partition: self.clone(), role }
     }
 
-    /// Queues a batch that this store has built in the journal. The caller holds `roles`, and must flush the journal and then
-    /// [`confirm`](Self::confirm).
+    /// Queues a batch that this store has built in the journal. The caller holds `roles`, and must flush the journal
+    /// and then [`confirm`](Self::confirm).
     pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
         let epoch = self.check_writable()?;
         let info = self.watch(self.log().queue_built(batch, epoch, self.append_time(now_ms)))?;
@@ -286,8 +276,9 @@ impl Partition {
         Ok(info)
     }
 
-    /// Appends a batch that this store has built, without asking for a sync. The batch is durable after [`sync_bypassed`](Self::sync_bypassed) and the
-    /// next flush of the journal.
+    /// Appends a batch that this store has built, without asking for a sync. The batch either goes into the journal's
+    /// queue or bypasses the journal. So it is certain to be durable only after both
+    /// [`sync_bypassed`](Self::sync_bypassed) and the next flush of the journal.
     pub(crate) fn queue_or_bypass(&self, batch: &mut [u8]) -> Result<AppendInfo> {
         let context = &self.0.context;
         context.admit()?;
@@ -302,14 +293,15 @@ impl Partition {
 
     /// Syncs the batches that have bypassed the journal, on this thread.
     pub(crate) fn sync_bypassed(&self) -> Result<()> {
-        // The sync runs outside `roles`. Otherwise a thread that wants that lock exclusively would wait, and every append after it.
+        // Sync before taking `roles`. If the lock were held during the sync, a thread that wants it exclusively would
+        // wait for the sync, and every later append would wait for that thread.
         let synced = self.log().sync_bypassed();
         let _roles = self.0.context.roles.read();
         self.check_writable().and(self.watch(synced))
     }
 
-    /// Makes all appends durable, and raises the high watermark over them. The caller holds `roles` exclusively, and the store
-    /// has a journal.
+    /// Makes all appends durable, and raises the high watermark over them. The caller holds `roles` exclusively, and
+    /// the store has a journal.
     pub(crate) fn flush_appends(&self) -> Result<()> {
         let LogOffsets { high_watermark, log_end_offset, .. } = self.offsets();
         if high_watermark == log_end_offset || self.is_deleted() {
@@ -320,7 +312,8 @@ impl Partition {
         tracing::trace!("flushed appends for a reader");
         self.watch(self.log().sync_bypassed())?;
         context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
-        // `Self::confirm` would run the user's `on_append` under the lock. Each append's own thread calls that instead.
+        // Do not use `Self::confirm` here. It would run the user's `on_append` while `roles` is held exclusively. The
+        // thread of each append calls `on_append` itself.
         self.log().confirm(log_end_offset);
         self.log().increment_high_watermark_unguarded(log_end_offset)?;
         self.notify();
@@ -384,9 +377,13 @@ impl Partition {
     /// # Errors
     /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
     pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
-        if let Some(appended) = self.follow(|log, now_ms| {
-            log.append_as_follower_unguarded(Some(i32::MAX as u32), batches, i32::MAX, now_ms)
-        })? {
+        let appended = self.write_as_follower(|log, now_ms| {
+            // The leader has accepted the batches, so limit neither their size nor their leader epoch.
+            let bytes_max = Some(i32::MAX as u32);
+            let leader_epoch = i32::MAX;
+            log.append_as_follower_unguarded(bytes_max, batches, leader_epoch, now_ms)
+        })?;
+        if let Some(appended) = appended {
             self.0.clock.observe(appended.max_timestamp);
             self.advance_after(appended.ticket);
         }
@@ -398,8 +395,9 @@ impl Partition {
     /// # Errors
     /// [`StoreError::NotFollower`], or those of [`Log::truncate_to`].
     pub fn truncate_to(&self, offset: Offset) -> Result<()> {
-        self.follow(|log, now_ms| {
+        self.write_as_follower(|log, now_ms| {
             self.limit_replicated(offset);
+            // Whole batches are removed, so the log may then end below `offset`.
             log.truncate_to_unguarded(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
         })?;
         // A waiting reader's offset may now be beyond the end.
@@ -412,9 +410,11 @@ impl Partition {
     /// # Errors
     /// [`StoreError::NotFollower`], or those of [`Log::truncate_fully_and_start_at`].
     pub fn reset(&self, start: Offset) -> Result<()> {
-        self.follow(|log, now_ms| {
+        self.write_as_follower(|log, now_ms| {
             self.limit_replicated(start);
-            log.truncate_fully_unguarded(start, None, now_ms)
+            // Without a separate log start offset, the log starts at `start`.
+            let log_start_offset = None;
+            log.truncate_fully_unguarded(start, log_start_offset, now_ms)
         })?;
         self.notify();
         Ok(())
@@ -428,6 +428,7 @@ impl Partition {
         clock: Arc<TopicClock>,
     ) -> Self {
         log.guard_for_store();
+        // A store without replicas has no replication to wait for, so every offset counts as replicated.
         let replicated = Offset(if context.options.is_replicated { 0 } else { i64::MAX });
         let partition = Self(Arc::new(Replica {
             serial: context.next_serial.fetch_add(1, Ordering::Relaxed),
@@ -455,7 +456,8 @@ impl Partition {
         partition
     }
 
-    /// Schedules [`Work::Follow`], the upkeep after a change, at each change of the log. It starts once that work has first run.
+    /// Has each change of the log schedule [`Work::Follow`], the job that applies new records to the state that is
+    /// derived from the log. The log reports changes only after that job has run once.
     fn listen(&self) {
         let context = &self.0.context;
         // The log must not keep the context, which has the log's journal.
@@ -489,12 +491,14 @@ impl Partition {
         self.0.opened_at
     }
 
+    /// Refreshes the copies of the log's settings.
     pub(crate) fn config_changed(&self) {
         let config = self.log().config();
         self.0.batch_bytes_max.store(config.batch_bytes_max(), Ordering::Relaxed);
         self.0.config.store(Arc::new(config));
     }
 
+    /// Whether this is a partition of `__transaction_state`.
     pub(crate) fn is_state(&self) -> bool {
         self.topic_partition().topic == TRANSACTION_STATE_TOPIC
     }
@@ -503,10 +507,12 @@ impl Partition {
         *self.0.role.lock()
     }
 
+    /// The higher of the log's latest leader epoch and the current leadership's, or 0 if there is neither.
     pub(crate) fn latest_epoch(&self) -> i32 {
         self.log().leader_epochs().latest_epoch().max(self.leader_epoch()).unwrap_or(0)
     }
 
+    /// Like `become_leader`, also in a store that is not replicated.
     pub(crate) fn lead(&self, epoch: i32) -> Result<()> {
         let context = &self.0.context;
         let _roles = context.roles.write();
@@ -528,6 +534,7 @@ impl Partition {
         Ok(())
     }
 
+    /// Like `become_follower`, also in a store that is not replicated.
     pub(crate) fn resign(&self) {
         let _roles = self.0.context.roles.write();
         if self.is_state()
@@ -536,7 +543,8 @@ impl Partition {
             coordinator.resign(self.topic_partition().partition, None);
         }
         self.set_role(None);
-        // A follower's ids and offsets keep less in memory, and lag less.
+        // A follower keeps less of its transactional ids and committed offsets in memory, and lets them lag less. Run
+        // the job that maintains them, so that this takes effect.
         self.follow_soon();
     }
 
@@ -552,7 +560,7 @@ impl Partition {
         self.role().is_deleted
     }
 
-    fn check_exists(&self, role: Role) -> Result<()> {
+    pub(super) fn check_exists(&self, role: Role) -> Result<()> {
         if role.is_deleted {
             Err(StoreError::UnknownPartition(self.topic_partition().clone()))
         } else {
@@ -564,7 +572,7 @@ impl Partition {
         let mut role = self.0.role.lock();
         if role.leader_epoch != leader_epoch {
             *role = Role { leader_epoch, changes: role.changes + 1, ..*role };
-            self.0.announced.store(-1, Ordering::Relaxed);
+            self.0.announced.store(NOT_ANNOUNCED, Ordering::Relaxed);
         }
         drop(role);
         self.notify();
@@ -590,8 +598,11 @@ impl Partition {
         self.0.context.check()
     }
 
-    /// Runs a change that only a follower may make.
-    fn follow<T, E: Into<StoreError>>(&self, change: impl FnOnce(&Log, i64) -> Result<T, E>) -> Result<T> {
+    /// Runs a change that only a follower may make. `change` gets the log and the Unix time in ms.
+    fn write_as_follower<T, E: Into<StoreError>>(
+        &self,
+        change: impl FnOnce(&Log, i64) -> Result<T, E>,
+    ) -> Result<T> {
         self.0.context.check_process()?;
         let _roles = self.0.context.roles.read();
         self.check_replicated()?;
@@ -601,19 +612,22 @@ impl Partition {
         self.watch(change(self.log(), self.0.context.now_ms()))
     }
 
+    /// Lowers the replicated offset to `offset`, so that records that replace truncated ones do not count as
+    /// replicated.
     fn limit_replicated(&self, offset: Offset) {
         let mut replicated = self.0.replicated.lock();
         replicated.offset = offset.min(replicated.offset);
     }
 
-    /// Fails with [`StoreError::NotReplicated`] if this leader has records that wait for replication, and the caller has not raised
-    /// the high watermark since `since`.
+    /// Fails with [`StoreError::NotReplicated`] if this leader has records that wait for replication, and the caller
+    /// has not raised the high watermark since `since`.
     pub(crate) fn check_replicating(&self, since: Instant) -> Result<()> {
         let LogOffsets { high_watermark, log_end_offset, .. } = self.offsets();
         let is_leader = self.leader_epoch().is_some();
         let replicated = self.0.replicated.lock();
         let is_waiting = replicated.offset.max(high_watermark) < log_end_offset;
-        if is_leader && is_waiting && replicated.raised_at.is_none_or(|raised_at| raised_at < since) {
+        let has_progressed = replicated.raised_at.is_some_and(|raised_at| raised_at >= since);
+        if is_leader && is_waiting && !has_progressed {
             let partition = self.topic_partition().clone();
             return Err(StoreError::NotReplicated {
                 partition,
@@ -640,6 +654,7 @@ impl Partition {
         }
     }
 
+    /// Calls `advance` once the append of `ticket` is as durable as the store's mode requires.
     pub(crate) fn advance_after(&self, ticket: Ticket) {
         let partition = self.clone();
         ticket.on_done(move |_| partition.advance());
@@ -654,101 +669,43 @@ impl Partition {
         if end <= log.high_watermark() {
             return;
         }
+
         let replicated = self.0.replicated.lock();
         let target = end.min(replicated.offset);
-        if target > log.high_watermark()
-            && matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_)))
+        if target <= log.high_watermark() {
+            return;
+        }
+        let has_advanced = matches!(log.increment_high_watermark_unguarded(target), Ok(Some(_)));
+        if !has_advanced {
+            return;
+        }
+        drop(replicated);
+
+        self.notify();
+        if self.is_state()
+            && let Ok(coordinator) = context.coordinator()
         {
-            drop(replicated);
-            self.notify();
-            if self.is_state()
-                && let Ok(coordinator) = context.coordinator()
-            {
-                coordinator.wake();
-            }
+            coordinator.wake();
         }
     }
 
+    /// Wakes all waiters, so that they check their conditions again.
     pub(crate) fn notify(&self) {
         self.0.changed.notify(usize::MAX);
-    }
-
-    pub(crate) async fn acknowledged(&self, role: Role, offset: Offset) -> Result<()> {
-        self.wait_until(role, |offsets| offsets.high_watermark > offset).await
-    }
-
-    /// Waits until the last stable offset passes `offset`. Earlier commits end soon and are waited for. A broker
-    /// client's transaction may stay open for minutes, so it is not.
-    pub(crate) async fn wait_visible(
-        &self,
-        role: Role,
-        offset: Offset,
-        check: impl Fn() -> Result<()>,
-    ) -> Result<()> {
-        if self.log().last_stable_offset() > offset && self.role() == role {
-            return Ok(());
-        }
-
-        // The record is held if the last stable offset is at the start of one of this store's own commits.
-        let is_held = || {
-            // The offsets are read under the lock, because a commit leaves the list only after it has released the last stable offset.
-            let committing = self.0.committing.lock();
-            let offsets = self.offsets();
-            let stable = offsets.last_stable_offset;
-            stable <= offset
-                && committing.iter().any(|first| match *first {
-                    FirstOffset::AtLeast(first) => first <= stable,
-                    // Retention can raise the last stable offset into an open transaction.
-                    FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
-                })
-        };
-
-        let mut checked = Ok(());
-        let wait = self.wait_until(role, |_| {
-            !is_held() || {
-                checked = check();
-                checked.is_err()
-            }
-        });
-        match wait.await {
-            // The records were written, and then deleted with their topic.
-            Err(StoreError::UnknownPartition(_)) => Ok(()),
-            // A commit that has stopped the store stays open, and hides the records until recovery.
-            Ok(()) if self.log().last_stable_offset() <= offset => checked.and(self.0.context.check()),
-            waited => waited.and(checked),
-        }
-    }
-
-    /// Waits until the offsets satisfy `is_done`. Fails if the partition leaves `role`, or if the store stops first.
-    pub(crate) async fn wait_until(
-        &self,
-        role: Role,
-        mut is_done: impl FnMut(LogOffsets) -> bool,
-    ) -> Result<()> {
-        self.0.context.check_process()?;
-        until(&self.0.changed, || {
-            // The offsets are read first, because they count only if the role is still the same afterwards.
-            let is_done = is_done(self.offsets());
-            let current = self.role();
-            if let Err(deleted) = self.check_exists(current) {
-                return Some(Err(deleted));
-            }
-            if current != role {
-                return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
-            }
-            if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }
-        })
-        .await
     }
 }
 
 /// Rejects the inconsistent producer fields that a log would store, but that `verify` reports as damage.
 fn check_producer(batch: &[u8]) -> Result<(), AppendError> {
     let Ok((frame, _)) = BatchFrame::parse(batch) else { return Ok(()) };
-    let (field, value) = match frame.producer_id() {
-        id if id.is_some() && frame.producer_epoch() < 0 => ("producerEpoch", frame.producer_epoch().into()),
-        id if !id.is_some() && frame.is_transactional() => ("producerId", id.0),
-        _ => return Ok(()),
+    let producer_id = frame.producer_id();
+    let has_producer = producer_id.is_some();
+    let (field, value) = if has_producer && frame.producer_epoch() < 0 {
+        ("producerEpoch", frame.producer_epoch().into())
+    } else if !has_producer && frame.is_transactional() {
+        ("producerId", producer_id.0)
+    } else {
+        return Ok(());
     };
     Err(AppendRejection::from(InvalidBatch::Field { field, value }).into())
 }

@@ -110,11 +110,14 @@ fn copy(record: &[u8]) -> Arc<Region> {
 }
 
 impl Fields {
+    /// `records` are the batch's record bytes, after any decompression, and `span` locates one record in them.
     /// `region_address` is the memory address of the region that an uncompressed record will share.
     #[inline(always)]
     fn new(frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan, region_address: usize) -> Self {
         let is_copy = frame.is_packed();
+        // `start` is the record's position in the bytes that it will refer to. A copy has only this record.
         let start = if is_copy { 0 } else { records.as_ptr().addr() - region_address + span.start };
+        // The span's positions are relative to `records`, so convert them.
         let field =
             |at: usize, len: usize| Field { start: (start + at - span.start) as u32, len: len as i32 };
         Self {
@@ -176,7 +179,9 @@ impl RecordSink for DecodedRecords {
         assert!(self.is_empty(), "the records of the previous run have been taken");
         self.records.clear();
         self.next = 0;
-        if !self.segment.as_ref().is_some_and(|segment| std::ptr::eq::<[u8]>(&***segment, &**bytes)) {
+        let is_same_segment =
+            self.segment.as_ref().is_some_and(|segment| std::ptr::eq::<[u8]>(&***segment, &**bytes));
+        if !is_same_segment {
             self.segment = Some(Arc::new(bytes.clone()));
             self.segment_address = bytes.as_ptr().addr();
         }

@@ -26,6 +26,7 @@ pub struct Records {
     count: usize,
     /// The offset after the decoded records.
     next_offset: i64,
+    /// The offset at which the iteration ends, exclusive.
     end: i64,
     removed: Option<Range<i64>>,
     beyond_end: Option<i64>,
@@ -41,8 +42,8 @@ impl Records {
         self.removed.clone()
     }
 
-    /// The log end offset, if the requested range starts beyond it. Such a reader gets no records, but has not caught up:
-    /// its offset is from before the topic was recreated, restored or truncated.
+    /// The log end offset, if the requested range starts beyond it. Such a reader gets no records, but has not caught
+    /// up: its offset is from before the topic was recreated, restored or truncated.
     /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets) makes this an error, also in waits.
     pub fn beyond_end(&self) -> Option<i64> {
         self.beyond_end
@@ -88,6 +89,7 @@ impl Records {
             self.next_offset = last + 1;
         }
         self.count += self.decoded.offsets().len();
+        // `taken` is the number of records in the run, which is 0 only at the end.
         match taken {
             Ok(0) => self.next_offset = self.next_offset.max(self.end),
             Ok(_) => return,

@@ -1,8 +1,8 @@
 //! Waits for the commits that a crash has interrupted between their markers.
 //!
-//! With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), a store opens before its coordinator has completed
-//! such commits. Unlike a running commit, they have no [`Marking`](super::moment::Marking) that makes readers wait, so
-//! a reader of several partitions could see half of one.
+//! With [`keep_open_transactions`](crate::StoreOptions::keep_open_transactions), a store opens before its coordinator
+//! has completed such commits. Unlike a running commit, they have no [`Marking`](super::moment::Marking) that makes
+//! readers wait, so a reader of several partitions could see half of one.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -24,6 +24,7 @@ pub(crate) fn wait_for<'a>(
     context: &Context,
     mut partitions: impl Iterator<Item = &'a Partition>,
 ) -> Result<()> {
+    // A commit from before the restart can lack its marker only where a transaction from that time is still open.
     let has_old_transaction =
         |partition: &Partition| partition.log().last_stable_offset() < partition.opened_at();
     if !context.options.keeps_open_transactions

@@ -102,8 +102,8 @@ impl Topic {
     }
 
     /// Iterates over a snapshot of a partition's committed records in a range of offsets. Offsets have gaps for
-    /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether retention
-    /// has deleted the start of the range, and [`Records::beyond_end`] whether the log ends before it.
+    /// markers, aborted records and records that were compacted or deleted. [`Records::removed`] tells whether
+    /// retention has deleted the start of the range, and [`Records::beyond_end`] whether the log ends before it.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::Closed`]; [`StoreError::OffsetBeyondEnd`] with
@@ -126,8 +126,10 @@ impl Topic {
             Bound::Unbounded => i64::MAX,
         };
 
-        let removed = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
-        let removed = (offsets.start_bound() != Bound::Unbounded && !removed.is_empty()).then_some(removed);
+        // The start of the range is reported as removed only if the caller has named it.
+        let below_log_start = start.max(0)..end.min(records.log().offsets().log_start_offset.0);
+        let has_start = offsets.start_bound() != Bound::Unbounded;
+        let removed = (has_start && !below_log_start.is_empty()).then_some(below_log_start);
         let end = end.min(records.log().offsets().last_stable_offset.0);
         Ok(Records::new(records, start..end, removed))
     }
@@ -135,20 +137,23 @@ impl Topic {
     /// Blocks until a partition has a committed record at or after `offset`. Returns `false` after `timeout`.
     ///
     /// # Errors
-    /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the store.
-    /// An offset beyond the log's end is waited for, unless [`strict_offsets`](crate::store::StoreOptions::strict_offsets)
-    /// makes that [`StoreError::OffsetBeyondEnd`].
+    /// [`StoreError::UnknownPartition`], also if the topic is deleted during the wait; the error that stopped the
+    /// store. An offset beyond the log's end is waited for, unless
+    /// [`strict_offsets`](crate::store::StoreOptions::strict_offsets) makes that [`StoreError::OffsetBeyondEnd`].
     pub fn wait(&self, partition: i32, offset: i64, timeout: Duration) -> Result<bool> {
-        Ok(block_for(self.wait_async(partition, offset), timeout).transpose()?.is_some())
+        match block_for(self.wait_async(partition, offset), timeout) {
+            Some(result) => result.map(|()| true),
+            None => Ok(false),
+        }
     }
 
     /// Like [`wait`](Self::wait), as a future without a timeout. Drop it to cancel the wait.
     pub async fn wait_async(&self, partition: i32, offset: i64) -> Result<()> {
         let partition = self.partition(partition)?;
-        let reader = Offset(offset);
-        let mut offset = reader;
+        let requested = Offset(offset);
+        let mut offset = requested;
         loop {
-            partition.wait_as_reader(reader, offset, ReadCommitted).await?;
+            partition.wait_as_reader(requested, offset, ReadCommitted).await?;
             let mut records = partition.log().records(offset, ReadCommitted);
             if records.next()?.is_some() {
                 return Ok(());
@@ -163,8 +168,8 @@ impl Topic {
     /// transaction.
     ///
     /// # Errors
-    /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted; a
-    /// storage error.
+    /// [`StoreError::InvalidConfig`] if the topic is not compacted; [`StoreError::UnknownPartition`] if it was deleted;
+    /// a storage error.
     pub fn compact(&self) -> Result<()> {
         self.engine.context().check_process()?;
         let _maintaining = self.engine.maintaining.read();
@@ -185,9 +190,9 @@ impl Topic {
     /// Durably deletes a partition's records below an offset (Kafka's DeleteRecords), and returns the log start offset.
     /// Segments with only such records are deleted in the background right away.
     ///
-    /// Readers see the deletion before it is durable, so commits that have [read](crate::Transaction::get) the topic wait for this call.
-    /// If it cannot make the deletion durable, they fail with its error until a later call for the partition succeeds. After a crash
-    /// during the call, the log starts anywhere between its old start and `before`.
+    /// Readers see the deletion before it is durable, so commits that have [read](crate::Transaction::get) the topic
+    /// wait for this call. If it cannot make the deletion durable, they fail with its error until a later call for the
+    /// partition succeeds. After a crash during the call, the log starts anywhere between its old start and `before`.
     ///
     /// # Errors
     /// [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an internal topic; a storage error, which is
@@ -213,6 +218,7 @@ impl Topic {
             return Err(log.out_of_range(Offset(before)).into());
         }
 
+        // If the deletion does not become durable, its error is stored here, and fails the commits that read the topic.
         let mut failed_deletion = partition.0.failed_deletion.lock();
         partition.watch(log.increment_log_start_offset(Offset(before)))?;
         // Flush the log up to its new start first, because a checkpoint stores no start offset beyond the flushed part.

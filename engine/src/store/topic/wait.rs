@@ -46,6 +46,7 @@ impl Store {
     /// Like [`wait_any`](Self::wait_any), as a future without a timeout. Drop it to cancel the wait.
     pub async fn wait_any_async(&self, positions: &[(&Topic, i32, i64)]) -> Result<Vec<usize>> {
         if positions.is_empty() {
+            // No partition can become ready, so the wait ends only when the store stops.
             return Err(self.failed().await);
         }
         // First look for records that are already there, which saves setting up the waits.
@@ -65,19 +66,23 @@ impl Store {
     }
 }
 
-/// Whether a committed record is readable at or after `offset`. A failed read counts as none, and the wait then reports the error.
+/// Whether a committed record is readable at or after `offset`. A failed read counts as none, and the wait then reports
+/// the error.
 fn has_record(partition: &Partition, offset: Offset) -> bool {
     let log = partition.log();
     log.last_stable_offset() > offset && matches!(log.records(offset, ReadCommitted).next(), Ok(Some(_)))
 }
 
-/// Returns the indexes of the waits that succeed first. Each has its own waker, so only those that were woken are polled.
+/// Returns the indexes of the waits that succeed first. Each has its own waker, so only those that were woken are
+/// polled.
 pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) -> Result<Vec<usize>> {
+    // At first, every wait counts as woken, so that each is polled once.
     let woken = Arc::new(Mutex::new(Woken { indexes: (0..waits.len()).collect(), task: None }));
     let waker = |index| Waker::from(Arc::new(WakeOne { index, woken: Arc::clone(&woken) }));
     let mut waits =
         Vec::from_iter(waits.into_iter().enumerate().map(|(index, wait)| (Box::pin(wait), waker(index))));
     poll_fn(|context| {
+        // Take the waits that were woken, and register this task for the next wake-up.
         let next = Woken { indexes: BTreeSet::new(), task: Some(context.waker().clone()) };
         let Woken { indexes, .. } = std::mem::replace(&mut *woken.lock(), next);
         let mut ready = Vec::new();
@@ -91,8 +96,10 @@ pub(crate) async fn first_ready(waits: Vec<impl Future<Output = Result<()>>>) ->
             }
         }
         // A stopped store stays readable, so its remaining records come before its error.
+        if !ready.is_empty() {
+            return Poll::Ready(Ok(ready));
+        }
         match failure {
-            _ if !ready.is_empty() => Poll::Ready(Ok(ready)),
             Some(error) => Poll::Ready(Err(error)),
             None => Poll::Pending,
         }
@@ -106,6 +113,7 @@ struct Woken {
     task: Option<Waker>,
 }
 
+/// The waker of one wait. It notes the wait's index, and wakes the task.
 struct WakeOne {
     index: usize,
     woken: Arc<Mutex<Woken>>,

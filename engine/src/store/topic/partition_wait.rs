@@ -1,0 +1,124 @@
+//! The futures that wait for one partition: for records that a reader can fetch, and for an append to be acknowledged
+//! or to become visible.
+//!
+//! Each wait belongs to a `Role`, the partition's time as leader or as follower. It fails if that role ends, because
+//! the log may then be truncated, and the same offsets may get other records.
+
+use super::partition::{FirstOffset, Partition, Role};
+use crate::log::LogOffsets;
+use crate::read_committed::Isolation;
+use crate::store::error::{Result, StoreError};
+use crate::store::task::until;
+use crate::types::Offset;
+
+impl Partition {
+    /// Waits until `offset` can be fetched. `reader` is the offset that the user asked for, which must not be beyond
+    /// the log's end if offsets are strict. `offset` is higher if the caller has since skipped markers or aborted
+    /// records.
+    pub(crate) async fn wait_as_reader(
+        &self,
+        reader: Offset,
+        offset: Offset,
+        isolation: Isolation,
+    ) -> Result<()> {
+        self.0.context.check_process()?;
+        // The wait's condition cannot return an error, so it stores the error here and ends the wait.
+        let mut checked = Ok(());
+        let wait = self.wait_until(self.role(), |offsets| {
+            checked = self.check_reader(reader, offsets);
+            let readable_end = match isolation {
+                Isolation::ReadCommitted => offsets.last_stable_offset,
+                Isolation::ReadUncommitted => offsets.high_watermark,
+            };
+            checked.is_err() || readable_end > offset
+        });
+        wait.await.and(checked)
+    }
+
+    /// With strict offsets, refuses a reader's offset that is beyond the end of the log.
+    pub(crate) fn check_reader(&self, offset: Offset, offsets: LogOffsets) -> Result<()> {
+        if self.0.context.options.has_strict_offsets && offset > offsets.log_end_offset {
+            let partition = self.topic_partition().clone();
+            return Err(StoreError::OffsetBeyondEnd {
+                partition,
+                offset: offset.0,
+                end: offsets.log_end_offset.0,
+            });
+        }
+        Ok(())
+    }
+
+    /// Waits until the high watermark has passed `offset`.
+    pub(crate) async fn acknowledged(&self, role: Role, offset: Offset) -> Result<()> {
+        self.wait_until(role, |offsets| offsets.high_watermark > offset).await
+    }
+
+    /// Waits until the last stable offset passes `offset`, for as long as one of this store's own commits holds it
+    /// back. Such commits end soon. A broker client's transaction may stay open for minutes, so the call does not wait
+    /// for one.
+    ///
+    /// `check` runs each time the call is about to wait. If it fails, the wait ends with its error.
+    pub(crate) async fn wait_visible(
+        &self,
+        role: Role,
+        offset: Offset,
+        check: impl Fn() -> Result<()>,
+    ) -> Result<()> {
+        if self.log().last_stable_offset() > offset && self.role() == role {
+            return Ok(());
+        }
+
+        // The record is held if the last stable offset is at the start of one of this store's own commits.
+        let is_held = || {
+            // A commit leaves `committing` only after the last stable offset has moved on. So read the offsets under
+            // that lock: a commit that holds them back is then certain to be listed.
+            let committing = self.0.committing.lock();
+            let offsets = self.offsets();
+            let stable = offsets.last_stable_offset;
+            stable <= offset
+                && committing.iter().any(|first| match *first {
+                    FirstOffset::AtLeast(first) => first <= stable,
+                    // Retention can raise the last stable offset into an open transaction.
+                    FirstOffset::At(first) => first.max(offsets.log_start_offset) == stable,
+                })
+        };
+
+        let mut checked = Ok(());
+        let wait = self.wait_until(role, |_| {
+            if !is_held() {
+                return true;
+            }
+            checked = check();
+            checked.is_err()
+        });
+        match wait.await {
+            // The records were written, and then deleted with their topic.
+            Err(StoreError::UnknownPartition(_)) => Ok(()),
+            // A commit that has stopped the store stays open, and hides the records until recovery.
+            Ok(()) if self.log().last_stable_offset() <= offset => checked.and(self.0.context.check()),
+            waited => waited.and(checked),
+        }
+    }
+
+    /// Waits until the offsets satisfy `is_done`. Fails if the partition leaves `role`, or if the store stops first.
+    pub(crate) async fn wait_until(
+        &self,
+        role: Role,
+        mut is_done: impl FnMut(LogOffsets) -> bool,
+    ) -> Result<()> {
+        self.0.context.check_process()?;
+        until(&self.0.changed, || {
+            // The offsets are read first, because they count only if the role is still the same afterwards.
+            let is_done = is_done(self.offsets());
+            let current = self.role();
+            if let Err(deleted) = self.check_exists(current) {
+                return Some(Err(deleted));
+            }
+            if current != role {
+                return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
+            }
+            if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }
+        })
+        .await
+    }
+}
