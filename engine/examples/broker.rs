@@ -14,12 +14,16 @@ use redrive::{
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const ID: &[u8] = b"billing";
+const FETCH_BYTES_MAX: u32 = 1 << 20;
+const TRANSACTION_TIMEOUT_MS: i32 = 60_000;
 
 /// Copies new batches to the follower, then acknowledges them. A real broker does this over the network, woken by
 /// `StoreOptions::on_append`.
 fn replicate(leader: &Broker, follower: &Broker) -> Result {
     for (from, to) in leader.partitions().iter().zip(follower.partitions()) {
-        let read = from.log().read(to.offsets().log_end_offset, 1 << 20, ReadUpTo::LogEnd, true)?;
+        let start = to.offsets().log_end_offset;
+        let at_least_one_batch = true;
+        let read = from.log().read(start, FETCH_BYTES_MAX, ReadUpTo::LogEnd, at_least_one_batch)?;
         to.append_as_follower(&read.bytes)?;
         let replicated = to.offsets().log_end_offset;
         to.set_high_watermark(replicated)?;
@@ -51,21 +55,27 @@ fn lead<T: Send>(
 }
 
 async fn produce(broker: &Broker) -> Result<ProducerIdAndEpoch> {
-    let producer = broker.init_producer_id(Some(ID), &InitProducerIdRequest::new(60_000)).await?;
+    let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
+    let producer = broker.init_producer_id(Some(ID), &request).await?;
+
+    let base_sequence = 0;
     let mut batch = BatchBuilder::new(Offset(0));
-    batch.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
+    batch.producer(producer.producer_id, producer.producer_epoch, base_sequence).transactional();
     batch.push(&NewRecord {
         timestamp: SystemClock.now_ms(),
         value: Some(b"12 apples"),
         ..NewRecord::default()
     })?;
+
     let ack = broker.append(&broker.partition("orders", 0)?, &mut batch.build()?, Some((ID, V2))).await?;
     println!("first broker: offset {} is replicated", ack.await?.first_offset);
     Ok(producer)
 }
 
 async fn commit_and_fetch(broker: &Broker, producer: ProducerIdAndEpoch) -> Result {
-    broker.end_transaction(ID, producer, true, V2).await?;
+    let committed = true;
+    broker.end_transaction(ID, producer, committed, V2).await?;
+
     let orders = broker.partition("orders", 0)?;
     orders.wait_for(Offset(0), ReadCommitted).await?;
     let mut records = orders.fetch(Offset(0), &FetchLimits::default(), ReadCommitted)?.records();

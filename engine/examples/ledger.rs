@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const ACCOUNTS: [&str; 3] = ["alice", "bob", "carol"];
-const OPENING: i64 = 100;
+const OPENING_BALANCE: i64 = 100;
 
 fn add(txn: &mut Transaction, accounts: &Table, account: &str, amount: i64) -> Result<()> {
     let total = balance(txn.get(accounts, account)?.as_deref())? + amount;
@@ -14,7 +14,10 @@ fn add(txn: &mut Transaction, accounts: &Table, account: &str, amount: i64) -> R
 }
 
 fn balance(value: Option<&[u8]>) -> Result<i64> {
-    value.map_or(Ok(OPENING), |bytes| Ok(i64::from_be_bytes(bytes.try_into()?)))
+    match value {
+        Some(bytes) => Ok(i64::from_be_bytes(bytes.try_into()?)),
+        None => Ok(OPENING_BALANCE),
+    }
 }
 
 async fn teller(store: Store, accounts: Table, number: usize) -> Result<()> {

@@ -33,7 +33,7 @@ async fn follow(sales: Topic) -> Result<(), StoreError> {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Opening, creating topics and closing block. On a busy runtime, call them in `spawn_blocking`.
+    // `open`, `topic` and `close` are blocking calls. On a busy runtime, call them in `spawn_blocking`.
     let dir = tempfile::tempdir()?;
     let store = Store::open(&dir)?;
     let sales = store.topic("sales", TopicConfig::partitions(1))?;
