@@ -1,5 +1,5 @@
-//! Decodes and encodes the value of a classic group (record type 2), which is a group that uses JoinGroup and SyncGroup. Its
-//! layout is `GROUP_METADATA_VALUE` in [`super::tables`].
+//! Decodes and encodes the value of a classic group (record type 2), which is a group that uses JoinGroup and
+//! SyncGroup. Its layout is `GROUP_METADATA_VALUE` in [`super::tables`].
 
 use super::wire::{FormatError, Reader, atomically, write_string};
 
@@ -61,13 +61,13 @@ impl ClassicGroup {
             members: Vec::new(),
         };
 
-        // The `false` in `length` and `sized` means that the field is an array or bytes, not a string.
-        for _ in 0..reader.length(false, "members")?.ok_or(FormatError::Null("members"))? {
+        for _ in 0..reader.array_length("members")? {
             let member_id = reader.text("memberId")?;
             let instance_id = if version >= 3 { reader.nullable_text("groupInstanceId")? } else { None };
             let client_id = reader.text("clientId")?;
             let client_host = reader.text("clientHost")?;
-            let rebalance_timeout_ms = (version >= 1).then(|| reader.i32("rebalanceTimeout")).transpose()?;
+            let rebalance_timeout_ms =
+                if version >= 1 { Some(reader.i32("rebalanceTimeout")?) } else { None };
             let session_timeout_ms = reader.i32("sessionTimeout")?;
             group.members.push(ClassicMember {
                 member_id,
@@ -76,14 +76,13 @@ impl ClassicGroup {
                 client_host,
                 rebalance_timeout_ms: rebalance_timeout_ms.unwrap_or(session_timeout_ms),
                 session_timeout_ms,
-                subscription: reader.sized(false, "subscription")?.to_vec(),
-                assignment: reader.sized(false, "assignment")?.to_vec(),
+                subscription: reader.bytes("subscription")?.to_vec(),
+                assignment: reader.bytes("assignment")?.to_vec(),
             });
-            // Skip all tagged fields, here and at the end of the group.
-            reader.tagged_fields(|_, _| Ok(false))?;
+            reader.skip_tagged_fields()?;
         }
 
-        reader.tagged_fields(|_, _| Ok(false))?;
+        reader.skip_tagged_fields()?;
         Ok(group)
     }
 
@@ -108,12 +107,8 @@ impl ClassicGroup {
                 write_text(Some(&member.client_host), "clientHost", out)?;
                 out.extend(member.rebalance_timeout_ms.to_be_bytes());
                 out.extend(member.session_timeout_ms.to_be_bytes());
-                for (field, bytes) in
-                    [("subscription", &member.subscription), ("assignment", &member.assignment)]
-                {
-                    write_count(bytes.len(), field, out)?;
-                    out.extend_from_slice(bytes);
-                }
+                write_bytes(&member.subscription, "subscription", out)?;
+                write_bytes(&member.assignment, "assignment", out)?;
             }
             Ok(())
         })
@@ -125,7 +120,13 @@ fn write_text(text: Option<&str>, field: &'static str, out: &mut Vec<u8>) -> Res
         out.extend((-1_i16).to_be_bytes());
         return Ok(());
     };
-    write_string(text.as_bytes(), false, field, out)
+    write_string(text.as_bytes(), field, out)
+}
+
+fn write_bytes(bytes: &[u8], field: &'static str, out: &mut Vec<u8>) -> Result<(), FormatError> {
+    write_count(bytes.len(), field, out)?;
+    out.extend_from_slice(bytes);
+    Ok(())
 }
 
 fn write_count(length: usize, field: &'static str, out: &mut Vec<u8>) -> Result<(), FormatError> {

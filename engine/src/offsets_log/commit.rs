@@ -1,12 +1,13 @@
 //! Decodes and encodes the value of an offset commit, the most frequent record of `__consumer_offsets`. `mod.rs` has
 //! the layout.
 
-use super::wire::{FormatError, Reader, atomically, write_string};
+use super::wire::{FormatError, Reader, atomically, write_flexible_string, write_string};
 use crate::transaction_log::decode_utf8;
 
 const VERSION_MAX: i16 = 4;
 /// The first version with varint lengths and tagged fields.
 const FLEXIBLE_SINCE: i16 = 4;
+const TAG_TOPIC_ID: u32 = 0;
 
 /// A group's position in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,10 +57,12 @@ impl OffsetCommit {
         match (head, rest) {
             // Version 3 has a two-byte length, the metadata, and eight bytes of commit time.
             ([0, 3, ..], [0, len, rest @ ..]) => rest.len() == usize::from(*len) + 8,
-            // Version 4 stores the length plus one, which is the size of the length byte and the metadata together. The
-            // tagged fields follow the commit time: none, or one with tag 0 and 16 bytes.
+            // Version 4 stores the metadata's length plus one, here in a single byte. So `len` covers both that byte
+            // and the metadata. Eight bytes of commit time follow, and then the tagged fields.
             ([0, 4, ..], [len @ 1..0x80, ..]) => match rest.get(usize::from(*len) + 8..) {
+                // No tagged field.
                 Some([0]) => true,
+                // One tagged field, with tag 0 and 16 bytes.
                 Some([1, 0, 16, topic_id @ ..]) => topic_id.len() == 16,
                 _ => false,
             },
@@ -73,26 +76,29 @@ impl OffsetCommit {
         Self::read(value, |_| String::new()).map(drop)
     }
 
-    /// Decodes a value, and converts its metadata with `text`.
+    /// Decodes a value, and converts its metadata with `decode_metadata`.
     #[inline(always)]
-    fn read(value: &[u8], text: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
+    fn read(value: &[u8], decode_metadata: impl FnOnce(&[u8]) -> String) -> Result<Self, FormatError> {
         let (version, mut reader) = Reader::of_value(value, VERSION_MAX, FLEXIBLE_SINCE)?;
         let offset = reader.i64("offset")?;
         let leader_epoch = if version >= 3 { reader.i32("leaderEpoch")? } else { -1 };
-        let metadata = reader.sized(true, "metadata")?;
+        let metadata = reader.raw_string("metadata")?;
         let commit_timestamp_ms = reader.i64("commitTimestamp")?;
         let expiry = if version == 1 { reader.i64("expireTimestamp")? } else { -1 };
+
         let mut topic_id = [0; 16];
         reader.tagged_fields(|tag, reader| {
-            if tag == 0 {
+            let is_known = tag == TAG_TOPIC_ID;
+            if is_known {
                 topic_id = reader.array("topicId")?;
             }
-            Ok(tag == 0)
+            Ok(is_known)
         })?;
+
         Ok(Self {
             offset,
             leader_epoch,
-            metadata: text(metadata),
+            metadata: decode_metadata(metadata),
             commit_timestamp_ms,
             expire_timestamp_ms: (expiry != -1).then_some(expiry),
             topic_id: (topic_id != [0; 16]).then_some(topic_id),
@@ -117,7 +123,11 @@ impl OffsetCommit {
             if version >= 3 {
                 out.extend(self.leader_epoch.to_be_bytes());
             }
-            write_string(self.metadata.as_bytes(), version == 4, "metadata", out)?;
+            if version >= FLEXIBLE_SINCE {
+                write_flexible_string(self.metadata.as_bytes(), "metadata", out)?;
+            } else {
+                write_string(self.metadata.as_bytes(), "metadata", out)?;
+            }
             out.extend(self.commit_timestamp_ms.to_be_bytes());
             if let Some(expiry) = self.expire_timestamp_ms {
                 out.extend(expiry.to_be_bytes());

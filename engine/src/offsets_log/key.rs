@@ -69,8 +69,8 @@ impl OffsetKey<'_> {
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), FormatError> {
         atomically(out, |out| {
             out.extend(1_i16.to_be_bytes());
-            write_string(self.group, false, "group", out)?;
-            write_string(self.topic, false, "topic", out)?;
+            write_string(self.group, "group", out)?;
+            write_string(self.topic, "topic", out)?;
             out.extend(self.partition.to_be_bytes());
             Ok(())
         })
@@ -84,7 +84,7 @@ impl OffsetKey<'_> {
 pub fn encode_group_key(group: &[u8], out: &mut Vec<u8>) -> Result<(), FormatError> {
     atomically(out, |out| {
         out.extend(GroupType::Classic.main_record().to_be_bytes());
-        write_string(group, false, "group", out)
+        write_string(group, "group", out)
     })
 }
 
@@ -114,15 +114,15 @@ impl<'a> Key<'a> {
     /// [`FormatError`] if a field is incomplete or null.
     #[inline(always)]
     pub fn parse(key: &'a [u8]) -> Result<Self, FormatError> {
-        let mut reader = Reader::new(key, false);
+        let mut reader = Reader::of_key(key);
         Ok(match i16::from_be_bytes(reader.array("the record type")?) {
             0 | 1 => Self::Offset(OffsetKey {
-                group: reader.sized(true, "group")?,
-                topic: reader.sized(true, "topic")?,
+                group: reader.raw_string("group")?,
+                topic: reader.raw_string("topic")?,
                 partition: reader.i32("partition")?,
             }),
             record_type if GroupType::of_record(record_type).is_some() => {
-                Self::Group { record_type, group: reader.sized(true, "group")? }
+                Self::Group { record_type, group: reader.raw_string("group")? }
             }
             record_type => Self::Unknown { record_type },
         })

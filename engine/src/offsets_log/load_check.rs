@@ -10,8 +10,10 @@
 //! | the group's tombstone | it still has members or a target assignment |
 //! | a classic group | two members have the same instance id |
 //!
-//! A *simple* group has no protocol type and no members, and an offset commit creates one. A consumer or streams group
-//! may replace it. Tombstones of unknown groups and members are ignored, because compaction can leave such tombstones.
+//! A *modern* group is a consumer, share or streams group. A *simple* group is a classic group that has no protocol
+//! type and no members, and an offset commit creates one. A consumer or streams group may replace a simple group.
+//!
+//! Tombstones of unknown groups and members are ignored, because compaction can leave such tombstones.
 
 use std::collections::{HashMap, HashSet};
 
@@ -56,7 +58,7 @@ pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
     /// The group of the last commit, which is known to be in `groups`. It saves a lookup for the next commit. Any
     /// record with a group's metadata resets it to `None`, because that record may delete the group.
-    committer: Option<Vec<u8>>,
+    last_commit_group: Option<Vec<u8>>,
     has_preview_records: bool,
 }
 
@@ -73,7 +75,7 @@ struct ModernGroup {
     group_type: GroupType,
     member_epochs: HashMap<Box<[u8]>, i32>,
     /// The members that have a target assignment.
-    targets: HashSet<Box<[u8]>>,
+    members_with_target: HashSet<Box<[u8]>>,
     assignment_epoch: i32,
 }
 
@@ -82,8 +84,11 @@ struct ModernGroup {
 enum GroupPart {
     Group,
     Member,
+    /// A member's current assignment.
     CurrentAssignment,
+    /// The epoch of the group's target assignment.
     TargetAssignment,
+    /// A member's share of the target assignment.
     MemberTarget,
     /// Subscriptions and topologies, on which no other record depends.
     Other,
@@ -91,6 +96,7 @@ enum GroupPart {
 
 impl GroupPart {
     fn of(record_type: i16) -> Self {
+        // Each arm has the record types of a consumer, a share and a streams group, in that order.
         match record_type {
             3 | 11 | 17 => Self::Group,
             5 | 10 | 19 => Self::Member,
@@ -111,12 +117,15 @@ impl LoadCheck {
     pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let key = key.ok_or(LoadFailure::NullKey)?;
         match Key::parse(key).map_err(LoadFailure::Key)? {
-            Key::Offset(offset) => value.map_or(Ok(()), |value| self.commit(key, offset.group, value)),
+            Key::Offset(offset_key) => match value {
+                Some(value) => self.apply_commit(key, offset_key.group, value),
+                None => Ok(()),
+            },
             Key::Group { record_type, group } => {
-                self.committer = None;
+                self.last_commit_group = None;
                 match GroupType::of_record(record_type) {
-                    Some(GroupType::Classic) => self.classic(group, value),
-                    Some(group_type) => self.modern(group_type, record_type, key, value),
+                    Some(GroupType::Classic) => self.apply_classic(group, value),
+                    Some(group_type) => self.apply_modern(group_type, record_type, key, value),
                     None => Ok(()),
                 }
             }
@@ -128,9 +137,9 @@ impl LoadCheck {
     /// change nothing. After `false`, the caller must [`apply`](Self::apply) the record.
     #[inline(always)]
     pub(crate) fn is_further_commit(&self, key: &[u8], value: &[u8]) -> bool {
-        // Only record type 1 qualifies, not the legacy type 0.
-        let ([0, 1, ..], Ok(Key::Offset(names))) = (key, Key::parse(key)) else { return false };
-        OffsetCommit::is_common(value) && self.committer.as_deref() == Some(names.group)
+        // The key must start with record type 1. The legacy type 0 takes the slow path.
+        let ([0, 1, ..], Ok(Key::Offset(offset_key))) = (key, Key::parse(key)) else { return false };
+        OffsetCommit::is_common(value) && self.last_commit_group.as_deref() == Some(offset_key.group)
     }
 
     /// Whether a value had the layout of the consumer group preview in Kafka 3.7, or of the share group preview in 4.0.
@@ -139,17 +148,19 @@ impl LoadCheck {
         self.has_preview_records
     }
 
-    fn commit(&mut self, key: &[u8], id: &[u8], value: &[u8]) -> Result<(), LoadFailure> {
+    fn apply_commit(&mut self, key: &[u8], id: &[u8], value: &[u8]) -> Result<(), LoadFailure> {
         // Record type 0 has a schema of its own (LegacyOffsetCommitValue), so its value must have version 0.
         if key.starts_with(&[0, 0]) {
-            Reader::of_value(value, 0, 4).map_err(LoadFailure::Value)?;
+            let version_max = 0;
+            let flexible_since = 4;
+            Reader::of_value(value, version_max, flexible_since).map_err(LoadFailure::Value)?;
         }
         OffsetCommit::check(value).map_err(LoadFailure::Value)?;
 
-        if self.committer.as_deref() == Some(id) {
+        if self.last_commit_group.as_deref() == Some(id) {
             return Ok(());
         }
-        id.clone_into(self.committer.get_or_insert_default());
+        id.clone_into(self.last_commit_group.get_or_insert_default());
         if !self.groups.contains_key(id) {
             self.groups.insert(id.into(), LoadedGroup::Simple);
         }
@@ -158,17 +169,21 @@ impl LoadCheck {
 
     /// Applies a classic group's record, which replaces or deletes a group of any type.
     #[inline(never)]
-    fn classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
+    fn apply_classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
         let Some(value) = value else {
             self.groups.remove(id);
             return Ok(());
         };
         let group = ClassicGroup::parse(value).map_err(LoadFailure::Value)?;
-        let mut instances = HashSet::new();
-        let mut instance_ids = group.members.iter().filter_map(|member| member.instance_id.as_ref());
-        if !instance_ids.all(|instance_id| instances.insert(instance_id)) {
-            return Err(conflict(id, "has two members with the same instance id"));
+
+        let mut seen = HashSet::new();
+        for instance_id in group.members.iter().filter_map(|member| member.instance_id.as_ref()) {
+            let is_new = seen.insert(instance_id);
+            if !is_new {
+                return Err(conflict(id, "has two members with the same instance id"));
+            }
         }
+
         let is_simple = group.protocol_type.is_empty() && group.members.is_empty();
         self.groups.insert(id.into(), if is_simple { LoadedGroup::Simple } else { LoadedGroup::Classic });
         Ok(())
@@ -176,20 +191,22 @@ impl LoadCheck {
 
     /// Applies a record of a consumer, share or streams group.
     #[inline(never)]
-    fn modern(
+    fn apply_modern(
         &mut self,
         group_type: GroupType,
         record_type: i16,
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), LoadFailure> {
-        self.decode(record_type, key, value)?;
-        // The key is its type, the group id, and for some types a member id.
-        let mut fields = Reader::new(&key[2..], false);
-        let id = fields.sized(true, "group").map_err(LoadFailure::Key)?;
-        let member = fields.sized(true, "member").unwrap_or_default();
+        self.check_encoding(record_type, key, value)?;
 
-        let is_created = match self.groups.get(id) {
+        // The key is its two-byte type, the group id, and for some types a member id.
+        let mut fields = Reader::of_key(&key[2..]);
+        let id = fields.raw_string("group").map_err(LoadFailure::Key)?;
+        let member = fields.raw_string("member").unwrap_or_default();
+
+        let creates_group = match self.groups.get(id) {
+            // The tombstone of an unknown group is ignored.
             None if value.is_none() => return Ok(()),
             None => true,
             Some(LoadedGroup::Simple) if group_type != GroupType::Share => true,
@@ -201,7 +218,7 @@ impl LoadCheck {
                 return Err(conflict(id, &text));
             }
         };
-        if is_created {
+        if creates_group {
             self.groups.insert(id.into(), LoadedGroup::Modern(Box::new(ModernGroup::new(group_type))));
         }
 
@@ -218,12 +235,20 @@ impl LoadCheck {
     }
 
     /// Checks that a record decodes, and notes whether its value has the layout of a preview release.
-    fn decode(&mut self, record_type: i16, key: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
+    fn check_encoding(
+        &mut self,
+        record_type: i16,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), LoadFailure> {
         let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
-        key_table.visit(0, &key[2..], &mut ()).map_err(LoadFailure::Key)?;
+        let key_version = 0;
+        key_table.visit(key_version, &key[2..], &mut ()).map_err(LoadFailure::Key)?;
+
         if let Some(value) = value
             && value_table.check_current_value(value).is_err()
         {
+            // `check_value` also accepts the layout of a preview release, so if it passes, the value has that layout.
             value_table.check_value(value).map_err(LoadFailure::Value)?;
             self.has_preview_records = true;
         }
@@ -242,7 +267,12 @@ impl LoadedGroup {
 
 impl ModernGroup {
     fn new(group_type: GroupType) -> Self {
-        Self { group_type, member_epochs: HashMap::new(), targets: HashSet::new(), assignment_epoch: 0 }
+        Self {
+            group_type,
+            member_epochs: HashMap::new(),
+            members_with_target: HashSet::new(),
+            assignment_epoch: 0,
+        }
     }
 
     /// Applies a value that is known to decode.
@@ -257,7 +287,7 @@ impl ModernGroup {
                 self.member_epochs.insert(member.into(), epoch);
             }
             GroupPart::MemberTarget => {
-                self.targets.insert(member.into());
+                self.members_with_target.insert(member.into());
             }
             GroupPart::TargetAssignment => self.assignment_epoch = epoch,
             GroupPart::Group | GroupPart::Other => {}
@@ -272,7 +302,7 @@ impl ModernGroup {
                 if epoch != DELETED_EPOCH {
                     return Err("loses a member before the tombstone of its current assignment");
                 }
-                if self.targets.contains(member) {
+                if self.members_with_target.contains(member) {
                     return Err("loses a member before the tombstone of its target assignment");
                 }
             }
@@ -282,9 +312,9 @@ impl ModernGroup {
                 }
             }
             GroupPart::MemberTarget => {
-                self.targets.remove(member);
+                self.members_with_target.remove(member);
             }
-            GroupPart::TargetAssignment if !self.targets.is_empty() => {
+            GroupPart::TargetAssignment if !self.members_with_target.is_empty() => {
                 return Err("loses its target assignment while that still has members");
             }
             GroupPart::TargetAssignment => self.assignment_epoch = DELETED_EPOCH,
@@ -293,7 +323,8 @@ impl ModernGroup {
             }
             GroupPart::Group => {
                 // Kafka does not check the members' target assignments when it deletes a streams group.
-                let has_targets = !self.targets.is_empty() && self.group_type != GroupType::Streams;
+                let has_targets =
+                    !self.members_with_target.is_empty() && self.group_type != GroupType::Streams;
                 if has_targets || self.assignment_epoch != DELETED_EPOCH {
                     return Err("is deleted before the tombstone of its target assignment");
                 }

@@ -35,28 +35,37 @@ pub(super) enum FieldKind {
 pub(super) struct MessageField {
     name: &'static str,
     kind: FieldKind,
-    /// The first and the last version that have the field.
-    versions: (i16, i16),
+    /// The first version that has the field.
+    first_version: i16,
+    /// The last version that has the field.
+    last_version: i16,
     nullable_since: i16,
-    /// For a tagged field, its tag and the JSON text of its default value. A field that has its default value is not shown.
-    tag: Option<(u32, &'static str)>,
+    /// `None` unless it is a tagged field.
+    tag: Option<FieldTag>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct FieldTag {
+    number: u32,
+    /// The JSON text of the field's default value. A field that has its default value is not shown.
+    default: &'static str,
 }
 
 /// A mandatory field of every version.
 pub(super) const fn field(name: &'static str, kind: FieldKind) -> MessageField {
-    MessageField { name, kind, versions: (0, i16::MAX), nullable_since: i16::MAX, tag: None }
+    MessageField { name, kind, first_version: 0, last_version: i16::MAX, nullable_since: i16::MAX, tag: None }
 }
 
 impl MessageField {
     /// Only from this version on.
     pub(super) const fn since(mut self, version: i16) -> Self {
-        self.versions.0 = version;
+        self.first_version = version;
         self
     }
 
     /// Only up to this version, inclusive.
     pub(super) const fn until(mut self, version: i16) -> Self {
-        self.versions.1 = version;
+        self.last_version = version;
         self
     }
 
@@ -68,7 +77,7 @@ impl MessageField {
 
     /// Tagged; `default` is JSON text.
     pub(super) const fn tagged(mut self, tag: u32, default: &'static str) -> Self {
-        self.tag = Some((tag, default));
+        self.tag = Some(FieldTag { number: tag, default });
         self
     }
 }
@@ -142,7 +151,7 @@ pub trait Visitor {
     fn tagged(&mut self, name: &'static str, default: &'static str, value: impl FnOnce(&mut Self));
 }
 
-/// Only validates.
+/// The visitor `()` ignores the contents, so a visit with `&mut ()` only validates the message.
 impl Visitor for () {
     const ONLY_VALIDATES: bool = true;
 
@@ -169,6 +178,7 @@ impl Message {
         }
     }
 
+    /// Like `check_value`, but refuses the layout of a preview release.
     pub(super) fn check_current_value(&self, value: &[u8]) -> Result<(), FormatError> {
         let (version, _) = Reader::of_value(value, self.version_max, self.flexible_since)?;
         self.visit(version, &value[2..], &mut ())
@@ -176,19 +186,23 @@ impl Message {
 
     fn decoder<'a>(&self, version: i16, bytes: &'a [u8]) -> Decoder<'a> {
         let reader = Reader::new(bytes, version >= self.flexible_since);
-        Decoder { reader, version, is_consumer: false, has_structures: true }
+        Decoder { reader, version, is_consumer: false, accepts_structures: true }
     }
 
     /// Visits a message that is stored in a bytes field, or visits the raw bytes if they cannot be decoded.
     ///
-    /// As in Kafka's tool, a negative version is read as 0, and a version that is too high as the highest. With a
-    /// version that is too high, a message that contains structures is shown as raw bytes.
+    /// As in Kafka's tool, a negative version is read as 0, and a version above the highest known one is read as that
+    /// highest version. In the second case, Kafka's tool cannot read a nested structure, so a message that has one is
+    /// shown as raw bytes.
     fn visit_embedded(&self, bytes: &[u8], out: &mut impl Visitor) -> Result<(), FormatError> {
         if let Some((version, body)) = bytes.split_first_chunk() {
-            let stated = i16::from_be_bytes(*version);
-            let mut decoder = self.decoder(stated.clamp(0, self.version_max), body);
-            decoder.has_structures = stated <= self.version_max;
-            if decoder.clone().fields(self.fields, &mut ()).is_ok() {
+            let stated_version = i16::from_be_bytes(*version);
+            let mut decoder = self.decoder(stated_version.clamp(0, self.version_max), body);
+            decoder.accepts_structures = stated_version <= self.version_max;
+
+            // Validate first, because the visitor cannot take back the tokens of a message that fails halfway.
+            let is_valid = decoder.clone().fields(self.fields, &mut ()).is_ok();
+            if is_valid {
                 return decoder.fields(self.fields, out);
             }
         }
@@ -204,10 +218,11 @@ struct Decoder<'a> {
     /// Whether a protocol type of `consumer` has been read, so that embedded messages can be decoded.
     is_consumer: bool,
     /// Whether structures inside the message can be read; see [`Message::visit_embedded`].
-    has_structures: bool,
+    accepts_structures: bool,
 }
 
 impl Decoder<'_> {
+    /// Visits a message or structure: its untagged fields, and then its tagged fields.
     fn fields<V: Visitor>(
         &mut self,
         fields: &'static [MessageField],
@@ -215,33 +230,36 @@ impl Decoder<'_> {
     ) -> Result<(), FormatError> {
         out.token(Token::StartStruct);
         for field in fields.iter().filter(|field| field.tag.is_none()) {
-            if (field.versions.0..=field.versions.1).contains(&self.version) {
+            if (field.first_version..=field.last_version).contains(&self.version) {
                 out.token(Token::Name(field.name));
-                self.value(&field.kind, self.version >= field.nullable_since, field.name, out)?;
+                let nullable = self.version >= field.nullable_since;
+                self.value(&field.kind, nullable, field.name, out)?;
             }
         }
 
-        // Tagged fields take two passes. The first validates them in stored order, and saves a decoder at the start of
-        // each in `found`. The second visits them in the order of the table.
+        // Tagged fields take two passes. The first validates them in stored order. For each field of the table,
+        // `field_starts` gets a decoder that is positioned at the field's last occurrence.
         let outer = self.clone();
-        let mut found = Vec::new();
-        self.reader.tagged_fields(|tag, reader| {
-            let known = fields.iter().position(|field| field.tag.is_some_and(|(known, _)| known == tag));
-            let Some(known) = known else { return Ok(false) };
+        let mut field_starts = Vec::new();
+        self.reader.tagged_fields(|number, reader| {
+            let index = fields.iter().position(|field| field.tag.is_some_and(|tag| tag.number == number));
+            // An unknown tag is skipped.
+            let Some(index) = index else { return Ok(false) };
             let mut decoder = Self { reader: *reader, ..outer };
             if !V::ONLY_VALIDATES {
-                found.resize(fields.len(), None);
-                found[known] = Some(decoder.clone());
+                field_starts.resize(fields.len(), None);
+                field_starts[index] = Some(decoder.clone());
             }
-            decoder.tagged_value(&fields[known], &mut ())?;
+            decoder.tagged_value(&fields[index], &mut ())?;
             *reader = decoder.reader;
             Ok(true)
         })?;
 
-        for (field, decoder) in fields.iter().zip(found) {
-            if let (Some((_, default)), Some(mut decoder)) = (field.tag, decoder) {
+        // The second pass visits them in the order of the table.
+        for (field, decoder) in fields.iter().zip(field_starts) {
+            if let (Some(tag), Some(mut decoder)) = (field.tag, decoder) {
                 let mut result = Ok(());
-                out.tagged(field.name, default, |out| result = decoder.tagged_value(field, out));
+                out.tagged(field.name, tag.default, |out| result = decoder.tagged_value(field, out));
                 result?;
             }
         }
@@ -258,7 +276,8 @@ impl Decoder<'_> {
         match &field.kind {
             // A tagged field marks a null structure with a varint. Other fields use a byte.
             FieldKind::Struct(fields) if nullable => {
-                if self.reader.varint(field.name)? == 0 {
+                let is_null = self.reader.varint(field.name)? == 0;
+                if is_null {
                     out.token(Token::Null);
                     return Ok(());
                 }
@@ -285,9 +304,17 @@ impl Decoder<'_> {
             FieldKind::Int64 => Token::Integer(reader.i64(name)?),
             FieldKind::Uuid => Token::Uuid(reader.array(name)?),
 
-            FieldKind::Struct(_) if !self.has_structures => return Err(FormatError::Version(self.version)),
-            FieldKind::Struct(_) if nullable && i8::from_be_bytes(reader.array(name)?) < 0 => Token::Null,
-            FieldKind::Struct(fields) => return self.fields(fields, out),
+            FieldKind::Struct(fields) => {
+                if !self.accepts_structures {
+                    return Err(FormatError::Version(self.version));
+                }
+                // A nullable structure starts with a byte, which is negative for null.
+                let is_null = nullable && i8::from_be_bytes(reader.array(name)?) < 0;
+                if !is_null {
+                    return self.fields(fields, out);
+                }
+                Token::Null
+            }
 
             // The other kinds start with their length, which may stand for null.
             _ => match (reader.length(is_string, name)?, kind) {
@@ -295,7 +322,10 @@ impl Decoder<'_> {
                 (None, _) => return Err(FormatError::Null(name)),
                 (Some(count), FieldKind::Array(element)) => {
                     out.token(Token::StartArray);
-                    (0..count).try_for_each(|_| self.value(element, false, name, out))?;
+                    let is_element_nullable = false;
+                    for _ in 0..count {
+                        self.value(element, is_element_nullable, name, out)?;
+                    }
                     Token::EndArray
                 }
                 (Some(length), FieldKind::Embedded(message)) if self.is_consumer && !V::ONLY_VALIDATES => {
@@ -304,9 +334,12 @@ impl Decoder<'_> {
                 (Some(length), FieldKind::Bytes | FieldKind::Embedded(_)) => {
                     Token::Bytes(reader.take(length, name)?)
                 }
+                // The remaining kinds are strings.
                 (Some(length), _) => {
                     let text = reader.take(length, name)?;
-                    self.is_consumer |= matches!(kind, FieldKind::ProtocolType) && text == b"consumer";
+                    if matches!(kind, FieldKind::ProtocolType) && text == b"consumer" {
+                        self.is_consumer = true;
+                    }
                     Token::Text(text)
                 }
             },

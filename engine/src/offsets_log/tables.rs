@@ -1,6 +1,9 @@
 //! The field tables from which [`super::schema`] decodes messages: the keys and values of `__consumer_offsets` up to
 //! Kafka 4.4, the consumer protocol inside them, and the control records of KRaft. Names, types and versions match
 //! Kafka's message definitions.
+//!
+//! A message has only version 0, unless `up_to` gives its highest version. `tagged` takes a field's tag and the JSON
+//! text of its default value. `or_preview` names the incompatible layout that a preview release of Kafka wrote.
 
 use super::schema::FieldKind::{
     Array, Bytes, Embedded, Int8, Int16, Int32, Int64, ProtocolType, String as Str, Struct, Uint16, Uuid,

@@ -55,17 +55,22 @@ impl<'a> Reader<'a> {
         Self { rest, is_flexible }
     }
 
-    /// Reads the version at the start of a value, and returns it with a reader of the fields. `last` is the highest
-    /// valid version.
+    /// A reader of a key. Keys are never flexible.
+    #[inline(always)]
+    pub(super) fn of_key(key: &'a [u8]) -> Self {
+        Self { rest: key, is_flexible: false }
+    }
+
+    /// Reads the version at the start of a value, and returns it with a reader of the fields.
     #[inline(always)]
     pub(super) fn of_value(
         value: &'a [u8],
-        last: i16,
+        version_max: i16,
         flexible_since: i16,
     ) -> Result<(i16, Self), FormatError> {
-        let mut reader = Self::new(value, false);
+        let mut reader = Self { rest: value, is_flexible: false };
         match i16::from_be_bytes(reader.array("version")?) {
-            version if (0..=last).contains(&version) => {
+            version if (0..=version_max).contains(&version) => {
                 Ok((version, Self::new(reader.rest, version >= flexible_since)))
             }
             version => Err(FormatError::Version(version)),
@@ -124,21 +129,43 @@ impl<'a> Reader<'a> {
         };
         let left = self.rest.len();
         match usize::try_from(length) {
+            // Any negative length means null.
             Err(_) => Ok(None),
             Ok(count) if count <= left && (!is_string || count <= STRING_BYTES_MAX) => Ok(Some(count)),
             Ok(_) => Err(FormatError::Length { field, length, left }),
         }
     }
 
-    /// A string or byte array that must not be null.
+    /// Reads the length of a string. `None` means null.
     #[inline(always)]
-    pub(super) fn sized(&mut self, is_string: bool, field: &'static str) -> Result<&'a [u8], FormatError> {
-        let length = self.length(is_string, field)?.ok_or(FormatError::Null(field))?;
+    fn string_length(&mut self, field: &'static str) -> Result<Option<usize>, FormatError> {
+        let is_string = true;
+        self.length(is_string, field)
+    }
+
+    /// Reads the length of an array, or of a bytes field, that must not be null.
+    #[inline(always)]
+    pub(super) fn array_length(&mut self, field: &'static str) -> Result<usize, FormatError> {
+        let is_string = false;
+        self.length(is_string, field)?.ok_or(FormatError::Null(field))
+    }
+
+    /// Reads a bytes field that must not be null.
+    #[inline(always)]
+    pub(super) fn bytes(&mut self, field: &'static str) -> Result<&'a [u8], FormatError> {
+        let length = self.array_length(field)?;
+        self.take(length, field)
+    }
+
+    /// Reads a string that must not be null, without decoding its UTF-8.
+    #[inline(always)]
+    pub(super) fn raw_string(&mut self, field: &'static str) -> Result<&'a [u8], FormatError> {
+        let length = self.string_length(field)?.ok_or(FormatError::Null(field))?;
         self.take(length, field)
     }
 
     pub(crate) fn nullable_text(&mut self, field: &'static str) -> Result<Option<String>, FormatError> {
-        let Some(length) = self.length(true, field)? else { return Ok(None) };
+        let Some(length) = self.string_length(field)? else { return Ok(None) };
         Ok(Some(decode_utf8(self.take(length, field)?).into_owned()))
     }
 
@@ -146,13 +173,13 @@ impl<'a> Reader<'a> {
         self.nullable_text(field)?.ok_or(FormatError::Null(field))
     }
 
-    /// Reads the tagged fields of a flexible version. `known` is called with each tag. It either reads the field and
-    /// returns true, or returns false to have the field skipped. As in Kafka, the stated size of a known field is
+    /// Reads the tagged fields of a flexible version. `read_known` is called with each tag. It either reads the field
+    /// and returns true, or returns false to have the field skipped. As in Kafka, the stated size of a known field is
     /// ignored.
     #[inline(always)]
     pub(crate) fn tagged_fields(
         &mut self,
-        mut known: impl FnMut(u32, &mut Self) -> Result<bool, FormatError>,
+        mut read_known: impl FnMut(u32, &mut Self) -> Result<bool, FormatError>,
     ) -> Result<(), FormatError> {
         if !self.is_flexible {
             return Ok(());
@@ -160,7 +187,8 @@ impl<'a> Reader<'a> {
         for _ in 0..self.varint("the number of tagged fields")? {
             let tag = self.varint("a tag")?.cast_unsigned();
             let length = self.varint("the size of a tagged field")?;
-            if !known(tag, self)? {
+            let was_read = read_known(tag, self)?;
+            if !was_read {
                 let field = "a tagged field";
                 let left = self.rest.len();
                 let size =
@@ -169,6 +197,11 @@ impl<'a> Reader<'a> {
             }
         }
         Ok(())
+    }
+
+    #[inline(always)]
+    pub(super) fn skip_tagged_fields(&mut self) -> Result<(), FormatError> {
+        self.tagged_fields(|_, _| Ok(false))
     }
 }
 
@@ -181,19 +214,27 @@ pub(super) fn atomically(
     write(out).inspect_err(|_| out.truncate(before))
 }
 
-pub(super) fn write_string(
+/// Appends a string with a two-byte length, for a version that is not flexible.
+pub(super) fn write_string(text: &[u8], field: &'static str, out: &mut Vec<u8>) -> Result<(), FormatError> {
+    out.extend(checked_string_length(text, field)?.to_be_bytes());
+    out.extend_from_slice(text);
+    Ok(())
+}
+
+/// Appends a string with a varint length, for a flexible version.
+pub(super) fn write_flexible_string(
     text: &[u8],
-    is_flexible: bool,
     field: &'static str,
     out: &mut Vec<u8>,
 ) -> Result<(), FormatError> {
-    let too_long = FormatError::TooLong { field, length: text.len(), most: STRING_BYTES_MAX };
-    let length = i16::try_from(text.len()).map_err(|_| too_long)?;
-    if is_flexible {
-        write_unsigned_varint(u32::from(length.unsigned_abs()) + 1, out);
-    } else {
-        out.extend(length.to_be_bytes());
-    }
+    let length = checked_string_length(text, field)?;
+    write_unsigned_varint(u32::from(length.unsigned_abs()) + 1, out);
     out.extend_from_slice(text);
     Ok(())
+}
+
+#[inline(always)]
+fn checked_string_length(text: &[u8], field: &'static str) -> Result<i16, FormatError> {
+    let too_long = FormatError::TooLong { field, length: text.len(), most: STRING_BYTES_MAX };
+    i16::try_from(text.len()).map_err(|_| too_long)
 }
