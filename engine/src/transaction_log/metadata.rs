@@ -86,6 +86,16 @@ pub enum EncodeError {
     Tag(u32),
 }
 
+/// A tagged field that this release knows, ready to be encoded.
+struct KnownField<'a> {
+    /// The field's name in an error.
+    name: &'static str,
+    tag: u32,
+    data: &'a [u8],
+    /// Whether the value differs from the field's default. Only then is the field written.
+    is_set: bool,
+}
+
 impl TransactionView<'_> {
     /// An owned copy. Allocates in proportion to the value.
     pub fn to_metadata(&self) -> TransactionMetadata {
@@ -143,57 +153,63 @@ impl TransactionMetadata {
         out.extend_from_slice(&self.producer_epoch.to_be_bytes());
         out.extend_from_slice(&self.transaction_timeout_ms.to_be_bytes());
         out.extend_from_slice(&self.state.code().to_be_bytes());
-        match &self.partitions {
-            _ if self.state == TransactionState::Empty => write_null(version, out),
-            Some(topics) => write_topics(topics, version, out)?,
-            None => return Err(EncodeError::NullPartitions(self.state)),
+        if self.state == TransactionState::Empty {
+            write_null(version, out);
+        } else {
+            let Some(topics) = &self.partitions else { return Err(EncodeError::NullPartitions(self.state)) };
+            write_topics(topics, version, out)?;
         }
         out.extend_from_slice(&self.last_update_timestamp_ms.to_be_bytes());
         out.extend_from_slice(&self.start_timestamp_ms.to_be_bytes());
+        self.write_tagged_section(version, out)
+    }
 
-        // A known tagged field is written only if it differs from its default. Each row has: whether it does, its name,
-        // tag and bytes.
+    /// Writes the tagged fields that end a value. Version 0 has none, so for that version it only checks that no
+    /// information would be lost.
+    #[inline(always)]
+    fn write_tagged_section(&self, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let previous_producer_id = self.previous_producer_id.0.to_be_bytes();
         let next_producer_id = self.next_producer_id.0.to_be_bytes();
         let client_transaction_version = self.client_transaction_version.to_be_bytes();
         let next_producer_epoch = self.next_producer_epoch.to_be_bytes();
-        let known: [(bool, &'static str, u32, &[u8]); 4] = [
-            (
-                self.previous_producer_id != ProducerId::NONE,
-                "previous producer id",
-                TAG_PREVIOUS_PRODUCER_ID,
-                &previous_producer_id,
-            ),
-            (
-                self.next_producer_id != ProducerId::NONE,
-                "next producer id",
-                TAG_NEXT_PRODUCER_ID,
-                &next_producer_id,
-            ),
-            (
-                self.client_transaction_version != CLIENT_TRANSACTION_VERSION_DEFAULT,
-                "client transaction version",
-                TAG_CLIENT_TRANSACTION_VERSION,
-                &client_transaction_version,
-            ),
-            (
-                self.next_producer_epoch != NO_EPOCH,
-                "next producer epoch",
-                TAG_NEXT_PRODUCER_EPOCH,
-                &next_producer_epoch,
-            ),
+        let known_fields = [
+            KnownField {
+                name: "previous producer id",
+                tag: TAG_PREVIOUS_PRODUCER_ID,
+                data: &previous_producer_id,
+                is_set: self.previous_producer_id != ProducerId::NONE,
+            },
+            KnownField {
+                name: "next producer id",
+                tag: TAG_NEXT_PRODUCER_ID,
+                data: &next_producer_id,
+                is_set: self.next_producer_id != ProducerId::NONE,
+            },
+            KnownField {
+                name: "client transaction version",
+                tag: TAG_CLIENT_TRANSACTION_VERSION,
+                data: &client_transaction_version,
+                is_set: self.client_transaction_version != CLIENT_TRANSACTION_VERSION_DEFAULT,
+            },
+            KnownField {
+                name: "next producer epoch",
+                tag: TAG_NEXT_PRODUCER_EPOCH,
+                data: &next_producer_epoch,
+                is_set: self.next_producer_epoch != NO_EPOCH,
+            },
         ];
 
-        let set = known.into_iter().filter(|&(set, ..)| set);
+        let mut set_fields = known_fields.into_iter().filter(|field| field.is_set);
         match version {
             ValueVersion::V0 => {
-                if let Some((_, field, ..)) = set.clone().next() {
-                    return Err(EncodeError::NeedsVersion1 { field });
+                if let Some(field) = set_fields.next() {
+                    return Err(EncodeError::NeedsVersion1 { field: field.name });
                 }
                 refuse_unknown_tags(&self.unknown_tagged_fields)
             }
             ValueVersion::V1 => {
-                let known: Vec<(u32, &[u8])> = set.map(|(_, _, tag, data)| (tag, data)).collect();
+                let known: Vec<_> =
+                    set_fields.map(|field| TaggedFieldView { tag: field.tag, data: field.data }).collect();
                 write_tagged_fields(&known, &self.unknown_tagged_fields, UNKNOWN_TAGS_FROM, out)
             }
         }
@@ -222,7 +238,11 @@ fn write_topics(
         }
         match version {
             ValueVersion::V0 => refuse_unknown_tags(&topic.unknown_tagged_fields)?,
-            ValueVersion::V1 => write_tagged_fields(&[], &topic.unknown_tagged_fields, 0, out)?,
+            ValueVersion::V1 => {
+                // A topic has no known fields, so an unknown field may have any tag.
+                let unknown_from = 0;
+                write_tagged_fields(&[], &topic.unknown_tagged_fields, unknown_from, out)?;
+            }
         }
     }
     Ok(())
@@ -236,16 +256,16 @@ fn write_null(version: ValueVersion, out: &mut Vec<u8>) {
 }
 
 fn write_count(count: usize, version: ValueVersion, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-    let counted = countable(count)?;
+    let count = checked_count(count)?;
     match version {
-        ValueVersion::V0 => out.extend_from_slice(&counted.to_be_bytes()),
-        ValueVersion::V1 => write_unsigned_varint(counted + 1, out),
+        ValueVersion::V0 => out.extend_from_slice(&count.to_be_bytes()),
+        ValueVersion::V1 => write_unsigned_varint(count + 1, out),
     }
     Ok(())
 }
 
 /// Checks that `count` fits an `i32` even after the compact encoding adds one.
-fn countable(count: usize) -> Result<u32, EncodeError> {
+fn checked_count(count: usize) -> Result<u32, EncodeError> {
     match u32::try_from(count) {
         Ok(counted) if counted < i32::MAX.unsigned_abs() => Ok(counted),
         _ => Err(EncodeError::TooMany(count)),
@@ -262,25 +282,28 @@ fn refuse_unknown_tags(unknown: &[TaggedField]) -> Result<(), EncodeError> {
 /// Writes a tagged-field section in ascending order of tags. The tags of `known` are ascending and below
 /// `unknown_from`, so only the unknown fields need sorting.
 fn write_tagged_fields(
-    known: &[(u32, &[u8])],
+    known: &[TaggedFieldView<'_>],
     unknown: &[TaggedField],
     unknown_from: u32,
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    let mut sorted: Vec<(u32, &[u8])> = unknown.iter().map(|field| (field.tag, &field.data[..])).collect();
-    sorted.cold_sort_by_key(|&(tag, _)| tag);
-    if let Some(&(tag, _)) = sorted.first().filter(|&&(tag, _)| tag < unknown_from) {
-        return Err(EncodeError::Tag(tag));
+    let mut sorted: Vec<_> =
+        unknown.iter().map(|field| TaggedFieldView { tag: field.tag, data: &field.data }).collect();
+    sorted.cold_sort_by_key(|field| field.tag);
+    if let Some(lowest) = sorted.first()
+        && lowest.tag < unknown_from
+    {
+        return Err(EncodeError::Tag(lowest.tag));
     }
-    if let Some(pair) = sorted.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-        return Err(EncodeError::Tag(pair[0].0));
+    if let Some(duplicates) = sorted.windows(2).find(|pair| pair[0].tag == pair[1].tag) {
+        return Err(EncodeError::Tag(duplicates[0].tag));
     }
 
-    write_unsigned_varint(countable(known.len() + sorted.len())?, out);
-    for &(tag, data) in known.iter().chain(&sorted) {
-        write_unsigned_varint(tag, out);
-        write_unsigned_varint(countable(data.len())?, out);
-        out.extend_from_slice(data);
+    write_unsigned_varint(checked_count(known.len() + sorted.len())?, out);
+    for field in known.iter().chain(&sorted) {
+        write_unsigned_varint(field.tag, out);
+        write_unsigned_varint(checked_count(field.data.len())?, out);
+        out.extend_from_slice(field.data);
     }
     Ok(())
 }

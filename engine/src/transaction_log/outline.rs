@@ -1,5 +1,8 @@
-//! Reads the few fields of a value that a load's statistics need. The load has validated the value, so this skips over
-//! the rest.
+//! Reads the few fields of a `__transaction_state` value that a load's statistics need. The load has validated the
+//! value, so this skips over the rest.
+//!
+//! A value is a two-byte version, fixed fields that end with the status, a list of topics, and two timestamps. Each
+//! topic is a name and a list of four-byte partition ids.
 
 use super::value::{STATUS_POSITION, Value};
 
@@ -61,37 +64,42 @@ impl ValueOutline {
 /// Skips a list of topics of version 0. Returns the number of partitions in it, and the bytes after it.
 #[inline(always)]
 fn count_v0(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (topics, mut rest) = bytes.split_first_chunk()?;
+    let (topic_count, mut rest) = bytes.split_first_chunk()?;
     let mut partitions = 0;
-    // A null list has the count -1.
-    for _ in 0..i32::from_be_bytes(*topics) {
-        let (name, after) = rest.split_first_chunk()?;
-        let (ids, after) = after.get(usize::from(u16::from_be_bytes(*name))..)?.split_first_chunk()?;
-        let ids = u32::from_be_bytes(*ids);
-        partitions += u64::from(ids);
-        rest = after.get((ids as usize).checked_mul(4)?..)?;
+    // A null list has the count -1, so the loop does not run.
+    for _ in 0..i32::from_be_bytes(*topic_count) {
+        let (name_len, from_name) = rest.split_first_chunk()?;
+        let after_name = from_name.get(usize::from(u16::from_be_bytes(*name_len))..)?;
+        let (id_count, from_ids) = after_name.split_first_chunk()?;
+        let id_count = u32::from_be_bytes(*id_count);
+        partitions += u64::from(id_count);
+        rest = from_ids.get((id_count as usize).checked_mul(4)?..)?;
     }
     Some((partitions, rest))
 }
 
-/// Like [`count_v0`], for version 1, which stores each length plus one, and null as 0. Returns `None` for a varint of
-/// several bytes, whose first byte is negative as an `i8`.
+/// Like [`count_v0`], for version 1, which stores each length plus one as a varint, and null as 0.
+///
+/// It handles only varints of one byte. The first byte of a longer varint is negative as an `i8`, so the range patterns
+/// below reject it, and the result is `None`.
 #[inline(always)]
 fn count_v1(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (topics, mut rest) = bytes.split_first()?;
-    let topics @ 0.. = topics.cast_signed() else { return None };
+    let (first_byte, mut rest) = bytes.split_first()?;
+    let topic_count_plus_one @ 0.. = first_byte.cast_signed() else { return None };
     let mut partitions = 0;
-    // Each stored length is one too high. So this loop starts at 1, and skipping `name` bytes skips both the name and
-    // its length byte.
-    for _ in 1..topics {
-        let name @ 1.. = rest.first()?.cast_signed() else { return None };
-        let (ids, after) = rest.get(name as usize..)?.split_first()?;
-        let ids @ 1.. = ids.cast_signed() else { return None };
-        let ids = ids as usize - 1;
-        partitions += ids as u64;
+    for _ in 1..topic_count_plus_one {
+        // Skipping the name's length plus one skips both the length byte and the name.
+        let name_len_plus_one @ 1.. = rest.first()?.cast_signed() else { return None };
+        let after_name = rest.get(name_len_plus_one as usize..)?;
+
+        let (count_byte, from_ids) = after_name.split_first()?;
+        let id_count_plus_one @ 1.. = count_byte.cast_signed() else { return None };
+        let id_count = id_count_plus_one as usize - 1;
+        partitions += id_count as u64;
+
         // After the partition ids comes the topic's count of tagged fields, which must be 0.
-        let [0, after @ ..] = after.get(4 * ids..)? else { return None };
-        rest = after;
+        let [0, after_topic @ ..] = from_ids.get(4 * id_count..)? else { return None };
+        rest = after_topic;
     }
     Some((partitions, rest))
 }

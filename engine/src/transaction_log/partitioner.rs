@@ -11,12 +11,15 @@ pub fn java_string_hash(id: &[u8]) -> i32 {
     if !id.is_ascii() {
         return decode_utf8(id).encode_utf16().fold(0, step);
     }
-    let Some(first) = id.first_chunk() else { return id.iter().map(|&byte| byte.into()).fold(0, step) };
+    let Some(first_16_bytes) = id.first_chunk() else {
+        return id.iter().map(|&byte| byte.into()).fold(0, step);
+    };
 
-    // The hash is a polynomial in 31, so the hash of 16 bytes is one dot product, which the compiler vectorises. `head`
-    // is the bytes before the whole chunks. They are hashed through `first`, which has the fixed size that `dot` needs.
+    // The hash is a polynomial in 31, so the hash of 16 bytes is one dot product, which the compiler vectorises. The id
+    // is split into a `head` of under 16 bytes, followed by whole chunks. `dot` needs an array of 16 bytes, so the head
+    // is hashed as a prefix of `first_16_bytes`.
     let (head, chunks) = id.as_rchunks::<16>();
-    let mut hash = dot(first, head.len());
+    let mut hash = dot(first_16_bytes, head.len());
     for chunk in chunks {
         hash = hash.wrapping_mul(const { 31_i32.wrapping_pow(16) }).wrapping_add(dot(chunk, 16));
     }
@@ -36,6 +39,7 @@ fn dot(bytes: &[u8; 16], len: usize) -> i32 {
         }
         powers
     };
+    // This window of the powers starts at 31 to the power of `len - 1`, and has zeros after its first `len` entries.
     let terms = bytes.iter().zip(&POWERS[16 - len..][..16]);
     terms.fold(0, |sum, (&byte, power)| sum.wrapping_add(power.wrapping_mul(byte.into())))
 }

@@ -2,6 +2,9 @@
 //!
 //! It accepts only *plain* values, which have the form that coordinators write: short lengths, tags in order, and
 //! nothing that [`Value::parse`] would warn about. It builds no error. Any other value goes to that parser.
+//!
+//! A value is a two-byte version, fixed fields that end with the status, a list of topics, and two timestamps. Version
+//! 1 ends with a section of tagged fields. Each topic is a name and a list of four-byte partition ids.
 
 use std::ops::Range;
 
@@ -31,7 +34,8 @@ const TIMESTAMPS_LEN: usize = 2 * size_of::<i64>();
 
 /// Validates a plain value, and returns its state. `None` means that the value is not plain, and needs the full parser.
 ///
-/// `accepts_tags` checks the tagged fields. It gets their start position, and they run to the end of the value.
+/// `accepts_tags` checks the tagged fields of a version 1 value. It gets the position at which they start, and they
+/// run to the end of the value.
 #[inline(always)]
 pub(crate) fn plain_state(
     value: &[u8],
@@ -39,49 +43,54 @@ pub(crate) fn plain_state(
 ) -> Option<TransactionState> {
     let head = value.first_chunk::<{ TOPICS_AT + 4 }>()?;
     let state = TransactionState::from_code(head[STATUS_POSITION].cast_signed())?;
-    let is_empty = state == TransactionState::Empty;
-    let is_plain = match u16::from_be_bytes([head[0], head[1]]) {
+    let is_empty_state = state == TransactionState::Empty;
+    let version = u16::from_be_bytes([head[0], head[1]]);
+    let is_plain = match version {
         1 => {
-            let tags_at = topics_end_v1(value, is_empty)? + TIMESTAMPS_LEN;
+            let tags_at = topics_end_v1(value, is_empty_state)? + TIMESTAMPS_LEN;
             tags_at < value.len() && accepts_tags(tags_at)
         }
-        0 => skip_topics_v0(&value[TOPICS_AT..], is_empty)?.len() == TIMESTAMPS_LEN,
+        0 => {
+            let after_topics = skip_topics_v0(&value[TOPICS_AT..], is_empty_state)?;
+            after_topics.len() == TIMESTAMPS_LEN
+        }
         _ => false,
     };
     is_plain.then_some(state)
 }
 
-/// Checks the topic list of version 0, and returns the bytes after it. `is_empty` is whether the state is Empty.
+/// Checks the topic list of version 0, and returns the bytes after it.
 #[inline(always)]
-fn skip_topics_v0(bytes: &[u8], is_empty: bool) -> Option<&[u8]> {
+fn skip_topics_v0(bytes: &[u8], is_empty_state: bool) -> Option<&[u8]> {
     let (count, mut rest) = bytes.split_first_chunk::<4>()?;
     let count = i32::from_be_bytes(*count);
-    if is_empty {
+    if is_empty_state {
+        // The list must be null (-1) or empty.
         return (count == -1 || count == 0).then_some(rest);
     }
     for _ in 0..usize::try_from(count).ok()? {
-        let (length, after) = rest.split_first_chunk::<2>()?;
-        let name = usize::try_from(i16::from_be_bytes(*length)).ok()?;
-        let (ids, after) = after.get(name..)?.split_first_chunk::<4>()?;
-        let ids = usize::try_from(i32::from_be_bytes(*ids)).ok()?;
-        rest = after.get(4 * ids..)?;
+        let (name_len, from_name) = rest.split_first_chunk::<2>()?;
+        let name_len = usize::try_from(i16::from_be_bytes(*name_len)).ok()?;
+        let (id_count, from_ids) = from_name.get(name_len..)?.split_first_chunk::<4>()?;
+        let id_count = usize::try_from(i32::from_be_bytes(*id_count)).ok()?;
+        rest = from_ids.get(4 * id_count..)?;
     }
     Some(rest)
 }
 
-/// Checks the topic list of version 1, and returns the position after it. `is_empty` is whether the state is Empty.
+/// Checks the topic list of version 1, and returns the position after it.
 #[inline(always)]
-fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
-    if is_empty {
-        // The list is null (0) or empty (1).
+fn topics_end_v1(value: &[u8], is_empty_state: bool) -> Option<usize> {
+    if is_empty_state {
+        // The list must be null (0) or empty (1).
         return (*value.get(TOPICS_AT)? <= 1).then_some(TOPICS_AT + 1);
     }
     let (count, mut at) = compact_length(value, TOPICS_AT)?;
     for _ in 0..count {
-        let (name, name_at) = compact_length(value, at)?;
-        let (ids, ids_at) = compact_length(value, name_at + name)?;
-        at = ids_at + 4 * ids + 1;
-        // The topic has no tagged fields.
+        let (name_len, name_at) = compact_length(value, at)?;
+        let (id_count, ids_at) = compact_length(value, name_at + name_len)?;
+        at = ids_at + 4 * id_count + 1;
+        // The topic's last byte is its count of tagged fields, which must be 0.
         if *value.get(at - 1)? != 0 {
             return None;
         }
@@ -89,7 +98,8 @@ fn topics_end_v1(value: &[u8], is_empty: bool) -> Option<usize> {
     Some(at)
 }
 
-/// A compact length (stored plus one; 0 is null) of one or two bytes, and the position after it.
+/// Reads a compact length, which is a varint of the length plus one. Returns the length and the position after it.
+/// Returns `None` for null, which is stored as 0, and for a varint of over two bytes.
 #[inline(always)]
 fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
     let length = usize::from(*value.get(at)?).wrapping_sub(1);
@@ -104,40 +114,42 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// Whether `bytes` are exactly a plain section of tagged fields: in order, and with a count, tags and sizes of one byte
 /// each.
 ///
-/// `free` is called with the tag and the data range of each field whose data can be anything. That is every field but
-/// the client transaction version, which must be 0, 1 or 2.
+/// The only data that this function checks is the client transaction version, which must be 0, 1 or 2. It calls
+/// `on_unchecked` with the tag and the data range of every other field.
 #[inline(always)]
-pub(crate) fn is_plain_tags(bytes: &[u8], mut free: impl FnMut(u32, Range<usize>)) -> bool {
+pub(crate) fn is_plain_tags(bytes: &[u8], mut on_unchecked: impl FnMut(u32, Range<usize>)) -> bool {
     each_plain_tag(
         bytes,
         #[inline(always)]
         |tag, data| {
             if tag != TAG_CLIENT_TRANSACTION_VERSION {
-                free(tag, data);
+                on_unchecked(tag, data);
             }
         },
     )
 }
 
-/// Like [`is_plain_tags`], but calls `visit` for every field. If the result is false, a data range may have been past
-/// the end.
+/// Like [`is_plain_tags`], but calls `visit` for every field.
+///
+/// `visit` may get a data range that extends past the end of `bytes`. The result is then false.
 #[inline(always)]
 fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
     let mut at = 1;
-    let mut next_tag = 0;
+    let mut tag_min = 0;
     for _ in 0..count {
         let Some(&[tag @ ..ONE_BYTE_LIMIT, size @ ..ONE_BYTE_LIMIT, ..]) = bytes.get(at..) else {
             return false;
         };
         let tag = u32::from(tag);
-        if tag < next_tag || KNOWN_TAG_SIZES.get(tag as usize).is_some_and(|known| size != *known) {
+        if tag < tag_min || KNOWN_TAG_SIZES.get(tag as usize).is_some_and(|known_size| size != *known_size) {
             return false;
         }
 
         let data = at + 2..at + 2 + usize::from(size);
         at = data.end;
-        next_tag = tag + 1;
+        tag_min = tag + 1;
+        // The client transaction version is a big-endian i16 from 0 to 2.
         if tag == TAG_CLIENT_TRANSACTION_VERSION && !matches!(bytes.get(data.clone()), Some([0, 0..=2])) {
             return false;
         }
@@ -157,26 +169,32 @@ pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
         #[inline(always)]
         |tags_at| {
             is_plain_tags(&value[tags_at..], |tag, data| {
-                previous_at =
-                    previous_at.or((tag == TAG_PREVIOUS_PRODUCER_ID).then_some(tags_at + data.start));
+                let is_previous_id = tag == TAG_PREVIOUS_PRODUCER_ID;
+                previous_at = previous_at.or(is_previous_id.then_some(tags_at + data.start));
                 has_next |= tag == TAG_NEXT_PRODUCER_ID;
             })
         },
     )?;
-    let id = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    (!has_next).then_some([id(PRODUCER_ID_AT)?, previous_at.map_or(Some(-1), id)?])
+
+    let id_at = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let current = id_at(PRODUCER_ID_AT)?;
+    let previous = match previous_at {
+        Some(at) => id_at(at)?,
+        None => -1,
+    };
+    (!has_next).then_some([current, previous])
 }
 
 /// [`Value::parse`] and [`ValueFields::transaction`], with a fast path.
 pub(crate) fn parse_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
     match plain_view(value) {
         Some(view) => Ok(view),
-        None => any_view(value),
+        None => full_parser_view(value),
     }
 }
 
 #[inline(never)]
-fn any_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
+fn full_parser_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
     match Value::parse(value)? {
         Value::Known(fields) => fields.transaction(),
         Value::Unknown { version } => Err(ValueError::Version(version)),
@@ -186,9 +204,10 @@ fn any_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
 /// The view of a value that [`plain_state`] accepts. After `None`, the slow path must decide.
 #[inline(always)]
 fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
+    // Version 0 has no tagged fields, so for that version this stays at the end of the value.
     let mut tags_at = value.len();
-    // The position of each known field's data, or 0.
-    let mut known = [0; KNOWN_TAG_SIZES.len()];
+    // The position of each known field's data, indexed by its tag. 0 means that the field is absent.
+    let mut known_positions = [0; KNOWN_TAG_SIZES.len()];
     let state = plain_state(
         value,
         #[inline(always)]
@@ -198,7 +217,7 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
                 &value[at..],
                 #[inline(always)]
                 |tag, data| {
-                    if let Some(position) = known.get_mut(tag as usize) {
+                    if let Some(position) = known_positions.get_mut(tag as usize) {
                         *position = at + data.start;
                     }
                 },
@@ -206,15 +225,15 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
         },
     )?;
 
-    let long = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    let int = |at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    let short = |at: usize| Some(i16::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    let tagged = |tag: u32| Some(known[tag as usize]).filter(|at| *at > 0);
+    let i64_at = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let i32_at = |at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let i16_at = |at: usize| Some(i16::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let position_of = |tag: u32| Some(known_positions[tag as usize]).filter(|at| *at > 0);
 
-    let version = ValueVersion::from_code(short(0)?)?;
-    // The plain value is valid, so a count that cannot be read is null.
-    let topic_count = match version {
-        ValueVersion::V0 => usize::try_from(int(TOPICS_AT)?).ok().map(|count| (count, TOPICS_AT + 4)),
+    let version = ValueVersion::from_code(i16_at(0)?)?;
+    // The number of topics, and the position of the first. The value is valid, so `None` can only mean a null list.
+    let topic_list = match version {
+        ValueVersion::V0 => usize::try_from(i32_at(TOPICS_AT)?).ok().map(|count| (count, TOPICS_AT + 4)),
         ValueVersion::V1 => compact_length(value, TOPICS_AT),
     };
     let tagged_fields = match value.get(tags_at) {
@@ -228,22 +247,24 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
 
     let fields = ValueFields {
         version,
-        producer_id: ProducerId(long(PRODUCER_ID_AT)?),
-        producer_epoch: short(PRODUCER_EPOCH_AT)?,
-        transaction_timeout_ms: int(TIMEOUT_AT)?,
+        producer_id: ProducerId(i64_at(PRODUCER_ID_AT)?),
+        producer_epoch: i16_at(PRODUCER_EPOCH_AT)?,
+        transaction_timeout_ms: i32_at(TIMEOUT_AT)?,
         status: state.code(),
-        last_update_timestamp_ms: long(tags_at - TIMESTAMPS_LEN)?,
-        start_timestamp_ms: long(tags_at - size_of::<i64>())?,
-        previous_producer_id: tagged(TAG_PREVIOUS_PRODUCER_ID)
-            .and_then(long)
+        last_update_timestamp_ms: i64_at(tags_at - TIMESTAMPS_LEN)?,
+        start_timestamp_ms: i64_at(tags_at - size_of::<i64>())?,
+        previous_producer_id: position_of(TAG_PREVIOUS_PRODUCER_ID)
+            .and_then(i64_at)
             .map_or(ProducerId::NONE, ProducerId),
-        next_producer_id: tagged(TAG_NEXT_PRODUCER_ID).and_then(long).map_or(ProducerId::NONE, ProducerId),
-        next_producer_epoch: tagged(TAG_NEXT_PRODUCER_EPOCH).and_then(short).unwrap_or(NO_EPOCH),
-        client_transaction_version: tagged(TAG_CLIENT_TRANSACTION_VERSION)
-            .and_then(short)
+        next_producer_id: position_of(TAG_NEXT_PRODUCER_ID)
+            .and_then(i64_at)
+            .map_or(ProducerId::NONE, ProducerId),
+        next_producer_epoch: position_of(TAG_NEXT_PRODUCER_EPOCH).and_then(i16_at).unwrap_or(NO_EPOCH),
+        client_transaction_version: position_of(TAG_CLIENT_TRANSACTION_VERSION)
+            .and_then(i16_at)
             .unwrap_or(CLIENT_TRANSACTION_VERSION_DEFAULT),
         warnings: ValueWarnings::default(),
-        topics: topic_count.map(|(count, at)| Topics {
+        topics: topic_list.map(|(count, at)| Topics {
             reader: ValueReader::at(value, at),
             left: count as u32,
             version,
@@ -339,7 +360,7 @@ mod tests {
         let mut check = |value: &[u8]| {
             if let Some(state) = fast_path(value) {
                 assert_eq!(slow_path(value), Some(state), "{value:02x?}");
-                assert_eq!(plain_view(value), any_view(value).ok(), "{value:02x?}");
+                assert_eq!(plain_view(value), full_parser_view(value).ok(), "{value:02x?}");
                 plain += 1;
             }
         };

@@ -44,12 +44,13 @@ impl<'a> TaggedFields<'a> {
             self.map(|field| TaggedField { tag: field.tag, data: field.data.to_vec() }).collect();
         // A stable sort leaves repeated tags in stored order, so the last one is the one to keep.
         fields.cold_sort_by_key(|field| field.tag);
+        // `dedup_by` keeps the earlier of two duplicates, so move the later field into the earlier one's place.
         fields.dedup_by(|later, earlier| {
-            let same = later.tag == earlier.tag;
-            if same {
+            let is_duplicate = later.tag == earlier.tag;
+            if is_duplicate {
                 std::mem::swap(later, earlier);
             }
-            same
+            is_duplicate
         });
         fields
     }
@@ -83,27 +84,30 @@ fn read_field<'a>(
     Ok(TaggedFieldView { tag, data })
 }
 
-/// Reads a tagged-field section, calling `known` with each field whose tag is an index of `known_sizes`.
+/// Reads a tagged-field section, calling `on_known` with each field whose tag is an index of `known_sizes`.
 /// Returns the unknown fields and whether any tag is repeated.
 #[inline]
 pub(super) fn read_tagged_fields<'a>(
     reader: &mut ValueReader<'a>,
     known_sizes: &'static [u8],
-    mut known: impl FnMut(TaggedFieldView<'a>) -> Result<(), ValueError>,
+    mut on_known: impl FnMut(TaggedFieldView<'a>) -> Result<(), ValueError>,
 ) -> Result<(TaggedFields<'a>, bool), ValueError> {
     let count = reader.unsigned_varint("number of tagged fields")?;
     let section = TaggedFields { reader: *reader, left: count, known_sizes };
-    let mut ascending = true;
-    let mut previous = None;
+    let mut is_ascending = true;
+    // `None` is less than any tag.
+    let mut previous_tag = None;
     for _ in 0..count {
         let field = read_field(reader, known_sizes)?;
-        ascending &= previous < Some(field.tag);
-        previous = Some(field.tag);
+        is_ascending &= previous_tag < Some(field.tag);
+        previous_tag = Some(field.tag);
         if (field.tag as usize) < known_sizes.len() {
-            known(field)?;
+            on_known(field)?;
         }
     }
-    Ok((section, !ascending && has_repeated_tag(section)))
+
+    let repeats_tag = !is_ascending && has_repeated_tag(section);
+    Ok((section, repeats_tag))
 }
 
 /// Whether any tag occurs twice. It runs only for values with unsorted tags, which Kafka never writes, so it may

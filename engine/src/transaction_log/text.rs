@@ -16,31 +16,31 @@ pub fn decode_utf8(bytes: &[u8]) -> Cow<'_, str> {
     }
     match str::from_utf8(bytes) {
         Ok(text) => Cow::Borrowed(text),
-        Err(fault) => Cow::Owned(replace_malformed(bytes, fault)),
+        Err(error) => Cow::Owned(replace_malformed(bytes, error)),
     }
 }
 
-/// Decodes text whose first malformed part is at `fault`.
+/// Decodes text whose first malformed part is at `first_error`.
 #[cold]
-fn replace_malformed(bytes: &[u8], fault: std::str::Utf8Error) -> String {
+fn replace_malformed(bytes: &[u8], first_error: std::str::Utf8Error) -> String {
     let mut text = String::with_capacity(bytes.len());
     let mut rest = bytes;
-    let mut fault = Some(fault);
-    while let Some(at) = fault {
-        let (valid, malformed) = rest.split_at(at.valid_up_to());
+    let mut error = first_error;
+    loop {
+        let (valid, malformed) = rest.split_at(error.valid_up_to());
         // This part is already validated, so the conversion is lossless.
         text.push_str(&String::from_utf8_lossy(valid));
         text.push(char::REPLACEMENT_CHARACTER);
-        rest = &malformed[malformed_bytes(malformed, at.error_len())..];
-        fault = match str::from_utf8(rest) {
-            Ok(valid) => {
-                text.push_str(valid);
-                None
+        rest = &malformed[malformed_bytes(malformed, error.error_len())..];
+
+        match str::from_utf8(rest) {
+            Ok(valid_rest) => {
+                text.push_str(valid_rest);
+                return text;
             }
-            Err(fault) => Some(fault),
-        };
+            Err(next_error) => error = next_error,
+        }
     }
-    text
 }
 
 /// Length of the prefix of `malformed` that becomes one replacement character; at least 1.

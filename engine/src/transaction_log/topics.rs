@@ -7,6 +7,7 @@ use super::tagged::{TaggedFields, read_tagged_fields};
 use super::text::decode_utf8;
 use std::borrow::Cow;
 
+// The names of the fields in errors.
 const TOPICS: &str = "topics";
 const TOPIC: &str = "topic name";
 const PARTITION_IDS: &str = "partition ids";
@@ -94,7 +95,8 @@ pub(super) fn read_topics<'a>(
     let topics = Topics { reader: *reader, left, version };
     let mut repeated_tag = false;
     for _ in 0..left {
-        repeated_tag |= read_topic(reader, version)?.1;
+        let (_, topic_repeats_tag) = read_topic(reader, version)?;
+        repeated_tag |= topic_repeats_tag;
     }
     Ok((Some(topics), repeated_tag))
 }
@@ -122,6 +124,7 @@ fn read_topic<'a>(
 
     let (tagged_fields, repeated_tag) = match version {
         ValueVersion::V0 => (TaggedFields::NONE, false),
+        // Kafka defines no tagged fields for a topic, so none is known.
         ValueVersion::V1 => read_tagged_fields(reader, &[], |_| Ok(()))?,
     };
     Ok((TopicView { topic, partition_ids, tagged_fields }, repeated_tag))

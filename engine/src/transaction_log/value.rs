@@ -167,12 +167,12 @@ impl<'a> ValueFields<'a> {
                 read_tagged_fields(&mut reader, &KNOWN_TAG_SIZES, known)?;
         }
 
+        let defined_client_versions = CLIENT_TRANSACTION_VERSION_DEFAULT..=CLIENT_TRANSACTION_VERSION_MAX;
         fields.warnings = ValueWarnings {
             trailing_bytes: reader.left(),
             partitions_with_empty: status == TransactionState::Empty.code()
                 && topics.is_some_and(|topics| topics.len() > 0),
-            odd_client_transaction_version: !(CLIENT_TRANSACTION_VERSION_DEFAULT
-                ..=CLIENT_TRANSACTION_VERSION_MAX)
+            odd_client_transaction_version: !defined_client_versions
                 .contains(&fields.client_transaction_version),
             repeated_tag: repeated_in_topic || repeated_in_value,
         };
@@ -202,7 +202,8 @@ impl<'a> ValueFields<'a> {
         self.tagged_fields
     }
 
-    /// The epoch before the last bump, which Kafka stores after version 4.4. `None` unless tag 4 is present with an i16.
+    /// The epoch before the last bump, which Kafka stores after version 4.4. `None` unless tag 4 is present with an
+    /// i16.
     pub fn last_producer_epoch(&self) -> Option<i16> {
         last_producer_epoch(self.tagged_fields)
     }
