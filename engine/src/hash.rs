@@ -20,9 +20,10 @@
 //! 2. With those bits as words m and 128-bit keys k, the hash is the upper half of `(k₀ + k₁·m₁ + k₂·m₂) mod 2¹²⁸`.
 //!    This is strongly universal: any j bits collide with probability 2⁻ʲ.
 //!
-//! In a hasher with digests, the quick hash uses step 2 in place of its fixed mixing step. The quick hash selects an
-//! id's position in a table. Two ids are then confused only if both their digests and their positions collide, and the
-//! two probabilities multiply.
+//! A map that stores digests still needs the quick hash, which selects an id's position in the map. Such a map confuses
+//! two ids only if both their digests and their positions collide. The two hashes have separate keys, so the two
+//! probabilities multiply. To give the position a proven probability too, a hasher with digests ends its quick hash
+//! with step 2, instead of the fixed mixing step.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -31,7 +32,8 @@ use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops, padded_block};
 /// Number of blocks whose keys are stored. The keys of later blocks are derived on each use.
 const STORED_BLOCKS: usize = if cfg!(miri) { 2 } else { 16 };
 
-/// The source of a hash function's keys. A table's checkpoint stores it, so the quick hash is part of that file's format.
+/// The source of a hash function's keys. A table's checkpoint stores it, so the quick hash is part of that file's
+/// format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Seed(pub(crate) [u64; 2]);
 
@@ -57,21 +59,25 @@ struct HashKeys {
     /// The keys of an id's first blocks.
     blocks: Box<[[u64; 8]; STORED_BLOCKS]>,
     /// k₀, k₁ and k₂ of the final, strongly universal step.
-    last: [u128; 3],
-    source: Seed,
+    universal_keys: [u128; 3],
+    seed: Seed,
 }
 
 impl HashKeys {
-    fn new(source: Seed) -> Self {
-        let blocks = Box::new(std::array::from_fn(|block| derive(source, block)));
-        let words = derive(source, usize::MAX).map(u128::from);
-        Self { blocks, last: std::array::from_fn(|at| words[2 * at] << 64 | words[2 * at + 1]), source }
+    fn new(seed: Seed) -> Self {
+        let blocks = Box::new(std::array::from_fn(|block| derive_block_keys(seed, block)));
+
+        // The universal step takes its keys from a block number that no id reaches. Each key joins two words.
+        let words = derive_block_keys(seed, usize::MAX).map(u128::from);
+        let universal_keys = std::array::from_fn(|at| words[2 * at] << 64 | words[2 * at + 1]);
+        Self { blocks, universal_keys, seed }
     }
 
-    /// Calls `add` for each block of the first `len` bytes, with the block, the id's remaining length and the block's keys.
-    /// `add` returns whether the block's part of the id is ASCII, and this method returns whether the whole id is.
+    /// Calls `add` for each block of the first `len` bytes, with the block, the id's remaining length and the block's
+    /// keys. `add` returns whether the block's part of the id is ASCII, and this method returns whether the whole id
+    /// is.
     #[inline(always)]
-    fn all_blocks(
+    fn for_each_block(
         &self,
         bytes: &[u8],
         len: usize,
@@ -81,27 +87,29 @@ impl HashKeys {
         if let (Some(block), ..=BLOCK) = (bytes.first_chunk(), len) {
             return add(block, len, &self.blocks[0]);
         }
-        let mut all = true;
+
+        // An empty id counts as one block.
+        let mut is_ascii = true;
         for number in 0..len.div_ceil(BLOCK).max(1) {
             let keys = match self.blocks.get(number) {
                 Some(keys) => keys,
-                None => &derive(self.source, number),
+                None => &derive_block_keys(self.seed, number),
             };
             let rest = &bytes[number * BLOCK..];
             let block = match rest.first_chunk() {
                 Some(block) => block,
                 None => &padded_block(rest),
             };
-            all &= add(block, len - number * BLOCK, keys);
+            is_ascii &= add(block, len - number * BLOCK, keys);
         }
-        all
+        is_ascii
     }
 
     /// The quick hash before its last step, and whether the id is ASCII.
     #[inline(always)]
     fn quick_sum(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
         let mut sum = len as u64;
-        let is_ascii = self.all_blocks(
+        let is_ascii = self.for_each_block(
             bytes,
             len,
             #[inline(always)]
@@ -117,7 +125,7 @@ impl HashKeys {
     #[inline(always)]
     fn digest(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> u64 {
         let mut sum = len as u128;
-        self.all_blocks(
+        self.for_each_block(
             bytes,
             len,
             #[inline(always)]
@@ -130,11 +138,13 @@ impl HashKeys {
         self.universal(sum)
     }
 
-    /// Step 2 of the module's description.
+    /// The strongly universal step, which is step 2 of a digest. It reduces 128 bits to 64.
     #[inline(always)]
     fn universal(&self, sum: u128) -> u64 {
-        let [constant, low, high] = self.last;
-        let products = low.wrapping_mul(u128::from(sum as u64)).wrapping_add(high.wrapping_mul(sum >> 64));
+        let [constant, low_key, high_key] = self.universal_keys;
+        let low_product = low_key.wrapping_mul(u128::from(sum as u64));
+        let high_product = high_key.wrapping_mul(sum >> 64);
+        let products = low_product.wrapping_add(high_product);
         (constant.wrapping_add(products) >> 64) as u64
     }
 }
@@ -146,53 +156,57 @@ pub(crate) fn mix(sum: u64) -> u64 {
     (product >> 64) as u64 ^ product as u64
 }
 
-/// The last step of the quick hash. The sums of ids that differ only in a counter are evenly spaced, and [`mix`] alone
-/// is nearly linear. Without the shift, one seed in a hundred would put such ids into neighbouring cache lines of a
-/// table.
+/// The fixed mixing step that ends the quick hash.
+///
+/// The sums of ids that differ only in a counter are evenly spaced, and [`mix`] alone is nearly linear. Without the
+/// shift, one seed in a hundred would put such ids into neighbouring cache lines of a table.
 #[inline(always)]
 pub(crate) fn finish_quick(sum: u64) -> u64 {
     mix(sum ^ sum >> 32)
 }
 
-/// [`IdHasher::hash_prefix`] for an id of at most one block.
+/// [`IdHasher::hash_prefix`] for an id of at most one block. `keys` come from `IdHasher::short_keys`.
 #[inline(always)]
 pub(crate) fn short_hash(cpu: impl Cpu, keys: &[u64; 8], block: &[u8; BLOCK], len: usize) -> (u64, bool) {
     let (sum, is_ascii) = cpu.nh32(block, len, keys);
     (finish_quick(sum.wrapping_add(len as u64)), is_ascii)
 }
 
-/// The keys of a block.
+/// Derives the eight keys of a block from the seed.
 #[cold]
-fn derive(source: Seed, block: usize) -> [u64; 8] {
-    std::array::from_fn(|word| source.key(block, word))
+fn derive_block_keys(seed: Seed, block: usize) -> [u64; 8] {
+    std::array::from_fn(|word| seed.key(block, word))
 }
 
 /// Hashes ids with its own random keys.
+///
+/// The methods that take a `cpu` are for hot loops. Such a loop is a `Work`, which is compiled once for each CPU path.
+/// The other methods select the CPU path on each call.
 #[derive(Debug)]
 pub(crate) struct IdHasher {
-    /// The keys of the quick hash, which selects an id's position in a table.
-    position: HashKeys,
-    digest: Option<HashKeys>,
+    quick_keys: HashKeys,
+    /// `None` in a hasher without digests.
+    digest_keys: Option<HashKeys>,
     cpu: CpuKind,
 }
 
 impl IdHasher {
     pub(crate) fn new(has_digests: bool, cpu: CpuKind) -> Self {
         let random = || HashKeys::new(Seed::random());
-        Self { position: random(), digest: has_digests.then(random), cpu }
+        Self { quick_keys: random(), digest_keys: has_digests.then(random), cpu }
     }
 
     /// A hasher without digests. Its hashes are the same for the same seed, on every CPU path.
     pub(crate) fn with_seed(seed: Seed, cpu: CpuKind) -> Self {
-        Self { position: HashKeys::new(seed), digest: None, cpu }
+        Self { quick_keys: HashKeys::new(seed), digest_keys: None, cpu }
     }
 
     pub(crate) fn seed(&self) -> Seed {
-        self.position.source
+        self.quick_keys.seed
     }
 
     pub(crate) fn has_digests(&self) -> bool {
-        self.digest.is_some()
+        self.digest_keys.is_some()
     }
 
     /// The CPU path that the hasher was created for.
@@ -204,40 +218,44 @@ impl IdHasher {
     /// last block, that block need not be copied. `cpu` must be the hasher's own [path](Self::cpu).
     #[inline(always)]
     pub(crate) fn hash_prefix(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> (u64, bool) {
-        let (sum, is_ascii) = self.position.quick_sum(cpu, bytes, len);
-        (if self.has_digests() { self.position.universal(sum.into()) } else { finish_quick(sum) }, is_ascii)
+        let (sum, is_ascii) = self.quick_keys.quick_sum(cpu, bytes, len);
+        let hash = if self.has_digests() { self.quick_keys.universal(sum.into()) } else { finish_quick(sum) };
+        (hash, is_ascii)
     }
 
     /// The digest of the first `len` bytes; 0 if the hasher has none.
     #[inline(always)]
     pub(crate) fn digest(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> u64 {
-        match &self.digest {
+        match &self.digest_keys {
             Some(keys) => keys.digest(cpu, bytes, len),
             None => 0,
         }
     }
 
-    /// Two independent digests of the first `len` bytes. Use them instead of [`hash_prefix`](Self::hash_prefix), and
-    /// never along with it: the first digest uses the keys of the quick hash, so those two are not independent.
+    /// Two independent digests of the first `len` bytes.
+    ///
+    /// The first digest uses the keys of the quick hash, so it is not independent of the quick hash. A map must
+    /// therefore use either this method or [`hash_prefix`](Self::hash_prefix), and never both.
     #[inline(always)]
     pub(crate) fn two_digests(&self, cpu: impl Cpu, bytes: &[u8], len: usize) -> [u64; 2] {
-        [self.position.digest(cpu, bytes, len), self.digest(cpu, bytes, len)]
+        [self.quick_keys.digest(cpu, bytes, len), self.digest(cpu, bytes, len)]
     }
 
     /// The keys for [`short_hash`], unless the hasher has digests.
     pub(crate) fn short_keys(&self) -> Option<&[u64; 8]> {
-        self.digest.is_none().then(|| &self.position.blocks[0])
+        self.digest_keys.is_none().then(|| &self.quick_keys.blocks[0])
     }
 
     /// [`two_digests`](Self::two_digests) of a whole id, for callers outside a [`Work`], which have no `cpu` to pass.
     pub(crate) fn two_digests_of(&self, id: &[u8]) -> [u64; 2] {
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
-        self.cpu.run(TwoDigests(self, bytes, id.len()))
+        self.cpu.run(TwoDigests { hasher: self, bytes, len: id.len() })
     }
 
     /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
     pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
-        self.cpu.run(HashPrefix(self, bytes, len)).0
+        let (hash, _is_ascii) = self.cpu.run(HashPrefix { hasher: self, bytes, len });
+        hash
     }
 
     /// The quick hash of a whole id, for callers outside a [`Work`].
@@ -248,8 +266,12 @@ impl IdHasher {
     }
 }
 
-/// A call of `hash_prefix` that `CpuKind::run` can dispatch to a CPU path: the hasher, the bytes and the id's length.
-struct HashPrefix<'a>(&'a IdHasher, &'a [u8], usize);
+/// A call of `hash_prefix` that `CpuKind::run` can dispatch to a CPU path.
+struct HashPrefix<'a> {
+    hasher: &'a IdHasher,
+    bytes: &'a [u8],
+    len: usize,
+}
 
 impl Work for HashPrefix<'_> {
     type Output = (u64, bool);
@@ -257,12 +279,16 @@ impl Work for HashPrefix<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        self.0.hash_prefix(cpu, self.1, self.2)
+        self.hasher.hash_prefix(cpu, self.bytes, self.len)
     }
 }
 
 /// Like `HashPrefix`, for `two_digests`.
-struct TwoDigests<'a>(&'a IdHasher, &'a [u8], usize);
+struct TwoDigests<'a> {
+    hasher: &'a IdHasher,
+    bytes: &'a [u8],
+    len: usize,
+}
 
 impl Work for TwoDigests<'_> {
     type Output = [u64; 2];
@@ -270,7 +296,7 @@ impl Work for TwoDigests<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        self.0.two_digests(cpu, self.1, self.2)
+        self.hasher.two_digests(cpu, self.bytes, self.len)
     }
 }
 
@@ -289,18 +315,18 @@ mod tests {
     #[test]
     fn the_portable_digest_follows_its_formula() {
         let hasher = IdHasher::new(true, CpuKind::select(CpuPath::Portable).unwrap());
-        let HashKeys { last, source, .. } = &hasher.position;
+        let HashKeys { universal_keys: keys, seed, .. } = &hasher.quick_keys;
         for len in LENS {
             let id = id_of(len);
             let byte = |at: usize| u64::from(id.get(at).copied().unwrap_or(0));
             let factor = |word: usize| {
                 let value: u64 = (0..8).map(|at| byte(8 * word + at) << (8 * at)).sum();
-                u128::from(value.wrapping_add(source.key(word / 8, word % 8)))
+                u128::from(value.wrapping_add(seed.key(word / 8, word % 8)))
             };
             let products =
                 (0..4 * len.div_ceil(64).max(1)).map(|pair| factor(2 * pair) * factor(2 * pair + 1));
             let sum = products.fold(len as u128, u128::wrapping_add);
-            let terms = [last[0], last[1].wrapping_mul(sum % (1 << 64)), last[2].wrapping_mul(sum >> 64)];
+            let terms = [keys[0], keys[1].wrapping_mul(sum % (1 << 64)), keys[2].wrapping_mul(sum >> 64)];
             let position = (terms.into_iter().fold(0, u128::wrapping_add) >> 64) as u64;
             assert_eq!(hasher.two_digests_of(&id)[0], position, "{len} bytes");
         }
@@ -313,13 +339,14 @@ mod tests {
             for len in LENS {
                 let followed = [id_of(len), vec![0xff; 70]].concat();
                 let hash = hasher.hash(&followed[..len]);
-                assert_eq!(cpu.run(HashPrefix(&hasher, &followed, len)), (hash, true), "{len} bytes");
-                let digests = cpu.run(TwoDigests(&hasher, &followed, len));
+                let hash_prefix = |len| cpu.run(HashPrefix { hasher: &hasher, bytes: &followed, len });
+                assert_eq!(hash_prefix(len), (hash, true), "{len} bytes");
+                let digests = cpu.run(TwoDigests { hasher: &hasher, bytes: &followed, len });
                 assert_eq!(
                     (digests, digests[1] != 0),
                     (hasher.two_digests_of(&followed[..len]), has_digests)
                 );
-                assert!(!cpu.run(HashPrefix(&hasher, &followed, len + 1)).1, "{len} bytes");
+                assert!(!hash_prefix(len + 1).1, "{len} bytes");
             }
         }
     }

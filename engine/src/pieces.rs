@@ -21,20 +21,28 @@ pub(crate) enum Threads {
 }
 
 impl Threads {
-    /// Splits `0..len` into ranges of length `piece`, calls `work` with each, and returns whether all calls returned
-    /// true. `work` must take no lock, since any waiting thread may run it.
-    pub(crate) fn all(self, len: usize, piece: usize, work: &(dyn Fn(Range<usize>) -> bool + Sync)) -> bool {
-        if self == Self::One || len <= piece {
+    /// Splits `0..len` into ranges of length `piece_len`, calls `work` with each, and returns whether all calls
+    /// returned true. `work` must take no lock, since any waiting thread may run it.
+    pub(crate) fn all(
+        self,
+        len: usize,
+        piece_len: usize,
+        work: &(dyn Fn(Range<usize>) -> bool + Sync),
+    ) -> bool {
+        if self == Self::One || len <= piece_len {
             return work(0..len);
         }
+
         debug_assert!(is_pool_thread(), "the pieces would run on the caller's pool or the global one");
-        let parent = tracing::trace_span!(target: "redrive::replay::pieces", "pieces").entered();
-        let parent = parent.id();
-        (0..len.div_ceil(piece)).into_par_iter().with_max_len(1).all(|number| {
+        let parent_span = tracing::trace_span!(target: "redrive::replay::pieces", "pieces").entered();
+        let parent = parent_span.id();
+        (0..len.div_ceil(piece_len)).into_par_iter().with_max_len(1).all(|number| {
             let _span =
                 tracing::trace_span!(target: "redrive::replay::pieces", parent: parent.clone(), "piece")
                     .entered();
-            work(number * piece..len.min((number + 1) * piece))
+            let start = number * piece_len;
+            let end = len.min((number + 1) * piece_len);
+            work(start..end)
         })
     }
 }
@@ -48,6 +56,7 @@ pub(crate) fn read_while_helping<T>(lock: &RwLock<T>, threads: Threads) -> RwLoc
         debug_assert!(is_pool_thread(), "the wait would run the caller's tasks");
         let _span = tracing::trace_span!(target: "redrive::replay::pieces", "wait").entered();
         loop {
+            // Each `yield_now` runs one of the pool's pending tasks. Try the lock when none is left.
             while rayon::yield_now() == Some(rayon::Yield::Executed) {}
             if let Some(guard) = lock.try_read_for(Duration::from_micros(20)) {
                 return guard;

@@ -29,8 +29,8 @@ pub fn pool(threads: NonZero<usize>) -> Result<ThreadPool, Error> {
     builder.build().map_err(|error| Error::Threads { threads, source: io::Error::other(error) })
 }
 
-/// Runs `work` inside a new rayon pool, and `on_caller` on this thread at the same time. If the pool cannot start, `work`
-/// is dropped without being called.
+/// Runs `work` inside a new rayon pool, and `on_caller` on this thread at the same time. If the pool cannot start,
+/// `work` is dropped without being called.
 pub(crate) fn run_on_pool(
     threads: usize,
     work: Box<dyn FnOnce() + Send + '_>,
@@ -73,13 +73,13 @@ pub(crate) fn map_on_threads<T: Sync, U: Send>(
 
 /// Calls `task` with each number below `count`, on this thread and on up to `threads - 1` others.
 pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(usize) + Sync)) {
-    let take_turns = numbers_below(count, task);
+    let run_tasks = shared_task_loop(count, task);
     thread::scope(|scope| {
         for number in 1..threads.min(count) {
             // If a thread cannot start, the others do its share.
-            let _ = worker(number).spawn_scoped(scope, &take_turns);
+            let _ = worker_builder(number).spawn_scoped(scope, &run_tasks);
         }
-        take_turns();
+        run_tasks();
     });
 }
 
@@ -111,7 +111,7 @@ fn run_with_progress(
         task(number);
         finished.fetch_add(1, Ordering::Relaxed);
     };
-    let take_turns = &numbers_below(count, &counted_task);
+    let run_tasks = &shared_task_loop(count, &counted_task);
 
     thread::scope(|scope| {
         // Nothing is sent. The channel closes when the last worker has dropped its sender.
@@ -120,10 +120,10 @@ fn run_with_progress(
         for number in 0..threads {
             let running = running.clone();
             let run = move || {
-                take_turns();
+                run_tasks();
                 drop(running);
             };
-            match worker(number).spawn_scoped(scope, run) {
+            match worker_builder(number).spawn_scoped(scope, run) {
                 Ok(worker) => workers.push(worker),
                 // The threads that have started do all the work.
                 Err(_) => break,
@@ -132,7 +132,7 @@ fn run_with_progress(
         drop(running);
 
         if workers.is_empty() {
-            take_turns();
+            run_tasks();
         }
         while all_ended.recv_deadline(Instant::now() + PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             progress(finished.load(Ordering::Relaxed));
@@ -144,17 +144,19 @@ fn run_with_progress(
     progress(count);
 }
 
-fn worker(number: usize) -> thread::Builder {
+fn worker_builder(number: usize) -> thread::Builder {
     thread::Builder::new().name(format!("redrive-work-{number}"))
 }
 
 /// Returns a loop that any number of threads may run. Together they call `task` once with each number below `count`.
-fn numbers_below(count: usize, task: &(dyn Fn(usize) + Sync)) -> impl Fn() + Sync {
+fn shared_task_loop(count: usize, task: &(dyn Fn(usize) + Sync)) -> impl Fn() + Sync {
     let next = AtomicUsize::new(0);
     move || {
-        while let number = next.fetch_add(1, Ordering::Relaxed)
-            && number < count
-        {
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if number >= count {
+                break;
+            }
             task(number);
         }
     }

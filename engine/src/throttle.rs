@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use crate::error::Error;
 use crate::machine::sync::Mutex;
 
-/// A callback that background work calls with the bytes processed since its last call. It may sleep, or return `Break` to
-/// cancel the work.
+/// A callback that background work calls with the bytes processed since its last call. It may sleep, or return `Break`
+/// to cancel the work.
 pub(crate) type Pacer<'a> = &'a dyn Fn(u64) -> ControlFlow<()>;
 
 pub(crate) const UNPACED: Pacer<'static> = &|_| ControlFlow::Continue(());
@@ -22,11 +22,11 @@ pub(crate) fn pace_or_cancel(pace: Pacer<'_>, bytes: usize) -> Result<(), Error>
 pub(crate) struct Throttle {
     bytes_per_second: f64,
     /// When the I/O so far would end if it ran at exactly the allowed rate. Callers sleep until then.
-    paid_at: Mutex<Option<Instant>>,
+    scheduled_end: Mutex<Option<Instant>>,
 }
 
 /// Up to this much idle time is credited, which allows a short burst.
-const WINDOW: Duration = Duration::from_millis(300);
+const IDLE_CREDIT_MAX: Duration = Duration::from_millis(300);
 /// Maximum delay that one call adds.
 const WAIT_SECONDS_MAX: f64 = 3600.0;
 /// A shorter wait is left to a later call.
@@ -36,18 +36,21 @@ pub(crate) const SLEEP_MAX: Duration = Duration::from_millis(10);
 
 impl Throttle {
     pub(crate) fn new(bytes_per_second: f64) -> Self {
-        Self { bytes_per_second, paid_at: Mutex::new(None) }
+        Self { bytes_per_second, scheduled_end: Mutex::new(None) }
     }
 
     /// Accounts for `bytes` and returns how long to sleep.
     pub(crate) fn wait_after(&self, bytes: u64, now: Instant) -> Duration {
-        let cost = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
-        let mut paid_at = self.paid_at.lock();
-        // The new bytes are paid for after the earlier ones. After an idle time, payment starts at most `WINDOW` ago.
-        let unused = now.checked_sub(WINDOW).unwrap_or(now);
-        let paid = paid_at.map_or(unused, |paid| paid.max(unused)) + cost;
-        *paid_at = Some(paid);
-        paid.saturating_duration_since(now)
+        let duration = Duration::from_secs_f64((bytes as f64 / self.bytes_per_second).min(WAIT_SECONDS_MAX));
+        let mut scheduled_end = self.scheduled_end.lock();
+
+        // The new I/O is scheduled to start when the earlier I/O ends. After an idle time that is in the past, and the
+        // caller need not sleep. The start is at most `IDLE_CREDIT_MAX` ago, which limits the burst.
+        let earliest_start = now.checked_sub(IDLE_CREDIT_MAX).unwrap_or(now);
+        let start = scheduled_end.map_or(earliest_start, |previous_end| previous_end.max(earliest_start));
+        let end = start + duration;
+        *scheduled_end = Some(end);
+        end.saturating_duration_since(now)
     }
 
     /// Accounts for `bytes` and sleeps, as a [`Pacer`].
