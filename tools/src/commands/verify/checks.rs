@@ -3,6 +3,9 @@
 //!
 //! `verify` predicts a good startup only if every required check has run. Having found no problem is not enough. Each
 //! check is a method of `Scope` that returns the reason why it is incomplete, or `None` if it is complete.
+//!
+//! A *stray* partition is one that the cluster metadata does not assign to the broker. At startup, the broker renames
+//! its directory with the suffix `-stray`, and no longer serves it.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +50,7 @@ impl Check {
     }
 }
 
-/// The scope of a verification.
+/// The inputs and results of a verification, which show how much it has covered.
 pub(super) struct Scope<'a> {
     pub(super) files: &'a VerifyReport,
     pub(super) inputs: &'a Directories,
@@ -62,8 +65,8 @@ pub(super) struct Scope<'a> {
 
 impl Scope<'_> {
     pub(super) fn checks(&self) -> Vec<Check> {
-        let configuration = "server.properties was not given; pass it in place of the directories";
-        let share_log = format!("the records of {SHARE_STATE_TOPIC} are not decoded");
+        let no_configuration = "server.properties was not given; pass it in place of the directories";
+        let share_log_not_decoded = format!("the records of {SHARE_STATE_TOPIC} are not decoded");
         let has_configuration = self.inputs.dirs.iter().all(|dir| self.configuration_of(dir).is_some());
         vec![
             Check::required("directories", self.directories()),
@@ -73,8 +76,8 @@ impl Scope<'_> {
             Check::required("assignments", self.brokers().find_map(|broker| self.assignments(broker))),
             Check::required("transaction-log", self.transaction_log()),
             Check::required("group-log", self.group_log()),
-            Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log)),
-            Check::optional("configuration", (!has_configuration).then(|| configuration.to_owned())),
+            Check::optional("share-log", self.has_topic(SHARE_STATE_TOPIC).then_some(share_log_not_decoded)),
+            Check::optional("configuration", (!has_configuration).then(|| no_configuration.to_owned())),
             Check::required("disk-space", self.space_doubt.clone()),
             Check::optional("remote-segments", self.remote_segments()),
             Check::optional("writable", read_only_mount(&self.inputs.dirs)),
@@ -82,16 +85,19 @@ impl Scope<'_> {
     }
 
     fn configuration_of(&self, dir: &LogDir) -> Option<&Configuration> {
-        self.configurations.iter().find(|configuration| configuration.names(dir))
+        self.configurations.iter().find(|configuration| configuration.lists(dir))
     }
 
     /// Returns a reason if some logs have segments in tiered storage, which is not read.
     fn remote_segments(&self) -> Option<String> {
         let mut evidence = Evidence::default();
-        let mut tiered = self.files.partitions.iter().filter(|one| {
-            one.topic_partition.topic != METADATA_TOPIC
-                && evidence.log_start(&one.topic_partition, &one.path, one.log_start_offset)
-                    < one.log_start_offset
+        let mut tiered = self.files.partitions.iter().filter(|report| {
+            if report.topic_partition.topic == METADATA_TOPIC {
+                return false;
+            }
+            // A log is tiered if the start offset that consumers see is below its first local record.
+            let local_start = report.log_start_offset;
+            evidence.log_start(&report.topic_partition, &report.path, local_start) < local_start
         });
         let name = &tiered.next()?.topic_partition;
         let count = tiered.count() + 1;
@@ -114,6 +120,7 @@ impl Scope<'_> {
         partitions.any(|partition| partition.topic_partition.topic == topic)
     }
 
+    /// Whether only some partitions were selected, by an option or by passing a partition's own directory.
     fn is_partial(&self) -> bool {
         self.is_filtered || self.inputs.dirs.iter().any(LogDir::is_single_partition)
     }
@@ -121,7 +128,7 @@ impl Scope<'_> {
     /// Returns a reason unless the inputs are whole log directories that only a broker has written.
     fn directories(&self) -> Option<String> {
         let other_writer = self.inputs.dirs.iter().find_map(other_writer);
-        other_writer.or_else(|| self.is_partial().then(only_some))
+        other_writer.or_else(|| self.is_partial().then(only_some_partitions))
     }
 
     fn identity(&self) -> Option<String> {
@@ -135,7 +142,7 @@ impl Scope<'_> {
             return Some("some files or batches were not checked".to_owned());
         }
         if self.is_partial() {
-            return Some(only_some());
+            return Some(only_some_partitions());
         }
 
         let mut absent = self.inputs.dirs.iter().flat_map(LogDir::absent_partitions);
@@ -170,7 +177,7 @@ impl Scope<'_> {
     /// Returns a reason if the cluster metadata of `broker` is not available.
     fn metadata(&self, broker: Option<i32>) -> Option<String> {
         if self.is_partial() {
-            return Some(only_some());
+            return Some(only_some_partitions());
         }
         let Some(id) = broker else {
             return Some("the cluster metadata was not checked without a node id".to_owned());
@@ -179,8 +186,10 @@ impl Scope<'_> {
             return None;
         }
 
-        let is_configured_for_kraft =
-            |dir| self.configuration_of(dir).is_some_and(|one| one.metadata_dir.is_some());
+        // Version 0 of `meta.properties` is the one that a broker with ZooKeeper writes.
+        let is_configured_for_kraft = |dir| {
+            self.configuration_of(dir).is_some_and(|configuration| configuration.metadata_dir.is_some())
+        };
         let uses_zookeeper = |dir| {
             LogDir::meta_properties(dir).is_some_and(|meta| meta.version == 0)
                 && !is_configured_for_kraft(dir)
@@ -199,30 +208,40 @@ impl Scope<'_> {
         }
         let id = broker?;
         let assignments = self.inputs.assignments_of(id)?;
-        if let Some(reason) = self.strays(id, assignments) {
-            return Some(reason);
-        }
+        self.existing_strays(id, assignments).or_else(|| self.assignment_mismatch(id, assignments))
+    }
 
-        let mut absent = assignments.hosted_by(id).cold_collect::<BTreeSet<_>>();
-        let mut stray = Vec::new();
+    /// Compares the partitions of broker `id` with its assignments. Describes the first of these that applies: it has a
+    /// partition that is not assigned to it, it lacks an assigned one, or one is assigned to a disk that it lacks.
+    fn assignment_mismatch(&self, id: i32, assignments: &Assignments) -> Option<String> {
+        let broker = Some(id);
         let disks: Vec<_> =
             self.dirs_of(broker).filter_map(|dir| dir.meta_properties()?.directory_id).collect();
+
+        // `absent` starts with all assigned partitions, and the loop removes those that it finds.
+        let mut absent = assignments.hosted_by(id).cold_collect::<BTreeSet<_>>();
+        let mut stray = Vec::new();
         let mut on_unknown_disk = None;
         for dir in self.dirs_of(broker) {
             for partition in dir.partitions() {
                 let name = &partition.topic_partition;
-                let is_assigned = |topic_id| {
+                let is_topic_id_assigned = |topic_id| {
                     assignments.replicas(topic_id, name.partition).is_some_and(|all| all.contains(&id))
                 };
                 let topic_id = Assignments::topic_id(dir, partition);
+
                 // A partition is stray unless both its name and its topic id are assigned to this broker. A missing
                 // topic id passes here, because it is an error of its own unless the partition is empty.
-                if !(absent.remove(name) && topic_id.is_none_or(is_assigned)) {
+                let is_name_assigned = absent.remove(name);
+                let is_assigned = is_name_assigned && topic_id.is_none_or(is_topic_id_assigned);
+                if !is_assigned {
                     stray.push(name);
                 }
-                let expected =
-                    topic_id.and_then(|topic_id| assignments.directory(topic_id, name.partition, id));
-                if let Some(disk) = expected.filter(|disk| !disks.contains(disk)) {
+
+                if let Some(topic_id) = topic_id
+                    && let Some(disk) = assignments.directory(topic_id, name.partition, id)
+                    && !disks.contains(&disk)
+                {
                     on_unknown_disk.get_or_insert((name, disk));
                 }
             }
@@ -234,28 +253,29 @@ impl Scope<'_> {
                 stray.len()
             ));
         }
-        if let Some((name, disk)) = on_unknown_disk.filter(|_| absent.is_empty()) {
+        if let Some(name) = absent.first() {
             return Some(format!(
-                "the controller expects {name} on a disk with directory.id {disk}, which no meta.properties of broker \
-                 {id} has; it does not elect a replica on an unknown disk"
+                "partitions assigned to broker {id} are absent ({} in total, such as {name}); pass all of its log.dirs",
+                absent.len()
             ));
         }
-        let name = absent.first()?;
+        let (name, disk) = on_unknown_disk?;
         Some(format!(
-            "partitions assigned to broker {id} are absent ({} in total, such as {name}); pass all of its log.dirs",
-            absent.len()
+            "the controller expects {name} on a disk with directory.id {disk}, which no meta.properties of broker \
+             {id} has; it does not elect a replica on an unknown disk"
         ))
     }
 
     /// Describes the `-stray` directories that may have the only copy of their records. A stray replica is left out if
     /// the cluster has moved its partition to other brokers.
-    fn strays(&self, id: i32, assignments: &Assignments) -> Option<String> {
+    fn existing_strays(&self, id: i32, assignments: &Assignments) -> Option<String> {
         let inactive = self.dirs_of(Some(id)).flat_map(inactive_replicas);
         let mut strays = inactive.filter(|replica| {
             let topic_id = Assignments::topic_id(replica.dir, &replica.partition);
             let number = replica.partition.topic_partition.partition;
             let hosts = topic_id.and_then(|topic_id| assignments.replicas(topic_id, number));
-            replica.state == DirectoryState::Stray && hosts.is_none_or(|hosts| hosts.contains(&id))
+            let has_moved = hosts.is_some_and(|hosts| !hosts.contains(&id));
+            replica.state == DirectoryState::Stray && !has_moved
         });
         let name = strays.next()?.partition.topic_partition;
         Some(format!(
@@ -267,10 +287,12 @@ impl Scope<'_> {
 
     fn transaction_log(&self) -> Option<String> {
         if self.is_partial() {
-            return Some(only_some());
+            return Some(only_some_partitions());
         }
         if self.has_topic(TRANSACTION_STATE_TOPIC) && !self.has_cross_check {
-            if !self.inputs.dirs.iter().any(LogDir::is_held) {
+            // The cross-check is skipped under a running broker, and for a store whose journal is not applied yet.
+            let is_broker_running = self.inputs.dirs.iter().any(LogDir::is_held);
+            if !is_broker_running {
                 return Some(UNAPPLIED_JOURNAL.to_owned());
             }
             return Some(format!(
@@ -282,7 +304,7 @@ impl Scope<'_> {
 
     fn group_log(&self) -> Option<String> {
         if !self.has_topic(CONSUMER_OFFSETS_TOPIC) {
-            return self.is_partial().then(only_some);
+            return self.is_partial().then(only_some_partitions);
         }
         if self.files.all_findings().any(|finding| finding.kind == Kind::PreviewRecords) {
             return Some(format!("only the release that wrote {CONSUMER_OFFSETS_TOPIC} can load it"));
@@ -301,7 +323,7 @@ impl Scope<'_> {
     }
 }
 
-fn only_some() -> String {
+fn only_some_partitions() -> String {
     "only some partitions were checked".to_owned()
 }
 

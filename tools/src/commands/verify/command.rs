@@ -3,6 +3,7 @@
 use std::num::NonZero;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use redrive::inspect::Inspector;
 use redrive::inspect::verify::{FindingKind, Severity, Verify, VerifyProgress, VerifyReport};
@@ -118,10 +119,14 @@ fn check(
     let dirs = inspector.directories().to_vec();
     let is_filtered = args.topic.is_some() || !args.partition.is_empty();
     // `transactions` is the cross-check of the transaction log against the data, or the reason why it was skipped.
-    let (mut files, transactions) = if !is_filtered {
-        let skipped = match inspector.is_live() {
-            true => "a broker is running; use find-hanging",
-            false => "no partition of __transaction_state is in these directories",
+    let (mut files, transactions) = if is_filtered {
+        let files = verify_selected(args, flags, threads, &cancel.flag(), progress)?;
+        (files, Err("only some partitions were selected"))
+    } else {
+        let skip_reason = if inspector.is_live() {
+            "a broker is running; use find-hanging"
+        } else {
+            "no partition of __transaction_state is in these directories"
         };
         let bar = Arc::clone(&bar);
         let inspector = inspector.progress(move |done, total| bar.partitions(done, total));
@@ -130,25 +135,11 @@ fn check(
         if transactions.is_some() && has_unapplied_journal(&dirs) {
             (files, Err(UNAPPLIED_JOURNAL))
         } else {
-            (files, transactions.ok_or(skipped))
+            (files, transactions.ok_or(skip_reason))
         }
-    } else {
-        let mut verify = Verify::open(Arc::new(FileSystem), &args.directories)?;
-        if let Some(topic) = &args.topic {
-            verify = verify.topic(topic);
-        }
-        if !args.partition.is_empty() {
-            verify = verify.partitions(&args.partition);
-        }
-        if verify.selected().next().is_none() {
-            return Err(nothing_checked("partition", args.topic.as_deref(), &args.partition));
-        }
-        let verify = verify.threads(threads).limits(flags.limits()).now(now_ms());
-        let files = verify.run(&cancel.flag(), progress)?;
-        (files, Err("only some partitions were selected"))
     };
 
-    if files.counts().segments + files.errors() == 0 {
+    if files.counts().segments == 0 && files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }
 
@@ -157,16 +148,19 @@ fn check(
         files.findings.extend(configuration.conflicts(&dirs));
         files.findings.extend(configuration.missing_metadata_log(&dirs));
     }
-    for dir in dirs.iter().filter(|_| !is_filtered) {
-        let refusal = super::store::refusal(dir, &files.findings);
-        files.findings.extend(refusal);
+    if !is_filtered {
+        for dir in &dirs {
+            let refusal = super::store::refusal(dir, &files.findings);
+            files.findings.extend(refusal);
+        }
     }
     let Space { findings, doubt: space_doubt } = Space::of(&dirs);
     files.findings.extend(findings);
 
+    // The meaning of some findings depends on a topic's replicas and settings.
     let inputs = Directories::new(dirs);
-    settle_uncertain_ends(&mut files, &inputs);
-    retention::settle_future_timestamps(&mut files, &inputs);
+    escalate_uncertain_ends(&mut files, &inputs);
+    retention::prune_future_timestamps(&mut files, &inputs);
     retention::check_coordinators(&mut files, &inputs);
 
     let has_cross_check = transactions.is_ok();
@@ -184,11 +178,34 @@ fn check(
     })
 }
 
+/// Verifies the files of only those partitions that `--topic` and `--partition` select.
+fn verify_selected(
+    args: &VerifyArgs,
+    flags: &LimitFlags,
+    threads: NonZero<usize>,
+    cancel: &AtomicBool,
+    progress: &mut dyn FnMut(&VerifyProgress),
+) -> Result<VerifyReport, Failure> {
+    let mut verify = Verify::open(Arc::new(FileSystem), &args.directories)?;
+    if let Some(topic) = &args.topic {
+        verify = verify.topic(topic);
+    }
+    if !args.partition.is_empty() {
+        verify = verify.partitions(&args.partition);
+    }
+    if verify.selected().next().is_none() {
+        return Err(nothing_checked("partition", args.topic.as_deref(), &args.partition));
+    }
+
+    let verify = verify.threads(threads).limits(flags.limits()).now(now_ms());
+    Ok(verify.run(cancel, progress)?)
+}
+
 /// Turns each `UncertainEnd` finding into an error if the partition has no other replica.
 ///
 /// Such a log has either lost its last records, or was truncated on purpose. Kafka truncates only a follower, so for a
 /// partition's only replica the records must be lost.
-fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
+fn escalate_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
     for report in &mut files.partitions {
         let partition =
             PartitionDir { topic_partition: report.topic_partition.clone(), path: report.path.clone() };
@@ -204,6 +221,7 @@ fn settle_uncertain_ends(files: &mut VerifyReport, inputs: &Directories) {
     }
 }
 
+/// The exit status. An unreadable file takes precedence over errors, and errors over records that were not checked.
 fn status(report: &Report) -> Status {
     if report.files.all_findings().any(|finding| matches!(finding.kind, FindingKind::Unreadable(_))) {
         Status::Unreadable

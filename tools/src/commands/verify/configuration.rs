@@ -38,25 +38,26 @@ impl Configuration {
         for path in arguments.iter().flat_map(|argument| split(argument)) {
             let settings = broker_settings(&path, &SETTINGS)?;
             let log_dirs: Vec<_> = log_dirs(&settings).iter().map(|dir| canonical(dir)).collect();
-            let Some(first) = log_dirs.first() else { continue };
+            let Some(first_log_dir) = log_dirs.first() else { continue };
 
             let setting =
                 |name: &str| settings.get(name).map(|value| value.trim()).filter(|value| !value.is_empty());
             // `node.id` and `broker.id` both default to -1, which means that they are not set.
             let id = |name| setting(name)?.parse().ok().filter(|id| *id >= 0);
             let metadata_dir =
-                setting("metadata.log.dir").map_or(first.clone(), |dir| canonical(dir.as_ref()));
+                setting("metadata.log.dir").map_or(first_log_dir.clone(), |dir| canonical(dir.as_ref()));
             let node_id = id("node.id").or(id("broker.id"));
 
             // A voter is written as ID@HOST:PORT.
             let voters = setting("controller.quorum.voters").unwrap_or_default().split_terminator(',');
-            let voters: Vec<Option<i32>> =
+            let voter_ids: Vec<Option<i32>> =
                 voters.map(|voter| voter.split('@').next()?.trim().parse().ok()).collect();
             let is_controller = setting("process.roles").is_some_and(|roles| roles.contains("controller"));
+            let uses_kraft = setting("process.roles").is_some();
             all.push(Self {
                 node_id,
-                is_only_controller: is_controller && node_id.is_some() && voters == [node_id],
-                metadata_dir: setting("process.roles").map(|_| metadata_dir),
+                is_only_controller: is_controller && node_id.is_some() && voter_ids == [node_id],
+                metadata_dir: uses_kraft.then_some(metadata_dir),
                 log_dirs,
                 path,
             });
@@ -65,7 +66,7 @@ impl Configuration {
     }
 
     /// Whether this configuration lists `dir` as a log directory or as its metadata directory.
-    pub(super) fn names(&self, dir: &LogDir) -> bool {
+    pub(super) fn lists(&self, dir: &LogDir) -> bool {
         self.log_dirs.iter().chain(&self.metadata_dir).any(|named| named == dir.root())
     }
 
@@ -74,7 +75,7 @@ impl Configuration {
     pub(super) fn conflicts(&self, dirs: &[LogDir]) -> Vec<Finding> {
         let file = shown_path(&self.path);
         let mut conflicts = Vec::new();
-        for dir in dirs.iter().filter(|dir| self.names(dir)) {
+        for dir in dirs.iter().filter(|dir| self.lists(dir)) {
             if let Some(stored) = node_id(dir)
                 && let Some(configured) = self.node_id
                 && stored != configured
@@ -100,11 +101,16 @@ impl Configuration {
     /// a new cluster, in which none of those partitions is assigned to the node.
     pub(super) fn missing_metadata_log(&self, dirs: &[LogDir]) -> Option<Finding> {
         let path = self.metadata_dir.as_ref()?.join(format!("{METADATA_TOPIC}-0"));
-        let own: Vec<_> = dirs.iter().filter(|dir| self.names(dir)).collect();
-        let partitions: usize = own.iter().map(|dir| dir.partitions().len()).sum();
+        let own_dirs: Vec<_> = dirs.iter().filter(|dir| self.lists(dir)).collect();
+        let partitions: usize = own_dirs.iter().map(|dir| dir.partitions().len()).sum();
+        if !self.is_only_controller || partitions == 0 {
+            return None;
+        }
+
         // If the metadata log is on another of the node's disks, `conflicts` reports that instead.
-        let is_absent = |dir: &&LogDir| lacks_metadata(&dir.root().join(format!("{METADATA_TOPIC}-0")));
-        if !self.is_only_controller || partitions == 0 || !own.iter().all(is_absent) {
+        let is_absent_everywhere =
+            own_dirs.iter().all(|dir| lacks_metadata(&dir.root().join(format!("{METADATA_TOPIC}-0"))));
+        if !is_absent_everywhere {
             return None;
         }
 
@@ -118,16 +124,25 @@ impl Configuration {
     }
 }
 
-/// Whether the directory of a metadata log is known to have neither a record nor a snapshot.
+/// Whether the directory of a metadata log is known to have neither a record nor a snapshot. After an I/O error that is
+/// not known, so the result is false.
 fn lacks_metadata(directory: &Path) -> bool {
-    let has_records = |file: &Path| {
-        file.extension().is_some_and(|suffix| suffix == "log" || suffix == "checkpoint")
-            && !file.metadata().is_ok_and(|found| found.len() == 0)
-    };
     match fs::read_dir(directory) {
-        Ok(mut files) => files.all(|file| file.is_ok_and(|file| !has_records(&file.path()))),
+        Ok(mut files) => files.all(|file| file.is_ok_and(|file| !may_have_metadata(&file.path()))),
+        // A dangling symlink may point to a disk that is not mounted.
         Err(error) => error.kind() == ErrorKind::NotFound && !directory.is_symlink(),
     }
+}
+
+/// Whether a file is a segment or a metadata snapshot, and is not known to be empty.
+fn may_have_metadata(file: &Path) -> bool {
+    let is_segment_or_snapshot =
+        file.extension().is_some_and(|suffix| suffix == "log" || suffix == "checkpoint");
+    if !is_segment_or_snapshot {
+        return false;
+    }
+    let is_empty = file.metadata().is_ok_and(|found| found.len() == 0);
+    !is_empty
 }
 
 fn conflict(path: &Path, reason: String) -> Finding {

@@ -123,17 +123,16 @@ struct PartitionJson<'a> {
 }
 
 impl<'a> PartitionJson<'a> {
-    /// `all` is the result of the whole command, and `report` is the part about this partition.
-    fn new(all: &Report, report: &'a PartitionReport) -> Self {
+    fn new(report: &Report, partition: &'a PartitionReport) -> Self {
         Self {
-            topic: report.topic_partition.topic.clone(),
-            partition: report.topic_partition.partition,
-            directory: path_text(report.path.as_os_str()),
-            log_start_offset: report.log_start_offset.0,
-            log_end_offset: report.log_end_offset.0,
-            counts: (&report.counts).into(),
-            findings: report.findings.iter().map(|finding| all.file_row(finding).into()).collect(),
-            left_out: report.left_out.iter().map(LeftOutJson::from).collect(),
+            topic: partition.topic_partition.topic.clone(),
+            partition: partition.topic_partition.partition,
+            directory: path_text(partition.path.as_os_str()),
+            log_start_offset: partition.log_start_offset.0,
+            log_end_offset: partition.log_end_offset.0,
+            counts: (&partition.counts).into(),
+            findings: partition.findings.iter().map(|finding| report.file_row(finding).into()).collect(),
+            left_out: partition.left_out.iter().map(LeftOutJson::from).collect(),
         }
     }
 }
@@ -153,13 +152,13 @@ pub(super) fn write_document(out: &mut dyn Write, report: &Report) -> io::Result
     write_json(out, &report.prediction.startup)?;
     out.write_all(b",\"checks\":")?;
     write_json(out, &report.checks)?;
-    // `open.0` is the number of open transactions, and `open.1` the number of undecided ones. Both are null if the
-    // transaction log was not checked against the data.
-    let open = transactions.as_ref().ok().map(|found| (found.open, found.undecided)).unzip();
+
+    // Both counts are null if the transaction log was not checked against the data.
+    let cross_check = transactions.as_ref().ok();
     out.write_all(b",\"openTransactions\":")?;
-    write_json(out, &open.0)?;
+    write_json(out, &cross_check.map(|check| check.open))?;
     out.write_all(b",\"undecidedTransactions\":")?;
-    write_json(out, &open.1)?;
+    write_json(out, &cross_check.map(|check| check.undecided))?;
 
     out.write_all(b",\"findings\":[")?;
     let mut elements = Elements::default();

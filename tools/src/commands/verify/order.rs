@@ -32,7 +32,7 @@ impl Urgency {
         if finding.severity == Severity::Note {
             return Self::of_note(finding);
         }
-        let is_coordinator = finding
+        let is_coordinator_log = finding
             .topic_partition
             .as_ref()
             .is_some_and(|name| [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&&*name.topic));
@@ -50,7 +50,7 @@ impl Urgency {
                 | Kind::SnapshotBeyondLog { .. }
                 | Kind::EpochBeyondLog { .. },
             ) => Self::ShowsLoss,
-            (Startup::LosesData, _) if is_coordinator => Self::StopsCoordinator,
+            (Startup::LosesData, _) if is_coordinator_log => Self::StopsCoordinator,
             (Startup::LosesData, _) => Self::LosesData,
             _ => Self::OtherError,
         }
@@ -58,8 +58,9 @@ impl Urgency {
 
     fn of_note(finding: &Finding) -> Self {
         match finding.kind {
-            // After a crash these are only notes. But a broker that failed on one of them while loading its logs had
-            // already deleted the clean shutdown marker. Its directory then also looks as if it had crashed.
+            // These are errors after a clean shutdown, and only notes after a crash. But a broker deletes the clean
+            // shutdown marker before it loads its logs. If it then fails on one of these, its directory looks as if it
+            // had crashed.
             Kind::TornTail { .. } | Kind::IndexEntryFalse { .. } if !is_metadata(finding) => {
                 Self::MayHaveStoppedStartup
             }
@@ -71,6 +72,7 @@ impl Urgency {
             | Kind::CoordinatorRetention(_)
             | Kind::DuplicateSegment { .. }
             | Kind::UncertainEnd { .. } => Self::Doubt,
+            // A kind that is normally an error, and has been lowered to a note.
             _ if finding.kind.severity() == Severity::Error => Self::Doubt,
             _ => Self::Routine,
         }

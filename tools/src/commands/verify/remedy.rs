@@ -1,4 +1,9 @@
-//! The remedy for each error, and for the notes that need one: its preconditions, the command, and when it takes effect.
+//! The remedy for each error, and for the notes that need one: its preconditions, the command, and when it takes
+//! effect.
+//!
+//! A remedy is a list of steps that are printed for the operator. Nothing here runs a command. The steps depend on the
+//! directory's *origin*, which is the program that wrote it: a Kafka broker, `redrive-server`, `redrive mirror` or an
+//! embedded store. A log is *damaged* if its records are corrupt or missing, and not only a file derived from them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,47 +37,44 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     if let Some(steps) = retention::remedy(finding, inputs) {
         return steps;
     }
-    let is_actionable_note =
+    // Most notes need no remedy, and neither does an error that a broker repairs at startup. A latent note does need
+    // one: it is about a wrong file that is harmless now, but may not be after a truncation or a crash.
+    let is_usually_harmless = finding.severity == Severity::Note || finding.is_repaired_at_start;
+    let is_actionable =
         finding.is_latent() || matches!(finding.kind, Kind::TornTail { .. } | Kind::UncertainEnd { .. });
-    if (finding.severity == Severity::Note || finding.is_repaired_at_start) && !is_actionable_note {
+    if is_usually_harmless && !is_actionable {
         return Vec::new();
     }
 
     let path = &finding.path;
     let name = finding.topic_partition.as_ref();
+    // If log directories are nested, take the innermost one that contains the path.
     let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
     let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
     let check_access = |path: &Path| {
         vec![Step::run(
             "check the permissions and the disk, then verify again",
-            format!("ls -ld {}", word(path)),
+            format!("ls -ld {}", quoted(path)),
         )]
     };
     if matches!(finding.kind, Kind::Unreadable(_)) {
         return check_access(path);
     }
 
-    // The origin is the program that wrote the directory. Without it no repair is advised, because the remedy for one
-    // program's directory can destroy another's data.
+    // Without the origin no repair is advised, because the remedy for one program's directory can destroy another's
+    // data.
     let Ok(origin) = Origin::try_of(dir) else { return check_access(dir.root()) };
 
     // The reports are sorted by partition, so the replicas of this one are adjacent.
     let first = files.partitions.partition_point(|report| Some(&report.topic_partition) < name);
     let count = files.partitions[first..].partition_point(|report| Some(&report.topic_partition) == name);
-    choose_steps(&Remedy {
-        finding,
-        files,
-        inputs,
-        dir,
-        origin,
-        replicas: &files.partitions[first..][..count],
-    })
+    let replicas = &files.partitions[first..][..count];
+    choose_steps(&Remedy { finding, files, inputs, dir, origin, replicas })
 }
 
-/// Chooses the remedy. Some kinds of finding have a fixed one, and for the others it depends on the program that wrote
-/// the directory.
+/// Chooses the remedy. Some kinds of finding have their own, and for the others it depends on the origin.
 fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
-    let &Remedy { finding, files, inputs, dir, .. } = remedy;
+    let &Remedy { finding, files, dir, .. } = remedy;
     let path = &finding.path;
     let name = finding.topic_partition.as_ref();
 
@@ -80,17 +82,18 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::DiskFull(_), _) => vec![Step::run(
             "enlarge the volume, or delete files on it that are not Kafka's, then start the broker; delete no segment by \
              hand, and lower the retention once it runs",
-            format!("df -h {0} && df -i {0}", word(path)),
+            format!("df -h {0} && df -i {0}", quoted(path)),
         )],
         // After a clean shutdown, startup fails on these bytes. By then it has deleted the clean shutdown marker
-        // (LogManager.loadLogs), so the next startup runs recovery and truncates them.
+        // (LogManager.loadLogs), so the next startup runs recovery and truncates them. This advice is only for a
+        // stopped broker, and only if that recovery would not also truncate a damaged log.
         (Kind::TornTail { .. }, Origin::Broker)
             if !dir.is_held() && !is_metadata(finding) && !has_damaged_log(files, dir) =>
         {
             vec![Step::run(
                 "if the broker exited with a CorruptRecordException for this file, start it again: that exit counts as a \
-             crash, so it now truncates these bytes; or truncate them first",
-                format!("redrive recover {} --in-place", word(dir.root())),
+                 crash, so it now truncates these bytes; or truncate them first",
+                format!("redrive recover {} --in-place", quoted(dir.root())),
             )]
         }
         (Kind::TornTail { .. }, _) => Vec::new(),
@@ -98,14 +101,14 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
             "if another broker leads the partition, and this one is in neither Isr nor Elr, start this one: it fetches \
              what it lacks; otherwise start or compare the other replicas first, and move this one away before you \
              restore a backup",
-            describe(name.map_or("", |name| &name.topic)),
+            describe_topic(name.map_or("", |name| &name.topic)),
         )],
         (Kind::UncertainEnd { .. }, _) => Vec::new(),
-        // `recover` refuses both of these directories.
+        // `redrive recover --in-place`, the usual remedy for a journal error, refuses the next two cases.
         (Kind::Journal(text), _) if text.contains("one copy of the store was written over another") => {
             vec![Step::run(
                 "copy the store again into an empty directory, or use rsync --delete; if the source is gone, see what a salvage keeps",
-                format!("redrive recover {} --dry-run --accept-data-loss", word(dir.root())),
+                format!("redrive recover {} --dry-run --accept-data-loss", quoted(dir.root())),
             )]
         }
         (Kind::Journal(text), _) if text.starts_with("a store does not open: partition ") => {
@@ -113,7 +116,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         }
         (Kind::Journal(_), _) => vec![Step::run(
             "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
-            format!("redrive recover {} --in-place", word(dir.root())),
+            format!("redrive recover {} --in-place", quoted(dir.root())),
         )],
         (Kind::MaxTimestamp { .. }, _) => vec![Step::run(
             "only lookups by time and retention are affected; identify the producer",
@@ -122,7 +125,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::GroupLoad(_), _) => vec![
             Step::run(
                 "every replica has this record, so another leader fails too; save the partition's offsets",
-                format!("{} > offsets.csv", export(path.parent().unwrap_or(path)).arg("--lenient")),
+                format!("{} > offsets.csv", export_offsets(path.parent().unwrap_or(path)).arg("--lenient")),
             ),
             Step::new("then follow \"Group coordinator cannot load\" in the runbook"),
         ],
@@ -130,7 +133,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
             Step::run(
                 "do not start the node; mount the disk that has the metadata log, correct metadata.log.dir, or restore that \
                  directory from a backup",
-                format!("ls -ld {}", word(path)),
+                format!("ls -ld {}", quoted(path)),
             ),
             Step::new(
                 "if a ZooKeeper broker wrote these partitions, start its release with its ZooKeeper again, and migrate the \
@@ -141,26 +144,34 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::ForeignName | Kind::MisleadingName | Kind::InactiveReplica(_), _) => {
             vec![Step::run(
                 "before the next startup, move it out of the log directory",
-                remedy.move_out(&word(path)),
+                remedy.move_out(&quoted(path)),
             )]
         }
-        (_, Origin::Mirror) => vec![Step::run(
+        _ => steps_by_origin(remedy),
+    }
+}
+
+/// Combines the repair of the files with the steps that the directory's origin needs first. A mirror is not repaired.
+fn steps_by_origin(remedy: &Remedy<'_>) -> Vec<Step> {
+    let &Remedy { finding, files, inputs, dir, origin, .. } = remedy;
+    match origin {
+        Origin::Mirror => vec![Step::run(
             "the cluster is not affected; make a new mirror",
             "redrive mirror --bootstrap-server HOST:PORT --out \"${NEW_DIR:?}\"",
         )],
-        (_, Origin::Server) => {
+        Origin::Server => {
             let replace = Step::run(
                 "in a cluster whose other nodes are up to date and stay running, stop this node and move its directory \
                  away; restarted on its initial contents (usually none), it copies the data from the leader",
-                remedy.move_out(&word(dir.root())),
+                remedy.move_out(&quoted(dir.root())),
             );
-            [replace].into_iter().chain(remedy.steps()).collect()
+            [replace].into_iter().chain(remedy.repair()).collect()
         }
-        (_, Origin::Broker) => {
-            let steps = running_broker::save_first(finding, files, inputs, remedy.steps());
+        Origin::Broker => {
+            let steps = running_broker::save_first(finding, files, inputs, remedy.repair());
             remedy.rule_out_retention().into_iter().chain(steps).collect()
         }
-        _ => remedy.steps(),
+        _ => remedy.repair(),
     }
 }
 
@@ -169,6 +180,7 @@ struct Remedy<'a> {
     finding: &'a Finding,
     files: &'a VerifyReport,
     inputs: &'a Directories,
+    /// The log directory that contains the finding's path.
     dir: &'a LogDir,
     origin: Origin,
     /// The reports of the finding's partition, in all directories.
@@ -199,7 +211,7 @@ impl Remedy<'_> {
     /// They are therefore equal for all of those findings, and are printed and run only once.
     fn restore_misplaced_groups(&self) -> Vec<Step> {
         let path = &self.finding.path;
-        let mut save = export(path);
+        let mut save = export_offsets(path);
         let mut restore = "kafka-consumer-groups.sh --bootstrap-server HOST:PORT".to_owned();
         for finding in
             self.replicas.iter().filter(|report| report.path == *path).flat_map(|report| &report.findings)
@@ -225,85 +237,129 @@ impl Remedy<'_> {
     }
 
     /// The repair of a finding in a partition, or else in the log directory.
-    fn steps(&self) -> Vec<Step> {
-        let Some(report) = self.replicas.iter().find(|report| report.path.parent() == Some(self.dir.root()))
-        else {
-            return self.for_directory();
-        };
+    fn repair(&self) -> Vec<Step> {
+        match self.replicas.iter().find(|report| report.path.parent() == Some(self.dir.root())) {
+            Some(report) => self.for_partition(report),
+            None => self.for_directory(),
+        }
+    }
 
+    /// The repair of a finding in the partition that `report` describes.
+    fn for_partition(&self, report: &PartitionReport) -> Vec<Step> {
         let Finding { path, kind, .. } = self.finding;
-        let partition = word(&report.path);
         let topic = &report.topic_partition.topic;
-        match kind {
-            Kind::QuorumState(_) => vec![
-                Step::run(
-                    "unless this is the only controller, confirm that the quorum has a leader; a voter forgets its last \
-                     vote with this file",
-                    "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status",
-                ),
-                self.offline("move it away; a new one is written at startup", self.move_out(&word(path))),
-            ],
-            // Kafka writes the metadata log's `partition.metadata` again at startup, because that topic id is a
-            // constant.
-            Kind::Identity(_) | Kind::NodeConflict(_) if topic == METADATA_TOPIC && path.parent() == Some(&report.path) => {
-                vec![self.offline("move it away; a new one is written at startup", self.move_out(&word(path)))]
-            }
-            // The copy has every batch of the original, and any that were appended since, so it replaces the original.
-            // It must be intact, because the next startup recovers it and would truncate it at a corrupt batch.
-            Kind::DuplicateSegment { original } if report.findings.iter().all(|one| one.path == *original || !is_log_damaged(one)) => vec![self.offline(
+
+        // The copy of a segment has every batch of the original, and any that were appended since, so it replaces the
+        // original. The next startup recovers the copy, and would truncate it at a corrupt batch. So the original must
+        // be the only damaged file.
+        if let Kind::DuplicateSegment { original } = kind
+            && report.findings.iter().filter(|one| is_log_damaged(one)).all(|damage| damage.path == *original)
+        {
+            return vec![self.offline(
                 "keep one file under the original's name; the next startup rebuilds its indexes",
                 format!(
                     "rm -f {} {stem}.*index {stem}.snapshot && mv {} {}",
-                    word(&offset_index(original)),
-                    word(path),
-                    word(original),
-                    stem = word(&path.with_extension("")),
+                    quoted(&offset_index(original)),
+                    quoted(path),
+                    quoted(original),
+                    stem = quoted(&path.with_extension("")),
                 ),
-            )],
-            _ if topic == METADATA_TOPIC => vec![
-                Step::run(
-                    "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
-                     loses its log can make the quorum lose committed metadata",
-                    "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status",
-                ),
-                self.offline("move the metadata log away; it is fetched again at startup", self.move_out(&partition)),
-            ],
+            )];
+        }
+        if topic == METADATA_TOPIC || matches!(kind, Kind::QuorumState(_)) {
+            return self.for_metadata_log(report);
+        }
+
+        let is_damage_only_after_last_batch =
+            || report.findings.iter().all(|one| is_after_last_batch(one) || !is_log_damaged(one));
+        match kind {
             Kind::Identity(_) | Kind::MissingFile => vec![
-                Step::run("set TOPIC_ID from another partition.metadata of the topic, or from the cluster", describe(topic)),
+                Step::run("set TOPIC_ID from another partition.metadata of the topic, or from the cluster", describe_topic(topic)),
                 self.offline(
                     "rewrite the file before the next startup",
-                    format!("printf 'version: 0\\ntopic_id: %s' \"${{TOPIC_ID:?}}\" > {}", word(path)),
+                    format!("printf 'version: 0\\ntopic_id: %s' \"${{TOPIC_ID:?}}\" > {}", quoted(path)),
                 ),
             ],
             Kind::ReplicaDiverges(_) if self.has_several_topic_ids() => vec![Step::run(
                 "the topic was deleted and created again; delete nothing, because at startup a broker renames a \
                  partition without the current TopicId to -stray",
-                describe(topic),
+                describe_topic(topic),
             )],
-            Kind::Frame(_) if report.findings.iter().all(|one| is_after_last_batch(one) || !is_log_damaged(one)) => {
-                vec![self.offline(
-                    "delete the offset index; the next startup truncates these bytes, which loses no record, because \
-                     the next segment begins at this offset",
-                    format!("rm -f {}", word(&offset_index(path))),
-                )]
+            Kind::Frame(_) if is_damage_only_after_last_batch() => vec![self.offline(
+                "delete the offset index; the next startup truncates these bytes, which loses no record, because \
+                 the next segment begins at this offset",
+                format!("rm -f {}", quoted(&offset_index(path))),
+            )],
+            _ => {
+                // A derived file is rebuilt by log recovery, which would truncate a damaged log at its corrupt batch.
+                if report.findings.iter().any(is_log_damaged) {
+                    self.for_damaged_log(report)
+                } else {
+                    vec![self.rebuild_derived_file(report)]
+                }
             }
-            // The remedies below rebuild an index. That runs log recovery, which would truncate the segment at a
-            // corrupt batch, so a damaged log needs its own remedy.
-            _ if report.findings.iter().any(is_log_damaged) => self.for_damaged_log(report),
-            // After a clean shutdown, a broker recovers only segments that have no offset index.
-            Kind::EpochMismatch { .. } | Kind::EpochsNotRising { .. } | Kind::Checkpoint(_) => vec![self.offline(
+        }
+    }
+
+    /// The repair of a finding in KRaft's metadata log, or in its quorum state.
+    fn for_metadata_log(&self, report: &PartitionReport) -> Vec<Step> {
+        let Finding { path, kind, .. } = self.finding;
+        let describe_quorum = "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status";
+        match kind {
+            Kind::QuorumState(_) => vec![
+                Step::run(
+                    "unless this is the only controller, confirm that the quorum has a leader; a voter forgets its last \
+                     vote with this file",
+                    describe_quorum,
+                ),
+                self.offline("move it away; a new one is written at startup", self.move_out(&quoted(path))),
+            ],
+            // Kafka writes the metadata log's `partition.metadata` again at startup, because that topic id is a
+            // constant.
+            Kind::Identity(_) | Kind::NodeConflict(_) if path.parent() == Some(&report.path) => {
+                vec![
+                    self.offline(
+                        "move it away; a new one is written at startup",
+                        self.move_out(&quoted(path)),
+                    ),
+                ]
+            }
+            _ => vec![
+                Step::run(
+                    "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
+                     loses its log can make the quorum lose committed metadata",
+                    describe_quorum,
+                ),
+                self.offline(
+                    "move the metadata log away; it is fetched again at startup",
+                    self.move_out(&quoted(&report.path)),
+                ),
+            ],
+        }
+    }
+
+    /// The step that makes the next startup rebuild the leader epochs, a producer snapshot or an index from an intact
+    /// log. After a clean shutdown, a broker recovers only segments that have no offset index, so each step deletes
+    /// offset indexes.
+    fn rebuild_derived_file(&self, report: &PartitionReport) -> Step {
+        let Finding { path, kind, .. } = self.finding;
+        let partition = quoted(&report.path);
+        if matches!(kind, Kind::EpochMismatch { .. } | Kind::EpochsNotRising { .. } | Kind::Checkpoint(_)) {
+            self.offline(
                 "and unless the topic is tiered, delete these files; the next startup reads the whole partition and \
                  rebuilds the epoch history",
                 format!("rm -f {partition}/*.index {partition}/leader-epoch-checkpoint"),
-            )],
-            _ if path.extension().is_some_and(|suffix| suffix == "snapshot") => vec![self.offline(
+            )
+        } else if path.extension().is_some_and(|suffix| suffix == "snapshot") {
+            self.offline(
                 "delete these files; the next startup reads the whole partition and rebuilds the producer state",
-                format!("rm -f {partition}/*.index {}", word(path)),
-            )],
-            _ => vec![self.offline(
+                format!("rm -f {partition}/*.index {}", quoted(path)),
+            )
+        } else {
+            self.offline(
                 "delete the offset index; the next startup recovers this segment and rebuilds its indexes",
-                format!("rm -f {}", word(&offset_index(path))),
-            )],
+                format!("rm -f {}", quoted(&offset_index(path))),
+            )
         }
     }
 
@@ -318,7 +374,7 @@ impl Remedy<'_> {
                          otherwise set STALE to the one that ends earlier{}",
                         self.earlier_copy(path, other).unwrap_or_default()
                     ),
-                    format!("ls -l {} {}", word(path), word(other)),
+                    format!("ls -l {} {}", quoted(path), quoted(other)),
                 ),
                 self.offline("move it away before the next startup", self.move_out("\"${STALE:?}\"")),
             ],
@@ -328,37 +384,38 @@ impl Remedy<'_> {
                  (directories=[…]); with a new directory id, partitions that have no other replica can stay leaderless",
                 format!(
                     "printf 'version=1\\nnode.id=%s\\ncluster.id=%s\\n%s\\n' \"${{NODE_ID:?}}\" \"${{CLUSTER_ID:?}}\" \"${{DIRECTORY_ID:+directory.id=$DIRECTORY_ID}}\" > {}",
-                    word(path)
+                    quoted(path)
                 ),
             )],
             Kind::NodeConflict(_) => vec![Step::run(
                 "if a disk is mounted in the wrong place, was cloned, or is listed in the wrong order in log.dirs, correct \
                  that before the next startup; delete nothing until you know which copy is current",
-                format!("ls -ld {} && cat {}", word(path), word(&self.dir.root().join(META_PROPERTIES))),
+                format!("ls -ld {} && cat {}", quoted(path), quoted(&self.dir.root().join(META_PROPERTIES))),
             )],
             // Outside the partitions, the only file with records is `bootstrap.checkpoint`.
             Kind::Records(_) => vec![self.offline(
                 "move it away; only a new cluster needs it",
-                self.move_out(&word(path)),
+                self.move_out(&quoted(path)),
             )],
             Kind::Checkpoint(_) if path.ends_with("log-start-offset-checkpoint") => vec![self.offline(
                 "move it away; after the next startup, records removed by DeleteRecords may reappear",
-                self.move_out(&word(path)),
+                self.move_out(&quoted(path)),
             )],
             Kind::Checkpoint(_) => {
-                vec![self.offline("move it away; a new one is written after startup", self.move_out(&word(path)))]
+                vec![self.offline("move it away; a new one is written after startup", self.move_out(&quoted(path)))]
             }
+            // Any other finding is taken to be about a missing partition directory, which is named TOPIC-NUMBER.
             _ => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 vec![
                     Step::run(
                         "if another broker leads the partition, and this one is in neither Isr nor Elr, start this \
                          one: it fetches the partition again",
-                        describe(name.rsplit_once('-').map_or(&name, |(topic, _)| topic)),
+                        describe_topic(name.rsplit_once('-').map_or(&name, |(topic, _)| topic)),
                     ),
                     self.offline(
                         "and only if no other replica exists, restore the partition directory BACKUP before the next startup",
-                        format!("cp -aT \"${{BACKUP:?}}\" {}", word(path)),
+                        format!("cp -aT \"${{BACKUP:?}}\" {}", quoted(path)),
                     ),
                 ]
             }
@@ -378,7 +435,7 @@ impl Remedy<'_> {
         (earlier.log_end_offset < later.log_end_offset).then(|| {
             format!(
                 ", which is {}: it ends at offset {}, and the other at {}",
-                word(&earlier.path),
+                quoted(&earlier.path),
                 earlier.log_end_offset,
                 later.log_end_offset
             )
@@ -387,26 +444,25 @@ impl Remedy<'_> {
 
     /// The repair of a log whose records are corrupt or missing, which depends on whether another replica has them.
     fn for_damaged_log(&self, report: &PartitionReport) -> Vec<Step> {
-        let partition = word(&report.path);
+        let partition = quoted(&report.path);
         let is_damaged = |replica: &PartitionReport| replica.findings.iter().any(is_log_damaged);
-        let has_no_source = self.origin != Origin::Broker
-            || self.inputs.is_only_replica(&partition_dir(report))
-            || self.replicas.len() > 1 && self.replicas.iter().all(is_damaged);
-        if has_no_source
-            && self.origin == Origin::Broker
-            && report.topic_partition.topic == CONSUMER_OFFSETS_TOPIC
-        {
+        let is_every_replica_damaged = self.replicas.len() > 1 && self.replicas.iter().all(is_damaged);
+        let is_broker = self.origin == Origin::Broker;
+        let has_no_intact_replica =
+            !is_broker || self.inputs.is_only_replica(&partition_dir(report)) || is_every_replica_damaged;
+
+        if has_no_intact_replica && is_broker && report.topic_partition.topic == CONSUMER_OFFSETS_TOPIC {
             // The offsets that are still readable are newer than those of any backup.
             return vec![
                 Step::run(
                     "no intact replica is known; save the offsets that are still readable",
-                    format!("{} > offsets.csv", export(&report.path).arg("--lenient")),
+                    format!("{} > offsets.csv", export_offsets(&report.path).arg("--lenient")),
                 ),
                 Step::new("then follow \"Repair the partition\" in the runbook, which commits them again"),
             ];
         }
 
-        if has_no_source {
+        if has_no_intact_replica {
             return vec![
                 self.offline(
                     "replace the partition with the partition directory BACKUP, since no intact replica is known; the \
@@ -426,7 +482,7 @@ impl Remedy<'_> {
             Step::run(
                 "stop this broker, and confirm that another one leads the partition and that this one is in neither Isr \
                  nor Elr; otherwise this may be the only complete replica, so restore it from a backup instead",
-                describe(&report.topic_partition.topic),
+                describe_topic(&report.topic_partition.topic),
             ),
             Step::run(
                 "then move this replica away; after startup the broker fetches it again, and is done when it is back in Isr",
@@ -441,7 +497,8 @@ impl Remedy<'_> {
         ids.cold_collect::<BTreeSet<_>>().len() > 1
     }
 
-    /// A step that needs the directory's writer to be stopped.
+    /// A step that needs the directory's writer to be stopped. Its text reads "with the broker stopped, ACTION", so an
+    /// action that starts with "and" adds a second condition.
     fn offline(&self, action: &str, command: String) -> Step {
         let condition = match self.origin {
             Origin::Broker => "with the broker stopped",
@@ -455,11 +512,12 @@ impl Remedy<'_> {
     /// unknown directory there stops a broker.
     fn move_out(&self, source: &str) -> String {
         let root = self.dir.root();
-        format!("mv {source} \"$(mktemp -d -p {})\"", word(root.parent().unwrap_or(root)))
+        format!("mv {source} \"$(mktemp -d -p {})\"", quoted(root.parent().unwrap_or(root)))
     }
 }
 
-/// Whether a finding is about bytes after the last batch of a closed segment, so that no offset is missing.
+/// Whether a finding is about bytes after the last batch of a closed segment. That is so if the next segment starts at
+/// the finding's offset, and then no record is missing.
 fn is_after_last_batch(finding: &Finding) -> bool {
     let (Kind::Frame(_), Some(offset)) = (&finding.kind, finding.offset) else { return false };
     let next = finding.path.with_file_name(format!("{:020}.log", offset.0));
@@ -480,14 +538,16 @@ fn offset_index(file: &Path) -> PathBuf {
 }
 
 /// The command that exports a partition's committed offsets as CSV.
-fn export(partition: &Path) -> CommandLine {
+fn export_offsets(partition: &Path) -> CommandLine {
     CommandLine::new("offsets").path(partition).option("--format", "csv")
 }
 
-fn describe(topic: &str) -> String {
+/// The command that shows a topic's id, leaders and replicas.
+fn describe_topic(topic: &str) -> String {
     format!("kafka-topics.sh --bootstrap-server HOST:PORT --describe --topic {}", shell_word(topic.as_ref()))
 }
 
-fn word(path: &Path) -> String {
+/// A path as one word of a shell command.
+fn quoted(path: &Path) -> String {
     shell_word(path.as_os_str())
 }

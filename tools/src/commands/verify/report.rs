@@ -20,6 +20,9 @@ use crate::commands::find_hanging::{Step, reason, shown_id, state_of};
 use crate::output::shell::CommandLine;
 use crate::output::text::{count, cut};
 
+/// A longer list of partitions is truncated in a message.
+const PARTITION_LIST_CHARS_MAX: usize = 100;
+
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) inputs: Directories,
@@ -47,7 +50,16 @@ pub(super) struct Row<'a> {
     /// A JSON object with the fields of this kind.
     pub(super) fields: Value,
     pub(super) remedy: Vec<Step>,
+    /// The transactional id that the finding is about.
     pub(super) id: Option<&'a [u8]>,
+}
+
+/// The parts of a `Row` that depend on the kind of a cross-check finding.
+struct Description<'a> {
+    kind: &'static str,
+    transactional_id: Option<&'a Vec<u8>>,
+    message: String,
+    fields: Value,
 }
 
 impl Report {
@@ -104,25 +116,20 @@ impl Report {
         }
     }
 
-    /// Returns the name of the finding's kind, the transactional id, the message and the JSON fields.
-    fn describe<'a>(&self, finding: &'a Inconsistency) -> (&'static str, Option<&'a Vec<u8>>, String, Value) {
-        let names =
-            |partitions: &[TopicPartition]| partitions.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let shown = |partitions| cut(&names(partitions).join(" "), 100);
-
+    fn describe<'a>(&self, finding: &'a Inconsistency) -> Description<'a> {
         match &finding.kind {
             InconsistencyKind::Hanging(open) => {
                 let id = open.transaction.producer_id.0;
                 let epoch = open.transaction.producer_epoch;
-                (
-                    "hanging-transaction",
-                    open.owner.as_ref().map(|owner| &owner.id),
-                    format!(
+                Description {
+                    kind: "hanging-transaction",
+                    transactional_id: open.owner.as_ref().map(|owner| &owner.id),
+                    message: format!(
                         "no coordinator will complete the transaction of producer {id} epoch {epoch}: {}",
                         reason(open)
                     ),
-                    json!({ "producerId": id, "producerEpoch": epoch, "startOffset": open.transaction.first_offset.0 }),
-                )
+                    fields: json!({ "producerId": id, "producerEpoch": epoch, "startOffset": open.transaction.first_offset.0 }),
+                }
             }
             InconsistencyKind::MarkerWithoutTransaction { producer_id: id, producer_epoch: epoch, owner } => {
                 let why = match owner {
@@ -136,66 +143,77 @@ impl Report {
                         "its transactional id expired and was compacted away, or is not in these directories"
                     }
                 };
-                (
-                    "marker-without-transaction",
-                    owner.as_ref().map(|owner| &owner.id),
-                    format!("a marker of producer {id} epoch {epoch} matches no known transaction: {why}"),
-                    json!({ "producerId": id.0, "producerEpoch": epoch }),
-                )
+                Description {
+                    kind: "marker-without-transaction",
+                    transactional_id: owner.as_ref().map(|owner| &owner.id),
+                    message: format!(
+                        "a marker of producer {id} epoch {epoch} matches no known transaction: {why}"
+                    ),
+                    fields: json!({ "producerId": id.0, "producerEpoch": epoch }),
+                }
             }
             InconsistencyKind::CompletedWithoutMarker(decision) => {
                 let Decision { id, producer_id, producer_epoch: epoch, state, partitions, .. } = decision;
-                (
-                    "completed-without-marker",
-                    Some(id),
-                    format!(
+                Description {
+                    kind: "completed-without-marker",
+                    transactional_id: Some(id),
+                    message: format!(
                         "{state} of transactional id {}, producer {producer_id} epoch {epoch}, was completed \
                          without a marker in {}; no consumer is blocked",
                         shown_id(id),
-                        shown(partitions),
+                        partition_list(partitions),
                     ),
-                    json!({ "producerId": producer_id.0, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
-                )
+                    fields: json!({ "producerId": producer_id.0, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
+                }
             }
             InconsistencyKind::OngoingWithoutData(state, partitions) => {
                 let id = state.metadata.producer_id.0;
                 let epoch = state.metadata.producer_epoch;
-                (
-                    "ongoing-without-data",
-                    Some(&state.id),
-                    format!("{}, but has no open transaction in {}", state_of(state), shown(partitions)),
-                    json!({ "producerId": id, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
-                )
+                Description {
+                    kind: "ongoing-without-data",
+                    transactional_id: Some(&state.id),
+                    message: format!(
+                        "{}, but has no open transaction in {}",
+                        state_of(state),
+                        partition_list(partitions)
+                    ),
+                    fields: json!({ "producerId": id, "producerEpoch": epoch, "topicPartitions": names(partitions) }),
+                }
             }
-            InconsistencyKind::MisplacedId { id, expected, partition_count } => (
-                "misplaced-id",
-                Some(id),
-                format!(
+            InconsistencyKind::MisplacedId { id, expected, partition_count } => Description {
+                kind: "misplaced-id",
+                transactional_id: Some(id),
+                message: format!(
                     "transactional id {} belongs in partition {expected} of {partition_count} ({} \
                      --transaction-partitions), so its coordinator will not find it",
                     shown_id(id),
                     if self.has_partition_count { "set by" } else { "assumed; override with" },
                 ),
-                json!({ "expectedPartition": expected, "partitionCount": partition_count }),
-            ),
-            InconsistencyKind::PartitionCountUnknown { assumed, misplaced, ids } => (
-                "partition-count-unknown",
-                None,
-                format!(
+                fields: json!({ "expectedPartition": expected, "partitionCount": partition_count }),
+            },
+            InconsistencyKind::PartitionCountUnknown { assumed, misplaced, ids } => Description {
+                kind: "partition-count-unknown",
+                transactional_id: None,
+                message: format!(
                     "{} of {} transactional ids would be misplaced if __transaction_state had {assumed} \
                      partitions; pass the real count with --transaction-partitions",
                     count(*misplaced),
                     count(*ids),
                 ),
-                json!({ "partitionCount": assumed }),
-            ),
-            other => ("inconsistency", None, format!("{other:?}"), json!({})),
+                fields: json!({ "partitionCount": assumed }),
+            },
+            other => Description {
+                kind: "inconsistency",
+                transactional_id: None,
+                message: format!("{other:?}"),
+                fields: json!({}),
+            },
         }
     }
 
     fn cross_row<'a>(&self, finding: &'a Inconsistency) -> Row<'a> {
         let &Inconsistency { severity, ref path, offset, .. } = finding;
-        let (kind, id, message, fields) = self.describe(finding);
+        let Description { kind, transactional_id, message, fields } = self.describe(finding);
         let remedy = match &finding.kind {
             InconsistencyKind::Hanging(open) => hanging_remedy(open, &self.inputs),
             _ if severity == Severity::Note => Vec::new(),
@@ -210,7 +228,7 @@ impl Report {
         };
 
         let topic_partition = finding.topic_partition.as_ref();
-        let id = id.map(Vec::as_slice);
+        let id = transactional_id.map(Vec::as_slice);
         Row {
             kind,
             severity,
@@ -226,4 +244,12 @@ impl Report {
             id,
         }
     }
+}
+
+fn names(partitions: &[TopicPartition]) -> Vec<String> {
+    partitions.iter().map(ToString::to_string).collect()
+}
+
+fn partition_list(partitions: &[TopicPartition]) -> String {
+    cut(&names(partitions).join(" "), PARTITION_LIST_CHARS_MAX)
 }

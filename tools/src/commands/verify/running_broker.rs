@@ -20,26 +20,29 @@ pub(super) fn save_first(
     inputs: &Directories,
     repair: Vec<Step>,
 ) -> Vec<Step> {
-    let Some(name) = finding.topic_partition.as_ref().filter(|_| !is_metadata(finding)) else {
+    let Some(name) = &finding.topic_partition else { return repair };
+    if is_metadata(finding) {
         return repair;
-    };
+    }
+
     let losses_of = |is_wanted: &dyn Fn(&PartitionReport) -> bool| -> Vec<FileLoss> {
         let reports = files.partitions.iter().filter(|report| is_wanted(report));
         reports.flat_map(|report| losses(report, inputs)).collect()
     };
     // The losses of the finding's own replica. The paths are compared by log directory, because the finding may be
     // about a checkpoint file outside the partition's directory.
-    let own = losses_of(&|report| {
+    let own_losses = losses_of(&|report| {
         report.topic_partition == *name
             && report.path.parent().is_some_and(|root| finding.path.starts_with(root))
     });
-    if own.is_empty() {
+    if own_losses.is_empty() {
         return repair;
     }
 
     let connection = Connection::unknown();
-    let Some(of) = Coordinator::of_topic(&name.topic) else {
-        let copy = own.iter().all(|loss| loss.is_deleted).then(|| {
+    let Some(coordinator) = Coordinator::of_topic(&name.topic) else {
+        // For a data topic, records can be saved only if their files were deleted, and not corrupted.
+        let copy = own_losses.iter().all(|loss| loss.is_deleted).then(|| {
             let mirror = connection.redrive("mirror").option("--topic", &name.topic);
             Step::run(
                 "the broker reads deleted files until it stops, so first copy the topic from the cluster",
@@ -50,7 +53,8 @@ pub(super) fn save_first(
     };
 
     // One restart serves all partitions of a coordinator's topic, so they share their steps.
-    match LostFiles::new(of, &losses_of(&|report| report.topic_partition.topic == name.topic)) {
+    let topic_losses = losses_of(&|report| report.topic_partition.topic == name.topic);
+    match LostFiles::new(coordinator, &topic_losses) {
         Some(lost) if lost.is_only_deleted => lost.steps(&connection),
         Some(lost) => {
             // Saving the state means stopping the clients. That is unnecessary if another replica is intact, so the
@@ -67,7 +71,12 @@ pub(super) fn save_first(
 /// The signs of lost records in a partition, if its broker is running.
 fn losses(report: &PartitionReport, inputs: &Directories) -> Vec<FileLoss> {
     let partition = partition_dir(report);
-    let Some(dir) = inputs.dir_of(&partition).filter(|dir| dir.is_held()) else { return Vec::new() };
+    let Some(dir) = inputs.dir_of(&partition) else { return Vec::new() };
+    let is_broker_running = dir.is_held();
+    if !is_broker_running {
+        return Vec::new();
+    }
+
     let loss = |finding: &Finding| match &finding.kind {
         Kind::MissingRecords { offsets, evidence } => {
             FileLoss::missing(dir, &partition, offsets.start, evidence)
@@ -81,10 +90,10 @@ fn losses(report: &PartitionReport, inputs: &Directories) -> Vec<FileLoss> {
     // `MissingRecords` reports only the first missing range. If a later segment is also too short, the only sign is
     // that its index points beyond its end.
     let is_damaged = report.findings.iter().any(is_log_damaged);
-    let is_sign = |finding: &&Finding| match finding.kind {
+    let shows_loss = |finding: &&Finding| match finding.kind {
         Kind::IndexBeyondLog { .. } => is_damaged && !finding.is_repaired_at_start,
         Kind::ReplicaDiverges(_) => false,
         _ => is_log_damaged(finding),
     };
-    report.findings.iter().filter(is_sign).map(loss).collect()
+    report.findings.iter().filter(shows_loss).map(loss).collect()
 }

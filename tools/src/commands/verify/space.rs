@@ -26,16 +26,25 @@ pub(super) struct Space {
     pub(super) doubt: Option<String>,
 }
 
+/// Whether a file system has the space and inodes for a broker's startup.
+enum FreeSpace {
+    Enough,
+    /// It has run out of the named resource.
+    Exhausted(&'static str),
+    /// It may not have enough. The text continues a sentence about the file system.
+    Doubtful(String),
+}
+
 impl Space {
     pub(super) fn of(dirs: &[LogDir]) -> Self {
         let mut space = Self::default();
-        let is_brokers = |dir: &&LogDir| {
+        let belongs_to_broker = |dir: &&LogDir| {
             dir.meta_properties().is_some() && !dir.is_single_partition() && Origin::of(dir) == Origin::Broker
         };
-        for dir in dirs.iter().filter(is_brokers) {
-            match exhausted(dir) {
-                Ok(None) => {}
-                Ok(Some(resource)) => space.findings.push(Finding {
+        for dir in dirs.iter().filter(belongs_to_broker) {
+            match free_space(dir) {
+                FreeSpace::Enough => {}
+                FreeSpace::Exhausted(resource) => space.findings.push(Finding {
                     severity: Severity::Error,
                     topic_partition: None,
                     path: dir.root().to_owned(),
@@ -46,7 +55,9 @@ impl Space {
                         "its file system has no free {resource}, so a broker exits or takes this directory offline"
                     )),
                 }),
-                Err(doubt) => space.doubt = Some(format!("the file system of {} {doubt}", shown_path(dir.root()))),
+                FreeSpace::Doubtful(doubt) => {
+                    space.doubt = Some(format!("the file system of {} {doubt}", shown_path(dir.root())));
+                }
             }
         }
         space
@@ -64,32 +75,36 @@ pub(super) fn read_only_mount(dirs: &[LogDir]) -> Option<String> {
     ))
 }
 
-/// Names the resource that a directory's file system has run out of, if any. An `Err` means that it is unknown whether
-/// there is enough, and gives the reason.
-fn exhausted(dir: &LogDir) -> Result<Option<&'static str>, String> {
-    let found = statvfs(dir.root()).map_err(|error| format!("does not report its free space: {error}"))?;
+fn free_space(dir: &LogDir) -> FreeSpace {
+    let stats = match statvfs(dir.root()) {
+        Ok(stats) => stats,
+        Err(error) => return FreeSpace::Doubtful(format!("does not report its free space: {error}")),
+    };
     // A broker that runs as root may also use the reserved blocks. Its user is taken from the owner of a file, because
     // a volume's top directory often belongs to root whichever user runs the broker.
-    let is_roots = dir.root().join(META_PROPERTIES).metadata().is_ok_and(|metadata| metadata.uid() == 0);
-    // A total of 0 means that there is no limit, as for the inodes of Btrfs.
-    let bytes = (found.blocks() > 0).then(|| found.blocks_available().saturating_mul(found.fragment_size()));
-    let inodes = (found.files() > 0).then(|| found.files_available());
-    let files = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
+    let runs_as_root = dir.root().join(META_PROPERTIES).metadata().is_ok_and(|metadata| metadata.uid() == 0);
+    // These are `None` if there is no limit, which a file system reports as a total of 0. Btrfs does so for inodes.
+    let free_bytes =
+        (stats.blocks() > 0).then(|| stats.blocks_available().saturating_mul(stats.fragment_size()));
+    let free_inodes = (stats.files() > 0).then(|| stats.files_available());
+    let files_needed = dir.partitions().len() as u64 * FILES_PER_PARTITION + OTHER_FILES;
 
-    match (bytes, inodes) {
+    match (free_bytes, free_inodes) {
         // A full read-only file system is only a doubt, because it may be an image of the disk, which is always full.
-        (Some(0), _) | (_, Some(0)) if found.flags().contains(FsFlags::ST_RDONLY) => {
-            Err("is read-only, and has no free space".to_owned())
+        (Some(0), _) | (_, Some(0)) if stats.flags().contains(FsFlags::ST_RDONLY) => {
+            FreeSpace::Doubtful("is read-only, and has no free space".to_owned())
         }
-        (Some(0), _) if is_roots && found.blocks_free() > 0 => {
-            Err("has no free space outside the reserve for root".to_owned())
+        (Some(0), _) if runs_as_root && stats.blocks_free() > 0 => {
+            FreeSpace::Doubtful("has no free space outside the reserve for root".to_owned())
         }
-        (Some(0), _) => Ok(Some("space")),
-        (_, Some(0)) => Ok(Some("inodes")),
-        (Some(bytes), _) if bytes < files * BYTES_PER_FILE => {
-            Err(format!("has only {} of free space", size(bytes)))
+        (Some(0), _) => FreeSpace::Exhausted("space"),
+        (_, Some(0)) => FreeSpace::Exhausted("inodes"),
+        (Some(bytes), _) if bytes < files_needed * BYTES_PER_FILE => {
+            FreeSpace::Doubtful(format!("has only {} of free space", size(bytes)))
         }
-        (_, Some(inodes)) if inodes < files => Err(format!("has only {}", counted(inodes, "free inode"))),
-        _ => Ok(None),
+        (_, Some(inodes)) if inodes < files_needed => {
+            FreeSpace::Doubtful(format!("has only {}", counted(inodes, "free inode")))
+        }
+        _ => FreeSpace::Enough,
     }
 }

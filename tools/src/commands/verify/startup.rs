@@ -36,18 +36,28 @@ pub(super) struct Prediction {
 impl Startup {
     /// The outcome of a startup if this were the only finding.
     pub(super) fn after(finding: &Finding, dirs: &[LogDir]) -> Self {
+        // A skipped file has no outcome. It makes a required check incomplete instead.
+        if matches!(finding.kind, Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_)) {
+            return Self::Ok;
+        }
+        if finding.is_latent() {
+            return Self::NeedsRepair;
+        }
+        if finding.severity == Severity::Note || finding.is_repaired_at_start {
+            return Self::Ok;
+        }
+        if finding.stops_startup() || fails_log_load(finding, dirs) {
+            return Self::Fails;
+        }
+        if is_log_damaged(finding) {
+            return if is_metadata(finding) { Self::Fails } else { Self::LosesData };
+        }
+
         match finding.kind {
-            // These findings make a required check incomplete instead.
-            Kind::NotChecked(_) | Kind::Unreadable(_) | Kind::Changed(_) => Self::Ok,
-            _ if finding.is_latent() => Self::NeedsRepair,
-            _ if finding.severity == Severity::Note || finding.is_repaired_at_start => Self::Ok,
-            _ if finding.stops_startup() || fails_log_load(finding, dirs) => Self::Fails,
             Kind::MissingFile
             | Kind::GroupLoad(_)
             | Kind::CoordinatorLogStart(_)
             | Kind::MissingMetadataLog(_) => Self::LosesData,
-            _ if is_log_damaged(finding) && is_metadata(finding) => Self::Fails,
-            _ if is_log_damaged(finding) => Self::LosesData,
             _ => Self::NeedsRepair,
         }
     }
@@ -64,17 +74,21 @@ impl Prediction {
         let mut inconsistencies = transactions.iter().flat_map(|check| &check.findings);
         let has_misplaced_id =
             inconsistencies.any(|one| matches!(one.kind, InconsistencyKind::MisplacedId { .. }));
-        let best = if has_misplaced_id { Startup::NeedsRepair } else { Startup::Ok };
-        let worst =
-            files.all_findings().map(|finding| Startup::after(finding, dirs)).fold(best, Startup::max);
+        let cross_check_outcome = if has_misplaced_id { Startup::NeedsRepair } else { Startup::Ok };
+        let file_outcomes = files.all_findings().map(|finding| Startup::after(finding, dirs));
+        let worst = file_outcomes.fold(cross_check_outcome, Startup::max);
 
-        // A check that did not run cannot make a bad outcome better, but it puts a good one in doubt.
-        let is_only_latent = !has_misplaced_id && files.errors() == 0;
-        let unchecked = checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
+        // Without errors, `NeedsRepair` can only come from latent findings.
+        let has_errors = has_misplaced_id || files.errors() > 0;
+        let unchecked_reason =
+            checks.iter().filter(|check| check.required).find_map(|check| check.reason.clone());
         let doubt = match worst {
+            // A check that did not run cannot make these outcomes better.
             Startup::Fails | Startup::LosesData => None,
-            Startup::NeedsRepair if !is_only_latent => dirs.iter().find_map(other_writer),
-            Startup::Ok | Startup::Unknown | Startup::NeedsRepair => unchecked.clone(),
+            // The errors need repair whatever else was not checked, unless the directory is not a broker's at all.
+            Startup::NeedsRepair if has_errors => dirs.iter().find_map(other_writer),
+            // A good outcome needs every required check.
+            Startup::Ok | Startup::Unknown | Startup::NeedsRepair => unchecked_reason.clone(),
         };
         if let Some(why) = doubt {
             let sentence = format!("cannot tell whether a broker will start with all its data: {why}");
@@ -99,11 +113,11 @@ impl Prediction {
                 "a broker may not have all its data: retention has deleted the start of a coordinator's log"
             }
             Startup::LosesData => "a broker will not have all its data: records are corrupt or missing",
-            Startup::NeedsRepair if is_only_latent => {
+            Startup::NeedsRepair if !has_errors => {
                 "a broker will start and serve its records, but may answer wrongly after a truncation or a crash \
                  until the noted files are repaired"
             }
-            Startup::NeedsRepair if unchecked.is_some() => {
+            Startup::NeedsRepair if unchecked_reason.is_some() => {
                 "a broker may answer wrongly until the errors are repaired"
             }
             Startup::NeedsRepair => {
@@ -122,36 +136,44 @@ pub(super) fn is_metadata(finding: &Finding) -> bool {
     finding.topic_partition.as_ref().is_some_and(|name| name.topic == METADATA_TOPIC)
 }
 
-/// Whether the finding makes a broker fail while it loads the log, because it reads the damaged place at that time.
-fn fails_log_load(finding: &Finding, dirs: &[LogDir]) -> bool {
-    let Some((dir, segment, is_last)) = segment_of(finding, dirs) else { return false };
-    match finding.kind {
-        // Recovery can neither index such a batch nor split it off. After a clean shutdown, a broker recovers only
-        // segments that have no offset index.
-        Kind::BelowBase { .. } => !dir.is_clean_shutdown() || !segment.has_index,
-        // A wrong index entry. A broker finds the log end offset by reading on from the last entry of the last
-        // segment's index, so only that entry matters.
-        _ => {
-            let entry_end = finding.position.map(|position| position + OFFSET_INDEX_ENTRY_BYTES);
-            is_last && entry_end == fs::metadata(&finding.path).ok().map(|index| index.len())
+/// Whether an error makes a broker fail while it loads the log, because the load reads the corrupt bytes.
+fn fails_log_load(error: &Finding, dirs: &[LogDir]) -> bool {
+    match error.kind {
+        // A batch whose offset is below its segment's base offset. Recovery can neither index such a batch nor split it
+        // off. After a clean shutdown, a broker recovers only segments that have no offset index.
+        Kind::BelowBase { .. } => {
+            let Some(FindingSegment { dir, segment, .. }) = segment_of(error, dirs) else { return false };
+            !dir.is_clean_shutdown() || !segment.has_index
         }
+        // An index entry that points to no batch. A broker finds the log end offset by reading on from the last entry
+        // of the last segment's index, so only that entry matters.
+        Kind::IndexEntryFalse { found: None, .. } => {
+            let Some(FindingSegment { is_last, .. }) = segment_of(error, dirs) else { return false };
+            let entry_end = error.position.map(|position| position + OFFSET_INDEX_ENTRY_BYTES);
+            is_last && entry_end == fs::metadata(&error.path).ok().map(|index| index.len())
+        }
+        _ => false,
     }
 }
 
-/// Returns the finding's directory and segment, and whether that segment is the last of its log. Returns `None` unless
-/// the finding is an error of one of the two kinds that [`fails_log_load`] examines.
-fn segment_of<'a>(finding: &Finding, dirs: &'a [LogDir]) -> Option<(&'a LogDir, SegmentInfo, bool)> {
-    let is_relevant =
-        matches!(finding.kind, Kind::BelowBase { .. } | Kind::IndexEntryFalse { found: None, .. });
-    if !is_relevant || finding.severity == Severity::Note || finding.is_repaired_at_start {
-        return None;
-    }
-    let is_own = |partition: &&PartitionDir| finding.path.parent() == Some(&partition.path);
-    let (dir, partition) = dirs.iter().find_map(|dir| Some((dir, dir.partitions().iter().find(is_own)?)))?;
-    let mut segments = dir.listing(partition).ok()?.0.segments;
+/// The segment that a finding's file belongs to.
+struct FindingSegment<'a> {
+    dir: &'a LogDir,
+    segment: SegmentInfo,
+    /// Whether it is the last segment of its log.
+    is_last: bool,
+}
+
+fn segment_of<'a>(finding: &Finding, dirs: &'a [LogDir]) -> Option<FindingSegment<'a>> {
+    let contains_file = |partition: &&PartitionDir| finding.path.parent() == Some(&partition.path);
+    let (dir, partition) =
+        dirs.iter().find_map(|dir| Some((dir, dir.partitions().iter().find(contains_file)?)))?;
+    let (listing, _notices) = dir.listing(partition).ok()?;
+
+    let mut segments = listing.segments;
     let number = segments.iter().position(|segment| segment.path == finding.path.with_extension("log"))?;
     let is_last = number + 1 == segments.len();
-    Some((dir, segments.swap_remove(number), is_last))
+    Some(FindingSegment { dir, segment: segments.swap_remove(number), is_last })
 }
 
 /// Whether the records themselves are corrupt or missing, as opposed to a file that is derived from them.

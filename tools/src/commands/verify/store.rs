@@ -7,9 +7,11 @@ use redrive::{Error, StoreError};
 
 /// The reason why a store would refuse a directory, unless one of the `known` findings already gives it.
 pub(super) fn refusal(dir: &LogDir, known: &[Finding]) -> Option<Finding> {
+    // A single partition is not a store, and a directory whose lock is held is in use.
     if dir.is_single_partition() || dir.is_held() {
         return None;
     }
+
     let error = if can_salvage(dir).ok()? {
         check_store_recovery(dir).err()?
     } else {
