@@ -92,6 +92,7 @@ pub(crate) struct DumpFlags {
 }
 
 impl DumpFlags {
+    /// Replaces the positional arguments with the files that they stand for.
     pub(crate) fn resolved(self, console: &mut Console) -> Result<Self, Failure> {
         Ok(Self { paths: resolve_files(&self.paths, console)?, ..self })
     }
@@ -112,6 +113,7 @@ pub enum DumpFormat {
 }
 
 impl DumpArgs {
+    /// The comma-separated names in `--files`, including empty ones.
     fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.files.as_bytes().split(|&byte| byte == b',')
     }
@@ -122,9 +124,11 @@ impl DumpArgs {
         let last_named = self.names().enumerate().filter(|(_, name)| !name.is_empty()).last();
         let count = match last_named {
             Some((last, _)) => last + 1,
-            // Every name is empty. As in Java, a list of commas then gives no name, and an empty list gives one empty
-            // name. But with positional files, an empty list is only the default of `--files`.
-            None => usize::from(self.files.is_empty() && flags.paths.is_empty()),
+            // An empty list gives one empty name, as in Java. With positional files, it only means that `--files` was
+            // omitted.
+            None if self.files.is_empty() && flags.paths.is_empty() => 1,
+            // A list of nothing but commas gives no name.
+            None => 0,
         };
         let named = self.names().take(count).map(|name| Path::new(OsStr::from_bytes(name)));
         named.chain(flags.paths.iter().map(PathBuf::as_path))
@@ -154,13 +158,13 @@ impl DumpArgs {
         self.deep_iteration || self.prints_data()
     }
 
-    /// How many bytes of a log are read. `None` means all of them.
+    /// How many bytes of a log are read. `None` means all of them, which the default of `i32::MAX` stands for.
     pub(super) fn log_bytes_max(&self) -> Option<u64> {
         u64::try_from(self.max_bytes).ok().filter(|&bytes| bytes != i32::MAX as u64)
     }
 
     /// Returns the usage error for an unsupported option or an empty file name.
-    pub(super) fn refusal(&self, flags: &DumpFlags) -> Option<&'static str> {
+    pub(super) fn usage_error(&self, flags: &DumpFlags) -> Option<&'static str> {
         let has_list = !self.files.is_empty() || flags.paths.is_empty();
         if self.value_decoder_class.is_some() {
             Some("--value-decoder-class names a Java class, which redrive cannot run; use --print-data-log")

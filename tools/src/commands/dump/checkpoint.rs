@@ -1,6 +1,8 @@
 //! Scans the small text files of a log directory for `dump`: offset checkpoints, leader epochs, and the files with the
 //! ids of a topic or a broker. `kafka-dump-log` ignores these files.
 
+use std::path::Path;
+
 use redrive::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, META_PROPERTIES,
     PARTITION_METADATA, RECOVERY_POINTS,
@@ -11,7 +13,6 @@ use redrive::log_dir::files::{
 
 use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::input::read_whole;
-use std::path::Path;
 
 /// The files that are known by their whole name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,17 +49,17 @@ impl CheckpointFile {
     }
 }
 
-/// Parses such a file, and reports its entries to `sink`.
+/// Parses the file at `path`, and reports its entries to `sink`.
 ///
 /// # Errors
 /// [`ScanError`].
 pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Result<(), ScanError> {
     let bytes = read_whole(path)?;
-    let whole = |fault: &dyn ToString| ScanError::damaged(None, None, fault.to_string());
+    let damaged = |fault: &dyn ToString| ScanError::damaged_file(fault.to_string());
 
     match file {
         CheckpointFile::Offsets => {
-            let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;
+            let checkpoint = OffsetCheckpoint::parse(&bytes).map_err(|fault| damaged(&fault))?;
             for (partition, offset) in checkpoint.entries {
                 let fields = &[
                     ("topic", partition.topic.into()),
@@ -72,7 +73,7 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
             }
         }
         CheckpointFile::LeaderEpochs => {
-            let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(|fault| whole(&fault))?;
+            let checkpoint = LeaderEpochCheckpoint::parse(&bytes).map_err(|fault| damaged(&fault))?;
             for entry in &checkpoint.entries {
                 let fields = &[("epoch", entry.epoch.into()), ("startOffset", entry.start_offset.0.into())];
                 sink.event(DumpEvent::Item("leaderEpoch", fields))?;
@@ -82,13 +83,13 @@ pub(super) fn walk(file: CheckpointFile, path: &Path, sink: &mut dyn Sink) -> Re
             }
         }
         CheckpointFile::PartitionMetadata => {
-            let metadata = PartitionMetadata::parse(&bytes).map_err(|fault| whole(&fault))?;
+            let metadata = PartitionMetadata::parse(&bytes).map_err(|fault| damaged(&fault))?;
             let fields =
                 &[("version", metadata.version.into()), ("topicId", metadata.topic_id.to_string().into())];
             sink.event(DumpEvent::Item("partitionMetadata", fields))?;
         }
         CheckpointFile::MetaProperties => {
-            let properties = MetaProperties::parse(&bytes).map_err(|fault| whole(&fault))?;
+            let properties = MetaProperties::parse(&bytes).map_err(|fault| damaged(&fault))?;
             let node_id = if properties.version == 0 { "brokerId" } else { "nodeId" };
             let fields = &[
                 ("version", properties.version.into()),

@@ -1,7 +1,7 @@
 //! The interface between the scanners of `dump` and its output formats.
 //!
-//! A scanner reads one file, and reports each thing that it finds as a [`DumpEvent`] to a [`Sink`]. There is one sink for
-//! the format of `kafka-dump-log`, and one for redrive's own formats (text, JSON and NDJSON).
+//! A scanner reads one file, and reports each thing that it finds as a [`DumpEvent`] to a [`Sink`]. There is one sink
+//! for the format of `kafka-dump-log`, and one for redrive's own formats (text, JSON and NDJSON).
 
 use std::io;
 
@@ -120,15 +120,25 @@ impl From<Error> for ScanError {
             Error::Io { path, source, .. } => Self::Unreadable { path, source },
             // The file was truncated during the read.
             Error::Corrupt(at) => Self::Unreadable { path: at.path, source: io::Error::other(at.reason) },
-            error => Self::damaged(None, None, error),
+            error => Self::damaged_file(error),
         }
     }
 }
 
 impl ScanError {
-    /// Corruption at a position.
+    /// Corruption, with its log offset and its byte position where they are known.
     pub(super) fn damaged(offset: Option<i64>, position: Option<u64>, reason: impl ToString) -> Self {
         Self::Damaged(Damage { offset, position, reason: reason.to_string() })
+    }
+
+    /// Corruption at a byte position, where the log offset is not known.
+    pub(super) fn damaged_at(position: u64, reason: impl ToString) -> Self {
+        Self::Damaged(Damage { offset: None, position: Some(position), reason: reason.to_string() })
+    }
+
+    /// Corruption for which neither a log offset nor a byte position is reported.
+    pub(super) fn damaged_file(reason: impl ToString) -> Self {
+        Self::Damaged(Damage { offset: None, position: None, reason: reason.to_string() })
     }
 }
 

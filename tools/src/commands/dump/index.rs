@@ -17,6 +17,9 @@ use super::event::{Damage, DumpEvent, ScanError, Sink};
 use super::input::{Found, LogFile, read_whole};
 use super::log::{AnyBatch, parse_batch};
 
+/// Kafka's value for a missing timestamp.
+const NO_TIMESTAMP: i64 = -1;
+
 /// Opens the file that has the name of `path` with another suffix. In redrive's own formats, a missing file is no
 /// error, and gives `None`.
 fn open_sibling<T>(
@@ -43,29 +46,42 @@ fn used_bytes(file: &[u8], entry_bytes: usize) -> usize {
     if file.len().is_multiple_of(entry_bytes) { used.next_multiple_of(entry_bytes) } else { file.len() }
 }
 
-/// Reports the result of an index's sanity check. Returns whether the scan is finished, which it is with
-/// `--index-sanity-check`.
-fn sanity(checked: Result<(), IndexError>, args: &DumpArgs, sink: &mut dyn Sink) -> Result<bool, ScanError> {
+/// Reports the result of the sanity check that a broker runs on an index.
+fn report_sanity_check(
+    checked: Result<(), IndexError>,
+    args: &DumpArgs,
+    sink: &mut dyn Sink,
+) -> Result<(), ScanError> {
     match checked {
-        Ok(()) => {
-            if args.index_sanity_check {
-                sink.event(DumpEvent::Sane)?;
-            }
-            Ok(args.index_sanity_check)
-        }
-        Err(fault) if args.index_sanity_check => Err(ScanError::damaged(None, None, fault)),
-        Err(fault) if !args.as_kafka() => problem(None, None, fault, sink).map(|()| false),
-        Err(_) => Ok(false),
+        Ok(()) if args.index_sanity_check => sink.event(DumpEvent::Sane),
+        Ok(()) => Ok(()),
+        Err(fault) if args.index_sanity_check => Err(ScanError::damaged_file(fault)),
+        // Kafka's tool runs the check only with `--index-sanity-check`.
+        Err(_) if args.as_kafka() => Ok(()),
+        Err(fault) => file_problem(fault, sink),
     }
 }
 
-fn problem(
-    offset: Option<i64>,
-    position: Option<usize>,
+/// Reports corruption of the index as a whole.
+fn file_problem(reason: impl ToString, sink: &mut dyn Sink) -> Result<(), ScanError> {
+    sink.event(DumpEvent::Problem(Damage { offset: None, position: None, reason: reason.to_string() }))
+}
+
+/// Reports corruption at byte `at` of the index.
+fn problem_at(at: usize, reason: impl ToString, sink: &mut dyn Sink) -> Result<(), ScanError> {
+    let position = Some(at as u64);
+    sink.event(DumpEvent::Problem(Damage { offset: None, position, reason: reason.to_string() }))
+}
+
+/// Reports that the entry for `offset`, at byte `at` of the index, is corrupt.
+fn entry_problem(
+    offset: Offset,
+    at: usize,
     reason: impl ToString,
     sink: &mut dyn Sink,
 ) -> Result<(), ScanError> {
-    let position = position.map(|position| position as u64);
+    let offset = Some(offset.0);
+    let position = Some(at as u64);
     sink.event(DumpEvent::Problem(Damage { offset, position, reason: reason.to_string() }))
 }
 
@@ -91,43 +107,37 @@ pub(super) fn offset_index(
         file = &file[..file.len() - padding];
     }
     let index = OffsetIndex::new(Offset(base), file);
-    if sanity(index.check(), args, sink)? {
+    report_sanity_check(index.check(), args, sink)?;
+    if args.index_sanity_check {
         return Ok(());
     }
 
     let mut previous: Option<OffsetIndexEntry> = None;
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
-        if let Some(log) = &mut log
-            && let Some(log_offset) = compare(log, entry, number, args, sink)?
-            && log_offset != entry.offset.0
-        {
-            sink.event(DumpEvent::IndexMismatch { index_offset: entry.offset.0, log_offset })?;
+        let entry_at = number * OffsetIndexEntry::BYTES;
+        if let Some(log) = &mut log {
+            check_offset_entry(log, entry, entry_at, args, sink)?;
         }
         if !args.verify_index_only {
             sink.event(DumpEvent::OffsetIndexEntry { offset: entry.offset.0, position: entry.position })?;
         }
-        if !args.as_kafka()
-            && previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position)
-        {
-            let at = number * OffsetIndexEntry::BYTES;
-            problem(
-                Some(entry.offset.0),
-                Some(at),
-                "the entry is not greater than the previous entry",
-                sink,
-            )?;
+        let is_out_of_order =
+            previous.is_some_and(|last| entry.offset <= last.offset || entry.position <= last.position);
+        if is_out_of_order && !args.as_kafka() {
+            entry_problem(entry.offset, entry_at, "the entry is not greater than the previous entry", sink)?;
         }
         previous = Some(entry);
     }
 
-    rest(index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES, file.len(), padding, args, sink)
+    let entries_end = index.entries_as_kafka_tool().count() * OffsetIndexEntry::BYTES;
+    report_tail(entries_end, file.len(), padding, args, sink)
 }
 
-/// Reports the bytes after the last entry, except in Kafka's format. The index has `shown` bytes of entries, `used`
-/// bytes up to its padding, and then `padding` zeros.
-fn rest(
-    shown: usize,
-    used: usize,
+/// Reports the bytes after the last entry, except in Kafka's format. The entries end at byte `entries_end`, and the
+/// `padding` zeros begin at byte `padding_start`. Any bytes in between are corrupt.
+fn report_tail(
+    entries_end: usize,
+    padding_start: usize,
     padding: usize,
     args: &DumpArgs,
     sink: &mut dyn Sink,
@@ -135,13 +145,9 @@ fn rest(
     if args.as_kafka() {
         return Ok(());
     }
-    if shown < used {
-        problem(
-            None,
-            Some(shown),
-            format!("{} bytes after the last entry are not zero", used - shown),
-            sink,
-        )?;
+    if entries_end < padding_start {
+        let reason = format!("{} bytes after the last entry are not zero", padding_start - entries_end);
+        problem_at(entries_end, reason, sink)?;
     }
     if padding > 0 {
         sink.event(DumpEvent::Padding { bytes: padding })?;
@@ -149,33 +155,33 @@ fn rest(
     Ok(())
 }
 
-/// Returns the last offset of the batch that an offset index entry points at. If there is no such batch, reports that
-/// and returns `None`.
-fn compare(
+/// Checks that an offset index entry points at a batch that ends with the entry's offset. `entry_at` is the entry's
+/// byte position in the index.
+fn check_offset_entry(
     log: &mut LogFile,
     entry: OffsetIndexEntry,
-    number: usize,
+    entry_at: usize,
     args: &DumpArgs,
     sink: &mut dyn Sink,
-) -> Result<Option<i64>, ScanError> {
-    let at = (number * OffsetIndexEntry::BYTES) as u64;
-    match batch_end(log, entry.position, u64::try_from(args.max_message_size).unwrap_or(0)) {
-        Ok(last) => Ok(Some(last)),
-        Err(reason @ ScanError::Damaged(_)) if args.as_kafka() => Err(reason),
-        Err(ScanError::Damaged(Damage { reason, .. })) => {
-            problem(Some(entry.offset.0), Some(at as usize), reason, sink)?;
-            Ok(None)
+) -> Result<(), ScanError> {
+    let index_offset = entry.offset.0;
+    let batch_bytes_max = u64::try_from(args.max_message_size).unwrap_or(0);
+    match last_offset_at(log, entry.position, batch_bytes_max) {
+        Ok(log_offset) if log_offset == index_offset => Ok(()),
+        Ok(log_offset) => sink.event(DumpEvent::IndexMismatch { index_offset, log_offset }),
+        Err(ScanError::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
+            entry_problem(entry.offset, entry_at, reason, sink)
         }
         Err(stop) => Err(stop),
     }
 }
 
 /// The last offset of the batch at `position`.
-fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, ScanError> {
+fn last_offset_at(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, ScanError> {
     let no_batch = |reason: String| {
-        ScanError::damaged(None, None, format!("no batch begins at byte {position} of the log: {reason}"))
+        ScanError::damaged_file(format!("no batch begins at byte {position} of the log: {reason}"))
     };
-    let start = start_in(log, position)?;
+    let start = checked_position(log, position)?;
     match log.batch_at(start, start.saturating_add(bytes_max))? {
         Found::Batch { bytes, magic } => {
             let mut bytes = Cow::Borrowed(bytes);
@@ -188,9 +194,9 @@ fn batch_end(log: &mut LogFile, position: i32, bytes_max: u64) -> Result<i64, Sc
 }
 
 /// Checks that a position from an index is inside the log.
-fn start_in(log: &LogFile, position: i32) -> Result<u64, ScanError> {
+fn checked_position(log: &LogFile, position: i32) -> Result<u64, ScanError> {
     u64::try_from(position).ok().filter(|&position| position <= log.len()).ok_or_else(|| {
-        ScanError::damaged(None, None, format!("byte {position} is outside the log of {} bytes", log.len()))
+        ScanError::damaged_file(format!("byte {position} is outside the log of {} bytes", log.len()))
     })
 }
 
@@ -206,8 +212,8 @@ pub(super) fn time_index(
     sink: &mut dyn Sink,
 ) -> Result<(), ScanError> {
     let mut log = open_sibling(path, "log", args, LogFile::open)?;
-    let offsets = open_sibling(path, "index", args, read_whole)?.unwrap_or_default();
-    let offsets = Lookup::new(base, &offsets);
+    let offset_index_file = open_sibling(path, "index", args, read_whole)?.unwrap_or_default();
+    let lookup = Lookup::new(base, &offset_index_file);
 
     let mut file = &read_whole(path)?[..];
     let padding = file.len() - used_bytes(file, TimeIndexEntry::BYTES);
@@ -215,20 +221,20 @@ pub(super) fn time_index(
         file = &file[..file.len() - padding];
     }
     let index = TimeIndex::new(Offset(base), file);
-    if sanity(index.check(), args, sink)? {
+    report_sanity_check(index.check(), args, sink)?;
+    if args.index_sanity_check {
         return Ok(());
     }
 
-    let mut previous = -1;
+    let mut previous = NO_TIMESTAMP;
     let mut decompressor = Decompressor::new();
     for (number, entry) in index.entries_as_kafka_tool().enumerate() {
         if let Some(log) = &mut log {
-            let found =
-                find(log, offsets.position(entry.offset), entry.offset.0, args, limits, &mut decompressor);
-            match found {
+            let start = lookup.position(entry.offset);
+            match find_batch(log, start, entry.offset.0, args, limits, &mut decompressor) {
                 Ok(found) => check_time_entry(&entry, found, previous, sink)?,
                 Err(ScanError::Damaged(Damage { reason, .. })) if !args.as_kafka() => {
-                    problem(Some(entry.offset.0), Some(number * TimeIndexEntry::BYTES), reason, sink)?;
+                    entry_problem(entry.offset, number * TimeIndexEntry::BYTES, reason, sink)?;
                 }
                 Err(stop) => return Err(stop),
             }
@@ -241,20 +247,31 @@ pub(super) fn time_index(
         previous = entry.timestamp;
     }
 
-    rest(index.entries_as_kafka_tool().count() * TimeIndexEntry::BYTES, file.len(), padding, args, sink)
+    let entries_end = index.entries_as_kafka_tool().count() * TimeIndexEntry::BYTES;
+    report_tail(entries_end, file.len(), padding, args, sink)
 }
 
-/// Compares a time index entry with its batch. `found` has that batch's last offset and largest timestamp.
+/// The result of searching a log for the batch that ends at a time index entry's offset.
+enum BatchSearch {
+    /// A batch ends exactly at the offset.
+    Exact { largest_timestamp: i64 },
+    /// No batch ends at the offset, and the next one ends at `last_offset`.
+    Later { last_offset: i64 },
+    /// No batch ends at or after the offset.
+    EndOfLog,
+}
+
+/// Compares a time index entry with its batch, and with `previous`, the timestamp of the previous entry.
 fn check_time_entry(
     entry: &TimeIndexEntry,
-    found: Option<(i64, i64)>,
+    found: BatchSearch,
     previous: i64,
     sink: &mut dyn Sink,
 ) -> Result<(), ScanError> {
     let timestamp = entry.timestamp;
     let index_offset = entry.offset.0;
     match found {
-        Some((last, log_timestamp)) if last == index_offset => {
+        BatchSearch::Exact { largest_timestamp: log_timestamp } => {
             if log_timestamp != timestamp {
                 sink.event(DumpEvent::TimestampMismatch { index_timestamp: timestamp, log_timestamp })?;
             }
@@ -263,46 +280,45 @@ fn check_time_entry(
             }
             Ok(())
         }
-        found => {
-            let log_offset = found.map_or(-1, |(last, _)| last);
-            sink.event(DumpEvent::OffsetNotFound { index_offset, log_offset })
+        BatchSearch::Later { last_offset } => {
+            sink.event(DumpEvent::OffsetNotFound { index_offset, log_offset: last_offset })
         }
+        BatchSearch::EndOfLog => sink.event(DumpEvent::OffsetNotFound { index_offset, log_offset: -1 }),
     }
 }
 
-/// Starting at byte `position`, finds the first batch that ends at or after `offset`. Returns its last offset and its
-/// largest timestamp. The timestamp is −1 unless the batch ends exactly at `offset`.
-fn find(
+/// Starting at byte `position`, finds the first batch that ends at or after `offset`.
+fn find_batch(
     log: &mut LogFile,
     position: i32,
     offset: i64,
     args: &DumpArgs,
     limits: &Limits,
     decompressor: &mut Decompressor,
-) -> Result<Option<(i64, i64)>, ScanError> {
-    let mut position = start_in(log, position)?;
+) -> Result<BatchSearch, ScanError> {
+    let mut position = checked_position(log, position)?;
     loop {
         match log.batch_at(position, u64::MAX)? {
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
                 let mut bytes = Cow::Borrowed(bytes);
-                let damaged = |fault: String| ScanError::damaged(None, Some(position), fault);
-                let batch = parse_batch(&mut bytes, magic).map_err(|fault| damaged(fault.to_string()))?;
-                let last = batch.last_offset();
-                if last == offset {
+                let batch =
+                    parse_batch(&mut bytes, magic).map_err(|fault| ScanError::damaged_at(position, fault))?;
+                let last_offset = batch.last_offset();
+                if last_offset == offset {
                     let largest = largest_timestamp(&batch, position, args, limits, decompressor)?;
-                    return Ok(Some((last, largest)));
+                    return Ok(BatchSearch::Exact { largest_timestamp: largest });
                 }
-                if last > offset {
-                    return Ok(Some((last, -1)));
+                if last_offset > offset {
+                    return Ok(BatchSearch::Later { last_offset });
                 }
                 position += size;
             }
-            Found::End { .. } => return Ok(None),
+            Found::End { .. } => return Ok(BatchSearch::EndOfLog),
             Found::NegativeMagic { .. } => {
-                return Err(ScanError::damaged(None, Some(position), "the magic byte is negative"));
+                return Err(ScanError::damaged_at(position, "the magic byte is negative"));
             }
-            Found::Bad(fault) => return Err(ScanError::damaged(None, Some(position), fault)),
+            Found::Bad(fault) => return Err(ScanError::damaged_at(position, fault)),
         }
     }
 }
@@ -329,7 +345,7 @@ fn largest_timestamp(
             let records = message
                 .records(decompressor, limits)
                 .map_err(|fault| stop(fault.is_unsupported(), fault.to_string()))?;
-            return Ok(records.iter().map(|record| record.timestamp).fold(-1, i64::max));
+            return Ok(records.iter().map(|record| record.timestamp).fold(NO_TIMESTAMP, i64::max));
         }
     };
 
@@ -338,12 +354,13 @@ fn largest_timestamp(
         return Ok(frame.max_timestamp());
     }
 
-    let mut largest = -1;
-    for record in batch
+    let records = batch
         .records(decompressor, limits)
-        .map_err(|fault| stop(fault.is_unsupported(), fault.to_string()))?
-    {
-        largest = largest.max(record.map_err(|fault| stop(false, fault.to_string()))?.timestamp);
+        .map_err(|fault| stop(fault.is_unsupported(), fault.to_string()))?;
+    let mut largest = NO_TIMESTAMP;
+    for record in records {
+        let record = record.map_err(|fault| ScanError::damaged_at(position, fault))?;
+        largest = largest.max(record.timestamp);
     }
     Ok(largest)
 }
@@ -367,9 +384,10 @@ impl<'a> Lookup<'a> {
         let read = |entry: &[u8; OffsetIndexEntry::BYTES]| {
             OffsetIndex::new(self.base, entry).entries_as_kafka_tool().next()
         };
-        let above =
+        let count_at_or_below =
             self.entries.partition_point(|entry| read(entry).is_some_and(|entry| entry.offset <= offset));
-        above.checked_sub(1).and_then(|last| read(&self.entries[last])).map_or(0, |entry| entry.position)
+        let Some(last) = count_at_or_below.checked_sub(1) else { return 0 };
+        read(&self.entries[last]).map_or(0, |entry| entry.position)
     }
 }
 
@@ -389,26 +407,27 @@ pub(super) fn transaction_index(
     if args.as_kafka()
         && let Some(Err(fault)) = index.entries().find(Result::is_err)
     {
-        return Err(ScanError::damaged(None, None, fault));
+        return Err(ScanError::damaged_file(fault));
     }
 
     for entry in index.entries() {
         match entry {
             Ok(entry) => sink.event(DumpEvent::Aborted(&entry))?,
-            Err(fault) => problem(None, None, fault, sink)?,
+            Err(fault) => file_problem(fault, sink)?,
         }
     }
 
+    // The remaining checks are not in Kafka's tool.
     if args.as_kafka() {
         return Ok(());
     }
     if let Err(fault @ IndexError::BelowBase { .. }) = index.check() {
-        problem(None, None, fault, sink)?;
+        file_problem(fault, sink)?;
     }
     let trailing = index.trailing_bytes();
     if trailing > 0 {
         let at = file.len() - trailing;
-        problem(None, Some(at), format!("{trailing} bytes after the last whole entry"), sink)?;
+        problem_at(at, format!("{trailing} bytes after the last whole entry"), sink)?;
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ fn unreadable(path: &Path, source: io::Error) -> ScanError {
     ScanError::Unreadable { path: path.to_path_buf(), source }
 }
 
-/// A log file, read through a window.
+/// A log file, read through a buffer of `WINDOW_BYTES`.
 #[derive(Debug)]
 pub(super) struct LogFile(SegmentReader);
 
@@ -42,7 +42,7 @@ pub(super) enum Found<'a> {
     Batch { bytes: &'a [u8], magic: i8 },
     /// A whole message with a negative magic and this offset field.
     NegativeMagic { offset: i64 },
-    /// The end of the batches, with any trailing bytes and their framing error.
+    /// The end of the batches. `left` bytes remain, and `fault` says why they are not a whole batch.
     End { left: u64, fault: Option<FrameError> },
     /// Bytes that cannot be a batch.
     Bad(FrameError),

@@ -26,6 +26,7 @@ pub(super) struct KafkaSink<'w> {
     /// The current file's path, as given and absolute.
     path: String,
     absolute_path: String,
+    /// The absolute path of each file that has mismatches, with those mismatches.
     problems: Vec<(String, Problems)>,
     /// Messages for standard error, which come before the summary.
     messages: Vec<String>,
@@ -90,14 +91,17 @@ impl<'w> KafkaSink<'w> {
         self.messages.push(format!("Ignoring unknown file {}", self.path));
     }
 
-    /// The mismatches of the current file.
+    /// The mismatches of the current file. The first call for a file adds an empty list.
     fn problems(&mut self) -> &mut Problems {
-        let at =
-            self.problems.iter().position(|(path, _)| *path == self.absolute_path).unwrap_or_else(|| {
+        let at = match self.problems.iter().position(|(path, _)| *path == self.absolute_path) {
+            Some(at) => at,
+            None => {
                 self.problems.push((self.absolute_path.clone(), Problems::default()));
                 self.problems.len() - 1
-            });
-        &mut self.problems[at].1
+            }
+        };
+        let (_, problems) = &mut self.problems[at];
+        problems
     }
 
     /// Writes what is in `line`, without a line end.
@@ -124,18 +128,20 @@ impl<'w> KafkaSink<'w> {
         Err(ScanError::damaged(Some(offset), Some(position), reason))
     }
 
-    /// Writes everything for standard error. `ended` says that a failure has ended the dump early.
+    /// Writes everything for standard error. `has_failed` says that a failure has ended the dump early.
     ///
     /// # Errors
     /// Any error from the writer.
-    pub(super) fn finish(self, ended: bool, err: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn finish(self, has_failed: bool, err: &mut dyn Write) -> io::Result<()> {
         let mut text = String::new();
         for message in &self.messages {
             push!(text, "{message}\n");
         }
         // kafka-dump-log prints no summary after a failure.
-        for (path, problems) in self.problems.into_iter().filter(|_| !ended) {
-            problems.push(&path, &mut text);
+        if !has_failed {
+            for (path, problems) in self.problems {
+                problems.write_summary(&path, &mut text);
+            }
         }
 
         if self.escape_control {
@@ -172,7 +178,7 @@ impl<'w> KafkaSink<'w> {
             OptionalLong(frame.delete_horizon_ms())
         );
 
-        let head = BatchEnd {
+        let common = CommonFields {
             position,
             timestamp_type: timestamp_type(magic, frame.is_log_append_time()),
             timestamp: frame.max_timestamp(),
@@ -182,7 +188,7 @@ impl<'w> KafkaSink<'w> {
             crc: frame.crc(),
             is_valid,
         };
-        self.batch_end(frame.base_offset().0, &head)
+        self.end_batch_line(frame.base_offset().0, &common)
     }
 
     fn legacy(
@@ -192,7 +198,7 @@ impl<'w> KafkaSink<'w> {
         is_valid: bool,
     ) -> Result<(), ScanError> {
         push!(self.line, "offset: {}", message.offset());
-        let end = BatchEnd {
+        let common = CommonFields {
             position,
             timestamp_type: timestamp_type(message.magic(), message.is_log_append_time()),
             timestamp: message.timestamp(),
@@ -202,27 +208,31 @@ impl<'w> KafkaSink<'w> {
             crc: message.crc(),
             is_valid,
         };
-        self.batch_end(message.offset().0, &end)
+        self.end_batch_line(message.offset().0, &common)
     }
 
-    fn batch_end(&mut self, offset: i64, end: &BatchEnd) -> Result<(), ScanError> {
-        let compression = match end.compression {
+    fn end_batch_line(&mut self, offset: i64, common: &CommonFields) -> Result<(), ScanError> {
+        let compression = match common.compression {
             Ok(compression) => compression,
             Err(id) => {
-                return self.fail(offset, end.position, format!("compression codec id {id} is not defined"));
+                return self.fail(
+                    offset,
+                    common.position,
+                    format!("compression codec id {id} is not defined"),
+                );
             }
         };
         push!(
             self.line,
             " position: {} {}: {} size: {} magic: {} compresscodec: {} crc: {} isvalid: {}",
-            end.position,
-            end.timestamp_type,
-            end.timestamp,
-            end.size,
-            end.magic,
+            common.position,
+            common.timestamp_type,
+            common.timestamp,
+            common.size,
+            common.magic,
             compression,
-            end.crc,
-            end.is_valid
+            common.crc,
+            common.is_valid
         );
         self.end_line()
     }
@@ -232,13 +242,12 @@ impl<'w> KafkaSink<'w> {
         if with_metadata {
             self.record_metadata(event);
         }
-        match event.format {
-            RecordFormat::Current { record, is_control: true, position } if with_metadata => {
-                self.control(&record, position)?
+        if let RecordFormat::Current { record, is_control: true, position } = event.format {
+            if with_metadata {
+                self.control(&record, position)?;
             }
-            RecordFormat::Current { is_control: true, .. } => {}
-            _ if self.args.prints_data() => self.data(event)?,
-            _ => {}
+        } else if self.args.prints_data() {
+            self.data(event)?;
         }
         self.end_line()
     }
@@ -346,8 +355,8 @@ impl<'w> KafkaSink<'w> {
     }
 }
 
-/// The part of a batch line that all formats share.
-struct BatchEnd {
+/// The fields at the end of a batch's line, which all message formats share.
+struct CommonFields {
     position: u64,
     timestamp_type: &'static str,
     timestamp: i64,
@@ -360,27 +369,37 @@ struct BatchEnd {
 
 impl Problems {
     /// Appends the summary of the file `path` to `text`, with a section for each kind of mismatch.
-    fn push(self, path: &str, text: &mut String) {
-        let mut section = |heading: &str, first: &str, second: &str, pairs: &[(i64, i64)]| {
+    fn write_summary(self, path: &str, text: &mut String) {
+        // Appends the heading, and a line for each pair of numbers. Each number follows its label, as in
+        // "  Index offset: 5, log offset: 7".
+        let mut section = |heading: &str, [first_label, second_label]: [&str; 2], pairs: &[(i64, i64)]| {
             if !pairs.is_empty() {
                 push!(text, "{heading}{path}\n");
             }
-            pairs.iter().for_each(|(a, b)| push!(text, "{first}{a}{second}{b}\n"));
+            for (first, second) in pairs {
+                push!(text, "{first_label}{first}{second_label}{second}\n");
+            }
         };
-        let mismatches = Vec::from_iter(self.index_mismatches.into_iter().rev());
-        section("Mismatches in :", "  Index offset: ", ", log offset: ", &mismatches);
-        let timestamp = "  Index timestamp: ";
-        section("Found timestamp mismatch in :", timestamp, ", log timestamp: ", &self.timestamp_mismatches);
-        let heading = "Found out of order timestamp in :";
-        section(heading, timestamp, ", Previously indexed timestamp: ", &self.out_of_order);
-        let heading = "The following indexed offsets are not found in :";
-        section(heading, "Indexed offset: ", ", found log offset: ", &self.not_found);
+
+        let index_mismatches = Vec::from_iter(self.index_mismatches.into_iter().rev());
+        let non_consecutive = Vec::from_iter(self.non_consecutive);
+        section("Mismatches in :", ["  Index offset: ", ", log offset: "], &index_mismatches);
         section(
-            "Non-consecutive offsets in ",
-            "  ",
-            " is followed by ",
-            &Vec::from_iter(self.non_consecutive),
+            "Found timestamp mismatch in :",
+            ["  Index timestamp: ", ", log timestamp: "],
+            &self.timestamp_mismatches,
         );
+        section(
+            "Found out of order timestamp in :",
+            ["  Index timestamp: ", ", Previously indexed timestamp: "],
+            &self.out_of_order,
+        );
+        section(
+            "The following indexed offsets are not found in :",
+            ["Indexed offset: ", ", found log offset: "],
+            &self.not_found,
+        );
+        section("Non-consecutive offsets in ", ["  ", " is followed by "], &non_consecutive);
     }
 }
 
@@ -446,6 +465,7 @@ impl Sink for KafkaSink<'_> {
             DumpEvent::Padding { .. } | DumpEvent::Item(..) | DumpEvent::Problem(_) => {}
         }
 
+        // Only some of the events above have begun a line.
         if self.line.is_empty() { Ok(()) } else { self.end_line() }
     }
 }

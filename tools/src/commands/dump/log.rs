@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use redrive::batch::legacy::LegacyMessage;
-use redrive::batch::{Batch, BatchFrame, CrcMismatch, Decompressor, FrameError, Limits, Record};
+use redrive::batch::{Batch, BatchFrame, Decompressor, FrameError, Limits, Record};
 
 use super::args::DumpArgs;
 use super::event::{Damage, DumpEvent, RecordEvent, RecordFormat, ScanError, Sink, timestamp_type};
@@ -49,7 +49,7 @@ pub(super) fn walk(
     sink: &mut dyn Sink,
 ) -> Result<(), ScanError> {
     let end = args.log_bytes_max().unwrap_or(u64::MAX);
-    let mut state = Walk { args, limits, sink, decompressor: Decompressor::new(), previous: -1 };
+    let mut state = Walk { args, limits, sink, decompressor: Decompressor::new(), previous_offset: -1 };
     let mut position = 0;
     let mut previous_last = None;
 
@@ -58,14 +58,14 @@ pub(super) fn walk(
             Found::Batch { bytes, magic } => {
                 let size = bytes.len() as u64;
                 if magic > 2 && !args.as_kafka() {
-                    return Err(ScanError::damaged(None, Some(position), FrameError::Magic { magic }));
+                    return Err(ScanError::damaged_at(position, FrameError::Magic { magic }));
                 }
                 let mut bytes = Cow::Borrowed(bytes);
-                let batch = parse_batch(&mut bytes, magic)
-                    .map_err(|fault| ScanError::damaged(None, Some(position), fault))?;
+                let batch =
+                    parse_batch(&mut bytes, magic).map_err(|fault| ScanError::damaged_at(position, fault))?;
                 let last = match &batch {
-                    AnyBatch::Current(batch) => state.current(batch, magic, position, previous_last)?,
-                    AnyBatch::Legacy(message) => state.legacy(message, position)?,
+                    AnyBatch::Current(batch) => state.batch(batch, magic, position, previous_last)?,
+                    AnyBatch::Legacy(message) => state.legacy_message(message, position)?,
                 };
                 previous_last = Some(last);
                 position += size;
@@ -87,18 +87,19 @@ pub(super) fn walk(
                 let magic = -1;
                 return Err(ScanError::damaged(Some(offset), Some(position), FrameError::Magic { magic }));
             }
-            Found::Bad(fault) => return Err(ScanError::damaged(None, Some(position), fault)),
+            Found::Bad(fault) => return Err(ScanError::damaged_at(position, fault)),
         }
     }
 }
 
+/// The state of the scan of one segment.
 struct Walk<'s> {
     args: &'s DumpArgs,
     limits: &'s Limits,
     sink: &'s mut dyn Sink,
     decompressor: Decompressor,
     /// The offset of the previous record. Like Kafka's tool, each file starts with −1.
-    previous: i64,
+    previous_offset: i64,
 }
 
 impl Walk<'_> {
@@ -124,8 +125,9 @@ impl Walk<'_> {
         self.problem(Some(offset), position, reason)
     }
 
-    /// Shows a batch of magic 2 or above and returns its last offset.
-    fn current(
+    /// Shows a batch of magic 2 or above and returns its last offset. `previous_last` is the last offset of the
+    /// previous batch.
+    fn batch(
         &mut self,
         batch: &Batch<'_>,
         magic: i8,
@@ -134,10 +136,13 @@ impl Walk<'_> {
     ) -> Result<i64, ScanError> {
         let frame = *batch.frame();
         let base = frame.base_offset().0;
-        let crc = frame.verify().err();
-        self.sink.event(DumpEvent::Batch { frame, magic, position, is_valid: crc.is_none() })?;
+        let crc_mismatch = frame.verify().err();
+        self.sink.event(DumpEvent::Batch { frame, magic, position, is_valid: crc_mismatch.is_none() })?;
 
-        self.crc_problem(crc, base, position)?;
+        if let Some(mismatch) = crc_mismatch {
+            self.problem(Some(base), position, mismatch)?;
+        }
+        // `parse_batch` has not validated the header's fields.
         if let Err(fault) = BatchFrame::new(frame.bytes()) {
             self.problem(Some(base), position, fault)?;
         }
@@ -157,14 +162,11 @@ impl Walk<'_> {
         Ok(frame.last_offset().0)
     }
 
+    /// Reports a batch that exceeds the decompression limit or needs a missing codec.
     fn unsupported(&mut self, offset: i64, position: u64, reason: impl ToString) -> Result<(), ScanError> {
         let offset = Some(offset);
         let position = Some(position);
         self.sink.event(DumpEvent::Unsupported(Damage { offset, position, reason: reason.to_string() }))
-    }
-
-    fn crc_problem(&mut self, crc: Option<CrcMismatch>, offset: i64, position: u64) -> Result<(), ScanError> {
-        crc.map_or(Ok(()), |crc| self.problem(Some(offset), position, crc))
     }
 
     fn records(&mut self, batch: &Batch<'_>, magic: i8, position: u64) -> Result<(), ScanError> {
@@ -172,7 +174,7 @@ impl Walk<'_> {
         let base = frame.base_offset().0;
         if frame.records_count() < 0 {
             let reason = format!("header field recordsCount is {}", frame.records_count());
-            // In redrive's own formats, `current` has already reported this field.
+            // In redrive's own formats, `batch` has already reported this field.
             return if self.args.as_kafka() { self.fatal(base, position, reason) } else { Ok(()) };
         }
 
@@ -197,7 +199,7 @@ impl Walk<'_> {
         magic: i8,
         position: u64,
     ) -> Result<(), ScanError> {
-        self.consecutive(record.offset.0)?;
+        self.check_consecutive(record.offset.0)?;
         self.sink.event(DumpEvent::Record(RecordEvent {
             offset: record.offset.0,
             timestamp: record.timestamp,
@@ -208,8 +210,9 @@ impl Walk<'_> {
         }))
     }
 
-    fn consecutive(&mut self, offset: i64) -> Result<(), ScanError> {
-        let previous = std::mem::replace(&mut self.previous, offset);
+    /// Reports a record whose offset does not directly follow that of the previous record.
+    fn check_consecutive(&mut self, offset: i64) -> Result<(), ScanError> {
+        let previous = std::mem::replace(&mut self.previous_offset, offset);
         if previous.wrapping_add(1) != offset {
             self.sink.event(DumpEvent::NonConsecutive { previous, offset })?;
         }
@@ -217,18 +220,25 @@ impl Walk<'_> {
     }
 
     /// Shows a message of magic 0 or 1 and returns its offset field.
-    fn legacy(&mut self, message: &LegacyMessage<'_>, position: u64) -> Result<i64, ScanError> {
+    fn legacy_message(&mut self, message: &LegacyMessage<'_>, position: u64) -> Result<i64, ScanError> {
         let offset = message.offset().0;
-        let crc = message.verify().err();
-        self.sink.event(DumpEvent::Legacy { message: *message, position, is_valid: crc.is_none() })?;
-        self.crc_problem(crc, offset, position)?;
+        let crc_mismatch = message.verify().err();
+        self.sink.event(DumpEvent::Legacy {
+            message: *message,
+            position,
+            is_valid: crc_mismatch.is_none(),
+        })?;
+        if let Some(mismatch) = crc_mismatch {
+            self.problem(Some(offset), position, mismatch)?;
+        }
 
         if self.args.is_deep() {
             let mut decompressor = std::mem::take(&mut self.decompressor);
             let records = match message.records(&mut decompressor, self.limits) {
                 Ok(records) => records,
                 Err(fault) if fault.is_unsupported() => {
-                    return self.unsupported(offset, position, fault).map(|()| offset);
+                    self.unsupported(offset, position, fault)?;
+                    return Ok(offset);
                 }
                 Err(fault) => {
                     self.fatal(offset, position, fault)?;
@@ -236,7 +246,7 @@ impl Walk<'_> {
                 }
             };
             for record in records {
-                self.consecutive(record.offset.0)?;
+                self.check_consecutive(record.offset.0)?;
                 self.sink.event(DumpEvent::Record(RecordEvent {
                     offset: record.offset.0,
                     timestamp: record.timestamp,

@@ -1,7 +1,6 @@
 //! Prints the events of a `dump` in redrive's own formats: text, JSON and NDJSON. Each event becomes one line or
 //! object.
 
-use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use redrive::batch::legacy::LegacyMessage;
@@ -25,10 +24,12 @@ pub(super) struct OwnSink<'w> {
     out: &'w mut dyn Write,
     err: &'w mut dyn Write,
     args: &'w DumpArgs,
+    /// The current file's path.
     path: String,
+    /// The number of files so far, and of items in the current file. In JSON, each one but the first follows a comma.
     files: usize,
     items: usize,
-    found_wrong: bool,
+    has_reported_problem: bool,
     /// Whether some input was left unread for a reason other than corruption.
     pub(super) unreadable: bool,
 }
@@ -58,7 +59,7 @@ impl<'w> OwnSink<'w> {
             path: String::new(),
             files: 0,
             items: 0,
-            found_wrong: false,
+            has_reported_problem: false,
             unreadable: false,
         })
     }
@@ -77,7 +78,9 @@ impl<'w> OwnSink<'w> {
 
     /// Ends a file. `damage` is the error that stopped the scan, if any.
     pub(super) fn end_file(&mut self, damage: Option<Damage>) -> io::Result<()> {
-        damage.map_or(Ok(()), |damage| self.problem(&damage))?;
+        if let Some(damage) = damage {
+            self.problem(&damage)?;
+        }
         if self.args.format == DumpFormat::Json { self.out.write_all(b"]}") } else { Ok(()) }
     }
 
@@ -86,13 +89,14 @@ impl<'w> OwnSink<'w> {
         if self.args.format == DumpFormat::Json {
             self.out.write_all(b"\n]}\n")?;
         }
-        Ok(self.found_wrong)
+        Ok(self.has_reported_problem)
     }
 
     fn is_text(&self) -> bool {
         self.args.format == DumpFormat::Text
     }
 
+    /// Writes one item: a line of text, or a JSON object.
     fn write(&mut self, kind: &str, fields: impl Serialize) -> io::Result<()> {
         self.items += 1;
         if self.is_text() {
@@ -124,7 +128,7 @@ impl<'w> OwnSink<'w> {
 
     /// Reports corruption on standard error and, in the JSON formats, also in the output.
     fn problem(&mut self, damage: &Damage) -> io::Result<()> {
-        self.found_wrong = true;
+        self.has_reported_problem = true;
         if !self.is_text() {
             let path = self.path.clone();
             let Damage { offset, position, reason } = damage;
@@ -133,19 +137,23 @@ impl<'w> OwnSink<'w> {
 
         // Keep both streams in file order on a terminal.
         self.out.flush()?;
-        let mut location = String::new();
-        if let Some(offset) = damage.offset {
-            let _ = write!(location, " at offset {offset}");
-        }
-        if let Some(position) = damage.position {
-            let _ = write!(location, "{} byte {position}", if location.is_empty() { " at" } else { "," });
-        }
+        let location = match (damage.offset, damage.position) {
+            (Some(offset), Some(position)) => format!(" at offset {offset}, byte {position}"),
+            (Some(offset), None) => format!(" at offset {offset}"),
+            (None, Some(position)) => format!(" at byte {position}"),
+            (None, None) => String::new(),
+        };
         let sentence = format!("{}{location}: {}", self.path, damage.reason);
         writeln!(self.err, "{}", sanitize(&sentence))
     }
 
-    fn wrong(&mut self, offset: Option<i64>, position: Option<u64>, reason: String) -> io::Result<()> {
-        self.problem(&Damage { offset, position, reason })
+    fn problem_at_offset(&mut self, offset: i64, reason: String) -> io::Result<()> {
+        self.problem(&Damage { offset: Some(offset), position: None, reason })
+    }
+
+    /// Reports corruption without a location in the file.
+    fn file_problem(&mut self, reason: String) -> io::Result<()> {
+        self.problem(&Damage { offset: None, position: None, reason })
     }
 
     fn batch(&mut self, frame: &BatchFrame<'_>, magic: i8, position: u64, is_valid: bool) -> io::Result<()> {
@@ -206,19 +214,25 @@ impl<'w> OwnSink<'w> {
     }
 
     fn record(&mut self, event: &RecordEvent<'_>) -> io::Result<()> {
+        // Each group of fields stays `None` unless it applies to this record.
         let mut legacy = None;
         let mut current = None;
         let mut control = None;
+        // Why the record cannot be decoded, and the byte position to report with that reason.
         let mut failure = None;
         let mut position = None;
         match event.format {
             RecordFormat::Legacy { is_valid, crc } => legacy = Some(object! { is_valid: is_valid, crc: crc }),
             RecordFormat::Current { record, is_control, position: batch_position } => {
                 current = Some(object! { sequence: record.sequence, headers: self.headers(&record) });
-                control = is_control.then(|| self.control(&record, &mut failure));
-                position = is_control.then_some(batch_position);
+                if is_control {
+                    control = Some(self.control(&record, &mut failure));
+                    position = Some(batch_position);
+                }
             }
         }
+        let prints_data = control.is_none() && self.args.prints_data();
+        let data = if prints_data { Some(self.data(event, &mut failure)) } else { None };
 
         let size = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i64);
         let fields = object! {
@@ -231,11 +245,14 @@ impl<'w> OwnSink<'w> {
                 #[flatten] legacy: legacy,
                 #[flatten] current: current,
             }),
-            #[flatten] data: (control.is_none() && self.args.prints_data()).then(|| self.data(event, &mut failure)),
+            #[flatten] data: data,
             #[flatten] control: control,
         };
         self.write("record", fields)?;
-        failure.map_or(Ok(()), |reason| self.wrong(Some(event.offset), position, reason))
+        if let Some(reason) = failure {
+            self.problem(&Damage { offset: Some(event.offset), position, reason })?;
+        }
+        Ok(())
     }
 
     /// Formats a record's headers: as objects in JSON, and as `key=value` in the text format.
@@ -281,23 +298,36 @@ impl<'w> OwnSink<'w> {
 
     /// The fields of a control record. If parsing fails, `failure` gets the reason.
     fn control(&self, record: &Record<'_>, failure: &mut Option<String>) -> Option<impl Serialize + use<>> {
-        let ControlRecord { kind, value, marker } =
-            ControlRecord::parse(record).map_err(|fault| *failure = Some(fault.to_string())).ok()?;
+        let ControlRecord { kind, value, marker } = match ControlRecord::parse(record) {
+            Ok(control) => control,
+            Err(fault) => {
+                *failure = Some(fault.to_string());
+                return None;
+            }
+        };
+
         let kraft = decoders::kraft_control(kind.code(), value, Escaping::Safe);
-        let kraft = kraft.map(|decoded| decoded.map_err(|reason| *failure = Some(reason)).ok());
+        let is_unknown_type = marker.is_none() && kraft.is_none();
+        let mut kraft_json = None;
+        match kraft {
+            Some(Ok((_, json))) => kraft_json = Some(Raw(json)),
+            Some(Err(reason)) => *failure = Some(reason),
+            None => {}
+        }
+
         Some(object! {
             control_type: self.word(kind.name()),
             #[optional] coordinator_epoch: marker.map(|marker| marker.coordinator_epoch),
             #[optional] control_type_id: marker.is_none().then(|| kind.code()),
-            #[optional] value: (marker.is_none() && kraft.is_none()).then(|| self.bytes(value)),
-            #[optional] control_value: kraft.flatten().map(|(_, json)| Raw(json)),
+            #[optional] value: is_unknown_type.then(|| self.bytes(value)),
+            #[optional] control_value: kraft_json,
         })
     }
 }
 
 impl Sink for OwnSink<'_> {
     fn event(&mut self, event: DumpEvent<'_>) -> Result<(), ScanError> {
-        Ok(match event {
+        let written = match event {
             DumpEvent::LogStart(base) => self.write("log", object! { log_starting_offset: base }),
             DumpEvent::SnapshotStart { end_offset, epoch } => {
                 self.write("snapshot", object! { end_offset: end_offset, epoch: epoch })
@@ -330,40 +360,35 @@ impl Sink for OwnSink<'_> {
 
             // The remaining events are mostly problems.
             DumpEvent::NonConsecutive { previous, offset } if offset <= previous => {
-                self.wrong(Some(offset), None, format!("the record follows one with offset {previous}"))
+                self.problem_at_offset(offset, format!("the record follows one with offset {previous}"))
             }
             // Compaction leaves gaps, and a negative magic is reported by the error that follows.
             DumpEvent::NonConsecutive { .. } | DumpEvent::NegativeMagic { .. } => Ok(()),
-            DumpEvent::IndexMismatch { index_offset, log_offset } => self.wrong(
-                Some(index_offset),
-                None,
+            DumpEvent::IndexMismatch { index_offset, log_offset } => self.problem_at_offset(
+                index_offset,
                 format!("the batch that the index entry points at ends with offset {log_offset}"),
             ),
-            DumpEvent::TimestampMismatch { index_timestamp, log_timestamp } => self.wrong(
-                None,
-                None,
-                format!("time index entry with timestamp {index_timestamp}, the batch has {log_timestamp}"),
-            ),
-            DumpEvent::TimestampOutOfOrder { timestamp, previous } => self.wrong(
-                None,
-                None,
-                format!("time index entry with timestamp {timestamp} after {previous}"),
-            ),
-            DumpEvent::OffsetNotFound { index_offset, log_offset: -1 } => {
-                self.wrong(Some(index_offset), None, "no batch ends with the offset of the entry".to_owned())
+            DumpEvent::TimestampMismatch { index_timestamp, log_timestamp } => self.file_problem(format!(
+                "time index entry with timestamp {index_timestamp}, the batch has {log_timestamp}"
+            )),
+            DumpEvent::TimestampOutOfOrder { timestamp, previous } => {
+                self.file_problem(format!("time index entry with timestamp {timestamp} after {previous}"))
             }
-            DumpEvent::OffsetNotFound { index_offset, log_offset } => self.wrong(
-                Some(index_offset),
-                None,
+            DumpEvent::OffsetNotFound { index_offset, log_offset: -1 } => {
+                self.problem_at_offset(index_offset, "no batch ends with the offset of the entry".to_owned())
+            }
+            DumpEvent::OffsetNotFound { index_offset, log_offset } => self.problem_at_offset(
+                index_offset,
                 format!("no batch ends with the offset of the entry, the next one ends with {log_offset}"),
             ),
-            DumpEvent::BadSnapshot { reason, .. } => self.wrong(None, None, reason),
+            DumpEvent::BadSnapshot { reason, .. } => self.file_problem(reason),
             DumpEvent::Item(kind, fields) => self.write(kind, FieldList(fields)),
             DumpEvent::Unsupported(batch) => {
                 self.unreadable = true;
                 self.problem(&batch)
             }
             DumpEvent::Problem(damage) => self.problem(&damage),
-        }?)
+        };
+        Ok(written?)
     }
 }

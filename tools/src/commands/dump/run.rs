@@ -103,7 +103,7 @@ pub(crate) fn run_with(
     out: &mut dyn Write,
     err: &mut dyn Write,
 ) -> io::Result<DumpStatus> {
-    if let Some(sentence) = args.refusal(flags) {
+    if let Some(sentence) = args.usage_error(flags) {
         writeln!(err, "{sentence}")?;
         return Ok(DumpStatus::Usage);
     }
@@ -126,7 +126,7 @@ fn run_kafka(
 ) -> io::Result<DumpStatus> {
     let working_directory = std::env::current_dir().unwrap_or_default();
     let mut sink = KafkaSink::new(out, args, escape_control);
-    let mut ended = None;
+    let mut failure = None;
     for path in args.paths(flags) {
         let name = path.to_string_lossy();
         let result = sink.begin(&name, &working_directory.join(path).to_string_lossy()).and_then(|()| {
@@ -141,14 +141,14 @@ fn run_kafka(
             Ok(()) => {}
             Err(ScanError::Output(error)) => return Err(error),
             Err(stop) => {
-                ended = Some((name.into_owned(), stop));
+                failure = Some((name.into_owned(), stop));
                 break;
             }
         }
     }
 
-    sink.finish(ended.is_some(), err)?;
-    let (sentence, status) = match ended {
+    sink.finish(failure.is_some(), err)?;
+    let (sentence, status) = match failure {
         None => return Ok(DumpStatus::Clean),
         Some((path, ScanError::Damaged(damage))) => (damage_sentence(&path, &damage), DumpStatus::FoundWrong),
         Some((path, ScanError::Unsupported(batch))) => {
@@ -195,10 +195,14 @@ fn run_own(
         sink.end_file(damage)?;
     }
 
-    Ok(match (sink.unreadable, sink.finish()?) {
-        (true, _) => DumpStatus::Unreadable,
-        (_, true) => DumpStatus::FoundWrong,
-        _ => DumpStatus::Clean,
+    let is_unreadable = sink.unreadable;
+    let has_reported_problem = sink.finish()?;
+    Ok(if is_unreadable {
+        DumpStatus::Unreadable
+    } else if has_reported_problem {
+        DumpStatus::FoundWrong
+    } else {
+        DumpStatus::Clean
     })
 }
 
@@ -221,7 +225,7 @@ fn base_offset(path: &Path) -> Result<i64, ScanError> {
     let name = file_name(path);
     let number = name.split_once('.').map_or("", |(number, _)| number);
     number.parse().map_err(|_| {
-        ScanError::damaged(None, None, format!("the file name {number:?} is not an offset; restore its name"))
+        ScanError::damaged_file(format!("the file name {number:?} is not an offset; restore its name"))
     })
 }
 
@@ -283,12 +287,13 @@ fn dump(
         // A transaction index holds absolute offsets, so it can be read without the base offset, which is only a lower
         // bound.
         FileKind::TransactionIndex => {
-            let base = base_offset(path).or_else(|stop| if as_kafka { Err(stop) } else { Ok(0) })?;
+            let base = if as_kafka { base_offset(path)? } else { base_offset(path).unwrap_or(0) };
             index::transaction_index(path, base, args, sink)
         }
         FileKind::ProducerSnapshot => snapshot::walk(path, sink),
         FileKind::Checkpoint(file) => checkpoint::walk(file, path, sink),
         FileKind::Unknown => {
+            // Report a missing file before an unknown type.
             LogFile::open(path)?;
             Err(unusable(path, "unknown file type; expected a log, index, snapshot or checkpoint file"))
         }
@@ -302,6 +307,6 @@ fn snapshot_id(path: &Path) -> Result<(i64, i32), ScanError> {
         .and_then(|(name, _)| name.split_once('-'))
         .and_then(|(offset, epoch)| Some((offset.parse().ok()?, epoch.parse().ok()?)))
         .ok_or_else(|| {
-            ScanError::damaged(None, None, format!("the file name {name:?} is not OFFSET-EPOCH.checkpoint"))
+            ScanError::damaged_file(format!("the file name {name:?} is not OFFSET-EPOCH.checkpoint"))
         })
 }

@@ -38,11 +38,12 @@ fn kafka_reason(file: &[u8], fault: &SnapshotError) -> String {
 
     let count =
         file.first_chunk::<ENTRIES_AT>().map(|&[.., n0, n1, n2, n3]| i32::from_be_bytes([n0, n1, n2, n3]));
+    // Kafka gets as far as the CRC only if the file has all the entries that its header counts.
+    let has_entries =
+        |count: i32| u64::from(count.unsigned_abs()) * ENTRY_BYTES <= (file.len() - ENTRIES_AT) as u64;
     match (count, fault) {
         (Some(count), _) if count < 0 => schema("non-nullable field producerEntries was serialized as null"),
-        (Some(count), SnapshotError::Crc { stored, computed })
-            if u64::from(count.unsigned_abs()) * ENTRY_BYTES <= (file.len() - ENTRIES_AT) as u64 =>
-        {
+        (Some(count), SnapshotError::Crc { stored, computed }) if has_entries(count) => {
             format!(
                 "Snapshot is corrupt (CRC is no longer valid). Stored crc: {stored}. Computed crc: {computed}"
             )
