@@ -4,6 +4,8 @@
 //! it by now. It is *undecided* if the inputs do not show whether it hangs, and *long-running* if it is old but within
 //! its timeout.
 
+use std::path::Path;
+
 use redrive::inspect::{Diagnosis, Verdict, assigned_replicas};
 use redrive::internals::is_replicated_by_servers;
 use redrive::log_dir::LogDir;
@@ -123,8 +125,8 @@ fn selection(name: &TopicPartition) -> String {
 /// The next steps for a transaction that was found on a live cluster.
 pub(super) fn live_advice(finding: &TransactionFinding, connection: &Connection) -> Vec<Step> {
     let TransactionFinding { partition, transaction, .. } = finding;
-    let history = finding.owner.as_ref().map(|(id, _)| {
-        connection.redrive("describe").option("--transactional-id", &*decode_utf8(id)).arg("--history")
+    let history = finding.owner.as_ref().map(|owner| {
+        connection.redrive("describe").option("--transactional-id", &*decode_utf8(&owner.id)).arg("--history")
     });
     let loss = "an abort discards its records in this partition, even if the transaction was committed";
     match (finding.kind, history) {
@@ -146,7 +148,10 @@ pub(super) fn live_advice(finding: &TransactionFinding, connection: &Connection)
 
 /// The next steps for a transaction that is within its timeout.
 pub(super) fn running_advice(finding: &TransactionFinding, connection: &Connection) -> Vec<Step> {
-    finding.owner.iter().flat_map(|(id, _)| connection.end_running(&decode_utf8(id))).collect()
+    match &finding.owner {
+        Some(owner) => connection.end_running(&decode_utf8(&owner.id)),
+        None => Vec::new(),
+    }
 }
 
 /// Describes the loss from an abort, if the transaction is known to be committed.
@@ -165,12 +170,11 @@ pub(crate) fn commit_warning(open: &Diagnosis) -> Option<String> {
 pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     let Diagnosis { partition, transaction, .. } = open;
     let name = &partition.topic_partition;
-    let root = partition.path.parent().unwrap_or(&partition.path);
-    let has_log = |dir: &&LogDir| {
+    let has_transaction_log = |dir: &&LogDir| {
         dir.partitions().iter().any(|one| one.topic_partition.topic == TRANSACTION_STATE_TOPIC)
     };
-    let mut coordinators: Vec<_> = dirs.iter().filter(has_log).map(LogDir::root).collect();
-    coordinators.dedup();
+    let mut coordinator_dirs: Vec<_> = dirs.iter().filter(has_transaction_log).map(LogDir::root).collect();
+    coordinator_dirs.dedup();
     let connection = Connection::unknown();
 
     let mut steps = Vec::new();
@@ -199,21 +203,15 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
                 false => "to unblock consumers and discard its records, abort it on the running cluster",
             };
             steps.push(connection.abort(action, name, transaction.first_offset));
-            if let Some(action) = offline_abort(open, dirs) {
-                let abort = CommandLine::new("abort").path(root).arg(name.to_string());
-                let abort = abort.option("--producer-id", transaction.producer_id.to_string());
-                let abort = if open.committed { abort.arg("--even-if-committed") } else { abort };
-                let abort = coordinators
-                    .iter()
-                    .filter(|dir| **dir != root)
-                    .fold(abort, |abort, dir| abort.option("--coordinator", dir));
-                steps.push(Step::run(action, abort.arg("--dry-run")));
+            if let Some(action) = offline_abort_action(open, dirs) {
+                steps.push(Step::run(action, offline_abort_command(open, &coordinator_dirs)));
             }
         }
         (Verdict::Coordinated, Some(owner)) => {
-            let describe = CommandLine::new("describe").paths(coordinators.first());
-            let describe =
-                coordinators.iter().skip(1).fold(describe, |describe, dir| describe.option("--log-dir", dir));
+            let mut describe = CommandLine::new("describe").paths(coordinator_dirs.first());
+            for dir in coordinator_dirs.iter().skip(1) {
+                describe = describe.option("--log-dir", dir);
+            }
             let describe = describe.option("--transactional-id", &*decode_utf8(&owner.id)).arg("--history");
             steps.push(Step::run(CHECK_COORDINATOR, describe));
         }
@@ -225,18 +223,39 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
     steps
 }
 
+/// A dry run of `redrive abort`. `coordinator_dirs` are the log directories that have a part of the transaction log.
+fn offline_abort_command(open: &Diagnosis, coordinator_dirs: &[&Path]) -> CommandLine {
+    let Diagnosis { partition, transaction, .. } = open;
+    let root = partition.path.parent().unwrap_or(&partition.path);
+    let mut abort = CommandLine::new("abort")
+        .path(root)
+        .arg(partition.topic_partition.to_string())
+        .option("--producer-id", transaction.producer_id.to_string());
+    if open.committed {
+        abort = abort.arg("--even-if-committed");
+    }
+    for dir in coordinator_dirs.iter().filter(|dir| **dir != root) {
+        abort = abort.option("--coordinator", dir);
+    }
+    abort.arg("--dry-run")
+}
+
 /// The sentence that introduces `redrive abort`, with its preconditions. Returns `None` if that command would refuse,
 /// because the partition is in use or has other replicas.
-fn offline_abort(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Option<String> {
-    let mut copies = dirs
+fn offline_abort_action(Diagnosis { partition, .. }: &Diagnosis, dirs: &[LogDir]) -> Option<String> {
+    let has_other_copy = dirs
         .iter()
         .flat_map(LogDir::partitions)
-        .filter(|one| one.topic_partition == partition.topic_partition);
-    let mut homes = dirs.iter().filter(|dir| partition.path.starts_with(dir.root()));
-    if copies.any(|copy| copy.path != partition.path)
-        || homes.any(|dir| dir.is_held() || is_replicated_by_servers(dir).unwrap_or(true))
-    {
+        .any(|one| one.topic_partition == partition.topic_partition && one.path != partition.path);
+    if has_other_copy {
         return None;
+    }
+    for dir in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
+        // A held directory is one that a running broker or store has locked. If it cannot be determined whether
+        // redrive-server replicates the directory, assume that it does.
+        if dir.is_held() || is_replicated_by_servers(dir).unwrap_or(true) {
+            return None;
+        }
     }
 
     let replicas = match dirs.iter().find_map(|dir| assigned_replicas(dir, partition).ok()?).as_deref() {

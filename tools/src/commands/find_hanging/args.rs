@@ -49,9 +49,10 @@ pub struct FindHangingArgs {
 }
 
 impl FindHangingArgs {
+    /// Whether `name` is a data partition that matches `--topic` and `--partition`.
     pub(super) fn selects(&self, name: &TopicPartition) -> bool {
-        name.topic != TRANSACTION_STATE_TOPIC
-            && self.topic.as_ref().is_none_or(|topic| name.topic == *topic)
-            && (self.partition.is_empty() || self.partition.contains(&name.partition))
+        let matches_topic = self.topic.as_ref().is_none_or(|topic| name.topic == *topic);
+        let matches_partition = self.partition.is_empty() || self.partition.contains(&name.partition);
+        name.topic != TRANSACTION_STATE_TOPIC && matches_topic && matches_partition
     }
 }

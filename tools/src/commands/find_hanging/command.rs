@@ -13,7 +13,8 @@ use redrive::types::TopicPartition;
 use super::advice::{Connection, advice, running_advice};
 use super::args::FindHangingArgs;
 use super::report::{
-    FindingKind, HangingReport, Refused, TransactionFinding, coordinated_reason, reason, state_of,
+    EndOffsets, FindingKind, HangingReport, Refused, TransactionFinding, TransactionOwner,
+    coordinated_reason, reason, state_of,
 };
 use super::{json, live, text};
 use crate::cluster::ClusterFlags;
@@ -66,7 +67,7 @@ pub(crate) fn run_with(
 
     let report = match flags.cluster.bootstrap_server {
         Some(_) => live::check(args, &flags.cluster, console)?,
-        None => read(args, &flags.limit, console)?,
+        None => check_directories(args, &flags.limit, console)?,
     };
     let wrap = console.wrap();
     let written = match args.format {
@@ -77,11 +78,14 @@ pub(crate) fn run_with(
     console.finish(written, report.status())
 }
 
-/// Checks log directories.
-fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Result<HangingReport, Failure> {
+fn check_directories(
+    args: &FindHangingArgs,
+    flags: &LimitFlags,
+    console: &mut Console,
+) -> Result<HangingReport, Failure> {
     let inspector = Inspector::open(Arc::new(FileSystem), &args.directories)?;
     let dirs = &inspector.directories().to_vec();
-    if dirs.iter().any(|dir| read_named(dir.root()).is_ok_and(|topics| !topics.is_empty())) {
+    if dirs.iter().any(mirrors_named_topics) {
         let cause = "a mirror's partitions are copies of different moments; pass --bootstrap-server instead";
         return Err(Failure::Input(format!("nothing was checked: {cause}")));
     }
@@ -99,14 +103,9 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     withhold_verdicts(&mut open.transactions, dirs);
 
     // A selection without any data must not be reported as free of hanging transactions.
-    let has_segments = dirs.iter().any(|dir| {
-        let mut selected = dir.partitions().iter().filter(|one| select(&one.topic_partition));
-        selected.any(|one| !dir.listing(one).is_ok_and(|(log, _)| log.segments.is_empty()))
-    });
+    let has_segments = dirs.iter().any(|dir| has_selected_segments(dir, args));
     if !has_segments && open.damage.is_empty() {
-        if dirs.iter().any(|dir| {
-            Coordinator::ALL.iter().any(|of| matches!(Manifest::read(dir.root(), *of), Ok(Some(_))))
-        }) {
+        if dirs.iter().any(mirrors_coordinator_log) {
             let cause = "a mirror has no data partitions; pass --bootstrap-server instead";
             return Err(Failure::Input(format!("nothing was checked: {cause}")));
         }
@@ -146,6 +145,25 @@ fn read(args: &FindHangingArgs, flags: &LimitFlags, console: &mut Console) -> Re
     })
 }
 
+/// Whether `dir` is a mirror of topics that were named with `redrive mirror --topic`.
+fn mirrors_named_topics(dir: &LogDir) -> bool {
+    read_named(dir.root()).is_ok_and(|topics| !topics.is_empty())
+}
+
+/// Whether `dir` is a mirror of a coordinator's log.
+fn mirrors_coordinator_log(dir: &LogDir) -> bool {
+    Coordinator::ALL.iter().any(|coordinator| matches!(Manifest::read(dir.root(), *coordinator), Ok(Some(_))))
+}
+
+/// Whether a selected partition of `dir` has a segment. A partition that cannot be listed may have one, so it counts.
+fn has_selected_segments(dir: &LogDir, args: &FindHangingArgs) -> bool {
+    let mut selected = dir.partitions().iter().filter(|one| args.selects(&one.topic_partition));
+    selected.any(|one| match dir.listing(one) {
+        Ok((log, _)) => !log.segments.is_empty(),
+        Err(_) => true,
+    })
+}
+
 /// Classifies an open transaction, and adds its remedy. Returns `None` if it needs no attention.
 fn to_finding(
     open: &Diagnosis,
@@ -153,13 +171,17 @@ fn to_finding(
     now_ms: i64,
     max_timeout_ms: i64,
 ) -> Option<TransactionFinding> {
-    let coordinated = open.owner.as_deref().filter(|_| open.verdict == Verdict::Coordinated);
+    // The state of the transactional id, if its coordinator will complete the transaction.
+    let coordinated = if open.verdict == Verdict::Coordinated { open.owner.as_deref() } else { None };
     let deadline = coordinated.map(|owner| Deadline::of(&owner.metadata));
-    let kind = match (&open.verdict, deadline) {
-        (_, Some(deadline)) => FindingKind::of_coordinated(deadline, now_ms, max_timeout_ms)?,
-        (Verdict::Hanging, None) => FindingKind::Hanging,
-        _ if open.is_late(now_ms, max_timeout_ms) => FindingKind::Late,
-        _ => FindingKind::Undecided,
+    let kind = if let Some(deadline) = deadline {
+        FindingKind::of_coordinated(deadline, now_ms, max_timeout_ms)?
+    } else if open.verdict == Verdict::Hanging {
+        FindingKind::Hanging
+    } else if open.is_late(now_ms, max_timeout_ms) {
+        FindingKind::Late
+    } else {
+        FindingKind::Undecided
     };
     let reason = match coordinated.zip(deadline) {
         Some((owner, deadline)) => coordinated_reason(&state_of(owner), deadline, now_ms),
@@ -168,8 +190,14 @@ fn to_finding(
 
     let mut finding = TransactionFinding {
         path: Some(open.partition.path.clone()),
-        offsets: Some((open.offsets.last_stable_offset.0, open.offsets.high_watermark.0)),
-        owner: open.owner.as_ref().map(|owner| (owner.id.clone(), owner.metadata.state.name().to_owned())),
+        offsets: Some(EndOffsets {
+            last_stable_offset: open.offsets.last_stable_offset.0,
+            high_watermark: open.offsets.high_watermark.0,
+        }),
+        owner: open.owner.as_ref().map(|owner| TransactionOwner {
+            id: owner.id.clone(),
+            state: owner.metadata.state.name().to_owned(),
+        }),
         committed: open.committed,
         records: open.records,
         groups: open.groups.iter().cloned().collect(),

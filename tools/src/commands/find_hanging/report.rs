@@ -62,10 +62,9 @@ pub(super) struct TransactionFinding {
     /// The directory of the replica that was read. It is `None` for a live cluster.
     pub(super) path: Option<PathBuf>,
     pub(super) transaction: OngoingTransaction,
-    /// The last stable offset and the high watermark, unless the leader did not answer.
-    pub(super) offsets: Option<(i64, i64)>,
-    /// The transactional id and its state.
-    pub(super) owner: Option<(Vec<u8>, String)>,
+    /// The partition's offsets, unless the leader did not answer.
+    pub(super) offsets: Option<EndOffsets>,
+    pub(super) owner: Option<TransactionOwner>,
     /// Set if the id's coordinator is going to end the transaction.
     pub(super) deadline: Option<Deadline>,
     pub(super) reason: String,
@@ -75,6 +74,21 @@ pub(super) struct TransactionFinding {
     /// The consumer groups whose offsets the transaction holds up.
     pub(super) groups: Vec<String>,
     pub(super) remedy: Vec<Step>,
+}
+
+/// The offsets up to which `read_committed` consumers and other consumers can read a partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct EndOffsets {
+    pub(super) last_stable_offset: i64,
+    pub(super) high_watermark: i64,
+}
+
+/// The transactional id that has a transaction's producer id.
+#[derive(Debug)]
+pub(super) struct TransactionOwner {
+    pub(super) id: Vec<u8>,
+    /// The name of the id's state, such as "Ongoing".
+    pub(super) state: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -227,13 +241,19 @@ pub(crate) fn reason(open: &Diagnosis) -> String {
         },
         (_, None) => NO_OWNER.to_owned(),
         (Verdict::Coordinated, Some(owner)) => format!("{}, and no marker has been written", state_of(owner)),
-        (_, Some(owner)) if owner.metadata.producer_id != open.transaction.producer_id => {
-            format!("{}, with a new producer id", state_of(owner))
-        }
-        (_, Some(owner)) if matches!(owner.metadata.state, Empty | CompleteCommit | CompleteAbort) => {
-            state_of(owner)
-        }
-        (_, Some(owner)) => format!("{}, but not in {}", state_of(owner), open.partition.topic_partition),
+        (_, Some(owner)) => hanging_reason(open, owner),
+    }
+}
+
+/// Explains why a transaction hangs although its producer id belongs to the transactional id `owner`.
+fn hanging_reason(open: &Diagnosis, owner: &IdState) -> String {
+    let state = state_of(owner);
+    if owner.metadata.producer_id != open.transaction.producer_id {
+        format!("{state}, with a new producer id")
+    } else if matches!(owner.metadata.state, Empty | CompleteCommit | CompleteAbort) {
+        state
+    } else {
+        format!("{state}, but not in {}", open.partition.topic_partition)
     }
 }
 

@@ -7,15 +7,20 @@ use std::time::Duration;
 
 use redrive::internals::{ColdCollect, ColdSort};
 
-use super::report::{FindingKind, HangingReport, TransactionFinding};
+use super::report::{EndOffsets, FindingKind, HangingReport, TransactionFinding};
 use super::step::Step;
 use crate::output::console::{Paint, Style};
 use crate::output::row::ranges;
 use crate::output::text::{count, counted, cut, duration, sanitize};
 use crate::output::wrap::Wrap;
 
+/// The indentation of the lines below a transaction's first line.
+const DETAIL_INDENT: usize = 6;
+
 /// Writes each transaction once, under the partitions that it blocks, and then a summary.
 pub(super) fn write(out: &mut dyn Write, report: &HangingReport, paint: Paint, wrap: Wrap) -> io::Result<()> {
+    // A transaction is a list of findings, one for each of its partitions. Transactions that block the same partitions
+    // share a heading.
     let mut by_partitions = BTreeMap::<Vec<_>, Vec<_>>::new();
     for findings in report.by_transaction() {
         let partitions = findings.iter().map(|finding| &finding.partition).collect();
@@ -41,20 +46,25 @@ pub(super) fn write(out: &mut dyn Write, report: &HangingReport, paint: Paint, w
     write_summary(out, report, paint)
 }
 
-/// Names the blocked partitions of one topic.
+/// Names the blocked partitions of one topic, and says how far their last stable offsets lag.
 fn write_heading(out: &mut dyn Write, findings: &[&TransactionFinding], paint: Paint) -> io::Result<()> {
-    let lags = findings.iter().filter_map(|finding| finding.offsets).map(|(stable, end)| end - stable);
-    let lag = lags.max().map(|lag| count(u64::try_from(lag).unwrap_or(0)));
-    let (name, offsets) = if let [only] = findings {
-        let describe =
-            |((stable, _), lag)| format!("  last stable offset {stable}, {lag} below the high watermark");
-        (only.partition.to_string(), only.offsets.zip(lag).map(describe))
+    let lag_of =
+        |offsets: EndOffsets| u64::try_from(offsets.high_watermark - offsets.last_stable_offset).unwrap_or(0);
+    let (name, lag_text) = if let [only] = findings {
+        let lag_text = only.offsets.map(|offsets| {
+            let lag = count(lag_of(offsets));
+            format!("  last stable offset {}, {lag} below the high watermark", offsets.last_stable_offset)
+        });
+        (only.partition.to_string(), lag_text)
     } else {
         let numbers = ranges(&findings.iter().map(|finding| finding.partition.partition).cold_collect());
-        let describe = |lag| format!("  last stable offsets up to {lag} below the high watermark");
-        (format!("{}, partitions {numbers}", findings[0].partition.topic), lag.map(describe))
+        let name = format!("{}, partitions {numbers}", findings[0].partition.topic);
+        let max_lag = findings.iter().filter_map(|finding| finding.offsets).map(lag_of).max();
+        let lag_text =
+            max_lag.map(|lag| format!("  last stable offsets up to {} below the high watermark", count(lag)));
+        (name, lag_text)
     };
-    writeln!(out, "{}{}", paint.style(Style::Bold, sanitize(&name)), offsets.unwrap_or_default())
+    writeln!(out, "{}{}", paint.style(Style::Bold, sanitize(&name)), lag_text.unwrap_or_default())
 }
 
 fn write_transaction(
@@ -80,11 +90,14 @@ fn write_transaction(
         transaction.producer_epoch,
         idle.unwrap_or_default()
     );
-    wrap.write(out, &format!("  {label}  "), 6, &facts)?;
+    wrap.write(out, &format!("  {label}  "), DETAIL_INDENT, &facts)?;
 
     let mut seen = HashSet::new();
-    for finding in findings.iter().filter(|finding| seen.insert(&finding.reason)) {
-        wrap.paragraph(out, 6, &sanitize(&finding.reason))?;
+    for finding in findings {
+        let is_new_reason = seen.insert(&finding.reason);
+        if is_new_reason {
+            wrap.paragraph(out, DETAIL_INDENT, &sanitize(&finding.reason))?;
+        }
     }
     Ok(())
 }
@@ -102,7 +115,7 @@ fn write_remedies(out: &mut dyn Write, findings: &[&TransactionFinding], wrap: W
     // Put the steps without a command, which are warnings, before the first command.
     steps.sort_by_key(|step| (step.command().is_some(), first_positions[step.action()]));
     for same_action in steps.chunk_by(|a, b| a.action() == b.action()) {
-        same_action[0].write(out, 6, wrap)?;
+        same_action[0].write(out, DETAIL_INDENT, wrap)?;
         for command in same_action[1..].iter().filter_map(|step| step.command()) {
             writeln!(out, "        {command}")?;
         }

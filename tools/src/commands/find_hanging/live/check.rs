@@ -23,7 +23,8 @@ use crate::commands::facts::Deadline;
 use crate::commands::find_hanging::advice::{Connection, live_advice};
 use crate::commands::find_hanging::args::FindHangingArgs;
 use crate::commands::find_hanging::report::{
-    FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, coordinated_reason, shown_id,
+    EndOffsets, FindingKind, HangingReport, NO_OWNER, Refused, TransactionFinding, TransactionOwner,
+    coordinated_reason, shown_id,
 };
 use crate::commands::find_hanging::step::Step;
 use crate::failure::Failure;
@@ -36,7 +37,7 @@ use crate::output::text::{cut, now_ms};
 /// The pause between the two checks, in which a change of leader reaches the metadata.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The states in which a coordinator will still write markers.
-const OPEN: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
+const OPEN_STATES: [&str; 4] = ["Ongoing", "PrepareCommit", "PrepareAbort", "PrepareEpochFence"];
 /// The name of a topic that does not exist, for a test of whether ACLs may hide topics. A user who may describe every
 /// topic is told that it does not exist. Any other user is denied.
 const UNUSED_TOPIC: &str = "unused-by-redrive";
@@ -44,6 +45,7 @@ const UNUSED_TOPIC: &str = "unused-by-redrive";
 struct LiveCheck<'a> {
     args: &'a FindHangingArgs,
     leaders: Leaders<'a>,
+    /// The number of partitions of `__transaction_state`.
     coordinator_partitions: NonZero<u32>,
     now_ms: i64,
     /// The partitions that could not be asked.
@@ -65,9 +67,12 @@ pub(in crate::commands::find_hanging) fn check(
         failed: BTreeMap::new(),
     };
 
-    let selected = check.select();
-    let (selected, hides_topics) =
-        if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { selected }?;
+    let selection = check.select();
+    // An interrupt makes requests fail, so report it instead of their error.
+    if client.cancel.is_cancelled() {
+        return Err(Failure::Interrupted);
+    }
+    let (selected, hides_topics) = selection?;
 
     let mut partitions = 0;
     let mut open = Vec::new();
@@ -77,7 +82,9 @@ pub(in crate::commands::find_hanging) fn check(
                 partitions += 1;
                 open.extend(found.into_iter().map(|transaction| (name.clone(), transaction)));
             }
-            Err(error) => drop(check.failed.insert(name, error)),
+            Err(error) => {
+                check.failed.insert(name, error);
+            }
         }
     }
 
@@ -130,10 +137,12 @@ impl LiveCheck<'_> {
 
         let selected: Vec<_> =
             leaders(&metadata).map(|(name, _)| name).filter(|name| self.args.selects(name)).collect();
-        let hides_topics = wanted.is_none() && {
+        let mut hides_topics = false;
+        if wanted.is_none() {
             let unused = self.leaders.metadata(Some([UNUSED_TOPIC].into()))?;
-            unused.topics.iter().any(|topic| topic.error_code == TopicAuthorizationFailed.code())
-        };
+            hides_topics =
+                unused.topics.iter().any(|topic| topic.error_code == TopicAuthorizationFailed.code());
+        }
         if selected.is_empty() && !hides_topics {
             let cause = "the cluster has no such data partition; check --topic and --partition";
             return Err(Failure::Input(format!("nothing was checked: {cause}")));
@@ -159,12 +168,27 @@ impl LiveCheck<'_> {
             .into_iter()
             .filter_map(|(name, transaction)| self.diagnose(name, transaction, &coordinators))
             .collect();
+        self.retain_still_open(&mut findings)?;
+
+        // An unavailable coordinator matters only if some producer id was not found at the other coordinators.
+        if findings.iter().any(|finding| finding.owner.is_none()) {
+            self.failed.extend(coordinators.unavailable);
+        }
+        Ok(findings)
+    }
+
+    /// Asks the leaders again, removes the findings whose transactions have ended, and adds the partition's offsets to
+    /// the others. If a leader does not answer, its findings become undecided.
+    fn retain_still_open(&mut self, findings: &mut Vec<TransactionFinding>) -> Result<(), Failure> {
         let confirmed =
             self.leaders.ask(findings.iter().map(|finding| finding.partition.clone()), confirm)?;
         findings.retain_mut(|finding| match &confirmed[&finding.partition] {
             Ok(Confirmed { open, last_stable_offset, high_watermark }) => {
                 let OngoingTransaction { producer_id, first_offset, .. } = finding.transaction;
-                finding.offsets = Some((*last_stable_offset, *high_watermark));
+                finding.offsets = Some(EndOffsets {
+                    last_stable_offset: *last_stable_offset,
+                    high_watermark: *high_watermark,
+                });
                 // Look for the transaction itself, not at the last stable offset. Retention can move that offset past
                 // the start of a transaction that is still open.
                 open.iter().any(|now| (now.producer_id, now.first_offset) == (producer_id, first_offset))
@@ -176,12 +200,7 @@ impl LiveCheck<'_> {
                 true
             }
         });
-
-        // An unavailable coordinator matters only if some producer id was not found at the other coordinators.
-        if findings.iter().any(|finding| finding.owner.is_none()) {
-            self.failed.extend(coordinators.unavailable);
-        }
-        Ok(findings)
+        Ok(())
     }
 
     /// Returns the finding for an open transaction, or `None` if it needs no attention.
@@ -219,9 +238,11 @@ impl LiveCheck<'_> {
             None => (FindingKind::Hanging, NO_OWNER.to_owned()),
         };
 
-        let deadline = owner.map(deadline).filter(|_| kind != FindingKind::Hanging);
-        let owner = owner
-            .map(|owner| (owner.transactional_id.as_bytes().to_vec(), owner.transaction_state.to_string()));
+        let deadline = if kind == FindingKind::Hanging { None } else { owner.map(deadline) };
+        let owner = owner.map(|owner| TransactionOwner {
+            id: owner.transactional_id.as_bytes().to_vec(),
+            state: owner.transaction_state.to_string(),
+        });
         Some(TransactionFinding {
             owner,
             deadline,
@@ -238,10 +259,12 @@ impl LiveCheck<'_> {
     ) -> Option<(FindingKind, String)> {
         let id = shown_id(owner.transactional_id.as_bytes());
         let state = format!("transactional id {id} is {}", cut(&owner.transaction_state, 40));
-        let mut topics = owner.topics.iter().filter(|topic| topic.topic.as_str() == partition.topic);
-        if !OPEN.contains(&owner.transaction_state.as_str()) {
+        let includes_partition = owner.topics.iter().any(|topic| {
+            topic.topic.as_str() == partition.topic && topic.partitions.contains(&partition.partition)
+        });
+        if !OPEN_STATES.contains(&owner.transaction_state.as_str()) {
             Some((FindingKind::Hanging, state))
-        } else if !topics.any(|topic| topic.partitions.contains(&partition.partition)) {
+        } else if !includes_partition {
             Some((FindingKind::Hanging, format!("{state}, but not in {partition}")))
         } else {
             // The producer chooses the timestamps of its records, so they do not show the transaction's age.
@@ -264,7 +287,9 @@ fn deadline(owner: &TransactionState) -> Deadline {
 /// partitions.
 fn warn(failed: &BTreeMap<TopicPartition, ClusterError>, hides_topics: bool, console: &mut Console) {
     let mut by_cause = BTreeMap::<_, Vec<_>>::new();
-    failed.iter().for_each(|(name, error)| by_cause.entry(error.to_string()).or_default().push(name));
+    for (name, error) in failed {
+        by_cause.entry(error.to_string()).or_default().push(name);
+    }
     for (cause, names) in by_cause {
         let others = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
         console.say(Style::Bad, format!("cannot check {}{others}: {cause}", names[0]));

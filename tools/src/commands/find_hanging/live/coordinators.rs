@@ -3,10 +3,10 @@
 //! A producer id without an owner means a hanging transaction, so an incomplete answer must be noticed. But
 //! ListTransactions silently omits two things:
 //!
-//! - The partitions that a broker has not started to load. Describing an unused id of each partition, before and after
-//!   the listing, reveals those.
-//! - The ids that the user may not describe. The same requests reveal a user who may describe only some ids. An id with
-//!   ACLs of its own could still be hidden, so each id that an ACL names is described too.
+//! - The ids in partitions that a broker has not started to load. So the check describes an unused id of each
+//!   partition, before and after the listing. That fails unless the partition is loaded.
+//! - The ids that the user may not describe. A user who may describe only some ids is denied the unused ids too. But an
+//!   id with ACLs of its own could be hidden from any user, so the check also describes each id that an ACL names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -36,6 +36,7 @@ const ANY: i8 = 1;
 pub(super) struct CoordinatorAnswers {
     /// The state of the transactional id that owns each producer id.
     pub(super) owners: BTreeMap<i64, TransactionState>,
+    /// The partitions of `__transaction_state` that could not be asked.
     pub(super) unavailable: BTreeMap<TopicPartition, ClusterError>,
     /// The user may not describe every transactional id.
     pub(super) hides_ids: bool,
@@ -56,7 +57,7 @@ impl CoordinatorAnswers {
         partitions: NonZero<u32>,
         producer_ids: &BTreeSet<i64>,
     ) -> Result<Self, Failure> {
-        // Try names until each partition has one that hashes to it.
+        // Find an unused transactional id for each partition, by trying names until one hashes to each.
         let mut unused = BTreeMap::new();
         for id in (0_u64..).map(|n| format!("unused-by-redrive-{n}")) {
             unused.entry(partition_for(id.as_bytes(), partitions)).or_insert(TransactionalId(id.into()));
@@ -74,10 +75,13 @@ impl CoordinatorAnswers {
                     all.hides_ids |= found.hides_ids;
                     all.owners.extend(found.owners.into_iter().map(|owner| (owner.producer_id.0, owner)));
                 }
-                Err(error) => drop(all.unavailable.insert(name, error)),
+                Err(error) => {
+                    all.unavailable.insert(name, error);
+                }
             }
         }
 
+        // Before a producer id is taken to have no owner, rule out that an ACL hides its owner.
         if !all.hides_ids && producer_ids.iter().any(|id| !all.owners.contains_key(id)) {
             match leaders.client.retry(|| leaders.bootstrap.ask_any(has_denied_id)) {
                 Ok(is_denied) => all.hides_ids = is_denied,

@@ -19,7 +19,9 @@ const THREADS: NonZero<usize> = NonZero::new(16).unwrap();
 /// The most partitions in one request. Each partition can have thousands of producers.
 const PARTITIONS_PER_REQUEST: usize = 200;
 
+/// The result of a whole request, or of one partition in it.
 pub(super) type LeaderAnswer<T> = Result<T, ClusterError>;
+/// A result for each partition.
 pub(super) type LeaderAnswers<T> = BTreeMap<TopicPartition, LeaderAnswer<T>>;
 /// The partitions that one broker leads, sorted.
 pub(super) type LedPartitions = [(TopicPartition, Leader)];
@@ -44,7 +46,8 @@ impl Leaders<'_> {
     }
 
     /// Calls `request` for the partitions of each leader, and repeats it for those that fail with a retriable error.
-    /// Returns an answer or the last error for every partition.
+    /// `request` can fail as a whole, or for single partitions. Returns an answer or the last error for every
+    /// partition.
     pub(super) fn ask<T: Send>(
         &mut self,
         partitions: impl IntoIterator<Item = TopicPartition>,
@@ -80,26 +83,27 @@ impl Leaders<'_> {
         answers: &mut LeaderAnswers<T>,
     ) -> Vec<(String, Vec<(TopicPartition, Leader)>)> {
         let metadata = self.metadata_once(Some(partitions.iter().map(|name| &*name.topic).cold_collect()));
-        let found = metadata.map(|metadata| {
-            (broker_addresses(&metadata), leaders(&metadata).cold_collect::<BTreeMap<_, _>>())
-        });
+        let metadata = match metadata {
+            Ok(metadata) => metadata,
+            Err(error) => {
+                answers.extend(partitions.iter().map(|name| (name.clone(), Err(error.clone()))));
+                return Vec::new();
+            }
+        };
+        let addresses = broker_addresses(&metadata);
+        let leader_of = leaders(&metadata).cold_collect::<BTreeMap<_, _>>();
 
         let mut by_leader = BTreeMap::<String, Vec<_>>::new();
         for name in partitions {
-            let leader = found.as_ref().map_err(Clone::clone).and_then(|(addresses, leaders)| {
-                let leader = leaders.get(name).ok_or_else(|| retriable("it is no longer in the metadata"))?;
-                let address = addresses.get(&leader.id);
-                Ok((
-                    address.ok_or_else(|| retriable("it has no leader; start one of its replicas"))?,
-                    *leader,
-                ))
-            });
-            match leader {
-                Ok((address, leader)) => {
-                    by_leader.entry(address.clone()).or_default().push((name.clone(), leader))
-                }
-                Err(error) => drop(answers.insert(name.clone(), Err(error))),
-            }
+            let Some(leader) = leader_of.get(name) else {
+                answers.insert(name.clone(), Err(retriable("it is no longer in the metadata")));
+                continue;
+            };
+            let Some(address) = addresses.get(&leader.id) else {
+                answers.insert(name.clone(), Err(retriable("it has no leader; start one of its replicas")));
+                continue;
+            };
+            by_leader.entry(address.clone()).or_default().push((name.clone(), *leader));
         }
         by_leader.into_iter().collect()
     }
@@ -112,7 +116,7 @@ fn ask_leader<T>(
     request: &impl Fn(&mut Broker<'_>, &LedPartitions) -> LeaderAnswer<LeaderAnswers<T>>,
 ) -> Vec<(TopicPartition, LeaderAnswer<T>)> {
     let mut replies = Vec::new();
-    let mut failure = None;
+    let mut failure: Option<ClusterError> = None;
     for chunk in led.chunks(PARTITIONS_PER_REQUEST) {
         let mut reply = LeaderAnswers::new();
         // A broker that has failed is not asked again, because each further request would cost a timeout.
@@ -124,8 +128,12 @@ fn ask_leader<T>(
         }
 
         for (name, _) in chunk {
-            let omitted = || failure.clone().unwrap_or_else(|| retriable("the leader's response omits it"));
-            replies.push((name.clone(), reply.remove(name).unwrap_or_else(|| Err(omitted()))));
+            let answer = match (reply.remove(name), &failure) {
+                (Some(answer), _) => answer,
+                (None, Some(error)) => Err(error.clone()),
+                (None, None) => Err(retriable("the leader's response omits it")),
+            };
+            replies.push((name.clone(), answer));
         }
     }
     replies

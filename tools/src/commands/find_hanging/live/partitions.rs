@@ -17,6 +17,8 @@ const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
+/// The replica id with which a client that is not a broker asks.
+const CONSUMER_REPLICA_ID: i32 = -1;
 
 /// A partition's open transactions and offsets, as its leader sees them.
 pub(super) struct Confirmed {
@@ -29,10 +31,10 @@ pub(super) fn open_transactions(
     broker: &mut Broker<'_>,
     led: &LedPartitions,
 ) -> LeaderAnswer<LeaderAnswers<Vec<OngoingTransaction>>> {
-    let topics = by_topic(led).map(|same| {
+    let topics = by_topic(led).map(|(topic, same_topic)| {
         TopicRequest::default()
-            .with_name(topic_name(&same[0].0.topic))
-            .with_partition_indexes(same.iter().map(|(name, _)| name.partition).collect())
+            .with_name(topic_name(topic))
+            .with_partition_indexes(same_topic.iter().map(|(name, _)| name.partition).collect())
     });
     let response = broker.call(&DescribeProducersRequest::default().with_topics(topics.collect()), 0..=0)?;
     broker.throttle(response.throttle_time_ms);
@@ -95,19 +97,17 @@ fn offsets(
     timestamp: i64,
     isolation: i8,
 ) -> LeaderAnswer<LeaderAnswers<i64>> {
-    let topics = by_topic(led).map(|same| {
-        let partitions = same.iter().map(|(name, leader)| {
+    let topics = by_topic(led).map(|(topic, same_topic)| {
+        let partitions = same_topic.iter().map(|(name, leader)| {
             ListOffsetsPartition::default()
                 .with_partition_index(name.partition)
                 .with_current_leader_epoch(leader.epoch)
                 .with_timestamp(timestamp)
         });
-        ListOffsetsTopic::default()
-            .with_name(topic_name(&same[0].0.topic))
-            .with_partitions(partitions.collect())
+        ListOffsetsTopic::default().with_name(topic_name(topic)).with_partitions(partitions.collect())
     });
     let request = ListOffsetsRequest::default()
-        .with_replica_id((-1).into())
+        .with_replica_id(CONSUMER_REPLICA_ID.into())
         .with_isolation_level(isolation)
         .with_topics(topics.collect());
 
@@ -126,6 +126,10 @@ fn offsets(
     Ok(answers)
 }
 
-fn by_topic(led: &LedPartitions) -> impl Iterator<Item = &LedPartitions> {
-    led.chunk_by(|a, b| a.0.topic == b.0.topic)
+/// Splits the sorted partitions into each topic's name and partitions.
+fn by_topic(led: &LedPartitions) -> impl Iterator<Item = (&str, &LedPartitions)> {
+    led.chunk_by(|(a, _), (b, _)| a.topic == b.topic).map(|same_topic| {
+        let (first, _) = &same_topic[0];
+        (first.topic.as_str(), same_topic)
+    })
 }
