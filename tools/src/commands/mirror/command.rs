@@ -2,6 +2,7 @@
 //! mirror of a live cluster.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, io};
@@ -9,6 +10,7 @@ use std::{env, io};
 use nix::errno::Errno;
 use redrive::Error;
 use redrive::internals::ColdCollect;
+use redrive::types::{Offset, TopicPartition};
 use serde::Serialize;
 
 use super::rounds::{CopyFlags, Mirror, Scope};
@@ -138,7 +140,10 @@ fn write_failure(failure: &Failure, out: &Path) -> Option<String> {
     match failure {
         Failure::Output { to, source } => Some(format!("cannot write {to}: {source}")),
         Failure::Engine(Error::Io { .. } | Error::Poisoned { .. }) => Some(text),
-        _ => (text.contains("(os error ") && text.contains(&*out.to_string_lossy())).then_some(text),
+        _ => {
+            let is_os_error_in_mirror = text.contains("(os error ") && text.contains(&*out.to_string_lossy());
+            is_os_error_in_mirror.then_some(text)
+        }
     }
 }
 
@@ -148,6 +153,13 @@ pub(crate) fn leaders(dir: &Path, of: Coordinator) -> Option<BTreeMap<i32, i32>>
     Some(manifest.partitions.iter().map(|state| (state.partition, state.leader)).cold_collect())
 }
 
+/// The state of one partition's copy at the end of a run.
+struct FinishedCopy {
+    name: TopicPartition,
+    offsets: Range<Offset>,
+    state: PartitionState,
+}
+
 /// Runs a mirror to its end, closes it, and checks that every copy is complete.
 fn complete(
     mut mirror: Mirror<'_>,
@@ -155,29 +167,31 @@ fn complete(
     started: Instant,
     console: &mut Console,
 ) -> Result<Mirrored, Failure> {
-    let result = mirror.run(console).inspect(|()| mirror.warn_about_missed(console));
-    let replicas = &mirror.directory.replicas;
-    let bytes = replicas.iter().map(|replica| replica.log.size()).sum();
-    let fetched_bytes = replicas.iter().map(|replica| replica.fetched_bytes).sum();
-    let copies: Vec<_> = replicas
+    let result = mirror.run(console);
+    if result.is_ok() {
+        mirror.warn_about_missed(console);
+    }
+
+    let copies = &mirror.directory.copies;
+    let bytes = copies.iter().map(|copy| copy.log.size()).sum();
+    let fetched_bytes = copies.iter().map(|copy| copy.fetched_bytes).sum();
+    let finished: Vec<_> = copies
         .iter()
-        .map(|replica| {
-            let log = &replica.log;
-            (
-                log.topic_partition().clone(),
-                log.log_start_offset()..log.log_end_offset(),
-                replica.saved_state(),
-            )
+        .map(|copy| FinishedCopy {
+            name: copy.log.topic_partition().clone(),
+            offsets: copy.log.log_start_offset()..copy.log.log_end_offset(),
+            state: copy.saved_state(),
         })
         .collect();
     let cluster_id = mirror.topology.cluster_id;
 
     // Close the directory after a failure too, so that the next run can resume.
-    result.and(mirror.directory.close())?;
+    let closed = mirror.directory.close();
+    result.and(closed)?;
 
     let mut evidence = Evidence::default();
     let mut partitions = Vec::new();
-    for (name, offsets, state) in copies {
+    for FinishedCopy { name, offsets, state } in finished {
         let coverage = evidence.of_mirror(&name, &out.join(name.to_string()), offsets);
         if coverage.status() != Status::Fine {
             return Err(Failure::Input(format!(

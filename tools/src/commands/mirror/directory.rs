@@ -1,8 +1,7 @@
 //! The log directory of a mirror: its logs, and a *manifest* for each topic.
 //!
 //! A manifest records which cluster and topic the copy came from, and how far each partition has got. It is written
-//! only after the logs are durable, so it never claims more than they hold. In this file, a *replica* is the mirror's
-//! own copy of a partition, and never a broker's.
+//! only after the logs are durable, so it never claims more than they hold.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -33,11 +32,17 @@ const IO_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 /// because a smaller segment is deleted sooner and checked faster.
 const SEGMENT_BYTES: u32 = 128 << 20;
 
+/// The topic id in the metadata of a cluster that does not report one.
+const NO_TOPIC_ID: [u8; 16] = [0; 16];
+
+/// The broker epoch in the clean shutdown file of a directory that no broker has used.
+const NO_BROKER_EPOCH: i64 = -1;
+
 pub(super) struct MirrorDirectory {
-    root: LogManager,
+    manager: LogManager,
     manifests: Manifests,
     /// The copy of each partition. The partitions of one topic are in ascending order.
-    pub(super) replicas: Vec<PartitionCopy>,
+    pub(super) copies: Vec<PartitionCopy>,
 }
 
 impl MirrorDirectory {
@@ -61,7 +66,7 @@ impl MirrorDirectory {
             now_ms: now_ms(),
             progress: None,
         };
-        let (root, _) =
+        let (manager, _) =
             LogManager::open(within_file_limit(FileSystem), path, &options).map_err(|error| match error {
                 Error::HeldByBroker { .. } => Failure::Input(format!(
                     "another process is writing to {}; stop it, or choose another --out",
@@ -70,29 +75,30 @@ impl MirrorDirectory {
                 error => error.into(),
             })?;
 
-        let mut directory = Self { root, manifests, replicas: Vec::new() };
-        directory.add_replicas(topology, &damaged)?;
+        let mut directory = Self { manager, manifests, copies: Vec::new() };
+        directory.add_copies(topology, &damaged)?;
         Ok(directory)
     }
 
     /// Checks that newer metadata describes the same topics, and adds their new partitions.
     pub(super) fn update(&mut self, topology: &Topology) -> Result<(), Failure> {
         for topic in &topology.named {
-            let replicas = self.replicas.iter_mut().filter(|replica| replica.topic() == topic.name);
-            replicas.for_each(|replica| replica.confirm(topic.id));
+            for copy in self.copies.iter_mut().filter(|copy| copy.topic() == topic.name) {
+                copy.check_topic_id(topic.id);
+            }
         }
-        check_origin(self.root.path(), &self.manifests, topology)?;
-        self.add_replicas(topology, &[])
+        check_origin(self.manager.path(), &self.manifests, topology)?;
+        self.add_copies(topology, &[])
     }
 
-    /// Opens or creates the log of each partition that has no replica yet.
-    fn add_replicas(&mut self, topology: &Topology, damaged: &[TopicPartition]) -> Result<(), Failure> {
-        extend_manifests(self.root.path(), &mut self.manifests, topology)?;
+    /// Opens or creates the log of each partition that has no copy yet.
+    fn add_copies(&mut self, topology: &Topology, damaged: &[TopicPartition]) -> Result<(), Failure> {
+        extend_manifests(self.manager.path(), &mut self.manifests, topology)?;
         let mut partitions = Vec::new();
         for topic in topology.all_topics() {
-            let known = self.replicas.iter().filter(|replica| replica.topic() == topic.name).count();
-            let topic_id = Some(topic.id).filter(|id| id.0 != [0; 16]);
-            for state in &self.manifests[&topic.name].partitions[known..] {
+            let open_count = self.copies.iter().filter(|copy| copy.topic() == topic.name).count();
+            let topic_id = Some(topic.id).filter(|id| id.0 != NO_TOPIC_ID);
+            for state in &self.manifests[&topic.name].partitions[open_count..] {
                 partitions.push((TopicPartition::new(&topic.name, state.partition), topic_id, *state));
             }
         }
@@ -100,53 +106,56 @@ impl MirrorDirectory {
             return Ok(());
         }
 
-        let replicas = parallel_map(&partitions, cap_threads(IO_THREADS), |(partition, topic_id, state)| {
-            let log = self.root.create(partition, *topic_id, log_config(partition), now_ms())?;
+        let copies = parallel_map(&partitions, cap_threads(IO_THREADS), |(partition, topic_id, state)| {
+            let log = self.manager.create(partition, *topic_id, log_config(partition), now_ms())?;
             log.update_high_watermark(log.log_end_offset())?;
             Ok(PartitionCopy::new(log, *topic_id, *state, damaged.contains(partition)))
         })?;
-        self.replicas.extend(replicas.into_iter().collect::<Result<Vec<_>, Error>>()?);
+        self.copies.extend(copies.into_iter().collect::<Result<Vec<_>, Error>>()?);
         Ok(())
     }
 
     /// Whether the saved manifest still marks a finished copy as incomplete.
     pub(super) fn has_unsaved_completion(&self) -> bool {
-        let saved = |of: &PartitionCopy| self.manifests[of.topic()].partitions[of.state.partition as usize];
-        self.replicas.iter().any(|replica| replica.state.complete && !saved(replica).complete)
+        self.copies.iter().any(|copy| copy.state.complete && !self.saved_state_of(copy).complete)
+    }
+
+    /// The state of a copy as the manifest last recorded it.
+    fn saved_state_of(&self, copy: &PartitionCopy) -> PartitionState {
+        self.manifests[copy.topic()].partitions[copy.state.partition as usize]
     }
 
     /// Flushes the logs, then records their progress.
     pub(super) fn save(&mut self) -> Result<(), Failure> {
-        self.save_after(|replica| {
-            replica.trim()?;
-            replica.log.flush(replica.log.log_end_offset())
+        self.save_after(|copy| {
+            copy.trim()?;
+            copy.log.flush(copy.log.log_end_offset())
         })
     }
 
     /// Saves, and leaves the directory as after a clean shutdown.
     pub(super) fn close(mut self) -> Result<(), Failure> {
-        self.save_after(|replica| {
-            replica.trim()?;
-            replica.log.close()
+        self.save_after(|copy| {
+            copy.trim()?;
+            copy.log.close()
         })?;
-        Ok(self.root.close(-1)?)
+        Ok(self.manager.close(NO_BROKER_EPOCH)?)
     }
 
+    /// Makes each log durable with `flush`, and then writes the manifests.
     fn save_after(
         &mut self,
         flush: impl Fn(&PartitionCopy) -> Result<(), Error> + Sync,
     ) -> Result<(), Failure> {
-        parallel_map(&self.replicas, cap_threads(IO_THREADS), flush)?
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        parallel_map(&self.copies, cap_threads(IO_THREADS), flush)?.into_iter().collect::<Result<(), _>>()?;
         // Only this checkpoint keeps the log start offsets, without which a copy is not complete.
-        self.root.checkpoint()?;
+        self.manager.checkpoint()?;
         for (topic, manifest) in &mut self.manifests {
-            for replica in self.replicas.iter().filter(|replica| replica.topic() == topic) {
-                manifest.partitions[replica.state.partition as usize] = replica.saved_state();
+            for copy in self.copies.iter().filter(|copy| copy.topic() == topic) {
+                manifest.partitions[copy.state.partition as usize] = copy.saved_state();
             }
         }
-        write_manifests(self.root.path(), &self.manifests)
+        write_manifests(self.manager.path(), &self.manifests)
     }
 }
 
@@ -216,7 +225,9 @@ fn check_origin(path: &Path, manifests: &Manifests, topology: &Topology) -> Resu
         let saved = manifest.partitions.len();
         let found = topic.leaders.len();
         let is_internal = Coordinator::of_topic(&topic.name).is_some();
-        if is_internal && found != saved || topic.id.0 == [0; 16] && found < saved {
+        let has_moved_ids = is_internal && found != saved;
+        let was_created_again = topic.id.0 == NO_TOPIC_ID && found < saved;
+        if has_moved_ids || was_created_again {
             return Err(refusal("partition count", &saved, &found, ""));
         }
     }

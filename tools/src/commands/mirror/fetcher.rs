@@ -1,8 +1,10 @@
 //! Fetches the partitions of one leader for a mirror, over one connection, for one round of about a second.
 //!
-//! A [`PartitionCopy`] is the mirror's local copy of a partition. The variables named `replica` hold such copies, and
-//! never a broker's replica. A copy is fetched only from the partition's leader, because a follower's high watermark
-//! lags, and each broker compacts its log independently.
+//! A [`PartitionCopy`] is the mirror's local copy of a partition. A copy that may be wrong is *invalid*, and is not
+//! fetched further until the main thread has emptied it.
+//!
+//! A copy is fetched only from the partition's leader, because a follower's high watermark lags, and each broker
+//! compacts its log independently.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,7 +28,7 @@ use redrive::internals::ColdSort;
 use redrive::types::Offset;
 
 use super::gaps::Compaction;
-use super::replica::{FetchContext, PartitionCopy};
+use super::replica::{CatchUpTarget, FetchContext, PartitionCopy};
 use crate::cluster::{Broker, Client, ClusterError, topic_name};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
@@ -53,10 +55,13 @@ const MAX_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 /// The first version of ListOffsets with [`EARLIEST_LOCAL`] (KIP-405).
 const EARLIEST_LOCAL_VERSION: i16 = 8;
+/// The replica id with which a client that is not a broker asks.
+const CONSUMER_REPLICA_ID: i32 = -1;
 
 /// The state that the threads of all leaders share.
 pub(super) struct Fetcher<'a> {
     pub(super) client: &'a Client,
+    /// Whether to keep fetching after a copy has caught up.
     pub(super) follow: bool,
     /// The compaction settings of each topic.
     pub(super) compaction: BTreeMap<String, Compaction>,
@@ -74,13 +79,24 @@ pub(super) struct Fetcher<'a> {
     pub(super) bar: Bar,
 }
 
+/// The effect of one Fetch response on the copies of a topic.
+struct FetchOutcome {
+    /// The size of the records in the response.
+    bytes: u64,
+    /// Whether some copy has grown or has become invalid.
+    has_advanced: bool,
+    /// Whether each copy that was given its part of the response has reached the high watermark.
+    is_at_end: bool,
+}
+
 impl Fetcher<'_> {
     /// Whether a copy still has to be fetched.
-    pub(super) fn needs(&self, replica: &PartitionCopy) -> bool {
-        replica.is_wanted && (self.follow || !replica.has_caught_up)
+    pub(super) fn needs(&self, copy: &PartitionCopy) -> bool {
+        copy.is_wanted && (self.follow || !copy.has_caught_up)
     }
 
-    /// Fetches each topic in turn, until the round is over, or each copy has finished or failed.
+    /// Fetches each topic in turn, until the round is over, or each copy has finished or failed. `topics` has a list of
+    /// copies for each topic.
     pub(super) fn round(
         &self,
         broker: &mut Broker<'_>,
@@ -89,16 +105,16 @@ impl Fetcher<'_> {
         let started = Instant::now();
         // A quota can end a round early. Start with the topic that has been held back longest, or it could time out
         // while the others advance.
-        topics.cold_sort_by_key(|replicas| {
-            let failing_for = replicas
-                .iter()
-                .filter_map(|replica| replica.failing.as_ref().map(|(since, _)| started - *since));
-            (Reverse(failing_for.max()), replicas.iter().map(|replica| lag_order(replica)).min())
+        topics.cold_sort_by_key(|copies| {
+            let failures = copies.iter().filter_map(|copy| copy.failing.as_ref());
+            let longest_failure = failures.map(|failing| started - failing.since).max();
+            let worst_lag = copies.iter().map(|copy| lag_order(copy)).min();
+            (Reverse(longest_failure), worst_lag)
         });
 
         while !topics.is_empty() && started.elapsed() < ROUND {
             // The topics divide the wait for new records among them. No topic waits while another has a backlog.
-            let is_following = topics.iter().flatten().all(|replica| replica.has_caught_up);
+            let is_following = topics.iter().flatten().all(|copy| copy.has_caught_up);
             let wait_share = if is_following { 1.0 / topics.len() as f64 } else { 0.0 };
             for topic in &mut topics {
                 // Sleep for one round at most, so that a long throttle time does not keep the main thread from warning
@@ -107,37 +123,33 @@ impl Fetcher<'_> {
                 if !broker.throttle_left().is_zero() || self.client.cancel.is_cancelled() {
                     return Ok(());
                 }
-                let replicas = topic.iter_mut().map(|replica| &mut **replica).collect();
-                self.turn(broker, replicas, wait_share)?;
+                let copies = topic.iter_mut().map(|copy| &mut **copy).collect();
+                self.fetch_topic(broker, copies, wait_share)?;
                 // Stop if the broker has failed, because each further topic would cost a timeout.
                 if !broker.is_connected() {
                     return Ok(());
                 }
-                topic.retain(|replica| {
-                    self.needs(replica) && replica.invalid.is_none() && replica.failing.is_none()
-                });
+                topic.retain(|copy| self.needs(copy) && copy.invalid.is_none() && copy.failing.is_none());
             }
-            topics.retain(|replicas| !replicas.is_empty());
+            topics.retain(|copies| !copies.is_empty());
         }
         Ok(())
     }
 
     /// Sends one Fetch for the copies of one topic's partitions, after the requests that must precede it.
-    fn turn(
+    fn fetch_topic(
         &self,
         broker: &mut Broker<'_>,
-        mut replicas: Vec<&mut PartitionCopy>,
+        mut copies: Vec<&mut PartitionCopy>,
         wait_share: f64,
     ) -> Result<(), Failure> {
         // Find the offset at which each copy starts, and its *target*, the high watermark that it must reach.
-        if replicas.iter().any(|replica| replica.target.is_none()) {
-            list_offsets(broker, &mut replicas, EARLIEST, |replica, offset| {
-                replica.set_log_start(Offset(offset))
-            })?;
+        if copies.iter().any(|copy| copy.target.is_none()) {
+            list_offsets(broker, &mut copies, EARLIEST, |copy, offset| copy.set_log_start(Offset(offset)))?;
             // A new leader's high watermark may lag. Unlike Fetch, ListOffsets fails until it has caught up (KIP-207).
             let sent_ms = now_ms();
-            list_offsets(broker, &mut replicas, LATEST, |replica, offset| {
-                replica.target.get_or_insert((offset, sent_ms));
+            list_offsets(broker, &mut copies, LATEST, |copy, offset| {
+                copy.target.get_or_insert(CatchUpTarget { offset, as_of_ms: sent_ms });
                 Ok(())
             })?;
         }
@@ -145,15 +157,15 @@ impl Fetcher<'_> {
         let version = if self.is_redirected.load(Relaxed) { LEADER_FETCH_VERSION } else { FETCH_VERSION };
         // This older version of Fetch does not detect divergence by itself.
         if version == LEADER_FETCH_VERSION {
-            check_divergence(broker, &mut replicas)?;
+            check_divergence(broker, &mut copies)?;
         }
-        if replicas.is_empty() {
+        if copies.is_empty() {
             return Ok(());
         }
 
         // The broker fills the response in request order, so put the copy that lags most first.
-        replicas.cold_sort_by_key(|replica| lag_order(replica));
-        self.fetch(broker, &mut replicas, version, wait_share)
+        copies.cold_sort_by_key(|copy| lag_order(copy));
+        self.fetch(broker, &mut copies, version, wait_share)
     }
 
     /// Sends one Fetch, and applies its response. `wait_share` is this topic's share of the time to wait for new
@@ -161,19 +173,20 @@ impl Fetcher<'_> {
     fn fetch(
         &self,
         broker: &mut Broker<'_>,
-        replicas: &mut [&mut PartitionCopy],
+        copies: &mut [&mut PartitionCopy],
         version: i16,
         wait_share: f64,
     ) -> Result<(), Failure> {
         let sent = Instant::now();
         let sent_ms = now_ms();
-        let prefers_id = version == FETCH_VERSION && replicas[0].topic_id.is_some();
-        let newest = if prefers_id { TOPIC_ID_FETCH_VERSION } else { version };
-        let response = call(broker, replicas, &self.request(replicas, version, wait_share), version..=newest);
+        let prefers_id = version == FETCH_VERSION && copies[0].topic_id.is_some();
+        let max_version = if prefers_id { TOPIC_ID_FETCH_VERSION } else { version };
+        let response =
+            call(broker, copies, &self.request(copies, version, wait_share), version..=max_version);
         let response = match response.and_then(|found| ClusterError::check(found.error_code).map(|()| found))
         {
             Ok(response) => response,
-            Err(error) => return fail_all(replicas, &error),
+            Err(error) => return fail_all(copies, &error),
         };
 
         broker.throttle(response.throttle_time_ms);
@@ -184,43 +197,8 @@ impl Fetcher<'_> {
             return Ok(());
         }
 
-        let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
-        let compaction = self.compaction.get(replicas[0].topic()).copied().unwrap_or_default();
-        let mut bytes = 0;
-        let mut has_advanced = false;
-        let mut is_at_end = true;
-        for replica in &mut *replicas {
-            let Some(data) =
-                partitions(&response).find(|data| data.partition_index == replica.state.partition)
-            else {
-                replica.fail(if is_throttled { throttled(replica) } else { omitted() })?;
-                continue;
-            };
-            // `bytes` counts the records of this partition and of all earlier ones in the response. If an earlier one
-            // has records, the size limit may be why this one has none. If none has, the limit is not the reason,
-            // because a broker returns the first batch that it finds even if that exceeds the limit (KIP-74).
-            bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
-            let is_behind = data.error_code == 0 && replica.log.log_end_offset().0 < data.high_watermark;
-            if is_throttled && is_behind && bytes == 0 {
-                replica.fail(throttled(replica))?;
-                continue;
-            }
-            let is_empty = bytes == 0;
-            let ends_in_gap = is_empty && is_behind && has_compacted_tail(broker, replica, compaction)?;
-            let context = FetchContext {
-                sent_ms,
-                compaction,
-                started_ms: self.started_ms,
-                is_empty,
-                ends_in_gap,
-                has_topic_id,
-            };
-            let before = replica.fetched_bytes;
-            replica.apply(data, &context)?;
-            has_advanced |= replica.fetched_bytes > before || replica.invalid.is_some();
-            is_at_end &= replica.log.log_end_offset().0 >= data.high_watermark;
-        }
-
+        let FetchOutcome { bytes, has_advanced, is_at_end } =
+            self.apply_response(broker, copies, &response, sent_ms)?;
         if bytes > 0 && !has_advanced {
             let address = broker.address();
             return Err(Failure::Input(format!(
@@ -238,6 +216,57 @@ impl Fetcher<'_> {
         Ok(())
     }
 
+    /// Hands each copy its part of the response to a Fetch that was sent at `sent_ms`.
+    fn apply_response(
+        &self,
+        broker: &mut Broker<'_>,
+        copies: &mut [&mut PartitionCopy],
+        response: &FetchResponse,
+        sent_ms: i64,
+    ) -> Result<FetchOutcome, Failure> {
+        let is_throttled = response.throttle_time_ms > 0;
+        let has_topic_id = response.responses.first().is_some_and(|topic| !topic.topic_id.is_nil());
+        let compaction = self.compaction.get(copies[0].topic()).copied().unwrap_or_default();
+        let mut bytes = 0;
+        let mut has_advanced = false;
+        let mut is_at_end = true;
+        for copy in copies {
+            let Some(data) = partitions(response).find(|data| data.partition_index == copy.state.partition)
+            else {
+                copy.fail(if is_throttled { throttled(copy) } else { omitted() })?;
+                continue;
+            };
+            // `bytes` counts the records of this partition and of all earlier ones in the response. If an earlier one
+            // has records, the size limit may be why this one has none. If none has, the limit is not the reason,
+            // because a broker returns the first batch that it finds even if that exceeds the limit (KIP-74).
+            bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
+            let is_empty = bytes == 0;
+            let is_behind = data.error_code == 0 && copy.log.log_end_offset().0 < data.high_watermark;
+            if is_empty && is_behind && is_throttled {
+                copy.fail(throttled(copy))?;
+                continue;
+            }
+
+            let ends_in_gap =
+                if is_empty && is_behind { has_compacted_tail(broker, copy, compaction)? } else { false };
+            let context = FetchContext {
+                sent_ms,
+                compaction,
+                started_ms: self.started_ms,
+                is_empty,
+                ends_in_gap,
+                has_topic_id,
+            };
+            let before = copy.fetched_bytes;
+            copy.apply(data, &context)?;
+            has_advanced |= copy.fetched_bytes > before || copy.invalid.is_some();
+            is_at_end &= copy.log.log_end_offset().0 >= data.high_watermark;
+        }
+
+        Ok(FetchOutcome { bytes, has_advanced, is_at_end })
+    }
+
+    /// Shrinks the fetch size quickly while a broker throttles, and grows it slowly otherwise.
     fn adapt_fetch_size(&self, is_throttled: bool) {
         // Another thread's update may be lost, which only delays the adaptation.
         let bytes = self.fetch_bytes.load(Relaxed);
@@ -245,34 +274,37 @@ impl Fetcher<'_> {
         self.fetch_bytes.store(bytes.clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX), Relaxed);
     }
 
-    fn request(&self, replicas: &[&mut PartitionCopy], version: i16, wait_share: f64) -> FetchRequest {
+    fn request(&self, copies: &[&mut PartitionCopy], version: i16, wait_share: f64) -> FetchRequest {
         let size = self.fetch_bytes.load(Relaxed);
+        // Under a rate limit, one fetch asks for the bytes of a tenth of a second at most.
         let max_bytes = self.max_rate.map_or(size, |rate| (rate.get() / 10).clamp(1, size)) as i32;
-        let waits = wait_share > 0.0 && replicas.iter().all(|replica| replica.failing.is_none());
+        let waits = wait_share > 0.0 && copies.iter().all(|copy| copy.failing.is_none());
+        // 1 makes the broker wait for a record, and 0 makes it answer at once.
+        let min_bytes = if waits { 1 } else { 0 };
         // A fetch that does not wait for new records still needs a wait time. Older brokers also use that time as the
         // timeout of a read from tiered storage.
         let max_wait =
             FETCH_WAIT.min(self.client.request_timeout / 2).mul_f64(if waits { wait_share } else { 1.0 });
 
-        let partitions = replicas.iter().map(|replica| {
-            let last_epoch = replica.log.leader_epochs().latest_epoch().filter(|_| version == FETCH_VERSION);
+        let partitions = copies.iter().map(|copy| {
+            let last_epoch = copy.log.leader_epochs().latest_epoch();
+            let last_epoch = if version == FETCH_VERSION { last_epoch } else { None };
             FetchPartition::default()
-                .with_partition(replica.state.partition)
-                .with_current_leader_epoch(replica.leader_epoch)
-                .with_fetch_offset(replica.log.log_end_offset().0)
+                .with_partition(copy.state.partition)
+                .with_current_leader_epoch(copy.leader_epoch)
+                .with_fetch_offset(copy.log.log_end_offset().0)
                 .with_last_fetched_epoch(last_epoch.unwrap_or(-1))
                 .with_partition_max_bytes(max_bytes)
         });
 
         // Set both the name and the id. Each version sends only one of them.
-        let mut topic = FetchTopic::default().with_topic(topic_name(replicas[0].topic()));
-        if let Some(id) = replicas[0].topic_id {
+        let mut topic = FetchTopic::default().with_topic(topic_name(copies[0].topic()));
+        if let Some(id) = copies[0].topic_id {
             topic.topic_id = uuid::Uuid::from_bytes(id.0);
         }
         FetchRequest::default()
             .with_max_wait_ms(max_wait.as_millis() as i32)
-            // 1 makes the broker wait for a record, and 0 makes it answer at once.
-            .with_min_bytes(waits.into())
+            .with_min_bytes(min_bytes)
             .with_max_bytes(max_bytes)
             .with_topics(vec![topic.with_partitions(partitions.collect())])
     }
@@ -287,10 +319,11 @@ impl Fetcher<'_> {
 }
 
 /// A sort key that puts the copy that lags most first.
-fn lag_order(replica: &PartitionCopy) -> (bool, i64) {
-    (replica.has_caught_up, replica.state.as_of_ms)
+fn lag_order(copy: &PartitionCopy) -> (bool, i64) {
+    (copy.has_caught_up, copy.state.as_of_ms)
 }
 
+/// The partitions of the only topic in a response.
 fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> {
     response.responses.iter().take(1).flat_map(|topic| &topic.partitions)
 }
@@ -303,28 +336,33 @@ fn partitions(response: &FetchResponse) -> impl Iterator<Item = &PartitionData> 
 /// timestamps.
 fn has_compacted_tail(
     broker: &mut Broker<'_>,
-    replica: &mut PartitionCopy,
+    copy: &mut PartitionCopy,
     compaction: Compaction,
 ) -> Result<bool, Failure> {
-    let position = replica.log.log_end_offset().0;
+    let copy_end = copy.log.log_end_offset().0;
+    // Whether the leader has everything after the copy's end in local segments, and none of it only in tiered storage.
     let is_local =
         match broker.supports::<ListOffsetsRequest>(EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION) {
-            Ok(true) => list_offset(broker, replica, EARLIEST_LOCAL)?.is_some_and(|start| start <= position),
+            Ok(true) => list_offset(broker, copy, EARLIEST_LOCAL)?.is_some_and(|start| start <= copy_end),
             // Kafka does not tier compacted topics.
-            Ok(false) => compaction.is_enabled || Coordinator::of_topic(replica.topic()).is_some(),
+            Ok(false) => compaction.is_enabled || Coordinator::of_topic(copy.topic()).is_some(),
             Err(_) => false,
         };
-    Ok(is_local && list_offset(broker, replica, MAX_TIMESTAMP)?.is_some_and(|newest| newest < position))
+    if !is_local {
+        return Ok(false);
+    }
+    let newest_offset = list_offset(broker, copy, MAX_TIMESTAMP)?;
+    Ok(newest_offset.is_some_and(|newest| newest < copy_end))
 }
 
 /// Returns the leader's offset for `timestamp` in one partition, or `None` if the request fails.
 fn list_offset(
     broker: &mut Broker<'_>,
-    replica: &mut PartitionCopy,
+    copy: &mut PartitionCopy,
     timestamp: i64,
 ) -> Result<Option<i64>, Failure> {
     let mut found = None;
-    list_offsets(broker, &mut vec![replica], timestamp, |_, offset| {
+    list_offsets(broker, &mut vec![copy], timestamp, |_, offset| {
         found = Some(offset);
         Ok(())
     })?;
@@ -341,87 +379,83 @@ pub(super) fn test_read(broker: &mut Broker<'_>, of: Coordinator) -> Result<i16,
     Ok(partitions(&response).next().map_or(response.error_code, |data| data.error_code))
 }
 
+/// The latest leader epoch in a copy, unless the copy has already been compared with the leader's log in the leader's
+/// current epoch.
+fn epoch_to_check(copy: &PartitionCopy) -> Option<i32> {
+    let last_epoch = copy.log.leader_epochs().latest_epoch();
+    let is_checked = copy.checked_epoch == Some(copy.leader_epoch);
+    if is_checked { None } else { last_epoch }
+}
+
 /// Compares each copy with the leader's log, once per leader epoch (KIP-320). Removes the copies that fail or diverge
-/// from `replicas`.
-fn check_divergence(broker: &mut Broker<'_>, replicas: &mut Vec<&mut PartitionCopy>) -> Result<(), Failure> {
-    // Returns the latest epoch in a copy that still needs the check. It returns `None` if the copy has no epoch, or has
-    // already been checked in the leader's current epoch.
-    let unchecked = |replica: &PartitionCopy| {
-        replica
-            .log
-            .leader_epochs()
-            .latest_epoch()
-            .filter(|_| replica.checked_epoch != Some(replica.leader_epoch))
-    };
-    let partitions = replicas.iter().filter_map(|replica| {
-        let partition = OffsetForLeaderPartition::default().with_leader_epoch(unchecked(replica)?);
-        Some(
-            partition.with_partition(replica.state.partition).with_current_leader_epoch(replica.leader_epoch),
-        )
+/// from `copies`.
+fn check_divergence(broker: &mut Broker<'_>, copies: &mut Vec<&mut PartitionCopy>) -> Result<(), Failure> {
+    let partitions = copies.iter().filter_map(|copy| {
+        let partition = OffsetForLeaderPartition::default().with_leader_epoch(epoch_to_check(copy)?);
+        Some(partition.with_partition(copy.state.partition).with_current_leader_epoch(copy.leader_epoch))
     });
     let partitions: Vec<_> = partitions.collect();
     if partitions.is_empty() {
         return Ok(());
     }
 
-    let topic = OffsetForLeaderTopic::default()
-        .with_topic(topic_name(replicas[0].topic()))
-        .with_partitions(partitions);
-    let request =
-        OffsetForLeaderEpochRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let topic =
+        OffsetForLeaderTopic::default().with_topic(topic_name(copies[0].topic())).with_partitions(partitions);
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id(CONSUMER_REPLICA_ID.into())
+        .with_topics(vec![topic]);
     let response =
-        call(broker, replicas, &request, 3..=4).inspect(|found| broker.throttle(found.throttle_time_ms));
+        call(broker, copies, &request, 3..=4).inspect(|found| broker.throttle(found.throttle_time_ms));
 
-    for replica in std::mem::take(replicas) {
-        if let Some(last_epoch) = unchecked(replica) {
+    for copy in std::mem::take(copies) {
+        if let Some(last_epoch) = epoch_to_check(copy) {
             let end = response.as_ref().map_err(Clone::clone).and_then(|response| {
                 let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-                let found = partitions
-                    .find(|found| found.partition == replica.state.partition)
-                    .ok_or_else(omitted)?;
+                let found =
+                    partitions.find(|found| found.partition == copy.state.partition).ok_or_else(omitted)?;
                 ClusterError::check(found.error_code).map(|()| found)
             });
-            match end {
-                Ok(end)
-                    if end.leader_epoch < last_epoch || end.end_offset < replica.log.log_end_offset().0 =>
-                {
-                    replica.diverge();
-                    continue;
-                }
-                Ok(_) => {}
+            let end = match end {
+                Ok(end) => end,
                 Err(error) => {
-                    replica.fail(error)?;
+                    copy.fail(error)?;
                     continue;
                 }
+            };
+            // The leader either lacks the copy's last epoch, or that epoch ends earlier in its log than in the copy.
+            if end.leader_epoch < last_epoch || end.end_offset < copy.log.log_end_offset().0 {
+                copy.diverge();
+                continue;
             }
         }
-        replica.checked_epoch = Some(replica.leader_epoch);
-        replicas.push(replica);
+        copy.checked_epoch = Some(copy.leader_epoch);
+        copies.push(copy);
     }
     Ok(())
 }
 
 /// Sends ListOffsets, and calls `apply` with each copy and the leader's offset for `timestamp`. Removes the copies that
-/// fail or become invalid from `replicas`.
+/// fail or become invalid from `copies`.
 fn list_offsets(
     broker: &mut Broker<'_>,
-    replicas: &mut Vec<&mut PartitionCopy>,
+    copies: &mut Vec<&mut PartitionCopy>,
     timestamp: i64,
     mut apply: impl FnMut(&mut PartitionCopy, i64) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    if replicas.is_empty() {
+    if copies.is_empty() {
         return Ok(());
     }
-    let partitions = replicas.iter().map(|replica| {
+    let partitions = copies.iter().map(|copy| {
         ListOffsetsPartition::default()
-            .with_partition_index(replica.state.partition)
-            .with_current_leader_epoch(replica.leader_epoch)
+            .with_partition_index(copy.state.partition)
+            .with_current_leader_epoch(copy.leader_epoch)
             .with_timestamp(timestamp)
     });
     let topic = ListOffsetsTopic::default()
-        .with_name(topic_name(replicas[0].topic()))
+        .with_name(topic_name(copies[0].topic()))
         .with_partitions(partitions.collect());
-    let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+    let request =
+        ListOffsetsRequest::default().with_replica_id(CONSUMER_REPLICA_ID.into()).with_topics(vec![topic]);
 
     let versions = match timestamp {
         EARLIEST_LOCAL => EARLIEST_LOCAL_VERSION..=EARLIEST_LOCAL_VERSION,
@@ -429,50 +463,51 @@ fn list_offsets(
         _ => 4..=7,
     };
     let response =
-        call(broker, replicas, &request, versions).inspect(|found| broker.throttle(found.throttle_time_ms));
+        call(broker, copies, &request, versions).inspect(|found| broker.throttle(found.throttle_time_ms));
 
-    for replica in std::mem::take(replicas) {
+    for copy in std::mem::take(copies) {
         let offset = response.as_ref().map_err(Clone::clone).and_then(|response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-            let found = partitions
-                .find(|found| found.partition_index == replica.state.partition)
-                .ok_or_else(omitted)?;
+            let found =
+                partitions.find(|found| found.partition_index == copy.state.partition).ok_or_else(omitted)?;
             ClusterError::check(found.error_code)?;
             // A negative offset is valid only for `MAX_TIMESTAMP`, where it means that the log has no records.
             if found.offset < 0 && timestamp != MAX_TIMESTAMP { Err(omitted()) } else { Ok(found.offset) }
         });
         match offset {
             Ok(offset) => {
-                apply(replica, offset)?;
+                apply(copy, offset)?;
                 // Put the copy back into the list, unless `apply` has made it invalid.
-                replicas.extend(replica.invalid.is_none().then_some(replica));
+                if copy.invalid.is_none() {
+                    copies.push(copy);
+                }
             }
-            Err(error) => replica.fail(error)?,
+            Err(error) => copy.fail(error)?,
         }
     }
     Ok(())
 }
 
-/// Sends a request to the leader of `replicas`, which is not empty.
+/// Sends a request to the leader of `copies`, which is not empty.
 fn call<R: Request>(
     broker: &mut Broker<'_>,
-    replicas: &[&mut PartitionCopy],
+    copies: &[&mut PartitionCopy],
     request: &R,
     versions: RangeInclusive<i16>,
 ) -> Result<R::Response, ClusterError> {
-    broker.call(request, versions).map_err(|error| error.advertised_by(replicas[0].state.leader))
+    broker.call(request, versions).map_err(|error| error.advertised_by(copies[0].state.leader))
 }
 
-fn fail_all(replicas: &mut [&mut PartitionCopy], error: &ClusterError) -> Result<(), Failure> {
-    replicas.iter_mut().try_for_each(|replica| replica.fail(error.clone()))
+fn fail_all(copies: &mut [&mut PartitionCopy], error: &ClusterError) -> Result<(), Failure> {
+    copies.iter_mut().try_for_each(|copy| copy.fail(error.clone()))
 }
 
-fn throttled(replica: &PartitionCopy) -> ClusterError {
+fn throttled(copy: &PartitionCopy) -> ClusterError {
     ClusterError::Retriable(format!(
         "broker {} throttles the fetch at offset {}, and never sends a batch that exceeds the quota of about 10 s; raise \
          the client's consumer_byte_rate or request_percentage",
-        replica.state.leader,
-        replica.log.log_end_offset()
+        copy.state.leader,
+        copy.log.log_end_offset()
     ))
 }
 

@@ -24,8 +24,8 @@ pub(super) struct Compaction {
     /// Whether `cleanup.policy` is known to include `compact`.
     pub(super) is_enabled: bool,
     pub(super) delete_retention_ms: Option<i64>,
-    /// Whether the retention comes from `--delete-retention-ms`, with which the user also vouches for the time between
-    /// two runs.
+    /// Whether the retention comes from `--delete-retention-ms`. With that option, the user also states that the
+    /// retention was never lower between two runs, when the mirror could not observe it.
     pub(super) is_declared: bool,
 }
 
@@ -49,7 +49,9 @@ impl Compaction {
 /// Whether a tombstone can have expired within `elapsed_ms`. Only half the retention counts, as a margin for long
 /// cleaner passes.
 pub(super) fn may_expire(elapsed_ms: i64, delete_retention_ms: Option<i64>) -> bool {
-    !(0..delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS) / 2).contains(&elapsed_ms)
+    let safe_ms = delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS) / 2;
+    // A negative time means that the clock was set back, so the true time is unknown.
+    !(0..safe_ms).contains(&elapsed_ms)
 }
 
 /// The gaps of one Fetch response.
@@ -78,7 +80,9 @@ impl Gaps {
             let before = base.saturating_sub(next).max(0);
             let within = end.saturating_sub(base).saturating_sub(batch.records_count().into()).max(0);
             if before > 0 || within > 0 {
-                span.get_or_insert(next..next).end = if within > 0 { end } else { base };
+                let gap_end = if within > 0 { end } else { base };
+                let gap_start = span.map_or(next, |span| span.start);
+                span = Some(gap_start..gap_end);
                 offsets = offsets.saturating_add(before).saturating_add(within);
             }
             next = end;

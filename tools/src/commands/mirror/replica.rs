@@ -29,35 +29,52 @@ const RESTARTS_MAX: u32 = 5;
 /// After this many restarts, a copy is kept even if it does not match the previous copy. The offsets that it may have
 /// missed are then recorded.
 const CONFIRMATIONS_MAX: u32 = 3;
+/// The `as_of_ms` of a copy that must be treated as arbitrarily old.
+const NEVER_UP_TO_DATE: i64 = 0;
 
 pub(super) struct PartitionCopy {
     pub(super) log: Arc<Log>,
     /// The topic id, if the cluster reports it. It is `None` for a coordinator's topic, which users do not delete and
     /// create again.
     pub(super) topic_id: Option<Uuid>,
+    /// The progress that is saved in the mirror's manifest. Its `as_of_ms` is the time at which the copy was last up to
+    /// date, and its `missed` has the gaps that may have held a tombstone.
     pub(super) state: PartitionState,
     pub(super) leader_epoch: i32,
     /// The leader epoch in which the copy was last compared with the leader's log.
     pub(super) checked_epoch: Option<i32>,
-    /// The offset to reach, and the Unix time in ms at which it was the high watermark.
-    pub(super) target: Option<(i64, i64)>,
+    pub(super) target: Option<CatchUpTarget>,
     /// Whether a target was reached in this run.
     pub(super) has_caught_up: bool,
     /// Whether the command needs this partition.
     pub(super) is_wanted: bool,
     /// The reason why the copy must restart.
     pub(super) invalid: Option<&'static str>,
-    /// The time of the first of consecutive errors, and the latest error.
-    pub(super) failing: Option<(Instant, String)>,
-    /// Whether the copy has records that were fetched by the topic's name, since the cluster last confirmed the topic
-    /// id.
-    pub(super) is_unconfirmed: bool,
+    pub(super) failing: Option<FailureStreak>,
+    /// Whether records were fetched by the topic's name since the topic id was last checked. If the topic was created
+    /// again, such records may come from the new topic.
+    pub(super) needs_topic_id_check: bool,
     pub(super) fetched_bytes: u64,
     restarts: u32,
     /// The gaps so far. It is set only during a first copy that began in this run, from the present leader.
     tally: Option<Tally>,
     /// The gaps of the previous copy, if the present copy was started to confirm them.
     earlier_tally: Option<Tally>,
+}
+
+/// An offset that a copy must reach to have caught up.
+#[derive(Clone, Copy)]
+pub(super) struct CatchUpTarget {
+    pub(super) offset: i64,
+    /// The Unix time in ms at which `offset` was the high watermark.
+    pub(super) as_of_ms: i64,
+}
+
+/// Consecutive retriable errors of one partition.
+pub(super) struct FailureStreak {
+    /// The time of the first error.
+    pub(super) since: Instant,
+    pub(super) last_error: String,
 }
 
 /// The circumstances of a Fetch response.
@@ -83,9 +100,10 @@ impl PartitionCopy {
     ) -> Self {
         let invalid = if is_damaged || log.log_end_offset().0 < state.end_offset {
             Some("the local copy has lost records")
+        } else if state.missed.is_some_and(|missed| missed.cause == MissedCause::DuringCopy) {
+            Some("the last copy may have missed tombstones")
         } else {
-            let unconfirmed = state.missed.filter(|missed| missed.cause == MissedCause::DuringCopy);
-            unconfirmed.map(|_| "the last copy may have missed tombstones")
+            None
         };
         let is_internal = Coordinator::of_topic(&log.topic_partition().topic).is_some();
         Self {
@@ -99,7 +117,7 @@ impl PartitionCopy {
             is_wanted: true,
             invalid,
             failing: None,
-            is_unconfirmed: false,
+            needs_topic_id_check: false,
             fetched_bytes: 0,
             restarts: 0,
             tally: None,
@@ -118,7 +136,7 @@ impl PartitionCopy {
             // Treat the unfinished copy as arbitrarily old, so that any further gap counts as a risk.
             // Each broker compacts independently. The new leader may long ago have dropped tombstones that the old
             // leader still had.
-            self.state.as_of_ms = 0;
+            self.state.as_of_ms = NEVER_UP_TO_DATE;
             self.tally = None;
         }
         if has_moved || leader.epoch != self.leader_epoch {
@@ -158,7 +176,7 @@ impl PartitionCopy {
             return self.fail(error);
         }
 
-        let failing = self.failing.take();
+        let earlier_failures = self.failing.take();
         // Before appending, check whether the gaps in the response make the copy invalid.
         let records = data.records.as_deref().unwrap_or_default();
         let position = self.log.log_end_offset().0;
@@ -183,44 +201,49 @@ impl PartitionCopy {
             return Ok(());
         }
 
-        self.is_unconfirmed |= self.topic_id.is_some() && !context.has_topic_id && !records.is_empty();
+        if self.topic_id.is_some() && !context.has_topic_id && !records.is_empty() {
+            self.needs_topic_id_check = true;
+        }
         self.append(records)?;
+        // The copy now has every record below `reached`.
         let reached = if ends_in_gap { data.high_watermark } else { self.log.log_end_offset().0 };
-        self.state.empty_until = Some(reached.max(next)).filter(|end| *end > self.log.log_end_offset().0);
+        let known_until = reached.max(next);
+        self.state.empty_until = (known_until > self.log.log_end_offset().0).then_some(known_until);
 
-        let latest = (data.high_watermark, context.sent_ms);
+        let latest = CatchUpTarget { offset: data.high_watermark, as_of_ms: context.sent_ms };
         // A gap may mean that the cleaner has removed a key's record in favour of a record beyond the target. That
         // newer record is below the present high watermark, so move the target there. The copy has every key once it
         // reaches a target without a further gap.
-        if gaps.is_some() && self.target.is_some_and(|(offset, _)| offset < latest.0) {
+        if gaps.is_some() && self.target.is_some_and(|target| target.offset < latest.offset) {
             self.target = Some(latest);
         }
 
-        match self.target {
-            Some((offset, as_of_ms)) if reached >= offset => {
-                self.end_first_copy();
-                if self.invalid.is_some() {
-                    return Ok(());
-                }
-                if reached >= latest.0 {
-                    // The copy is fully up to date, so earlier values of the retention no longer matter.
-                    self.state.delete_retention_ms = context.compaction.delete_retention_ms;
-                }
-                self.state.as_of_ms = if reached >= latest.0 { latest.1 } else { as_of_ms };
-                self.state.complete = true;
-                self.has_caught_up = true;
-                self.restarts = 0;
-                self.target = Some(latest);
+        if let Some(target) = self.target
+            && reached >= target.offset
+        {
+            self.end_first_copy();
+            if self.invalid.is_some() {
+                return Ok(());
             }
-            _ if context.is_empty => {
-                self.failing = failing;
-                return self.fail(ClusterError::Retriable(format!(
-                    "broker {} returns no records at offset {position}, before the end of its log; check that broker's log and, \
-                     with tiered storage, remote.fetch.max.wait.ms and the remote fetch quota",
-                    self.state.leader
-                )));
+            if reached >= latest.offset {
+                // The copy is fully up to date, so earlier values of the retention no longer matter.
+                self.state.delete_retention_ms = context.compaction.delete_retention_ms;
+                self.state.as_of_ms = latest.as_of_ms;
+            } else {
+                self.state.as_of_ms = target.as_of_ms;
             }
-            _ => {}
+            self.state.complete = true;
+            self.has_caught_up = true;
+            self.restarts = 0;
+            self.target = Some(latest);
+        } else if context.is_empty {
+            // An empty response before the target is one more failure, so it continues the earlier ones.
+            self.failing = earlier_failures;
+            return self.fail(ClusterError::Retriable(format!(
+                "broker {} returns no records at offset {position}, before the end of its log; check that broker's log and, \
+                 with tiered storage, remote.fetch.max.wait.ms and the remote fetch quota",
+                self.state.leader
+            )));
         }
         self.set_log_start(Offset(data.log_start_offset))
     }
@@ -229,11 +252,12 @@ impl PartitionCopy {
     /// user has declared a value.
     pub(super) fn set_compaction(&mut self, compaction: Compaction) {
         let seen_ms = self.state.delete_retention_ms.unwrap_or(DEFAULT_DELETE_RETENTION_MS);
-        let earlier = self.state.delete_retention_ms.filter(|_| !compaction.is_declared);
+        let earlier = if compaction.is_declared { None } else { self.state.delete_retention_ms };
         self.state.delete_retention_ms = earlier.into_iter().chain(compaction.delete_retention_ms).min();
-        if compaction.is_declared
-            && self.state.missed.is_some_and(|missed| missed.cause == MissedCause::BetweenRuns)
-        {
+
+        let has_gap_between_runs =
+            self.state.missed.is_some_and(|missed| missed.cause == MissedCause::BetweenRuns);
+        if compaction.is_declared && has_gap_between_runs {
             // The earlier runs were frequent enough for the retention that they saw. If the user declares at least that
             // retention, they missed nothing. With a lower one, they may have missed a tombstone.
             match compaction.delete_retention_ms >= Some(seen_ms) {
@@ -250,11 +274,11 @@ impl PartitionCopy {
 
     /// Compares the cluster's current topic id with the copy's, and invalidates a copy that may mix records of two
     /// topics.
-    pub(super) fn confirm(&mut self, topic_id: Uuid) {
-        if self.is_unconfirmed && self.topic_id != Some(topic_id) {
+    pub(super) fn check_topic_id(&mut self, topic_id: Uuid) {
+        if self.needs_topic_id_check && self.topic_id != Some(topic_id) {
             self.invalidate("the topic was created again during the copy");
         }
-        self.is_unconfirmed = false;
+        self.needs_topic_id_check = false;
     }
 
     /// Deletes the segments below the log start offset, and the state of idle producers.
@@ -268,7 +292,8 @@ impl PartitionCopy {
     pub(super) fn fail(&mut self, error: ClusterError) -> Result<(), Failure> {
         let ClusterError::Retriable(text) = error else { return Err(self.failure(&error.to_string())) };
         tracing::debug!(partition = self.state.partition, error = ?text, "retrying");
-        self.failing = Some((self.failing.take().map_or_else(Instant::now, |(since, _)| since), text));
+        let since = self.failing.take().map_or_else(Instant::now, |failing| failing.since);
+        self.failing = Some(FailureStreak { since, last_error: text });
         Ok(())
     }
 
@@ -323,14 +348,15 @@ impl PartitionCopy {
             return;
         }
 
+        // Whether the copy was last up to date before this run began.
         let is_resumed = self.state.as_of_ms < context.started_ms;
         // An unknown retention is assumed to be the default only for the coordinators' topics. Users often shorten it
         // for their own topics.
-        let is_guessed =
+        let is_retention_unknown =
             context.compaction.delete_retention_ms.is_none() && Coordinator::of_topic(self.topic()).is_none();
         // The copy is stale if a tombstone may have expired since the copy was last up to date.
-        let is_stale = self.state.as_of_ms == 0
-            || is_resumed && is_guessed
+        let is_stale = self.state.as_of_ms == NEVER_UP_TO_DATE
+            || (is_resumed && is_retention_unknown)
             || may_expire(now_ms().saturating_sub(self.state.as_of_ms), self.state.delete_retention_ms);
 
         if is_stale && self.tally.is_some() {
@@ -341,6 +367,7 @@ impl PartitionCopy {
                 "the cleaner may have removed tombstones that were not copied yet (delete.retention.ms)",
             );
         } else if is_resumed && !context.compaction.is_declared {
+            // The retention may have been lower for a while between the runs, which the mirror could not observe.
             self.record_missed(gaps, MissedCause::BetweenRuns);
         }
     }
@@ -356,7 +383,11 @@ impl PartitionCopy {
     /// copy, nothing was missed. Otherwise it is copied again.
     fn end_first_copy(&mut self) {
         let earlier = self.earlier_tally.take();
-        let Some(tally) = self.tally.take().filter(|_| self.state.unseen().is_some()) else { return };
+        let Some(tally) = self.tally.take() else { return };
+        if self.state.unseen().is_none() {
+            return;
+        }
+
         if earlier.is_some_and(|earlier| tally.confirms(earlier)) {
             self.state.missed = None;
         } else if self.restarts < CONFIRMATIONS_MAX {

@@ -1,8 +1,10 @@
 //! The main loop of a mirror.
 //!
 //! In each *round*, one thread per leader fetches for about a second. Between rounds, the loop reports stalled
-//! partitions, refreshes the metadata, restarts the copies that have become invalid, and saves the progress. A
-//! `PartitionCopy` is the local copy of one partition, and is also called a replica here.
+//! partitions, refreshes the metadata, restarts the copies that have become invalid, and saves the progress.
+//!
+//! A *copy* is the mirror's local log of one partition. It is *invalid* if it may be wrong, for example because the
+//! leader's log was truncated. The *manifest* is the file that records each copy's leader and progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -104,10 +106,9 @@ impl<'a> Mirror<'a> {
         if let Some(count) = groups.and_then(|topic| NonZero::new(topic.partitions as u32))
             && !scope.groups.is_empty()
         {
-            for replica in &mut directory.replicas {
-                let holds =
-                    |group: &String| partition_for(group.as_bytes(), count) == replica.state.partition;
-                replica.is_wanted = scope.groups.iter().any(holds);
+            for copy in &mut directory.copies {
+                let holds = |group: &String| partition_for(group.as_bytes(), count) == copy.state.partition;
+                copy.is_wanted = scope.groups.iter().any(holds);
             }
         }
         Ok(Self { directory, flags, fetcher, bootstrap, topology, connections: BTreeMap::new(), space: None })
@@ -126,13 +127,13 @@ impl<'a> Mirror<'a> {
     /// The size of the wanted partitions, if every leader reports it.
     fn bytes_on_leaders(&self) -> Option<u64> {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
-        let replicas = self.directory.replicas.iter().zip(self.leaders());
-        for (replica, leader) in replicas.filter(|(replica, _)| replica.is_wanted) {
+        let copies = self.directory.copies.iter().zip(self.leaders());
+        for (copy, leader) in copies.filter(|(copy, _)| copy.is_wanted) {
             let address = self.topology.brokers.get(&leader.id)?;
             by_leader
-                .entry((address.clone(), replica.topic().to_owned()))
+                .entry((address.clone(), copy.topic().to_owned()))
                 .or_default()
-                .push(replica.state.partition);
+                .push(copy.state.partition);
         }
 
         let mut total: u64 = 0;
@@ -145,20 +146,20 @@ impl<'a> Mirror<'a> {
         Some(total)
     }
 
-    /// The leader of each replica, in the same order.
+    /// The leader of each copy's partition, in the order of the copies.
     fn leaders(&self) -> Vec<Leader> {
         let topics = self.topology.all_topics();
-        let leader = |replica: &PartitionCopy| {
-            let topic = topics.iter().find(|topic| topic.name == replica.topic())?;
-            topic.leaders.get(replica.state.partition as usize).copied()
+        let leader = |copy: &PartitionCopy| {
+            let topic = topics.iter().find(|topic| topic.name == copy.topic())?;
+            topic.leaders.get(copy.state.partition as usize).copied()
         };
         let offline = Leader { id: -1, epoch: -1 };
-        self.directory.replicas.iter().map(|replica| leader(replica).unwrap_or(offline)).collect()
+        self.directory.copies.iter().map(|copy| leader(copy).unwrap_or(offline)).collect()
     }
 
     /// Copies until every partition has caught up or, when following, until the client is cancelled.
     pub(super) fn run(&mut self, console: &mut Console) -> Result<(), Failure> {
-        let mut saved = Instant::now();
+        let mut last_save = Instant::now();
         let mut is_following = false;
         let mut was_stalled = false;
         // A mirror can do without the settings. `warn_about_retention` tells the user what that means.
@@ -170,57 +171,49 @@ impl<'a> Mirror<'a> {
         loop {
             self.prepare_round(console)?;
             self.round()?;
-            if self.directory.replicas.iter().any(|replica| replica.is_unconfirmed) {
-                self.refresh()?;
+            if self.directory.copies.iter().any(|copy| copy.needs_topic_id_check) {
+                self.refresh_metadata()?;
             }
 
-            let replicas = &self.directory.replicas;
+            let copies = &self.directory.copies;
             let client = self.fetcher.client;
-            let done = replicas.iter().filter(|replica| replica.has_caught_up || !replica.is_wanted).count();
-            let is_done = done == replicas.len();
-            self.fetcher.bar.partitions(done, replicas.len());
-            if client.cancel.is_cancelled() || is_done && !self.flags.follow {
+            let done = copies.iter().filter(|copy| copy.has_caught_up || !copy.is_wanted).count();
+            let is_done = done == copies.len();
+            self.fetcher.bar.partitions(done, copies.len());
+            if is_done && !self.flags.follow {
+                return Ok(());
+            }
+            if client.cancel.is_cancelled() {
                 return if is_done { Ok(()) } else { Err(Failure::Interrupted) };
             }
 
             if let Some(space) = &self.space {
-                space.check(replicas.iter().map(|replica| replica.log.size()).sum())?;
+                space.check(copies.iter().map(|copy| copy.log.size()).sum())?;
             }
-            // Until it has caught up once, the mirror gives up on a partition that keeps failing. After that it only
-            // warns.
-            if let Some(failure) = self.stalled(client.timeout()).filter(|_| !is_following) {
-                return Err(Failure::Input(client.timed_out(&failure.to_string())));
-            }
+            self.check_timeout(is_following)?;
             let stalled = self.stalled(client.warning_delay());
-            if let Some(failure) = stalled.as_ref().filter(|_| !was_stalled) {
+            if !was_stalled && let Some(failure) = &stalled {
                 console.say(Style::Warning, format!("{failure}; still retrying"));
             }
             was_stalled = stalled.is_some();
 
-            let is_due = saved.elapsed() >= SAVE_INTERVAL;
-            let newest_failure =
-                replicas.iter().filter_map(|replica| Some(replica.failing.as_ref()?.0)).max();
-            if let Some(since) = newest_failure {
-                // The pause holds up every partition, so it grows with the length of a failure only if no partition is
-                // healthy.
-                let is_healthy =
-                    |replica: &PartitionCopy| self.fetcher.needs(replica) && replica.failing.is_none();
-                client.back_off(if replicas.iter().any(is_healthy) { Instant::now() } else { since });
+            let is_save_due = last_save.elapsed() >= SAVE_INTERVAL;
+            self.back_off_if_failing();
+            let has_trouble = copies.iter().any(|copy| copy.failing.is_some() || copy.invalid.is_some());
+            if is_save_due || has_trouble {
+                self.refresh_metadata()?;
             }
-            if is_due || newest_failure.is_some() || replicas.iter().any(|replica| replica.invalid.is_some())
-            {
-                self.refresh()?;
-            }
-            if is_due || is_done && self.directory.has_unsaved_completion() {
+            if is_save_due || (is_done && self.directory.has_unsaved_completion()) {
                 self.directory.save()?;
                 if let Err(error) = self.read_compaction() {
                     tracing::info!(%error, "cannot refresh the topics' settings");
                 }
-                saved = Instant::now();
+                last_save = Instant::now();
             }
 
             if is_done && !is_following {
                 is_following = true;
+                // Remove the progress bar.
                 self.fetcher.bar = Bar::new("", false);
                 self.warn_about_missed(console);
                 console.say(Style::Good, "caught up; following until Ctrl-C");
@@ -228,23 +221,43 @@ impl<'a> Mirror<'a> {
         }
     }
 
+    /// Fails if a partition has kept failing for the client's timeout. A mirror that `is_following` has caught up once,
+    /// and keeps retrying instead.
+    fn check_timeout(&self, is_following: bool) -> Result<(), Failure> {
+        let client = self.fetcher.client;
+        match self.stalled(client.timeout()) {
+            Some(failure) if !is_following => Err(Failure::Input(client.timed_out(&failure.to_string()))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Pauses before the next round, if a partition is failing.
+    fn back_off_if_failing(&self) {
+        let copies = &self.directory.copies;
+        let failures = copies.iter().filter_map(|copy| copy.failing.as_ref());
+        let Some(since) = failures.map(|failing| failing.since).max() else { return };
+        // The pause holds up every partition, so it grows with the length of a failure only if no partition is healthy.
+        let has_healthy = copies.iter().any(|copy| self.fetcher.needs(copy) && copy.failing.is_none());
+        self.fetcher.client.back_off(if has_healthy { Instant::now() } else { since });
+    }
+
     /// Applies leader changes, and restarts the invalid copies. The manifest is saved before a copy is emptied or
     /// fetched from a new leader, so that a crash cannot hide either event.
     fn prepare_round(&mut self, console: &mut Console) -> Result<(), Failure> {
         let mut has_changed = false;
-        for (leader, replica) in self.leaders().into_iter().zip(&mut self.directory.replicas) {
-            has_changed |= leader.id >= 0 && replica.set_leader(leader) || replica.invalid.is_some();
+        for (leader, copy) in self.leaders().into_iter().zip(&mut self.directory.copies) {
+            let has_leader = leader.id >= 0;
+            let has_moved = if has_leader { copy.set_leader(leader) } else { false };
+            has_changed |= has_moved || copy.invalid.is_some();
         }
         if has_changed {
             self.directory.save()?;
         }
-        for replica in &mut self.directory.replicas {
-            if let Some(reason) = replica.invalid {
-                replica.restart(reason)?;
-                console.say(
-                    Style::Warning,
-                    format!("copying {} again: {reason}", replica.log.topic_partition()),
-                );
+        for copy in &mut self.directory.copies {
+            if let Some(reason) = copy.invalid {
+                copy.restart(reason)?;
+                console
+                    .say(Style::Warning, format!("copying {} again: {reason}", copy.log.topic_partition()));
             }
         }
         Ok(())
@@ -255,14 +268,16 @@ impl<'a> Mirror<'a> {
         let leaders = self.leaders();
         let Self { directory, fetcher, topology, connections, .. } = self;
         let mut by_leader = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for (replica, leader) in directory.replicas.iter_mut().zip(leaders) {
+        for (copy, leader) in directory.copies.iter_mut().zip(leaders) {
+            if !fetcher.needs(copy) {
+                continue;
+            }
             match topology.brokers.get(&leader.id) {
-                _ if !fetcher.needs(replica) => {}
                 Some(address) => {
                     let topics = by_leader.entry(address.clone()).or_default();
-                    topics.entry(replica.topic().to_owned()).or_default().push(replica);
+                    topics.entry(copy.topic().to_owned()).or_default().push(copy);
                 }
-                None => replica.fail(ClusterError::Retriable(
+                None => copy.fail(ClusterError::Retriable(
                     "it has no leader; start one of its replicas".to_owned(),
                 ))?,
             }
@@ -295,14 +310,14 @@ impl<'a> Mirror<'a> {
 
     /// Returns the error of a partition that has been failing for `timeout`.
     fn stalled(&self, timeout: Duration) -> Option<Failure> {
-        self.directory.replicas.iter().find_map(|replica| {
-            let (_, error) = replica.failing.as_ref().filter(|(since, _)| since.elapsed() >= timeout)?;
-            Some(replica.failure(error))
+        self.directory.copies.iter().find_map(|copy| {
+            let failing = copy.failing.as_ref().filter(|failing| failing.since.elapsed() >= timeout)?;
+            Some(copy.failure(&failing.last_error))
         })
     }
 
     /// Fetches the metadata again. After a transient error, the old metadata stays in use.
-    fn refresh(&mut self) -> Result<(), Failure> {
+    fn refresh_metadata(&mut self) -> Result<(), Failure> {
         match self.bootstrap.topology() {
             Err(ClusterError::Retriable(error) | ClusterError::Absent(error)) => {
                 tracing::info!(?error, "cannot refresh the metadata")
@@ -332,14 +347,18 @@ impl<'a> Mirror<'a> {
     /// transient errors are returned.
     fn read_compaction(&mut self) -> Result<(), ClusterError> {
         let declared_ms = self.flags.delete_retention_ms;
-        let mut result = Ok(());
+        let mut result: Result<(), ClusterError> = Ok(());
+        // The address of each broker that has not yet failed to answer.
         let mut answering = self.topology.brokers.clone();
         for NamedTopic { name: topic, leaders, .. } in self.topology.all_topics() {
             let unknown = Compaction::new(&Configs::new(), declared_ms);
             let known = self.fetcher.compaction.entry(topic.clone()).or_insert(unknown);
-            // Once `result` is an error, no further topic is asked for, because each would cost another timeout.
-            match result.clone().and_then(|()| self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)))
-            {
+            // After a transient error, no further topic is asked for, because each would cost another timeout.
+            let configs = match &result {
+                Ok(()) => self.bootstrap.ask_any(|broker| broker.topic_configs(&topic)),
+                Err(error) => Err(error.clone()),
+            };
+            match configs {
                 Ok(configs) => {
                     let previous = *known;
                     *known = Compaction::new(&configs, declared_ms);
@@ -362,8 +381,8 @@ impl<'a> Mirror<'a> {
                 Err(error) => result = Err(error),
             }
 
-            for replica in self.directory.replicas.iter_mut().filter(|replica| replica.topic() == topic) {
-                replica.set_compaction(*known);
+            for copy in self.directory.copies.iter_mut().filter(|copy| copy.topic() == topic) {
+                copy.set_compaction(*known);
             }
         }
         result
@@ -371,13 +390,13 @@ impl<'a> Mirror<'a> {
 
     /// Warns about the partitions that may have missed a tombstone. It names one of them, and counts the others.
     pub(super) fn warn_about_missed(&self, console: &mut Console) {
-        let all = self.directory.replicas.iter().filter_map(|replica| Some((replica, replica.state.missed?)));
-        let Some((replica, missed)) = all.clone().max_by_key(|(_, missed)| missed.cause) else { return };
+        let all = self.directory.copies.iter().filter_map(|copy| Some((copy, copy.state.missed?)));
+        let Some((copy, missed)) = all.clone().max_by_key(|(_, missed)| missed.cause) else { return };
         let others = match all.count() - 1 {
             0 => String::new(),
             count => format!(" (and {count} more)"),
         };
-        console.say(Style::Warning, format!("{}{others}: {missed}", replica.log.topic_partition()));
+        console.say(Style::Warning, format!("{}{others}: {missed}", copy.log.topic_partition()));
     }
 }
 
@@ -386,15 +405,23 @@ fn wanted_topics(out: &Path, scope: Scope<'_>) -> Result<(Vec<Coordinator>, Vec<
     let mut named = BTreeSet::new();
     named.extend(read_manifests(out)?.into_keys());
     named.extend(scope.topics.iter().cloned());
-    let mut coordinators = Coordinator::ALL.to_vec();
-    coordinators.retain(|of| named.remove(of.topic()) || scope.coordinators.contains(of));
+    // Move the coordinators' topics from `named` to `coordinators`.
+    let mut coordinators = Vec::new();
+    for coordinator in Coordinator::ALL {
+        let is_named = named.remove(coordinator.topic());
+        if is_named || scope.coordinators.contains(&coordinator) {
+            coordinators.push(coordinator);
+        }
+    }
     if coordinators.is_empty() && named.is_empty() {
         coordinators.push(Coordinator::Transaction);
     }
 
     // `verify` would compare the two topics, and mistake each transaction that ended between their fetches for a
     // hanging one.
-    if let Some(topic) = named.first().filter(|_| coordinators.contains(&Coordinator::Transaction)) {
+    if coordinators.contains(&Coordinator::Transaction)
+        && let Some(topic) = named.first()
+    {
         return Err(Failure::Usage(format!(
             "one mirror cannot have both __transaction_state and {topic}, because their copies would be of different \
              moments; choose another --out for one of them"

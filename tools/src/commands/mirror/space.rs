@@ -22,8 +22,9 @@ impl TemporarySpace {
         let block_bytes = u64::try_from(file_system.block_size()).unwrap_or(0);
         let available = file_system.blocks_available().saturating_mul(block_bytes);
         // Files in a tmpfs count towards the memory limit. Leave half of the free memory for the load and for a broker.
-        let memory = (file_system.filesystem_type() == TMPFS_MAGIC).then(free_container_memory).flatten();
-        let memory = memory.map(|free| free / 2).filter(|memory| *memory < available);
+        let is_tmpfs = file_system.filesystem_type() == TMPFS_MAGIC;
+        let free_memory = if is_tmpfs { free_container_memory() } else { None };
+        let memory = free_memory.map(|free| free / 2).filter(|memory| *memory < available);
         Ok(Self {
             directory: directory.to_path_buf(),
             free_bytes: memory.unwrap_or(available),
