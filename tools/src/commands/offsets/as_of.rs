@@ -55,18 +55,25 @@ struct Search<'a> {
     /// The first record that was written after the time.
     cut: Option<Offset>,
     /// The end of the last gap up to the cut.
-    gap_before: Option<Offset>,
+    gap_end_before_cut: Option<Offset>,
     /// Whether records from the cut on may have been removed.
-    has_gap_after: bool,
+    has_gap_after_cut: bool,
     /// The end of the last gap so far.
-    last_gap: Offset,
-    /// The first record that replaces one after the last gap.
+    last_gap_end: Offset,
+    /// The first record whose key already has a record after the last gap.
     first_duplicate: Option<Offset>,
-    /// The selected keys that may have had a commit in a gap, each with the record that would have replaced it.
-    suspects: Vec<(Offset, String)>,
+    suspects: Vec<Suspect>,
     has_selected_key: bool,
     /// The selected changes after the cut that are dated before it.
     backdated: u64,
+}
+
+/// A selected key whose commit at the time may have been in a gap.
+struct Suspect {
+    /// The log offset of the key's first change after the cut.
+    changed_at: Offset,
+    /// The key, as a message names it.
+    key: String,
 }
 
 /// Parses a time, or a duration before now.
@@ -117,10 +124,11 @@ pub(super) fn load(
 
 /// For partitions whose start retention has deleted, reports whether an election since the time may have lost offsets.
 ///
-/// An offset from before the log start is normally noticed in one of two ways. If it has changed since the time, it is
-/// a suspect of the search. If it has not, it is still in the coordinator's memory, which `lost` has compared with the
-/// log. But an election reloads that memory from the log, and the offset then leaves no trace.
-pub(super) fn load_since(
+/// Suppose that an offset was committed before the log start. If it has changed since the time, its key is a suspect,
+/// and has been reported. If it has not changed, it is normally still in the coordinator's memory, and `lost` has
+/// compared that memory with the log. But an election reloads the memory from the log, and then no trace of the offset
+/// is left.
+pub(super) fn election_doubt(
     past: &Past,
     lost: &LostStart,
     client: &Client,
@@ -129,6 +137,7 @@ pub(super) fn load_since(
     let (_, topology) = Bootstrap::connect(client, &[Coordinator::Group], console)?;
     for &(partition, epoch) in past.epochs.iter().filter(|(partition, _)| lost.has(*partition)) {
         let current = topology.leaders.get(partition as usize).map(|leader| leader.epoch);
+        // `None` is less than any epoch. So if the log has no record up to the time, an election is assumed.
         if epoch < current {
             return Ok(Some(format!(
                 "rows may be missing, because {CONSUMER_OFFSETS_TOPIC}-{partition} has lost its start, and an election since \
@@ -159,11 +168,13 @@ fn implausible_time(searches: &[Passed<Search<'_>>], time_ms: i64) -> Option<Str
 /// Reports a mirror that was last updated before the time.
 fn stale_mirror(directory: &LogDir, searches: &[Passed<Search<'_>>], time_ms: i64) -> Option<String> {
     let manifest = Manifest::read(directory.root(), Coordinator::Group).ok()??;
-    let ends_before =
+    let has_no_cut =
         |number| searches.iter().any(|search| search.partition == number && search.pass.cut.is_none());
-    let states = manifest.partitions.iter().filter(|state| ends_before(state.partition));
+    // A partition with a cut has a record after the time, so its copy is recent enough.
+    let states = manifest.partitions.iter().filter(|state| has_no_cut(state.partition));
     let updated_ms = states.map(|state| state.as_of_ms).min().filter(|ms| *ms < time_ms)?;
-    // An update starts a partition again if the broker has compacted it, and so would lose the earlier commits.
+    // The message advises a new directory. Updating this mirror would copy a partition again from its start if the
+    // broker has compacted it, and so would lose the earlier commits.
     Some(format!(
         "the copy ends at {} UTC, before that time; choose an earlier time, or keep this copy and mirror into a new \
          directory",
@@ -183,19 +194,21 @@ fn doubts(searches: &[Passed<Search<'_>>], has_broker_segments: bool) -> Vec<Str
                 "the offsets in {name} may be older than that time, because it cannot be read from offset {end} on; \
                  pass another replica: {error}"
             ));
-        } else if pass.gap_before.is_some() {
+        } else if pass.gap_end_before_cut.is_some() {
             doubts.push(format!("cannot tell whether compaction has removed offsets from {name}: {error}"));
         }
     }
 
-    let lost: Vec<_> = searches
-        .iter()
-        .flat_map(|search| search.pass.lost_keys(search.last_segment.filter(|_| has_broker_segments)))
-        .collect();
-    // Without a trace of a named group, any partition could have been its own.
+    let mut lost = Vec::new();
+    for search in searches {
+        let active_segment = if has_broker_segments { search.last_segment } else { None };
+        lost.extend(search.pass.lost_keys(active_segment));
+    }
+    // Only the partitions with a selected key matter. But if compaction has left no trace of the selected groups, they
+    // could have been in any partition.
     let is_selection_found = searches.iter().any(|search| search.pass.has_selected_key);
     let is_relevant = |pass: &Search<'_>| pass.has_selected_key || !is_selection_found;
-    let is_compacted = |pass: &Search<'_>| pass.gap_before.is_some() && pass.has_gap_after;
+    let is_compacted = |pass: &Search<'_>| pass.gap_end_before_cut.is_some() && pass.has_gap_after_cut;
     let remedy = match has_broker_segments {
         true => "choose a later time, or pass a replica or a backup that is less compacted",
         false => {
@@ -234,9 +247,9 @@ impl<'a> Search<'a> {
             first_ms: None,
             epoch: None,
             cut: None,
-            gap_before: None,
-            has_gap_after: false,
-            last_gap: Offset(0),
+            gap_end_before_cut: None,
+            has_gap_after_cut: false,
+            last_gap_end: Offset(0),
             first_duplicate: None,
             suspects: Vec::new(),
             has_selected_key: false,
@@ -244,32 +257,36 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The suspects whose change the cleaner may have read, given the base offset of the broker's active segment.
+    /// The keys of the suspects whose change the cleaner may have read. `active_segment` is the base offset of the
+    /// broker's active segment, if the input shows it.
     fn lost_keys(&self, active_segment: Option<Offset>) -> impl Iterator<Item = &String> {
-        // A gap in the active segment was copied from another log.
-        let active_segment = active_segment.filter(|base| self.last_gap <= *base);
+        // A gap in the active segment was copied from another log, so that segment proves nothing about the cleaner.
+        let active_segment = active_segment.filter(|base| self.last_gap_end <= *base);
         // The offset from which both conditions in this file's header hold, if they hold anywhere.
         let unread_from =
             active_segment.zip(self.first_duplicate).map(|(base, duplicate)| base.max(duplicate));
-        let may_be_cleaned = move |offset: Offset| unread_from.is_none_or(|from| offset < from);
-        self.suspects.iter().filter(move |(offset, _)| may_be_cleaned(*offset)).map(|(_, key)| key)
+        let may_be_cleaned = move |suspect: &&Suspect| match unread_from {
+            Some(from) => suspect.changed_at < from,
+            None => true,
+        };
+        self.suspects.iter().filter(may_be_cleaned).map(|suspect| &suspect.key)
     }
 }
 
 impl Pass for Search<'_> {
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>, follows_gap: bool) {
         self.first_ms.get_or_insert(batch.max_timestamp());
-        let is_late = batch.max_timestamp() > self.time_ms;
+        let is_after_time = batch.max_timestamp() > self.time_ms;
         if follows_gap {
-            self.last_gap = record.offset;
+            self.last_gap_end = record.offset;
             self.first_duplicate = None;
             // The gap just before the cut may be on both sides of the time.
-            self.has_gap_after |= is_late || self.cut.is_some();
+            self.has_gap_after_cut |= is_after_time || self.cut.is_some();
             if self.cut.is_none() {
-                self.gap_before = Some(record.offset);
+                self.gap_end_before_cut = Some(record.offset);
             }
         }
-        if is_late {
+        if is_after_time {
             self.cut.get_or_insert(record.offset);
         }
         if self.cut.is_none() {
@@ -281,7 +298,7 @@ impl Pass for Search<'_> {
         self.positions.apply(batch, record, is_tracked, |Update { key, before, after }| {
             // Count two records of a key only if both are after the last gap. A resumed mirror may have fetched the
             // records before a gap earlier, before the compaction pass that made the gap.
-            if before.is_some_and(|before| before.log_offset >= self.last_gap) {
+            if before.is_some_and(|before| before.log_offset >= self.last_gap_end) {
                 self.first_duplicate.get_or_insert(after.log_offset);
             }
 
@@ -290,15 +307,19 @@ impl Pass for Search<'_> {
             }
             self.has_selected_key = true;
             let Some(cut) = self.cut else { return };
-            self.backdated += u64::from(!is_late);
+            if !is_after_time {
+                self.backdated += 1;
+            }
             // The key is a suspect if this is its first change after the cut, and a gap before the cut may have held a
             // newer commit than the one that the log still has.
             let is_first_change = before.is_none_or(|before| before.applied_at < cut);
-            let may_lack_commit = self
-                .gap_before
-                .is_some_and(|gap_end| before.is_none_or(|before| before.log_offset < gap_end));
+            let may_lack_commit = match (self.gap_end_before_cut, before) {
+                (None, _) => false,
+                (Some(_), None) => true,
+                (Some(gap_end), Some(before)) => before.log_offset < gap_end,
+            };
             if is_first_change && may_lack_commit {
-                self.suspects.push((after.log_offset, describe_key(&key)));
+                self.suspects.push(Suspect { changed_at: after.log_offset, key: describe_key(&key) });
             }
         });
     }

@@ -1,4 +1,7 @@
 //! Runs `redrive offsets`: loads `__consumer_offsets`, selects groups and offsets, and prints them with any warnings.
+//!
+//! A live cluster is first copied into a temporary *mirror*, which is a local log directory. A *problem* is a message
+//! that is printed after the output and makes the exit status nonzero. A warning leaves the status as it is.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -15,7 +18,7 @@ use redrive::types::TopicPartition;
 
 use super::as_of::{self, parse_past_time};
 use super::ranges::Ranges;
-use super::rows::{self, AsOf, Format, Selected, Source};
+use super::rows::{self, AsOf, Format, PrintedCommits, Selected, Source};
 use super::selection::{NAME_CHARS_MAX, Selection};
 use super::{history, missing};
 use crate::cluster::ClusterFlags;
@@ -104,8 +107,10 @@ pub(crate) struct OffsetsArgs {
 /// transaction, or has no offsets.
 pub(crate) fn idle_since(group: &Group) -> Option<i64> {
     let is_unused = group.group_type.is_some() && !group.has_members() && group.pending.is_empty();
-    let last_commit =
-        group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max().filter(|_| is_unused)?;
+    if !is_unused {
+        return None;
+    }
+    let last_commit = group.offsets.iter().map(|offset| offset.commit.commit_timestamp_ms).max()?;
     Some(group.classic.as_ref().map_or(last_commit, |classic| classic.state_timestamp_ms.max(last_commit)))
 }
 
@@ -122,8 +127,10 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     let directories = resolve(&args.directories, Access::Records, console)?;
     let scope = Scope { coordinators: &[Coordinator::Group], groups: &args.groups, ..Scope::default() };
     let mirror = TemporaryMirror::of(&args.cluster, scope, console)?;
-    let lost_start =
-        mirror.as_ref().map(|mirror| compare_with_memory(args, mirror, console)).transpose()?.flatten();
+    let lost_start = match &mirror {
+        Some(mirror) => compare_with_memory(args, mirror, console)?,
+        None => None,
+    };
     let loader = open(args, mirror.as_ref(), &directories, console)?;
     let loaded = loader.run_offsets(console)?;
 
@@ -139,7 +146,7 @@ pub(crate) fn run(args: &OffsetsArgs, console: &mut Console) -> Result<Status, F
     console.say(Style::Dim, format!("these are the offsets as of {} UTC", utc(time_ms)));
     let mut past = as_of::load(&loader, loaded, time_ms, &selection, console)?;
     if let (Some(lost), Some(mirror)) = (&lost_start, &mirror) {
-        past.doubts.extend(as_of::load_since(&past, lost, &mirror.client, console)?);
+        past.doubts.extend(as_of::election_doubt(&past, lost, &mirror.client, console)?);
     }
     print(args, &loader, &past.loaded, mirror, lost_start.as_ref(), &past.doubts, console)
 }
@@ -160,6 +167,8 @@ fn compare_with_memory(
     Ok(Some(lost))
 }
 
+/// Prints the selected groups or offsets, with the warnings and problems about them. `doubts` are the reasons why the
+/// result of `--as-of` may be wrong.
 fn print(
     args: &OffsetsArgs,
     loader: &Loader<'_>,
@@ -171,6 +180,7 @@ fn print(
 ) -> Result<Status, Failure> {
     let dirs = loader.replay.directories()?;
     let mut view = LoadView::from(loaded);
+    // A lost log start is harmless if the comparison with the coordinators has shown that no offset is at risk.
     if doubts.is_empty() && lost_start.is_some_and(|lost| !lost.is_at_risk()) {
         view.confirm_state();
     }
@@ -198,28 +208,30 @@ fn print(
     }
 
     let is_complete = view.coverage().iter().all(Coverage::is_complete) && doubts.is_empty();
-    let mut problems = problems(args, &groups, &named);
+    let mut problems = group_problems(args, &groups, &named);
     problems.extend_from_slice(doubts);
     if view.coverage().iter().any(|coverage| coverage.has(Reason::DeletedState)) {
         problems.extend(deleted_state(lost_start));
     }
-    problems.extend(args.narrow(&mut groups));
-    // Whether the CSV has a group column. It has none if exactly one group is named.
-    let has_group = named.len() != 1;
-    if args.format == Format::Csv && has_group || args.list_groups && args.format == Format::Text {
-        // These formats print ids unescaped, because scripts need exact ids. Quoting would not make a line break safe,
-        // because Kafka's tool splits its file into lines before it reads the quotes. So such groups are left out.
-        problems.extend(groups.extract_if(.., |selected| selected.group.id.contains(is_hostile)).map(|Selected { group, .. }| {
-            let id = cut(&group.id, NAME_CHARS_MAX);
-            format!("left out group {id}, whose id has a control character; use ndjson, or export it alone with --group")
-        }));
+    problems.extend(args.apply_filters(&mut groups));
+
+    // The CSV has no group column if exactly one group is named.
+    let has_group_column = named.len() != 1;
+    let prints_unescaped_ids = match args.format {
+        Format::Csv => has_group_column,
+        Format::Text => args.list_groups,
+        Format::Json | Format::Ndjson => false,
+    };
+    if prints_unescaped_ids {
+        problems.extend(remove_unprintable(&mut groups));
     }
     if args.format == Format::Csv {
-        problems.extend(prepare_reset(&mut groups, !named.is_empty(), is_complete, console));
-        warn_about_formulas(&groups, has_group, console);
+        let is_named = !named.is_empty();
+        problems.extend(prepare_reset(&mut groups, is_named, is_complete, console));
+        warn_about_formulas(&groups, has_group_column, console);
     }
 
-    let ranges = args.check_range.then(|| ranges(&groups, mirror.as_ref(), &dirs)).transpose()?;
+    let ranges = if args.check_range { Some(log_ranges(&groups, mirror.as_ref(), &dirs)?) } else { None };
     // The reader of the output may be slow, and the copy is no longer needed.
     drop(mirror);
 
@@ -227,9 +239,10 @@ fn print(
     let source = Source { load: &view, as_of, ranges: ranges.as_ref() };
     let out = &mut *console.out;
     let written = match args.format {
-        Format::Csv => rows::csv(out, &groups, has_group),
+        Format::Csv => rows::csv(out, &groups, has_group_column),
         format if args.list_groups => rows::groups(out, &groups, format, &source),
-        format => rows::offsets(out, &groups, args.pending, format, &source),
+        format if args.pending => rows::offsets(out, &groups, PrintedCommits::Pending, format, &source),
+        format => rows::offsets(out, &groups, PrintedCommits::Committed, format, &source),
     };
 
     let status = if problems.is_empty() { Status::Fine } else { Status::FoundWrong };
@@ -238,11 +251,8 @@ fn print(
         status = status.worst(ranges.report(committed(&groups), console));
     }
     problems.iter().for_each(|problem| console.say(Style::Bad, problem));
-    let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
-    if pending > 0 && !args.pending && !args.list_groups {
-        let commits = counted(pending as u64, "commit");
-        console
-            .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
+    if !args.pending && !args.list_groups {
+        warn_about_pending(&groups, console);
     }
     Ok(status)
 }
@@ -266,7 +276,8 @@ fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Result<Ve
     Ok(groups)
 }
 
-/// Describes the risk from a log without its start. `lost_start` is `None` for files, which cannot be compared with a coordinator.
+/// Describes the risk from a log without its start. `lost_start` is `None` for files, which cannot be compared with a
+/// coordinator.
 fn deleted_state(lost_start: Option<&LostStart>) -> Option<String> {
     let remedy = match lost_start {
         None => "only the running cluster shows whether that matters, so run this with --bootstrap-server before a broker restarts".to_owned(),
@@ -284,7 +295,11 @@ fn committed(groups: &[Selected]) -> impl Iterator<Item = (&str, &CommittedOffse
 
 /// Finds the offset ranges of the logs that the committed offsets point into. Call it after the load, so that no commit
 /// is newer than the log end that it is compared with.
-fn ranges(groups: &[Selected], mirror: Option<&TemporaryMirror>, dirs: &[LogDir]) -> Result<Ranges, Failure> {
+fn log_ranges(
+    groups: &[Selected],
+    mirror: Option<&TemporaryMirror>,
+    dirs: &[LogDir],
+) -> Result<Ranges, Failure> {
     let partitions =
         committed(groups).map(|(_, offset)| TopicPartition::new(&offset.topic, offset.partition));
     match mirror {
@@ -312,15 +327,40 @@ fn open<'a>(
     Ok(loader)
 }
 
+/// Removes the groups whose ids have a control character, and returns a problem for each.
+///
+/// The CSV and the list of groups print ids unescaped, because scripts need exact ids. Quoting would not make a line
+/// break safe, because Kafka's tool splits its file into lines before it reads the quotes.
+fn remove_unprintable(groups: &mut Vec<Selected>) -> Vec<String> {
+    let mut problems = Vec::new();
+    for Selected { group, .. } in groups.extract_if(.., |selected| selected.group.id.contains(is_hostile)) {
+        let id = cut(&group.id, NAME_CHARS_MAX);
+        problems.push(format!(
+            "left out group {id}, whose id has a control character; use ndjson, or export it alone with --group"
+        ));
+    }
+    problems
+}
+
+/// Warns that the output omits the commits of open transactions, if there are any.
+fn warn_about_pending(groups: &[Selected], console: &mut Console) {
+    let pending: usize = groups.iter().map(|selected| selected.group.pending.len()).sum();
+    if pending > 0 {
+        let commits = counted(pending as u64, "commit");
+        console
+            .say(Style::Warning, format!("left out {commits} of open transactions; --pending prints them"));
+    }
+}
+
 fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
-    let mut ids = groups
+    let mut share_groups = groups
         .iter()
         .map(|selected| &selected.group)
         .filter(|group| group.group_type == Some(GroupType::Share));
-    if let Some(first) = ids.next() {
-        let share_groups = counted(ids.count() as u64 + 1, "share group");
+    if let Some(first) = share_groups.next() {
+        let count = counted(share_groups.count() as u64 + 1, "share group");
         let text = format!(
-            "left out the positions of {share_groups}, such as {}, which are in __share_group_state; run \
+            "left out the positions of {count}, such as {}, which are in __share_group_state; run \
              kafka-share-groups.sh --describe",
             cut(&first.id, NAME_CHARS_MAX)
         );
@@ -330,9 +370,9 @@ fn warn_about_share_groups(groups: &[Selected], console: &mut Console) {
 
 /// Warns if a spreadsheet would run a name in the CSV as a formula. The names cannot be escaped, because Kafka's tool
 /// needs them exactly, and quotes do not stop a spreadsheet.
-fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Console) {
+fn warn_about_formulas(groups: &[Selected], has_group_column: bool, console: &mut Console) {
     let mut names = committed(groups)
-        .flat_map(|(group, offset)| has_group.then_some(group).into_iter().chain([&*offset.topic]));
+        .flat_map(|(group, offset)| has_group_column.then_some(group).into_iter().chain([&*offset.topic]));
     if let Some(name) = names.find(|name| name.trim_start().starts_with(['=', '+', '-', '@'])) {
         let name = cut(name, NAME_CHARS_MAX);
         let text = format!(
@@ -343,7 +383,7 @@ fn warn_about_formulas(groups: &[Selected], has_group: bool, console: &mut Conso
 }
 
 /// Describes the named groups that are absent, and a group that is in two partitions. `groups` is sorted.
-fn problems(args: &OffsetsArgs, groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
+fn group_problems(args: &OffsetsArgs, groups: &[Selected], named: &BTreeSet<&String>) -> Vec<String> {
     let absent = named.iter().filter(|id| groups.binary_search_by(|it| it.group.id.cmp(id)).is_err());
     let advice = match args.cluster.bootstrap_server.is_some() {
         true => {
@@ -369,7 +409,8 @@ fn problems(args: &OffsetsArgs, groups: &[Selected], named: &BTreeSet<&String>) 
     absent.chain(repeated).collect()
 }
 
-/// Removes the offsets for which Kafka's tool would reject the whole file. Describes the named groups without any.
+/// Prepares the CSV for `kafka-consumer-groups.sh --reset-offsets`, by removing the offsets for which that tool would
+/// reject the whole file. If the user has named the groups, returns a problem for each one that has no offsets.
 fn prepare_reset(
     groups: &mut [Selected],
     is_named: bool,
@@ -378,8 +419,10 @@ fn prepare_reset(
 ) -> Vec<String> {
     let is_invalid =
         |offset: &mut CommittedOffset| offset.commit.offset < 0 || offset.topic.contains(is_hostile);
-    let removed: usize =
-        groups.iter_mut().map(|it| it.group.offsets.extract_if(.., is_invalid).count()).sum();
+    let mut removed = 0_usize;
+    for selected in groups.iter_mut() {
+        removed += selected.group.offsets.extract_if(.., is_invalid).count();
+    }
     if removed > 0 {
         let offsets = counted(removed as u64, "offset");
         console.say(
@@ -393,7 +436,10 @@ fn prepare_reset(
         console.say(Style::Warning, risk);
     }
 
-    let empty = groups.iter().filter(|it| is_named && it.group.offsets.is_empty());
+    if !is_named {
+        return Vec::new();
+    }
+    let empty = groups.iter().filter(|it| it.group.offsets.is_empty());
     empty
         .map(|it| {
             format!(
@@ -406,13 +452,14 @@ fn prepare_reset(
 
 impl OffsetsArgs {
     /// Applies `--idle` and `--topic`. Describes the topics that match nothing.
-    fn narrow(&self, groups: &mut Vec<Selected>) -> Vec<String> {
+    fn apply_filters(&self, groups: &mut Vec<Selected>) -> Vec<String> {
         if let Some(idle) = self.idle {
             let idle_ms = idle.as_millis().try_into().unwrap_or(i64::MAX);
             let limit_ms = self.query.now.or(self.as_of).unwrap_or_else(now_ms).saturating_sub(idle_ms);
             groups.retain(|selected| idle_since(&selected.group).is_some_and(|ms| ms <= limit_ms));
         }
         let mut unseen: BTreeSet<_> = self.topics.iter().cold_collect();
+        // Whether an offset is in a selected topic. It also marks that topic as seen.
         let mut keeps = |offset: &CommittedOffset| {
             unseen.remove(&offset.topic);
             self.topics.contains(&offset.topic)
@@ -421,6 +468,7 @@ impl OffsetsArgs {
             groups.retain_mut(|Selected { group, .. }| {
                 group.offsets.retain(&mut keeps);
                 group.pending.retain(|pending| keeps(&pending.offset));
+                // In CSV, an emptied group stays, so that `prepare_reset` can report it.
                 !group.offsets.is_empty() || !group.pending.is_empty() || self.format == Format::Csv
             });
         }

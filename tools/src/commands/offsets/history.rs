@@ -56,13 +56,14 @@ struct Change {
     log_offset: i64,
 }
 
+/// The pass over one partition, which collects its changes.
 struct History<'a> {
     selection: &'a Selection<'a>,
     positions: Positions,
     /// By group id.
     groups: HashMap<Vec<u8>, Membership>,
     changes: Vec<Change>,
-    /// The time of the first record after the last gap.
+    /// The time of the first record after the last range of offsets that compaction has removed.
     compacted_until_ms: Option<i64>,
 }
 
@@ -167,7 +168,8 @@ fn write_table(out: &mut dyn Write, changes: &[Change]) -> io::Result<()> {
         ]
     };
     let names = ["TIME (UTC)", "CHANGE", "GROUP", "TOPIC", "PARTITION", "FROM", "TO"];
-    rows::table(out, names, 4..7, || changes.iter().map(cells))?;
+    let numeric_columns = 4..7;
+    rows::table(out, names, numeric_columns, || changes.iter().map(cells))?;
     writeln!(out, "\n{}", counted(changes.len() as u64, "change"))?;
     let Some(start_ms) = start_of_last_loss(changes) else { return Ok(()) };
     let before = utc(start_ms.saturating_sub(1)).replace(' ', "T");
@@ -191,7 +193,7 @@ impl Pass for History<'_> {
             self.compacted_until_ms = Some(timestamp_ms);
         }
 
-        let key = record.key.filter(|_| !batch.is_control()).unwrap_or_default();
+        let key = if batch.is_control() { &[][..] } else { record.key.unwrap_or_default() };
         if let Ok(Key::Group { record_type, group }) = Key::parse(key)
             && self.selection.has_group(group)
         {
@@ -211,6 +213,7 @@ impl Pass for History<'_> {
                 partition: update.key.partition,
                 previous_offset: update.before.and_then(|before| before.offset),
                 offset: update.after.offset,
+                // `print` fills in the partition.
                 log_partition: 0,
                 log_offset: update.after.log_offset.0,
             });
@@ -242,16 +245,19 @@ impl Membership {
         // A transactional commit takes effect at its marker, which can come after its member has left. So only a commit
         // that took effect at once counts as coming from outside the group.
         let is_from_outside = !has_members && after.applied_at == after.log_offset;
-        // The earlier offset is `None` if the key had no record, and `Some(None)` if it had a tombstone.
-        match (before.map(|before| before.offset), after.offset) {
-            (Some(None), None) => None,
-            (_, None) => Some(ChangeKind::Deleted),
-            (None | Some(None), Some(_)) => Some(ChangeKind::First),
-            (Some(Some(from)), Some(to)) if to < from => Some(ChangeKind::Rewound),
-            (Some(Some(from)), Some(to)) if to > from && self.has_had_members && is_from_outside => {
-                Some(ChangeKind::Skipped)
-            }
-            (Some(Some(_)), Some(_)) => None,
+        let Some(to) = after.offset else {
+            // A second tombstone changes nothing.
+            let was_deleted = before.is_some_and(|before| before.offset.is_none());
+            return if was_deleted { None } else { Some(ChangeKind::Deleted) };
+        };
+        let Some(from) = before.and_then(|before| before.offset) else { return Some(ChangeKind::First) };
+
+        if to < from {
+            Some(ChangeKind::Rewound)
+        } else if to > from && self.has_had_members && is_from_outside {
+            Some(ChangeKind::Skipped)
+        } else {
+            None
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Detects that the input may lack the last partitions of `__consumer_offsets`, when the partition count is unknown.
 //!
-//! A group's partition is the hash of its id modulo that count. If the highest partition that is known were the last,
-//! that would give the count, and so each group's partition. A group that is elsewhere suggests a higher count.
+//! A group's partition is the hash of its id modulo that count. So assume that the highest known partition is the last,
+//! which gives a count, and compute each group's partition from it. If a group is stored in another partition, the
+//! assumed count is wrong, and is probably too low.
 
 use std::num::NonZero;
 

@@ -37,17 +37,19 @@ pub(super) struct Update<'a> {
     pub(super) after: Position,
 }
 
+/// The state of each key at the point that a pass has reached.
 #[derive(Default)]
 pub(super) struct Positions {
     committed: HashMap<EncodedKey, Position>,
     /// The commits of open transactions, in log order.
     pending: HashMap<ProducerId, Vec<(EncodedKey, Position)>>,
+    /// A reused buffer for the key of the current record.
     encoded_key: Vec<u8>,
 }
 
 impl Positions {
-    /// Applies the next record, if it is a marker or `is_tracked` accepts its key. Skips one that cannot be decoded,
-    /// which the load has reported.
+    /// Applies the next record, if it is a marker or `is_tracked` accepts its key, and calls `visit` for each change
+    /// that takes effect. Skips a record that cannot be decoded, because the load has already reported it.
     pub(super) fn apply(
         &mut self,
         batch: &BatchFrame<'_>,
@@ -61,12 +63,19 @@ impl Positions {
 
         let Some(Ok(Key::Offset(key))) = record.key.map(Key::parse) else { return };
         self.encoded_key.clear();
-        // Record types 0 and 1 share their keys, and encoding gives both the same bytes.
-        if !is_tracked(&key) || key.encode(&mut self.encoded_key).is_err() {
+        if !is_tracked(&key) {
             return;
         }
-        let Ok(commit) = record.value.map(OffsetCommit::parse).transpose() else { return };
-        let offset = commit.map(|commit| commit.offset);
+        // Record types 0 and 1 share their keys, and encoding gives both the same bytes.
+        if key.encode(&mut self.encoded_key).is_err() {
+            return;
+        }
+        let offset = match record.value.map(OffsetCommit::parse) {
+            Some(Ok(commit)) => Some(commit.offset),
+            Some(Err(_)) => return,
+            // A tombstone.
+            None => None,
+        };
         let after = Position { offset, log_offset: record.offset, applied_at: record.offset };
 
         // As in Kafka 4.x, a commit with a producer id waits for its marker, and a tombstone never waits.
@@ -88,7 +97,11 @@ impl Positions {
         mut visit: impl FnMut(Update<'_>),
     ) {
         let Ok(ControlRecord { marker: Some(marker), .. }) = ControlRecord::parse(record) else { return };
-        let Some(commits) = self.pending.remove(&producer).filter(|_| marker.committed) else { return };
+        let Some(commits) = self.pending.remove(&producer) else { return };
+        if !marker.committed {
+            return;
+        }
+
         // Newest first, so that a commit that the transaction itself replaced never takes effect.
         for (encoded_key, commit) in commits.into_iter().rev() {
             let before = self.committed.get(&encoded_key).copied();
@@ -161,7 +174,8 @@ impl<P: Pass> Passed<P> {
         records.limits(loader.limits.clone()).cancel(loader.cancel.clone()).each_record_of(
             |_| true,
             |batch, record, _, _| {
-                self.pass.add(batch, record, record.offset != self.end);
+                let follows_gap = record.offset != self.end;
+                self.pass.add(batch, record, follows_gap);
                 self.end = record.offset.next();
                 Ok(())
             },

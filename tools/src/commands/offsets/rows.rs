@@ -43,6 +43,14 @@ pub(super) enum Format {
     Csv,
 }
 
+/// Which of a group's commits are printed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PrintedCommits {
+    Committed,
+    /// The commits of open transactions.
+    Pending,
+}
+
 /// A group that was selected for output.
 pub(super) struct Selected {
     pub(super) group: Group,
@@ -85,18 +93,24 @@ struct GroupRow<'a> {
 impl Selected {
     fn rows<'a>(
         &'a self,
-        is_pending: bool,
+        commits: PrintedCommits,
         ranges: Option<&'a Ranges>,
     ) -> impl Iterator<Item = OffsetRow<'a>> {
-        let committed = self.group.offsets.iter().filter(move |_| !is_pending).map(move |offset| OffsetRow {
+        // One of the two lists is empty. Chaining them gives both cases the same iterator type.
+        let (committed, pending) = match commits {
+            PrintedCommits::Committed => (&self.group.offsets[..], &[][..]),
+            PrintedCommits::Pending => (&[][..], &self.group.pending[..]),
+        };
+        let committed_rows = committed.iter().map(move |offset| OffsetRow {
             range: ranges.map(|ranges| ranges.json(offset)),
             ..self.row(offset)
         });
-        committed.chain(self.group.pending.iter().filter(move |_| is_pending).map(|pending| OffsetRow {
+        let pending_rows = pending.iter().map(move |pending| OffsetRow {
             producer_id: Some(pending.producer_id.0),
             producer_epoch: Some(pending.producer_epoch),
             ..self.row(&pending.offset)
-        }))
+        });
+        committed_rows.chain(pending_rows)
     }
 
     fn row<'a>(&'a self, offset: &'a CommittedOffset) -> OffsetRow<'a> {
@@ -120,18 +134,21 @@ impl Selected {
 pub(super) fn offsets(
     out: &mut dyn Write,
     groups: &[Selected],
-    is_pending: bool,
+    commits: PrintedCommits,
     format: Format,
     source: &Source<'_>,
 ) -> io::Result<()> {
-    let rows = || groups.iter().flat_map(|group| group.rows(is_pending, source.ranges));
+    let rows = || groups.iter().flat_map(|group| group.rows(commits, source.ranges));
     if format != Format::Text {
         return json(out, "offsets", rows(), format, source);
     }
+
+    let is_pending = commits == PrintedCommits::Pending;
     let last = if is_pending { "PRODUCER ID" } else { "METADATA" };
     let names = ["GROUP", "TOPIC", "PARTITION", "OFFSET", "LEADER EPOCH", "COMMIT TIME (UTC)", last];
-    table(out, names, 2..5, || rows().map(|row| cells(&row)))?;
-    let shown = groups.iter().filter(|group| group.rows(is_pending, None).next().is_some()).count();
+    let numeric_columns = 2..5;
+    table(out, names, numeric_columns, || rows().map(|row| cells(&row)))?;
+    let shown = groups.iter().filter(|group| group.rows(commits, None).next().is_some()).count();
     let kind = if is_pending { "pending commit" } else { "offset" };
     writeln!(out, "\n{} of {}", counted(rows().count() as u64, kind), counted(shown as u64, "group"))
 }
@@ -198,6 +215,7 @@ pub(super) fn groups(
     }
 }
 
+/// Writes a line for each row in NDJSON, or else one document with the rows in an array that is called `name`.
 pub(super) fn json(
     out: &mut dyn Write,
     name: &str,
@@ -221,16 +239,17 @@ pub(super) fn json(
     writeln!(out, "}}")
 }
 
-pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group: bool) -> io::Result<()> {
-    groups.iter().flat_map(|group| group.rows(false, None)).try_for_each(|row| {
-        let group = if has_group { format!("{},", csv_field(row.group)) } else { String::new() };
+pub(super) fn csv(out: &mut dyn Write, groups: &[Selected], has_group_column: bool) -> io::Result<()> {
+    groups.iter().flat_map(|group| group.rows(PrintedCommits::Committed, None)).try_for_each(|row| {
+        let group = if has_group_column { format!("{},", csv_field(row.group)) } else { String::new() };
         writeln!(out, "{group}{},{},{}", csv_field(row.topic), row.partition, row.offset)
     })
 }
 
 fn csv_field(text: &str) -> Cow<'_, str> {
-    match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-    {
+    let needs_no_quotes =
+        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    match needs_no_quotes {
         true => text.into(),
         false => format!("\"{}\"", text.replace('"', "\"\"")).into(),
     }
