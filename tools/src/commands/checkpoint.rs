@@ -58,7 +58,9 @@ struct WrittenCheckpoint {
     partition: i32,
     ids: u64,
     end_offset: i64,
+    /// The size of the part of the log that the checkpoint covers.
     covered_bytes: u64,
+    /// The size of the checkpoint file.
     bytes: u64,
 }
 
@@ -79,24 +81,25 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     }
 
     loader.replay = loader.replay.durable_only(true);
-    let load = loader.run(false, console)?;
+    let counts_live_bytes = false;
+    let load = loader.run(counts_live_bytes, console)?;
     let view = load.report(console);
     std::fs::create_dir_all(&args.out).map_err(|source| Failure::Output { to: out, source })?;
 
-    let place = Checkpoints::In(args.out.clone());
-    let pace =
+    let checkpoints = Checkpoints::In(args.out.clone());
+    let stop_if_cancelled =
         |_| if load.cancel.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) };
+    // Returns the partition's number with the result of its write, or `None` if the load refused the partition.
     let write = |outcome: &ReplayedPartition| {
         let (map, stats) = outcome.result.as_ref().ok()?;
         let partition = outcome.topic_partition.partition;
         let ids = map.len() as u64;
         let end_offset = stats.log_end_offset.0;
         let covered_bytes = stats.bytes;
-        let bytes = outcome.write_checkpoint(&place, &pace);
-        Some((
-            partition,
-            bytes.map(|bytes| WrittenCheckpoint { partition, ids, end_offset, covered_bytes, bytes }),
-        ))
+        let written = outcome
+            .write_checkpoint(&checkpoints, &stop_if_cancelled)
+            .map(|bytes| WrittenCheckpoint { partition, ids, end_offset, covered_bytes, bytes });
+        Some((partition, written))
     };
     let results: Vec<_> =
         load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());

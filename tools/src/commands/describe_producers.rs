@@ -63,6 +63,7 @@ impl From<ProducerStateEntry<'_>> for ProducerJson {
 /// As [`PartitionArgs::open`]; [`Failure::Output`].
 pub fn run(args: &DescribeProducersArgs, console: &mut Console) -> Result<Status, Failure> {
     end_on_interrupt()?;
+    // The coverage lists the offsets that the input cannot show, and why.
     let (partition, mut coverage) = args.partition.open_checked(console)?;
     // Deleted segments do not matter here, because a producer snapshot has the state that their records left.
     coverage.ignore_before(partition.copy.log.log_start_offset());
@@ -107,11 +108,13 @@ const COLUMNS: [&str; 6] =
 /// The index of the only column that is not a number, and so is left-aligned.
 const TIMESTAMP: usize = 4;
 
-fn write_table(out: &mut dyn Write, producers: &[ProducerJson], of: usize) -> io::Result<()> {
+/// Writes the selected `producers`, and then how many they are of the partition's `total`.
+fn write_table(out: &mut dyn Write, producers: &[ProducerJson], total: usize) -> io::Result<()> {
     if !producers.is_empty() {
-        writeln!(out, "{}\n", aligned(&COLUMNS, &[COLUMNS[TIMESTAMP]], producers.iter().map(cells)))?;
+        let left_aligned = [COLUMNS[TIMESTAMP]];
+        writeln!(out, "{}\n", aligned(&COLUMNS, &left_aligned, producers.iter().map(cells)))?;
     }
-    writeln!(out, "{} of {}", count(producers.len() as u64), counted(of as u64, "producer"))
+    writeln!(out, "{} of {}", count(producers.len() as u64), counted(total as u64, "producer"))
 }
 
 fn cells(producer: &ProducerJson) -> [String; COLUMNS.len()] {

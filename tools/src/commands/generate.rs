@@ -195,7 +195,7 @@ impl GenerateFlags {
                 "generate writes one log; pass --coordinator transaction or group".to_owned(),
             ));
         };
-        let of_group = [
+        let group_options = [
             ("batch-records", self.batch_records.is_some()),
             ("transactional", self.transactional.is_some()),
             ("group-keys", self.group_keys.is_some()),
@@ -203,7 +203,7 @@ impl GenerateFlags {
             ("metadata-bytes", self.metadata_bytes.is_some()),
             ("no-topic-ids", self.no_topic_ids),
         ];
-        let of_transaction = [
+        let transaction_options = [
             ("value-version", content.value_version != ValueVersions::V1),
             ("id-shape", content.id_shape.is_some()),
             ("gaps", content.gaps.is_some()),
@@ -214,10 +214,12 @@ impl GenerateFlags {
             ("empty", content.empty.is_some()),
         ];
 
-        let (foreign, other) =
-            coordinator.choose((&of_group[..], "group"), (&of_transaction[..], "transaction"));
-        match foreign.iter().find(|(_, is_given)| *is_given) {
-            Some((option, _)) => Err(Failure::Usage(format!("--{option} needs --coordinator {other}"))),
+        let (other_options, other_name) = match coordinator {
+            Coordinator::Transaction => (&group_options[..], "group"),
+            Coordinator::Group => (&transaction_options[..], "transaction"),
+        };
+        match other_options.iter().find(|(_, is_given)| *is_given) {
+            Some((option, _)) => Err(Failure::Usage(format!("--{option} needs --coordinator {other_name}"))),
             None => Ok(coordinator),
         }
     }
@@ -238,7 +240,9 @@ impl GenerateArgs {
         spec.segment_bytes = common.segment_bytes;
         spec.threads = common.threads;
         // Take the size from `common` only if the user has given one, because the two logs have their own defaults.
-        set(&mut spec.volume, self.size.bytes.or(self.size.ids).map(|_| common.volume));
+        if self.size.bytes.is_some() || self.size.ids.is_some() {
+            spec.volume = common.volume;
+        }
         set(&mut spec.commits, self.size.transactions);
         set(&mut spec.window, self.content.window);
         set(&mut spec.tombstones, self.content.tombstones);
@@ -279,6 +283,7 @@ impl GenerateArgs {
         set(&mut spec.ends.prepare_abort, content.prepare_abort);
         set(&mut spec.ends.empty, content.empty);
 
+        // With `--into`, the partition count defaults to the number of partitions that the broker has.
         if let (Some(broker_dir), None) = (&self.into, size.partitions) {
             let found = partitions_of(broker_dir, topic)?;
             // If the broker has no partitions or too many, the generator refuses it later, with a better message.
@@ -304,16 +309,18 @@ pub(crate) fn run_with(
     let cancel = cancel_on_interrupt()?;
     let coordinator = flags.coordinator(&args.content)?;
     let spec = args.spec(coordinator.topic())?;
-    let offsets = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
+    let offsets_spec = (coordinator == Coordinator::Group).then(|| args.offsets_spec(flags, &spec));
 
     let started = Instant::now();
     let mut watch =
         Watch { bar: Bar::new(coordinator.topic(), console.shows_progress), cancel, backup: None };
-    let result = match (&args.out, &args.into, &offsets) {
+    let result = match (&args.out, &args.into, &offsets_spec) {
         (_, Some(broker_dir), None) => generate_into(&spec, broker_dir, &mut watch),
-        (_, Some(broker_dir), Some(spec)) => generate_offsets_into(spec, broker_dir, &mut watch),
+        (_, Some(broker_dir), Some(offsets_spec)) => {
+            generate_offsets_into(offsets_spec, broker_dir, &mut watch)
+        }
         (Some(out), None, None) => generate(&spec, out, &mut watch),
-        (Some(out), None, Some(spec)) => generate_offsets(spec, out, &mut watch),
+        (Some(out), None, Some(offsets_spec)) => generate_offsets(offsets_spec, out, &mut watch),
         (None, None, _) => return Err(Failure::Usage("pass --out or --into".to_owned())),
     };
     drop(watch.bar);
@@ -340,6 +347,7 @@ pub(crate) fn run_with(
 struct Watch {
     bar: Bar,
     cancel: Cancel,
+    /// The backup that `--into` has made of the broker's previous log.
     backup: Option<PathBuf>,
 }
 
@@ -488,8 +496,10 @@ struct GeneratedCountsJson {
 
 impl GeneratedCountsJson {
     fn new(coordinator: Coordinator, part: &PartitionSummary) -> Self {
-        let by_state =
-            TransactionState::ALL.into_iter().map(|s| (s.name().to_owned(), part.in_state(s).into()));
+        let by_state = TransactionState::ALL
+            .into_iter()
+            .map(|state| (state.name().to_owned(), part.in_state(state).into()));
+        let is_transaction_log = coordinator == Coordinator::Transaction;
         Self {
             segments: part.segments,
             bytes: part.bytes,
@@ -499,8 +509,8 @@ impl GeneratedCountsJson {
             tombstones: part.tombstones,
             gaps: part.gaps,
             gap_offsets: part.gap_offsets,
-            live_bytes: coordinator.choose(Some(part.live_bytes), None),
-            by_state: coordinator.choose(Some(by_state.cold_collect()), None),
+            live_bytes: is_transaction_log.then_some(part.live_bytes),
+            by_state: is_transaction_log.then(|| by_state.cold_collect()),
         }
     }
 }

@@ -33,6 +33,6 @@ pub(super) struct Aborted {
 #[derive(Debug)]
 pub(super) struct HangingEvidence {
     /// The transactional id that has or had the transaction's producer id.
-    pub(super) known: Option<Arc<IdState>>,
+    pub(super) owner: Option<Arc<IdState>>,
     pub(super) reason: String,
 }

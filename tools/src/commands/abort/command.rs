@@ -102,6 +102,18 @@ pub(crate) struct AbortFlags {
     limit: LimitFlags,
 }
 
+impl AbortFlags {
+    /// Whether `--producer-epoch` or `--coordinator-epoch` names an epoch that the transaction does not have.
+    fn names_other_epoch(&self, transaction: &OngoingTransaction) -> bool {
+        let has_other_producer_epoch =
+            self.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch);
+        // A negative coordinator epoch counts as 0, as it does in the marker.
+        let has_other_coordinator_epoch =
+            self.coordinator_epoch.is_some_and(|epoch| epoch.max(0) != transaction.coordinator_epoch.max(0));
+        has_other_producer_epoch || has_other_coordinator_epoch
+    }
+}
+
 /// Why no marker was written.
 #[derive(Debug)]
 enum NotAborted {
@@ -152,11 +164,11 @@ pub(crate) fn run_with(
 ) -> Result<Status, Failure> {
     // The marker is written atomically, so an interruption is safe.
     end_on_interrupt()?;
-    let found = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
-    let partition = args.place.find(&found)?;
+    let dir = LogDir::open(Arc::new(FileSystem), &args.place.directory)?;
+    let partition = args.place.find(&dir)?;
 
-    let result = abort(args, flags, &found, partition, console)
-        .map_err(|stop| with_advice(stop, args, &found, partition));
+    let result = abort(args, flags, &dir, partition, console)
+        .map_err(|not_aborted| with_advice(not_aborted, args, &dir, partition));
     let result = match result {
         Ok(aborted) => Ok(aborted),
         Err(NotAborted::Refused(refusal)) => Err(refusal),
@@ -184,10 +196,16 @@ pub(crate) fn run_with(
     Ok(status)
 }
 
-/// Adds a shell command to each error that running such a command would resolve.
-fn with_advice(stop: NotAborted, args: &AbortArgs, dir: &LogDir, partition: &PartitionDir) -> NotAborted {
-    match stop {
+/// If a shell command would resolve the error, adds that command to its message.
+fn with_advice(
+    not_aborted: NotAborted,
+    args: &AbortArgs,
+    dir: &LogDir,
+    partition: &PartitionDir,
+) -> NotAborted {
+    match not_aborted {
         NotAborted::Failed(Failure::Engine(Error::HeldByBroker { path })) => {
+            // The suggested command takes a start offset. If the user gave a producer id, look that offset up.
             let first_offset = || {
                 let open = dir.open_log(partition).ok()?.log.ongoing_transactions();
                 Some(open.iter().find(|one| Some(one.producer_id.0) == args.producer_id)?.first_offset.0)
@@ -212,6 +230,7 @@ fn with_advice(stop: NotAborted, args: &AbortArgs, dir: &LogDir, partition: &Par
     }
 }
 
+/// Makes all checks, and then writes the marker.
 fn abort(
     args: &AbortArgs,
     flags: &AbortFlags,
@@ -221,25 +240,24 @@ fn abort(
 ) -> Result<Aborted, NotAborted> {
     let root = dir.root();
     let storage = preflight(dir, &[&partition.path], args.dry_run)?;
-    let open = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
+    let open_log = |storage: Arc<dyn Storage>| LogDir::open(storage, root)?.open_stopped(partition);
     let stopped_at = last_clean_shutdown(root);
 
     // Make all checks on an overlay, which keeps any writes in memory.
-    let dry = open(within_file_limit(Overlay::new(Arc::new(FileSystem))))?;
-    let transaction = args.choose(partition, &dry)?;
-    if flags.producer_epoch.is_some_and(|epoch| epoch != transaction.producer_epoch)
-        || flags.coordinator_epoch.is_some_and(|epoch| epoch.max(0) != transaction.coordinator_epoch.max(0))
-    {
+    let overlay_log = open_log(within_file_limit(Overlay::new(Arc::new(FileSystem))))?;
+    let transaction = args.find_transaction(partition, &overlay_log)?;
+    if flags.names_other_epoch(&transaction) {
         return Err(Refusal::OtherEpoch { partition: partition.topic_partition.clone(), transaction }.into());
     }
 
     let paths: Vec<_> = [root.to_path_buf()].into_iter().chain(args.coordinator.iter().cloned()).collect();
     let dirs = paths.iter().map(|path| LogDir::open(Arc::new(FileSystem), path));
     let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
+    // A `--coordinator` directory may belong to a running broker, which can truncate a file while it is mapped here.
     if dirs.iter().any(LogDir::is_held) {
         end_on_lost_pages(console)?;
     }
-    let replicas = only_replica(partition, &dirs)?;
+    let replicas = check_only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;
     let why = args.check_hanging(flags, name, &transaction, &dirs, console.shows_progress)?;
 
@@ -251,11 +269,8 @@ fn abort(
         );
     }
 
-    // Open the real log, and make sure that no broker has changed it since the checks.
-    let stopped = match args.dry_run {
-        true => dry,
-        false => open(storage)?,
-    };
+    // Open the real log, and make sure that no broker has changed it since the checks. A dry run stays on the overlay.
+    let stopped = if args.dry_run { overlay_log } else { open_log(storage)? };
     let mut open = stopped.log().ongoing_transactions();
     if last_clean_shutdown(root) != stopped_at || !open.contains(&transaction) {
         let path = root.display();
@@ -264,16 +279,13 @@ fn abort(
     open.retain(|one| *one != transaction);
     let before = stopped.log().offsets();
 
-    // This is the marker that kafka-transactions.sh would send.
-    let end =
-        EndTransactionMarker { committed: false, coordinator_epoch: transaction.coordinator_epoch.max(0) };
-    let marker = TransactionMarker {
-        producer_id: transaction.producer_id,
-        producer_epoch: transaction.producer_epoch,
-        end,
-    };
+    let marker = abort_marker(&transaction);
     let added = stopped.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], now_ms())?;
-    let offset = added.results.into_iter().next().transpose().map_err(AppendError::from)?;
+    let offset = match added.results.into_iter().next() {
+        Some(Ok(offset)) => Some(offset),
+        Some(Err(rejection)) => return Err(AppendError::from(rejection).into()),
+        None => None,
+    };
     let (Some(offset), Some(segment)) = (offset, added.segment) else {
         return Err(Failure::Input("the log rejected the marker".to_owned()).into());
     };
@@ -282,20 +294,35 @@ fn abort(
     Ok(Aborted { transaction, why, replicas, marker, offset, leader_epoch, segment, before, after, open })
 }
 
+/// Returns the marker that kafka-transactions.sh would send to abort the transaction.
+fn abort_marker(transaction: &OngoingTransaction) -> TransactionMarker {
+    let end =
+        EndTransactionMarker { committed: false, coordinator_epoch: transaction.coordinator_epoch.max(0) };
+    TransactionMarker {
+        producer_id: transaction.producer_id,
+        producer_epoch: transaction.producer_epoch,
+        end,
+    }
+}
+
 /// The time of the last clean shutdown. If it changes, a broker has run in between.
 fn last_clean_shutdown(root: &Path) -> Option<SystemTime> {
     fs::metadata(root.join(CLEAN_SHUTDOWN)).and_then(|file| file.modified()).ok()
 }
 
 impl AbortArgs {
-    /// Finds the selected open transaction.
-    fn choose(&self, partition: &PartitionDir, stopped: &StoppedLog) -> Result<OngoingTransaction, Refusal> {
+    /// Finds the open transaction that `--producer-id` or `--start-offset` selects.
+    fn find_transaction(
+        &self,
+        partition: &PartitionDir,
+        stopped: &StoppedLog,
+    ) -> Result<OngoingTransaction, Refusal> {
         let open = stopped.log().ongoing_transactions();
         let wanted = match (self.producer_id, self.start_offset) {
             (Some(id), _) => Wanted::OfProducer(ProducerId(id)),
             (None, offset) => Wanted::Since(Offset(offset.unwrap_or(-1))),
         };
-        let found = open.iter().find(|transaction| wanted.is(transaction)).copied();
+        let found = open.iter().find(|transaction| wanted.matches(transaction)).copied();
         let partition = partition.topic_partition.clone();
         found.ok_or(Refusal::NotOpen { partition, wanted, open })
     }
@@ -313,27 +340,30 @@ impl AbortArgs {
         let inspector = Inspector::new(dirs.to_vec())
             .limits(flags.limit.limits())
             .progress(move |done, total| bar.partitions(done, total));
-        let mut open = inspector.open_transactions(|other| other == name)?.transactions;
-        withhold_verdicts(&mut open, dirs);
-        let Some(open) = open.into_iter().find(|open| open.transaction == *transaction) else {
+        let mut diagnoses = inspector.open_transactions(|other| other == name)?.transactions;
+        // The journal of a crashed store may still complete a transaction. With such a journal, no verdict stays
+        // hanging.
+        withhold_verdicts(&mut diagnoses, dirs);
+        let Some(diagnosis) = diagnoses.into_iter().find(|one| one.transaction == *transaction) else {
             return Err(Failure::Input(format!("{name} changed while it was read: run this again")).into());
         };
 
         let partition = name.clone();
         let transaction = *transaction;
-        let reason = commit_warning(&open).unwrap_or_else(|| reason(&open));
-        match open.verdict {
-            Verdict::Hanging | Verdict::Undecided(_) if open.committed && !flags.even_if_committed => {
+        let reason = commit_warning(&diagnosis).unwrap_or_else(|| reason(&diagnosis));
+        let must_keep_commit = diagnosis.committed && !flags.even_if_committed;
+        match diagnosis.verdict {
+            Verdict::Hanging | Verdict::Undecided(_) if must_keep_commit => {
                 Err(Refusal::Committed { partition, transaction, reason }.into())
             }
-            Verdict::Hanging => Ok(HangingEvidence { known: open.owner, reason }),
+            Verdict::Hanging => Ok(HangingEvidence { owner: diagnosis.owner, reason }),
             Verdict::Undecided(_) if self.even_if_undecided => Ok(HangingEvidence {
-                known: open.owner,
+                owner: diagnosis.owner,
                 reason: format!("unknown whether it hangs: {reason}"),
             }),
             Verdict::Undecided(_) => Err(Refusal::Undecided { partition, transaction, reason }.into()),
             Verdict::Coordinated => {
-                let state = open.owner.as_deref().map_or(reason, state_of);
+                let state = diagnosis.owner.as_deref().map_or(reason, state_of);
                 Err(Refusal::Coordinated { partition, transaction, state }.into())
             }
         }
@@ -342,16 +372,19 @@ impl AbortArgs {
 
 /// Refuses a partition that has other replicas. Returns the brokers that it is assigned to, or `None` if the inputs do
 /// not show them.
-fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, NotAborted> {
+fn check_only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<i32>>, NotAborted> {
     let name = &partition.topic_partition;
     let refusal = |location| Refusal::OtherReplica { partition: name.clone(), location };
+
+    // Another of the given directories may have a replica.
     let mut others = dirs.iter().flat_map(LogDir::partitions).filter(|other| other.path != partition.path);
     if let Some(other) = others.find(|other| other.topic_partition == *name) {
         return Err(refusal(format!("one of them in {}", other.path.display())).into());
     }
 
-    for home in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
-        let is_replicated = is_replicated_by_servers(home).map_err(|error| {
+    // The partition's own directory may belong to a node of a redrive-server cluster.
+    for own_dir in dirs.iter().filter(|dir| partition.path.starts_with(dir.root())) {
+        let is_replicated = is_replicated_by_servers(own_dir).map_err(|error| {
             Failure::Input(format!(
                 "cannot tell whether other redrive-server nodes have {name}: {error}; start the server, which names the remedy if it cannot use that file either"
             ))
@@ -361,7 +394,8 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
         }
     }
 
-    let mut known = None;
+    // The cluster metadata in any of the directories may assign the partition to several brokers.
+    let mut assigned = None;
     for dir in dirs {
         let brokers = assigned_replicas(dir, partition).map_err(|error| match error {
             Error::Io { .. } => Failure::Input(format!(
@@ -374,7 +408,7 @@ fn only_replica(partition: &PartitionDir, dirs: &[LogDir]) -> Result<Option<Vec<
             let brokers: Vec<_> = brokers.iter().map(ToString::to_string).collect();
             return Err(refusal(format!("on brokers {}", brokers.join(", "))).into());
         }
-        known = Some(brokers);
+        assigned = Some(brokers);
     }
-    Ok(known)
+    Ok(assigned)
 }

@@ -14,11 +14,12 @@ const NAMED_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wanted {
     OfProducer(ProducerId),
+    /// By its first offset.
     Since(Offset),
 }
 
 impl Wanted {
-    pub(super) fn is(self, transaction: &OngoingTransaction) -> bool {
+    pub(super) fn matches(self, transaction: &OngoingTransaction) -> bool {
         match self {
             Self::OfProducer(producer_id) => transaction.producer_id == producer_id,
             Self::Since(offset) => transaction.first_offset == offset,
@@ -39,31 +40,33 @@ impl fmt::Display for Wanted {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
     /// No such transaction is open.
-    #[error("{partition} has no open transaction {wanted}; {}", list(open))]
+    #[error("{partition} has no open transaction {wanted}; {}", list_open(open))]
     NotOpen { partition: TopicPartition, wanted: Wanted, open: Vec<OngoingTransaction> },
-    /// The transaction's coordinator will complete it.
-    #[error("{} does not hang: {state}, and has the partition", location(partition, transaction))]
+    /// The transaction's coordinator will complete it. `state` is a clause that gives the transactional id and its
+    /// state.
+    #[error("{} does not hang: {state}, and has the partition", subject(partition, transaction))]
     Coordinated { partition: TopicPartition, transaction: OngoingTransaction, state: String },
     /// The inputs do not show whether the transaction hangs.
     #[error(
         "{} may not hang: {reason}; pass the log directories with __transaction_state to --coordinator, or \
          use --even-if-undecided",
-        location(partition, transaction)
+        subject(partition, transaction)
     )]
     Undecided { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
     /// The transaction log shows that the transaction was committed.
     #[error(
         "{} was not aborted: {reason}; pass --even-if-committed to accept that loss",
-        location(partition, transaction)
+        subject(partition, transaction)
     )]
     Committed { partition: TopicPartition, transaction: OngoingTransaction, reason: String },
     /// An epoch on the command line does not match.
     #[error(
         "{} has producer epoch {} and coordinator epoch {}; correct or omit the epoch options",
-        location(partition, transaction), transaction.producer_epoch, transaction.coordinator_epoch
+        subject(partition, transaction), transaction.producer_epoch, transaction.coordinator_epoch
     )]
     OtherEpoch { partition: TopicPartition, transaction: OngoingTransaction },
-    /// Only a leader may append to a partition that has several replicas.
+    /// Only a leader may append to a partition that has several replicas. `location` says where they are, as in "on
+    /// brokers 1, 2".
     #[error(
         "{partition} has other replicas, {location}: a marker on only one is lost, or makes them diverge; start the \
          brokers and use kafka-transactions.sh abort"
@@ -97,12 +100,14 @@ impl Refusal {
     }
 }
 
-fn location(partition: &TopicPartition, transaction: &OngoingTransaction) -> String {
+/// Names the transaction at the start of a message.
+fn subject(partition: &TopicPartition, transaction: &OngoingTransaction) -> String {
     let OngoingTransaction { producer_id, first_offset, .. } = transaction;
     format!("{partition}: the transaction of producer {producer_id} that is open since offset {first_offset}")
 }
 
-fn list(open: &[OngoingTransaction]) -> String {
+/// Lists the open transactions, as in "open transactions: producer 7 since offset 120, 9 since offset 300".
+fn list_open(open: &[OngoingTransaction]) -> String {
     if open.is_empty() {
         return "no transaction is open".to_owned();
     }

@@ -9,6 +9,11 @@ use crate::output::console::{Paint, Style};
 use crate::output::text::{counted, sanitize};
 use crate::output::wrap::Wrap;
 
+/// The indentation of the heading's continuation lines, and of the reason below it.
+const HEADING_INDENT: usize = 6;
+/// The indentation of the continuation lines of each detail.
+const DETAIL_INDENT: usize = 4;
+
 /// Writes which transaction was aborted, where its marker is, and how the last stable offset has moved.
 pub(super) fn write(
     out: &mut dyn Write,
@@ -30,15 +35,15 @@ pub(super) fn write(
         transaction.producer_epoch,
         transaction.first_offset,
     );
-    wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), 6, &action)?;
-    wrap.paragraph(out, 6, &sanitize(&why.reason))?;
+    wrap.write(out, &format!("{}  ", paint.style(Style::Bold, name)), HEADING_INDENT, &action)?;
+    wrap.paragraph(out, HEADING_INDENT, &sanitize(&why.reason))?;
 
     let place = format!(
         "marker at offset {offset}, coordinator epoch {}, leader epoch {leader_epoch}, in {}",
         marker.end.coordinator_epoch,
         sanitize(&file)
     );
-    wrap.write(out, "  ", 4, &place)?;
+    wrap.write(out, "  ", DETAIL_INDENT, &place)?;
 
     let mut effect = format!(
         "last stable offset {} from {} to {}",
@@ -50,5 +55,5 @@ pub(super) fn write(
         let transactions = counted(open.len() as u64, "transaction");
         effect += &format!("; {transactions} still open, the oldest from producer {}", next.producer_id);
     }
-    wrap.write(out, "  ", 4, &effect)
+    wrap.write(out, "  ", DETAIL_INDENT, &effect)
 }

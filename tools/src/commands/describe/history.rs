@@ -46,14 +46,14 @@ pub(super) struct HistoryRow<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum AbortCause {
-    /// The transaction had been open for longer than its timeout. Kafka looks for timeouts only periodically, so a producer
-    /// may still have begun the abort.
+    /// The transaction had been open for longer than its timeout. Kafka looks for timeouts only periodically, so a
+    /// producer may still have begun the abort.
     Timeout,
     /// The coordinator fenced the producer before its timeout, which only InitProducerId does.
     NewProducer,
     /// The transaction's own producer asked for the abort.
     Producer,
-    /// Either the own producer or a new one. Under transaction version 2, both write the same record.
+    /// Either the transaction's own producer or a new one. Under transaction version 2, both cause the same record.
     ProducerOrNewProducer,
 }
 
@@ -72,8 +72,9 @@ impl AbortCause {
         if abort.client_transaction_version >= 2 {
             return Some(Self::ProducerOrNewProducer);
         }
-        // Without the previous record, which compaction may have removed, it is unknown whether the epoch has changed.
-        previous.map(|_| Self::NewProducer)
+        // Before transaction version 2, a raised epoch within the timeout means that a new producer fenced this one.
+        // Only the previous record shows that the epoch was raised, and compaction may have removed that record.
+        previous.is_some().then_some(Self::NewProducer)
     }
 
     pub(super) fn describe(self, abort: &Fields<'_>) -> String {
@@ -105,10 +106,12 @@ fn open_ms(fields: &Fields<'_>) -> Option<i64> {
 #[derive(Default)]
 pub(super) struct Rows {
     /// The producer id and epoch of the previous record, if that was Ongoing.
-    ongoing: Option<(i64, i16)>,
+    previous_ongoing: Option<(i64, i16)>,
 }
 
 impl Rows {
+    /// Makes the row of the next record. `is_live` says that the log is a temporary copy from a live cluster, so the
+    /// row gets no path or position.
     pub(super) fn next<'a>(
         &mut self,
         partition: i32,
@@ -116,11 +119,13 @@ impl Rows {
         is_live: bool,
     ) -> HistoryRow<'a> {
         let mut row = HistoryRow::new(partition, record, is_live);
-        let in_state = |state: TransactionState| {
+        let fields_if_in = |state: TransactionState| {
             row.fields.as_ref().filter(|fields| fields.transaction_status == state.name())
         };
-        let abort_cause = in_state(PrepareAbort).and_then(|abort| AbortCause::of(abort, self.ongoing));
-        self.ongoing = in_state(Ongoing).map(|fields| (fields.producer_id, fields.producer_epoch));
+        let abort_cause =
+            fields_if_in(PrepareAbort).and_then(|abort| AbortCause::of(abort, self.previous_ongoing));
+        self.previous_ongoing =
+            fields_if_in(Ongoing).map(|fields| (fields.producer_id, fields.producer_epoch));
         row.abort_cause = abort_cause;
         row
     }
@@ -179,7 +184,9 @@ impl Expiry {
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(super) enum HistoryEnd {
+    /// The log could not be read further.
     Engine(#[from] Error),
+    /// The callback that receives the rows has failed.
     Receiver(io::Error),
 }
 

@@ -19,11 +19,13 @@ use crate::output::console::Console;
 const DEFAULT_COUNT: u32 = 50;
 /// The number of partition counts to try.
 const COUNTS_MAX: usize = 1000;
+/// The number of partition counts that are used to guess an id's partition before anything is loaded.
+const LIKELY_COUNTS: usize = 2;
 /// How many ids of each partition must hash to it, for a partition count to be accepted.
 const SAMPLE: usize = 8;
 
 /// Returns the partition counts that are possible given the highest partition number, most likely first.
-fn counts(highest: i32) -> impl Iterator<Item = NonZero<u32>> {
+fn candidate_counts(highest: i32) -> impl Iterator<Item = NonZero<u32>> {
     let min = highest.unsigned_abs() + 1;
     std::iter::once(min.max(DEFAULT_COUNT)).chain(min..).filter_map(NonZero::new).take(COUNTS_MAX)
 }
@@ -43,31 +45,36 @@ pub(super) fn load(
     let names = dirs.iter().flat_map(LogDir::partitions).map(|partition| &partition.topic_partition);
     let present: BTreeSet<_> =
         names.filter(|name| name.topic == args.topic).map(|name| name.partition).cold_collect();
-    let likely: BTreeSet<_> = counts(present.last().copied().unwrap_or(0))
-        .take(2)
+    let highest = present.last().copied().unwrap_or(0);
+    let likely: BTreeSet<_> = candidate_counts(highest)
+        .take(LIKELY_COUNTS)
         .flat_map(|count| ids.iter().map(move |id| partition_for(id.as_bytes(), count)))
         .filter(|partition| present.contains(partition))
         .cold_collect();
 
-    // Try the likely partitions first, unless the user has chosen partitions, or none or all are likely.
-    if args.partition.is_empty() && (1..present.len()).contains(&likely.len()) {
+    // Try the likely partitions first if that saves work, unless the user has chosen the partitions.
+    let counts_live_bytes = false;
+    let saves_work = !likely.is_empty() && likely.len() < present.len();
+    if args.partition.is_empty() && saves_work {
         let mut narrow = loader.clone();
         narrow.replay = narrow.replay.partitions(likely);
-        let load = narrow.run(false, console)?;
+        let load = narrow.run(counts_live_bytes, console)?;
         if ids.iter().all(|id| contains(&load.loaded, id)) {
             return Ok(load);
         }
     }
-    loader.run(false, console)
+    loader.run(counts_live_bytes, console)
 }
 
-/// Returns the ids that an argument stands for. It tries the argument itself, then the id that a table would print this
-/// way, and then a comma-separated list. The first reading whose ids all exist wins.
-pub(super) fn interpret(loaded: &Loaded, id: String) -> Vec<String> {
-    let readings =
-        [vec![id.clone()], Vec::from_iter(unescape(&id)), id.split(',').map(str::to_owned).collect()];
-    let exist = |ids: &Vec<String>| !ids.is_empty() && ids.iter().all(|id| contains(loaded, id));
-    readings.into_iter().find(exist).unwrap_or_else(|| vec![id])
+/// Returns the ids that a command-line argument stands for. The argument can be read in three ways: as an id, as an id
+/// that was copied from a table with its escapes, and as a comma-separated list. The first reading whose ids all exist
+/// wins. If there is none, the argument is taken literally.
+pub(super) fn interpret(loaded: &Loaded, argument: String) -> Vec<String> {
+    let literal = vec![argument.clone()];
+    let unescaped = Vec::from_iter(unescape(&argument));
+    let list: Vec<String> = argument.split(',').map(str::to_owned).collect();
+    let all_exist = |ids: &Vec<String>| !ids.is_empty() && ids.iter().all(|id| contains(loaded, id));
+    [literal, unescaped, list].into_iter().find(all_exist).unwrap_or_else(|| vec![argument])
 }
 
 /// Reverses [`escape`](crate::output::text::escape), and the `""` that is printed for an empty id.
@@ -94,7 +101,8 @@ pub(super) fn partition_count(loaded: &Loaded) -> Option<NonZero<u32>> {
         entries.map(|entry| (entry, outcome.topic_partition.partition))
     });
     let sample: Vec<_> = sample.collect();
-    counts(loaded.partitions.last()?.topic_partition.partition).find(|count| {
+    let highest = loaded.partitions.last()?.topic_partition.partition;
+    candidate_counts(highest).find(|count| {
         sample.iter().all(|(entry, partition)| partition_for(entry.stored_id(), *count) == *partition)
     })
 }
@@ -103,7 +111,8 @@ pub(super) fn partition_count(loaded: &Loaded) -> Option<NonZero<u32>> {
 pub(super) fn absent_partition(loaded: &Loaded, id: &str, count: NonZero<u32>) -> Option<String> {
     let topic = &loaded.topic;
     let number = partition_for(id.as_bytes(), count);
-    loaded.partitions.iter().all(|outcome| outcome.topic_partition.partition != number).then(|| {
+    let is_absent = loaded.partitions.iter().all(|outcome| outcome.topic_partition.partition != number);
+    is_absent.then(|| {
         format!(
             "with {count} partitions it belongs to {topic}-{number}, which was not loaded; include that partition, \
              using --log-dir if it is on another broker or disk"

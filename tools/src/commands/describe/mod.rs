@@ -2,6 +2,7 @@
 //!
 //! `locate` loads the partitions that hold the ids, and `history` interprets their records. This file runs the command,
 //! prints the results, and explains why an id is missing. The *map* is the result of the load: each id's latest state.
+//! A *refused* partition is one that failed to load, for example because it is corrupt.
 
 mod history;
 mod locate;
@@ -39,11 +40,11 @@ use crate::output::row::{Id, Row, TAG_LAST_PRODUCER_EPOCH, Topic, last_producer_
 use crate::output::text::{age, cut, duration, sanitize, signed, utc};
 
 /// Width of the column of names.
-const NAME: usize = 28;
+const NAME_WIDTH: usize = 28;
 /// Longest id or topic in characters.
 const ID_CHARS_MAX: usize = 200;
 /// Longest list of partition ids of one topic in characters.
-const IDS_CHARS_MAX: usize = 400;
+const PARTITIONS_CHARS_MAX: usize = 400;
 
 /// Options of `redrive describe`.
 #[derive(Clone, Debug, clap::Args)]
@@ -120,17 +121,18 @@ pub(crate) fn run_with(
     let view = load.report(console);
     let ids: Vec<_> = ids.into_iter().flat_map(|id| locate::interpret(&load.loaded, id)).collect();
 
+    // A temporary mirror has only the transaction log, so it has no data partitions in which to look for markers.
     let is_live = mirror.is_some();
     let markers = Markers::find(&load, |entry| !is_live && ids.iter().any(|id| *id == entry.id()), console)?;
-    let has_all_markers = !markers.tell_unreadable(console);
+    let has_unreadable_markers = markers.tell_unreadable(console);
+
     // For a missing id, the partition count tells where to look for its tombstone.
     let lacks_id = ids.iter().any(|id| !locate::contains(&load.loaded, id));
-    let count = match lacks_id {
-        true => {
-            let partitions = TopicPartitions::find(&loader.replay.directories()?, &load.loaded.topic).ok();
-            partitions.and_then(|partitions| NonZero::new(partitions.count?))
-        }
-        false => None,
+    let mut partition_count = if lacks_id {
+        let partitions = TopicPartitions::find(&loader.replay.directories()?, &load.loaded.topic).ok();
+        partitions.and_then(|partitions| NonZero::new(partitions.count?))
+    } else {
+        None
     };
 
     let mut describe = Describe {
@@ -139,51 +141,60 @@ pub(crate) fn run_with(
         markers: &markers,
         logs: if args.history || lacks_id { load.pin_logs()? } else { Vec::new() },
         limits: flags.query.load.limit.limits(),
-        history: args.history,
+        shows_history: args.history,
         clock: loader.current_clock(flags.query.now, is_live)?,
         is_live,
         paint: console.paint_out,
         missing: Vec::new(),
         expired: Vec::new(),
-        broken: Vec::new(),
+        history_errors: Vec::new(),
     };
 
-    let searched = describe.find_expired(count);
+    let searched = describe.find_expired(partition_count);
     let written = searched.and_then(|()| match args.format {
-        Format::Text => describe.text(&mut *console.out),
-        Format::Json => describe.document(&view, &mut *console.out),
-        Format::Ndjson => describe.lines(&mut *console.out),
+        Format::Text => describe.write_text(&mut *console.out),
+        Format::Json => describe.write_document(&view, &mut *console.out),
+        Format::Ndjson => describe.write_ndjson(&mut *console.out),
     });
     load.check_interrupt()?;
 
-    let Describe { missing, expired, broken, .. } = describe;
+    let Describe { missing, expired, history_errors, .. } = describe;
     let mut status = view.status();
-    if !missing.is_empty() || !broken.is_empty() || !has_all_markers {
+    if !missing.is_empty() || !history_errors.is_empty() || has_unreadable_markers {
         status = status.worst(Status::FoundWrong);
     }
 
     // Print the results before the messages about them.
     let ended = console.finish(written, status);
 
-    // Whether the input has every id that exists. A mirror of a live cluster may have missed records that the cleaner
-    // removed. That does not count, because the cleaner never removes the latest record of an existing id.
-    let is_complete =
-        view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror);
-    let count = count.or_else(|| missing.first().and_then(|_| locate::partition_count(&load.loaded)));
+    let is_complete = has_every_id(&view);
+    if partition_count.is_none() && !missing.is_empty() {
+        partition_count = locate::partition_count(&load.loaded);
+    }
     for id in missing {
         let expiry = expired.iter().find(|expiry| expiry.is_of(&id));
-        let why = why_missing(&load.loaded, &id, expiry, count, is_complete);
+        let why = why_missing(&load.loaded, &id, expiry, partition_count, is_complete);
         console.say(Style::Bad, format!("there is no transactional id {}{why}", cut(&id, ID_CHARS_MAX)));
     }
-    for sentence in broken {
+    for sentence in history_errors {
         console.say(Style::Bad, sentence);
     }
     ended
 }
 
+/// Whether the loaded partitions show every id that exists in them.
+///
+/// A partition's coverage lists the reasons for which records are hidden from the input. One of them is harmless: a
+/// mirror of a live cluster may have missed records that the cleaner removed, but the cleaner never removes the latest
+/// record of an existing id.
+fn has_every_id(view: &LoadView<'_>) -> bool {
+    view.coverage().iter().flat_map(Coverage::hidden).all(|reason| reason == Reason::MissedByMirror)
+}
+
 /// Ends the sentence "there is no transactional id …" with the reason.
 ///
-/// `count` is the topic's number of partitions, if known. `is_complete` says whether the input has every id that exists.
+/// `count` is the topic's number of partitions, if known. `is_complete` says whether the input has every id that
+/// exists.
 fn why_missing(
     loaded: &Loaded,
     id: &str,
@@ -191,17 +202,22 @@ fn why_missing(
     count: Option<NonZero<u32>>,
     is_complete: bool,
 ) -> String {
-    match (expiry, count.and_then(|count| locate::absent_partition(loaded, id, count))) {
-        (Some(expiry), _) => format!(
+    if let Some(expiry) = expiry {
+        return format!(
             ": it {} (transactional.id.expiration.ms); its producer gets InvalidPidMappingException, and must be created again",
             expiry.describe()
-        ),
-        (None, Some(advice)) => format!(" in the input: {advice}"),
-        _ if is_complete => {
-            ": it never existed, or it is old enough for compaction to have erased every trace".to_owned()
-        }
-        _ if loaded.refused().next().is_none() => " in the part that could be read".to_owned(),
-        _ => ", but partitions were refused that may hold it".to_owned(),
+        );
+    }
+    if let Some(advice) = count.and_then(|count| locate::absent_partition(loaded, id, count)) {
+        return format!(" in the input: {advice}");
+    }
+
+    if is_complete {
+        ": it never existed, or it is old enough for compaction to have erased every trace".to_owned()
+    } else if loaded.refused().next().is_none() {
+        " in the part that could be read".to_owned()
+    } else {
+        ", but partitions were refused that may hold it".to_owned()
     }
 }
 
@@ -219,9 +235,12 @@ struct Describe<'a> {
     load: &'a Load,
     ids: Vec<String>,
     markers: &'a Markers,
+    /// The segments of each partition of the load, in the load's order, or `None` where they can no longer be listed.
+    /// It is empty if no history has to be read.
     logs: Vec<Option<PinnedLog>>,
     limits: Limits,
-    history: bool,
+    shows_history: bool,
+    /// Whether the log is a temporary copy from a live cluster.
     is_live: bool,
     clock: Clock,
     paint: Paint,
@@ -230,13 +249,17 @@ struct Describe<'a> {
     /// The ids that are not in the map, and whose tombstone is still in the log.
     expired: Vec<Expiry>,
     /// Why histories ended early.
-    broken: Vec<String>,
+    history_errors: Vec<String>,
 }
 
 impl<'a> Describe<'a> {
     /// Visits the current state of an id, and returns whether it has any. If the partition count has changed, an id can
     /// have a state in several partitions.
-    fn rows(&self, id: &str, mut receive: impl FnMut(&Row<'_>) -> io::Result<()>) -> io::Result<bool> {
+    fn visit_states(
+        &self,
+        id: &str,
+        mut receive: impl FnMut(&Row<'_>) -> io::Result<()>,
+    ) -> io::Result<bool> {
         let mut found = false;
         for outcome in &self.load.loaded.partitions {
             let Some(map) = outcome.map() else { continue };
@@ -250,46 +273,46 @@ impl<'a> Describe<'a> {
         Ok(found)
     }
 
-    /// Looks for the tombstone of each id that is not in the map. `count` is the topic's partition count, if it is known.
+    /// Looks for the tombstone of each id that is not in the map. `count` is the topic's partition count, if it is
+    /// known.
     fn find_expired(&mut self, count: Option<NonZero<u32>>) -> io::Result<()> {
         for id in self.ids.clone() {
             if locate::contains(&self.load.loaded, &id) {
                 continue;
             }
             let mut search = ExpirySearch::default();
-            let only = count.map(|count| partition_for(id.as_bytes(), count));
-            self.walk(&id, only, &mut |row| {
+            let home_partition = count.map(|count| partition_for(id.as_bytes(), count));
+            self.walk_history(&id, home_partition, &mut |row| {
                 search.see(&row);
                 Ok(())
             })?;
 
-            // In a refused partition, the walk ends at the damage without an error.
-            let is_refused = self
-                .load
-                .loaded
-                .refused()
-                .any(|outcome| only.is_none_or(|number| number == outcome.topic_partition.partition));
-            // Trust the tombstone only if the whole log was read. After any damage, the id may have been created again.
-            if self.broken.is_empty() && !is_refused {
+            // Trust the tombstone only if the whole log was read, because the id may have been created again after any
+            // damage. In a refused partition, the walk ends at the damage without an error, so check for that too.
+            let was_walked = |partition: i32| home_partition.is_none_or(|home| home == partition);
+            let is_refused =
+                self.load.loaded.refused().any(|outcome| was_walked(outcome.topic_partition.partition));
+            if self.history_errors.is_empty() && !is_refused {
                 self.expired.extend(search.found);
             }
             // Forget the walk's errors: the load has reported the damage, and `--history` makes its own walk.
-            self.broken.clear();
+            self.history_errors.clear();
         }
         Ok(())
     }
 
-    /// Visits every record of an id, in each partition or only one, and returns their number.
-    fn walk(
+    /// Visits every record of an id, in each partition or in `only_partition`, and returns their number. If a partition
+    /// cannot be read to its end, the reason is added to `history_errors`.
+    fn walk_history(
         &mut self,
         id: &str,
-        only: Option<i32>,
+        only_partition: Option<i32>,
         receive: &mut dyn FnMut(HistoryRow<'_>) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut records = 0;
         for (outcome, log) in self.load.loaded.partitions.iter().zip(&self.logs) {
             let name = &outcome.topic_partition;
-            if only.is_some_and(|partition| partition != name.partition) {
+            if only_partition.is_some_and(|partition| partition != name.partition) {
                 continue;
             }
             let mut rows = Rows::default();
@@ -300,11 +323,12 @@ impl<'a> Describe<'a> {
                 (Some(log), _) => {
                     let history = IdHistory::new(&*log.storage, &log.snapshot).until(outcome);
                     let history = history.limits(self.limits.clone()).cancel(self.load.cancel.clone());
-                    match history.for_each(id, |record| {
+                    let walked = history.for_each(id, |record| {
                         records += 1;
                         receive(rows.next(name.partition, &record, self.is_live))
                             .map_err(HistoryEnd::Receiver)
-                    }) {
+                    });
+                    match walked {
                         Ok(()) => continue,
                         Err(HistoryEnd::Receiver(error)) => return Err(error),
                         Err(HistoryEnd::Engine(Error::Cancelled)) => {
@@ -316,20 +340,21 @@ impl<'a> Describe<'a> {
             };
 
             let sentence = format!("the history in {name} ends early: {reason}");
-            if !self.broken.contains(&sentence) {
-                self.broken.push(sentence);
+            if !self.history_errors.contains(&sentence) {
+                self.history_errors.push(sentence);
             }
         }
         Ok(records)
     }
 
-    /// Writes NDJSON.
-    fn lines(&mut self, out: &mut dyn Write) -> io::Result<()> {
+    /// Writes a line for each state of the ids, or with `--history` for each of their records.
+    fn write_ndjson(&mut self, out: &mut dyn Write) -> io::Result<()> {
         for id in self.ids.clone() {
-            let found = if self.history {
-                self.walk(&id, None, &mut |row| write_line(out, &row))? > 0
+            let found = if self.shows_history {
+                let records = self.walk_history(&id, None, &mut |row| write_line(out, &row))?;
+                records > 0
             } else {
-                self.rows(&id, |row| write_line(out, row))?
+                self.visit_states(&id, |row| write_line(out, row))?
             };
             if !found {
                 self.missing.push(id);
@@ -339,27 +364,29 @@ impl<'a> Describe<'a> {
     }
 
     /// Writes one JSON document.
-    fn document(&mut self, view: &LoadView<'_>, out: &mut dyn Write) -> io::Result<()> {
+    fn write_document(&mut self, view: &LoadView<'_>, out: &mut dyn Write) -> io::Result<()> {
         view.write_head(out, "transactions")?;
         let mut elements = Elements::default();
         let mut absent = Vec::new();
         for id in &self.ids {
-            if !self.rows(id, |row| elements.push(out, row))? {
+            let found = self.visit_states(id, |row| elements.push(out, row))?;
+            if !found {
                 absent.push(id.clone());
             }
         }
         out.write_all(b"]")?;
 
-        if self.history {
+        if self.shows_history {
             out.write_all(b",\"history\":[")?;
             let mut elements = Elements::default();
             for id in self.ids.clone() {
-                if self.walk(&id, None, &mut |row| elements.push(out, &row))? > 0 {
+                let records = self.walk_history(&id, None, &mut |row| elements.push(out, &row))?;
+                if records > 0 {
                     absent.retain(|absent| *absent != id);
                 }
             }
             out.write_all(b"],\"historyEndsEarly\":")?;
-            write_json(out, &self.broken)?;
+            write_json(out, &self.history_errors)?;
         }
 
         out.write_all(b",\"missing\":")?;
@@ -372,27 +399,22 @@ impl<'a> Describe<'a> {
         out.write_all(b"}\n")
     }
 
-    fn text(&mut self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_text(&mut self, out: &mut dyn Write) -> io::Result<()> {
         for (i, id) in self.ids.clone().iter().enumerate() {
             if i > 0 {
                 writeln!(out)?;
             }
-            let mut found = self.rows(id, |row| self.fields(out, row))?;
-            if self.history {
+            let mut found = self.visit_states(id, |row| self.write_state(out, row))?;
+            if self.shows_history {
                 if !found {
-                    self.named(
-                        out,
-                        "transactional id",
-                        self.paint.style(Style::Bold, cut(id, ID_CHARS_MAX)),
-                    )?;
-                    let expiry = self.expired.iter().find(|expiry| expiry.is_of(id)).map(Expiry::describe);
-                    let why = expiry.as_deref().unwrap_or("never written, or its records are gone");
-                    self.named(out, "state", format_args!("not in the map: {why}"))?;
+                    self.write_absent_state(out, id)?;
                 }
                 writeln!(out, "  history")?;
                 let paint = self.paint;
                 let mut last_path = String::new();
-                found |= self.walk(id, None, &mut |row| write_record(out, &row, &mut last_path, paint))? > 0;
+                let records =
+                    self.walk_history(id, None, &mut |row| write_record(out, &row, &mut last_path, paint))?;
+                found |= records > 0;
             }
             if !found {
                 self.missing.push(id.clone());
@@ -402,77 +424,89 @@ impl<'a> Describe<'a> {
     }
 
     /// Writes one line of the text format: a name and its value.
-    fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
-        writeln!(out, "  {}{text}", self.paint.style(Style::Dim, format_args!("{name:<NAME$}")))
+    fn write_named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
+        writeln!(out, "  {}{text}", self.paint.style(Style::Dim, format_args!("{name:<NAME_WIDTH$}")))
+    }
+
+    /// Writes the lines that precede the history of an id that is not in the map.
+    fn write_absent_state(&self, out: &mut dyn Write, id: &str) -> io::Result<()> {
+        self.write_named(out, "transactional id", self.paint.style(Style::Bold, cut(id, ID_CHARS_MAX)))?;
+        let expiry = self.expired.iter().find(|expiry| expiry.is_of(id)).map(Expiry::describe);
+        let why = expiry.as_deref().unwrap_or("never written, or its records are gone");
+        self.write_named(out, "state", format_args!("not in the map: {why}"))
     }
 
     /// Writes the state of one id as text.
-    fn fields(&self, out: &mut dyn Write, row: &Row<'_>) -> io::Result<()> {
+    fn write_state(&self, out: &mut dyn Write, row: &Row<'_>) -> io::Result<()> {
         let fields = &row.fields;
         let id = self.paint.style(Style::Bold, cut(&row.id.transactional_id, ID_CHARS_MAX));
-        self.named(out, "transactional id", id)?;
+        self.write_named(out, "transactional id", id)?;
         if let Some(stored) = &row.id.transactional_id_base64 {
-            self.named(out, "stored id, base64", cut(stored, ID_CHARS_MAX))?;
+            self.write_named(out, "stored id, base64", cut(stored, ID_CHARS_MAX))?;
         }
-        self.named(out, "state", fields.transaction_status)?;
-        self.named(out, "coordinator partition", row.partition)?;
-        self.named(out, "offset", signed(row.offset))?;
-        self.named(out, "value version", row.value_version)?;
-        self.named(out, "producer id", fields.producer_id)?;
-        self.named(out, "producer epoch", fields.producer_epoch)?;
-        self.named(out, "previous producer id", or_none(fields.previous_producer_id))?;
-        self.named(out, "next producer id", or_none(fields.next_producer_id))?;
-        self.named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
+        self.write_named(out, "state", fields.transaction_status)?;
+        self.write_named(out, "coordinator partition", row.partition)?;
+        self.write_named(out, "offset", signed(row.offset))?;
+        self.write_named(out, "value version", row.value_version)?;
+        self.write_named(out, "producer id", fields.producer_id)?;
+        self.write_named(out, "producer epoch", fields.producer_epoch)?;
+        self.write_named(out, "previous producer id", or_none(fields.previous_producer_id))?;
+        self.write_named(out, "next producer id", or_none(fields.next_producer_id))?;
+        self.write_named(out, "next producer epoch", or_none(fields.next_producer_epoch.into()))?;
 
         let last_epoch = last_producer_epoch(&fields.unknown_tagged_fields);
         if let Some(epoch) = last_epoch {
-            self.named(out, "last producer epoch", or_none(epoch.into()))?;
+            self.write_named(out, "last producer epoch", or_none(epoch.into()))?;
         }
-        self.named(out, "client transaction version", fields.client_transaction_version)?;
+        self.write_named(out, "client transaction version", fields.client_transaction_version)?;
 
         let timeout_ms = fields.transaction_timeout_ms;
-        let timeout = u64::try_from(timeout_ms).map_or_else(
-            |_| format!("{timeout_ms} ms"),
-            |ms| format!("{} ({timeout_ms} ms)", duration(Duration::from_millis(ms))),
-        );
-        self.named(out, "timeout", timeout)?;
-        self.named(out, "started", self.moment(fields.transaction_start_timestamp_ms))?;
-        self.named(out, "last update", self.moment(fields.transaction_last_update_timestamp_ms))?;
+        let timeout = match u64::try_from(timeout_ms) {
+            Ok(ms) => format!("{} ({timeout_ms} ms)", duration(Duration::from_millis(ms))),
+            Err(_) => format!("{timeout_ms} ms"),
+        };
+        self.write_named(out, "timeout", timeout)?;
+        self.write_named(out, "started", self.time_with_age(fields.transaction_start_timestamp_ms))?;
+        self.write_named(
+            out,
+            "last update",
+            self.time_with_age(fields.transaction_last_update_timestamp_ms),
+        )?;
         if fields.transaction_status == TransactionState::Ongoing.name()
             && fields.transaction_start_timestamp_ms >= 0
         {
             let deadline =
                 Deadline { start_ms: fields.transaction_start_timestamp_ms, timeout_ms, is_decided: false };
-            self.named(out, "deadline", deadline.describe(self.clock.now_ms))?;
+            self.write_named(out, "deadline", deadline.describe(self.clock.now_ms))?;
         }
-        self.named(out, "ages as of", self.clock)?;
+        self.write_named(out, "ages as of", self.clock)?;
 
         let topics = &fields.transaction_partitions;
         if topics.is_empty() {
-            self.named(out, "open partitions", "none")?;
+            self.write_named(out, "open partitions", "none")?;
         }
         for (i, topic) in topics.iter().enumerate() {
-            self.named(out, if i == 0 { "open partitions" } else { "" }, shown_topic(topic))?;
+            self.write_named(out, if i == 0 { "open partitions" } else { "" }, shown_topic(topic))?;
         }
         let markers = self.markers.of(row.partition, row.offset).unwrap_or_default();
         for (i, marker) in markers.iter().enumerate() {
-            self.named(out, if i == 0 { "markers" } else { "" }, marker)?;
+            self.write_named(out, if i == 0 { "markers" } else { "" }, marker)?;
         }
 
-        // The last producer epoch has a line of its own.
-        let is_shown = |tag| tag == TAG_LAST_PRODUCER_EPOCH && last_epoch.is_some();
-        for field in fields.unknown_tagged_fields.iter().filter(|field| !is_shown(field.tag)) {
+        // The last producer epoch is one of the tagged fields, and was written above.
+        let was_written = |tag| tag == TAG_LAST_PRODUCER_EPOCH && last_epoch.is_some();
+        for field in fields.unknown_tagged_fields.iter().filter(|field| !was_written(field.tag)) {
             let text = format!("tag {}, base64 {}", field.tag, cut(&field.data, ID_CHARS_MAX));
-            self.named(out, "unknown tagged field", text)?;
+            self.write_named(out, "unknown tagged field", text)?;
         }
         if let Some(warning) = &fields.warning {
-            self.named(out, "warning", self.paint.style(Style::Warning, sanitize(warning)))?;
+            self.write_named(out, "warning", self.paint.style(Style::Warning, sanitize(warning)))?;
         }
         Ok(())
     }
 
     /// Formats a timestamp with its age.
-    fn moment(&self, ms: i64) -> String {
+    fn time_with_age(&self, ms: i64) -> String {
         if ms < 0 {
             return "none".to_owned();
         }
@@ -487,13 +521,14 @@ fn or_none(number: i64) -> String {
     if number < 0 { "none".to_owned() } else { number.to_string() }
 }
 
+/// Formats a topic with its partitions, such as `orders-0,3`, and truncates a long list.
 fn shown_topic(topic: &Topic<'_>) -> String {
-    let ids = ranges(&topic.partition_ids);
-    let ids = match ids.char_indices().nth(IDS_CHARS_MAX) {
-        Some((at, _)) => format!("{}… ({} partitions)", &ids[..at], topic.partition_ids.len()),
-        None => ids,
+    let partitions = ranges(&topic.partition_ids);
+    let partitions = match partitions.char_indices().nth(PARTITIONS_CHARS_MAX) {
+        Some((at, _)) => format!("{}… ({} partitions)", &partitions[..at], topic.partition_ids.len()),
+        None => partitions,
     };
-    format!("{}-{ids}", cut(&topic.topic, ID_CHARS_MAX))
+    format!("{}-{partitions}", cut(&topic.topic, ID_CHARS_MAX))
 }
 
 /// Writes one history record, preceded by the segment's path when that changes.
@@ -510,41 +545,36 @@ fn write_record(
     let position = row.position.map(|position| format!("byte {position:<12} ")).unwrap_or_default();
     write!(out, "    {:>14}  {position}{:<24}", signed(row.offset), utc(row.timestamp))?;
 
-    match &row.fields {
-        Some(fields) => {
-            write!(
-                out,
-                " {:<15} producer {} epoch {}",
-                fields.transaction_status, fields.producer_id, fields.producer_epoch
-            )?;
-            // Unless the producer id has just changed, a coordinator stores it as the previous id too. Do not show
-            // that.
-            let previous = Some(fields.previous_producer_id).filter(|id| *id != fields.producer_id);
-            for (name, number) in [
-                ("previous", previous.unwrap_or(-1)),
-                ("next", fields.next_producer_id),
-                ("next epoch", fields.next_producer_epoch.into()),
-            ] {
-                if number >= 0 {
-                    write!(out, " {name} {number}")?;
-                }
-            }
-            for topic in &fields.transaction_partitions {
-                write!(out, "  {}", shown_topic(topic))?;
-            }
-            if let Some(cause) = row.abort_cause {
-                write!(
-                    out,
-                    "  {}",
-                    paint.style(Style::Warning, format_args!("({})", cause.describe(fields)))
-                )?;
-            }
-            writeln!(out)
+    let Some(fields) = &row.fields else {
+        if row.tombstone {
+            return writeln!(out, " {}", paint.style(Style::Warning, "tombstone"));
         }
-        None if row.tombstone => writeln!(out, " {}", paint.style(Style::Warning, "tombstone")),
-        None => {
-            let version = row.value_version.unwrap_or_default();
-            writeln!(out, " value of unknown version {version}")
-        }
+        let version = row.value_version.unwrap_or_default();
+        return writeln!(out, " value of unknown version {version}");
+    };
+    write!(
+        out,
+        " {:<15} producer {} epoch {}",
+        fields.transaction_status, fields.producer_id, fields.producer_epoch
+    )?;
+
+    // A coordinator usually stores the current producer id as the previous one too. The two differ only just after the
+    // producer id has changed, and only then is the previous one worth showing.
+    if fields.previous_producer_id >= 0 && fields.previous_producer_id != fields.producer_id {
+        write!(out, " previous {}", fields.previous_producer_id)?;
     }
+    if fields.next_producer_id >= 0 {
+        write!(out, " next {}", fields.next_producer_id)?;
+    }
+    if fields.next_producer_epoch >= 0 {
+        write!(out, " next epoch {}", fields.next_producer_epoch)?;
+    }
+
+    for topic in &fields.transaction_partitions {
+        write!(out, "  {}", shown_topic(topic))?;
+    }
+    if let Some(cause) = row.abort_cause {
+        write!(out, "  {}", paint.style(Style::Warning, format_args!("({})", cause.describe(fields))))?;
+    }
+    writeln!(out)
 }

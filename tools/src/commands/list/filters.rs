@@ -1,4 +1,7 @@
 //! The filters of `redrive list`.
+//!
+//! They are applied to the entries of a partition's map, which has the latest record of each transactional id. An
+//! entry's `view` is the decoded value of that record.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -21,6 +24,8 @@ use crate::output::text::{age, cut};
 
 /// The maximum number of hints about rotated producer ids.
 const HINTS_MAX: usize = 10;
+/// The longest transactional id in a hint, in characters.
+const HINT_ID_CHARS_MAX: usize = 200;
 
 /// The filters. An id is listed if it passes all of them.
 #[derive(Clone, Debug, clap::Args)]
@@ -84,9 +89,12 @@ enum Pattern {
 }
 
 impl Pattern {
+    /// Tries RE2/J's syntax and then regex-lite's. If both fail, the error is the one for RE2/J.
     fn parse(text: &str) -> Result<Self, String> {
-        let re2 = text.parse::<IdPattern>().map(Self::Re2);
-        re2.or_else(|error| parse_pattern(text).map(Self::Lite).map_err(|_| error.to_string()))
+        match text.parse::<IdPattern>() {
+            Ok(pattern) => Ok(Self::Re2(pattern)),
+            Err(re2_error) => parse_pattern(text).map(Self::Lite).map_err(|_| re2_error.to_string()),
+        }
     }
 
     fn is_match(&self, id: &str) -> bool {
@@ -97,12 +105,15 @@ impl Pattern {
     }
 }
 
+/// Compiles a regex-lite pattern, wrapped in a group so that it must match the whole id.
 fn parse_pattern(text: &str) -> Result<Regex, String> {
-    let whole = |end: &str| Regex::new(&format!(r"\A(?:{text}{end})\z"));
-    // `whole` wraps the pattern in a group, so that it must match the whole id. The pattern is first validated alone,
-    // because the wrapping could balance stray parentheses. If it ends in a `(?x)` comment, that comment swallows the
-    // closing parenthesis, so the second attempt ends the comment with a line feed.
-    Regex::new(text).and_then(|_| whole("").or_else(|_| whole("\n"))).map_err(|e| e.to_string())
+    // Validate the pattern alone first, because the group could balance stray parentheses, as in `a)|(b`.
+    Regex::new(text).map_err(|error| error.to_string())?;
+
+    // If the pattern ends in a `(?x)` comment, that comment swallows the group's closing parenthesis. The second
+    // attempt ends the comment with a line feed.
+    let wrapped = |end: &str| Regex::new(&format!(r"\A(?:{text}{end})\z"));
+    wrapped("").or_else(|_| wrapped("\n")).map_err(|error| error.to_string())
 }
 
 /// Returns the time since the transaction started, or since the last update if none was started.
@@ -114,7 +125,7 @@ pub(super) fn age_of(view: &TransactionView<'_>, now_ms: i64) -> Option<Duration
 
 /// The filters, ready to be applied from several threads.
 pub(super) struct Selection<'a> {
-    /// The map applies this filter to its state bits, before it reads any record.
+    /// The map knows each id's state, so it applies this filter itself, before it reads any record.
     pub(super) states: &'a [TransactionState],
     pub(super) older_than: Option<Duration>,
     patterns: Vec<Pattern>,
@@ -154,13 +165,26 @@ impl<'a> Selection<'a> {
     pub(super) fn keeps(&self, entry: EntryRef<'_>) -> bool {
         let needs_value =
             self.older_than.is_some() || !self.producer_ids.is_empty() || !self.partitions.is_empty();
-        let keeps_value = |view| {
-            self.older_than.is_none_or(|min| age_of(&view, self.now_ms).is_some_and(|age| age > min))
-                && (self.partitions.is_empty() || self.partitions.iter().any(|wanted| holds(&view, wanted)))
-                && (self.producer_ids.is_empty() || self.has_producer(entry, &view))
-        };
         self.patterns.iter().all(|pattern| pattern.is_match(&entry.id()))
-            && (!needs_value || entry.view().is_ok_and(keeps_value))
+            && (!needs_value || entry.view().is_ok_and(|view| self.keeps_value(entry, &view)))
+    }
+
+    /// Applies the filters on the age, the partitions and the producer id.
+    #[inline]
+    fn keeps_value(&self, entry: EntryRef<'_>, view: &TransactionView<'_>) -> bool {
+        if let Some(min_age) = self.older_than {
+            let is_old_enough = age_of(view, self.now_ms).is_some_and(|age| age > min_age);
+            if !is_old_enough {
+                return false;
+            }
+        }
+        let matches_partition =
+            self.partitions.is_empty() || self.partitions.iter().any(|wanted| has_partition(view, wanted));
+        if !matches_partition {
+            return false;
+        }
+        // This filter comes last, so that it records hints only about ids that pass the others.
+        self.producer_ids.is_empty() || self.has_producer(entry, view)
     }
 
     /// Whether the id's current producer id is wanted. If only its previous or next one is, this records a hint.
@@ -176,7 +200,7 @@ impl<'a> Selection<'a> {
         {
             if other >= 0 && self.producer_ids.contains(&other) {
                 let mut hints = self.hints.lock();
-                let id = cut(&entry.id(), 200);
+                let id = cut(&entry.id(), HINT_ID_CHARS_MAX);
                 hints.insert(format!(
                     "{other} is the {role} producer id of {id}; list it with --producer-id {current}"
                 ));
@@ -189,23 +213,25 @@ impl<'a> Selection<'a> {
     }
 }
 
-fn holds(view: &TransactionView<'_>, (topic, partition): &(String, i32)) -> bool {
+fn has_partition(view: &TransactionView<'_>, (topic, partition): &(String, i32)) -> bool {
     let mut topics = view.partitions().into_iter().flatten();
     topics.any(|held| held.topic_name() == *topic && held.partition_ids().any(|id| id == *partition))
 }
 
 /// Expands a range of partitions as the table prints it: `orders-0-2` for partitions 0 to 2 of `orders`.
 ///
-/// That text could also mean partition 2 of a topic `orders-0`, which is how it was parsed. It is read as a range only
-/// if the topic `orders` exists and `orders-0` does not.
+/// The argument parser has read that text as partition 2 of a topic `orders-0`, which is a valid meaning too. So the
+/// text is taken for a range only if the topic `orders` exists and `orders-0` does not.
 fn expand_ranges(
     wanted: &[(String, i32)],
     load: &Load,
     console: &mut Console,
 ) -> Result<Vec<(String, i32)>, Failure> {
     let mut expanded = Vec::new();
-    for same in wanted.chunk_by(|a, b| a.0 == b.0) {
-        let (topic, last) = &same[0];
+    for same_topic in wanted.chunk_by(|(topic, _), (next_topic, _)| topic == next_topic) {
+        // For `orders-0-2`, `topic` is `orders-0`, `stem` is `orders`, `first` is 0 and `last` is 2. The table prints a
+        // range only for three or more partitions.
+        let (topic, last) = &same_topic[0];
         if let Some((stem, first)) = topic.rsplit_once('-')
             && let Some(range) = partition_numbers(&format!("{first}-{last}")).filter(|range| range.len() > 2)
             && !topic_exists(load, topic)?
@@ -213,10 +239,11 @@ fn expand_ranges(
         {
             console
                 .say(Style::Dim, format!("reading {topic}-{last} as partitions {first} to {last} of {stem}"));
-            let numbers = range.into_iter().chain(same[1..].iter().map(|(_, number)| *number));
-            expanded.extend(numbers.map(|number| (stem.to_owned(), number)));
+            // Any numbers after the range, like the 7 of `orders-0-2,7`, belong to `stem` too.
+            let later = same_topic[1..].iter().map(|(_, number)| *number);
+            expanded.extend(range.into_iter().chain(later).map(|number| (stem.to_owned(), number)));
         } else {
-            expanded.extend_from_slice(same);
+            expanded.extend_from_slice(same_topic);
         }
     }
     Ok(expanded)

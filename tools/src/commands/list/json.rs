@@ -19,13 +19,16 @@ use crate::output::text::is_plain;
 pub(super) fn format(page: &Page, markers: &Markers, as_lines: bool, out: &mut Vec<u8>) -> io::Result<()> {
     let mut sorter = TopicSorter::default();
     page.rows().try_for_each(|(partition, entry)| {
-        if !as_lines && (page.first_row > 0 || !out.is_empty()) {
+        let is_first_row = page.first_row == 0 && out.is_empty();
+        if !as_lines && !is_first_row {
             out.push(b',');
         }
         let start = out.len();
         let markers = markers.of(partition, entry.offset().0);
         let view = entry.view().map_err(io::Error::other)?;
-        if markers.is_some() || !fast_row(out, partition, entry, &view, &mut sorter) {
+        // Try the fast path, which cannot write markers. If the row needs more, discard the attempt and use serde.
+        let is_written = markers.is_none() && fast_row(out, partition, entry, &view, &mut sorter);
+        if !is_written {
             out.truncate(start);
             write_json(
                 out,
@@ -61,6 +64,7 @@ fn fast_row<'a>(
     out.extend_from_slice(br#","transactionStatus":""#);
     out.extend_from_slice(view.state().name().as_bytes());
 
+    // Every array element is written with a comma after it, and the last comma is then removed.
     out.extend_from_slice(br#"","transactionPartitions":["#);
     sorter.for_each(view, |topic, ids| {
         is_utf8 &= string(out, r#"{"topic":"#, topic);

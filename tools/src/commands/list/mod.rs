@@ -75,7 +75,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let mirror = TemporaryMirror::of(&flags.cluster, Scope::default(), console)?;
     let loader =
         temporary_mirror::open(mirror.as_ref(), &args.directories, &args.load, &flags.query, console)?;
-    let load = loader.run(false, console)?;
+    let counts_live_bytes = false;
+    let load = loader.run(counts_live_bytes, console)?;
     let mut view = load.report(console);
     let dirs = load.replay.directories()?;
     if let Some(partitions) = TopicPartitions::of_load(&dirs, view.topic, &args.load.partition) {
@@ -85,8 +86,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
 
     // With an age filter, ages count up to the current time, as in Kafka, and not to the log's last write. The user is
     // asking what is overdue today, which includes the time for which the broker has been down.
-    let is_current = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
-    let clock = loader.current_clock(flags.query.now, is_current)?;
+    let uses_wall_clock = mirror.is_some() || flags.filters.min_age(&args.filters).is_some();
+    let clock = loader.current_clock(flags.query.now, uses_wall_clock)?;
     let selection = Selection::new(&args.filters, &flags.filters, &load, clock.now_ms, console)?;
     let markers = match args.markers.markers {
         true => Markers::find(
@@ -96,7 +97,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
         )?,
         false => Markers::default(),
     };
-    let status = if markers.tell_unreadable(console) { Status::FoundWrong } else { view.status() };
+    let has_unreadable_markers = markers.tell_unreadable(console);
+    let status = if has_unreadable_markers { Status::FoundWrong } else { view.status() };
 
     let pool = load.pool()?;
     let write_rows = |out: &mut dyn Write| {
@@ -130,7 +132,8 @@ pub(crate) fn run_with(args: &ListArgs, flags: &ListFlags, console: &mut Console
     let written = write(&mut *console.out);
     load.check_interrupt()?;
     let status = console.finish(written, status)?;
-    if selection.older_than.is_some() || args.format == Format::Text && console.out_is_terminal {
+    let is_table_on_terminal = args.format == Format::Text && console.out_is_terminal;
+    if selection.older_than.is_some() || is_table_on_terminal {
         console.say(Style::Dim, format!("ages are as of {clock}"));
     }
     selection.hints.into_inner().iter().for_each(|hint| console.say(Style::Warning, hint));

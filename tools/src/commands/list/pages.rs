@@ -26,19 +26,30 @@ const PAGES_AHEAD: usize = 8;
 pub(super) struct Page {
     /// The number of rows on earlier pages.
     pub(super) first_row: usize,
-    parts: Vec<(i32, Arc<SortedEntries>, Range<usize>)>,
+    parts: Vec<PagePart>,
+}
+
+/// The rows of a page that come from one partition.
+struct PagePart {
+    partition: i32,
+    /// All selected entries of the partition, which several pages may share.
+    entries: Arc<SortedEntries>,
+    /// The indexes of the entries that are on this page.
+    range: Range<usize>,
 }
 
 impl Page {
     /// Returns each row's partition and entry.
     pub(super) fn rows(&self) -> impl Iterator<Item = (i32, EntryRef<'_>)> {
-        self.parts.iter().flat_map(|(partition, entries, range)| {
+        self.parts.iter().flat_map(|PagePart { partition, entries, range }| {
             entries.range(range.clone()).map(|entry| (*partition, entry))
         })
     }
 }
 
 /// Writes up to `limit` rows and returns their number. Ctrl-C gives an `Interrupted` error.
+///
+/// `select` returns the entries to list from one partition's map of ids, and `format` appends a page to a buffer.
 pub(super) fn write(
     out: &mut dyn Write,
     load: &Load,
@@ -64,11 +75,17 @@ pub(super) fn write(
         // Starts formatting a page. If the queue is full, it first writes the oldest page, and reuses that buffer.
         let mut submit = |page: Page| -> io::Result<()> {
             let oldest = if in_flight.len() == threads * PAGES_AHEAD { in_flight.pop_front() } else { None };
-            let mut buffer = oldest.map(&mut write_page).transpose()?.unwrap_or_default();
+            let mut buffer = match oldest {
+                Some(oldest) => write_page(oldest)?,
+                None => Vec::new(),
+            };
             let (sender, receiver) = bounded(1);
             in_flight.push_back(receiver);
-            // The receiver is gone if a write has failed.
-            scope.spawn_fifo(move |_| drop(sender.send(format(&page, &mut buffer).map(|()| buffer))));
+            scope.spawn_fifo(move |_| {
+                let formatted = format(&page, &mut buffer).map(|()| buffer);
+                // If a write has failed, the receiver is gone and the page is no longer needed.
+                drop(sender.send(formatted));
+            });
             Ok(())
         };
 
@@ -84,11 +101,14 @@ pub(super) fn write(
                 pool.install(|| group.par_iter().map(|map| load.read_map(*map, &select)).collect());
             for ((partition, _), entries) in group.iter().zip(selected) {
                 let entries = Arc::new(entries.map_err(io::Error::other)?);
-                let mut left = 0..entries.len().min(limit - rows);
-                while !left.is_empty() {
-                    let taken = left.len().min(PAGE_ROWS - rows % PAGE_ROWS);
-                    page.parts.push((*partition, Arc::clone(&entries), left.start..left.start + taken));
-                    left.start += taken;
+                // Spread the partition's entries over pages, and submit each page when it is full.
+                let mut remaining = 0..entries.len().min(limit - rows);
+                while !remaining.is_empty() {
+                    let free_rows = PAGE_ROWS - rows % PAGE_ROWS;
+                    let taken = remaining.len().min(free_rows);
+                    let range = remaining.start..remaining.start + taken;
+                    page.parts.push(PagePart { partition: *partition, entries: Arc::clone(&entries), range });
+                    remaining.start += taken;
                     rows += taken;
                     if rows.is_multiple_of(PAGE_ROWS) {
                         submit(mem::replace(&mut page, Page { first_row: rows, parts: Vec::new() }))?;

@@ -17,18 +17,24 @@ use crate::output::text::{count, push_cut, push_duration, push_grouped};
 const ID_CHARS_MAX: usize = 60;
 /// Longer lists of partitions are truncated.
 const PARTITIONS_CHARS_MAX: usize = 80;
-/// The headings, and whether each column is right-aligned. The last column appears only with `--markers`.
-const COLUMNS: [(&str, bool); 9] = [
-    ("PARTITION", true),
-    ("OFFSET", true),
-    ("STATE", false),
-    ("PRODUCER ID", true),
-    ("EPOCH", true),
-    ("AGE", true),
-    ("TRANSACTIONAL ID", false),
-    ("OPEN PARTITIONS", false),
-    ("MARKERS", false),
+/// The heading and alignment of each column. The last column appears only with `--markers`.
+const COLUMNS: [(&str, Align); 9] = [
+    ("PARTITION", Align::Right),
+    ("OFFSET", Align::Right),
+    ("STATE", Align::Left),
+    ("PRODUCER ID", Align::Right),
+    ("EPOCH", Align::Right),
+    ("AGE", Align::Right),
+    ("TRANSACTIONAL ID", Align::Left),
+    ("OPEN PARTITIONS", Align::Left),
+    ("MARKERS", Align::Left),
 ];
+
+#[derive(Clone, Copy)]
+enum Align {
+    Left,
+    Right,
+}
 
 /// Formats a page as a table with headings.
 pub(super) fn format(
@@ -37,8 +43,7 @@ pub(super) fn format(
     now_ms: i64,
     out: &mut Vec<u8>,
 ) -> io::Result<()> {
-    // Without `--markers`, leave out the last column.
-    let columns = &COLUMNS[..COLUMNS.len() - usize::from(markers.is_none())];
+    let columns = if markers.is_some() { &COLUMNS[..] } else { &COLUMNS[..COLUMNS.len() - 1] };
     let mut cells = Cells::default();
     let mut sorter = TopicSorter::default();
     let mut digits = itoa::Buffer::new();
@@ -55,7 +60,11 @@ pub(super) fn format(
             None => text.push_str("in the future"),
         });
         cells.push(|text| push_cut(text, &entry.id(), ID_CHARS_MAX));
-        cells.push(|text| push_partitions(text, |visit| sorter.for_each(&view, visit)));
+        cells.push(|text| {
+            let mut cell = PartitionsCell::new(text);
+            sorter.for_each(&view, |topic, partitions| cell.push_topic(topic, partitions));
+            cell.finish();
+        });
         if let Some(markers) = markers {
             cells.push(|text| text.extend(markers.of(partition, entry.offset().0).map(summary)));
         }
@@ -69,8 +78,13 @@ pub(super) fn format(
 struct Cells {
     /// The text of all cells, without separators.
     text: String,
-    /// Each cell's length in bytes and width on a terminal.
-    sizes: Vec<(u32, u32)>,
+    sizes: Vec<CellSize>,
+}
+
+struct CellSize {
+    bytes: u32,
+    /// The width on a terminal.
+    width: u32,
 }
 
 impl Cells {
@@ -80,33 +94,41 @@ impl Cells {
         fill(&mut self.text);
         let cell = &self.text[start..];
         // ASCII text is as wide as it is long, which saves computing its width on a terminal.
-        self.sizes.push((cell.len() as u32, if cell.is_ascii() { cell.len() } else { cell.width() } as u32));
+        let width = if cell.is_ascii() { cell.len() } else { cell.width() };
+        self.sizes.push(CellSize { bytes: cell.len() as u32, width: width as u32 });
     }
 
-    /// Writes the cells in aligned rows. `columns` says which columns are right-aligned.
-    fn write(&self, columns: &[(&str, bool)], out: &mut Vec<u8>) {
+    /// Writes the cells in aligned rows.
+    fn write(&self, columns: &[(&str, Align)], out: &mut Vec<u8>) {
         // Each column is as wide as its widest cell.
-        let mut widths = [0; COLUMNS.len()];
+        let mut column_widths = [0_u32; COLUMNS.len()];
         for row in self.sizes.chunks(columns.len()) {
-            widths.iter_mut().zip(row).for_each(|(max, (_, width))| *max = (*max).max(*width));
+            for (column_width, size) in column_widths.iter_mut().zip(row) {
+                *column_width = (*column_width).max(size.width);
+            }
         }
 
         let mut text = self.text.as_bytes();
         for row in self.sizes.chunks(columns.len()) {
-            // The spaces that are due before the next cell. A row starts with one, and two separate its columns.
-            let mut gap = 1;
-            // `len` and `width` are the size of the cell, and `max` is the width of its column.
-            for (((len, width), max), (_, is_right)) in row.iter().zip(widths).zip(columns) {
-                let (before, after) = if *is_right { (max - width, 0) } else { (0, max - width) };
-                let cell;
-                (cell, text) = text.split_at(*len as usize);
-                gap += before;
+            // The spaces to write before the next cell. A row starts with one, and two separate its columns.
+            let mut spaces = 1;
+            for ((size, column_width), (_, align)) in row.iter().zip(column_widths).zip(columns) {
+                let padding = column_width - size.width;
+                let (before, after) = match align {
+                    Align::Left => (0, padding),
+                    Align::Right => (padding, 0),
+                };
+                let (cell, rest) = text.split_at(size.bytes as usize);
+                text = rest;
+
+                spaces += before;
                 // The spaces are written only when a cell with text follows, so that no line ends in spaces.
                 if !cell.is_empty() {
-                    out.resize(out.len() + std::mem::take(&mut gap) as usize, b' ');
+                    out.resize(out.len() + spaces as usize, b' ');
                     out.extend_from_slice(cell);
+                    spaces = 0;
                 }
-                gap += after + 2;
+                spaces += after + 2;
             }
             out.push(b'\n');
         }
@@ -114,40 +136,52 @@ impl Cells {
     }
 }
 
-/// Appends a list of partitions, such as `orders-0,3 payments-1`, truncated to the width of the column.
-///
-/// `each_topic` supplies the partitions. It must call the function that it is given once for each topic, with the
-/// topic's name and partition numbers.
-fn push_partitions(text: &mut String, each_topic: impl FnOnce(&mut dyn FnMut(&[u8], &[i32]))) {
-    let start = text.len();
-    let mut omitted = 0;
-    each_topic(&mut |topic, ids| {
-        let before = text.len();
+/// Appends a list of partitions to a buffer, such as `orders-0,3 payments-1`, truncated to the width of the column.
+struct PartitionsCell<'a> {
+    text: &'a mut String,
+    /// Where the cell starts in `text`.
+    start: usize,
+    /// The number of topics that were left out.
+    omitted: u64,
+}
+
+impl<'a> PartitionsCell<'a> {
+    fn new(text: &'a mut String) -> Self {
+        Self { start: text.len(), text, omitted: 0 }
+    }
+
+    fn push_topic(&mut self, topic: &[u8], partitions: &[i32]) {
         // Once a topic has not fitted, the remaining topics are only counted.
-        if omitted > 0 {
-            omitted += 1;
+        if self.omitted > 0 {
+            self.omitted += 1;
             return;
         }
 
-        // `before > start` means that this is not the first topic, so a space separates it from the previous one.
-        text.extend((before > start).then_some(' '));
-        push_cut(text, &decode_utf8(topic), ID_CHARS_MAX);
-        text.push('-');
-        push_ranges(text, ids.iter().copied());
-
-        // Look for a character beyond the limit, which that space raises by one. If there is one, the first topic is
-        // cut short, and any later topic is removed whole.
-        match text[start..].char_indices().nth(PARTITIONS_CHARS_MAX + usize::from(before > start)) {
-            Some((at, _)) if before == start => text.replace_range(start + at.., "…"),
-            Some(_) => {
-                text.truncate(before);
-                omitted = 1;
-            }
-            None => {}
+        let topic_start = self.text.len();
+        let is_first = topic_start == self.start;
+        if !is_first {
+            self.text.push(' ');
         }
-    });
-    if omitted > 0 {
-        let _ = write!(text, " … and {} more topics", count(omitted));
+        push_cut(self.text, &decode_utf8(topic), ID_CHARS_MAX);
+        self.text.push('-');
+        push_ranges(self.text, partitions.iter().copied());
+
+        // The space before this topic does not count towards the limit.
+        let chars_max = if is_first { PARTITIONS_CHARS_MAX } else { PARTITIONS_CHARS_MAX + 1 };
+        let Some((excess_at, _)) = self.text[self.start..].char_indices().nth(chars_max) else { return };
+        // The cell is too long. The first topic is truncated, and any later topic is removed whole.
+        if is_first {
+            self.text.replace_range(self.start + excess_at.., "…");
+        } else {
+            self.text.truncate(topic_start);
+            self.omitted = 1;
+        }
+    }
+
+    fn finish(self) {
+        if self.omitted > 0 {
+            let _ = write!(self.text, " … and {} more topics", count(self.omitted));
+        }
     }
 }
 
@@ -159,9 +193,9 @@ mod tests {
     fn partitions_fit_their_column() {
         let shown = |topics: &[(&str, &[i32])]| {
             let mut text = String::new();
-            push_partitions(&mut text, |visit| {
-                topics.iter().for_each(|(name, ids)| visit(name.as_bytes(), ids))
-            });
+            let mut cell = PartitionsCell::new(&mut text);
+            topics.iter().for_each(|(name, ids)| cell.push_topic(name.as_bytes(), ids));
+            cell.finish();
             text
         };
         assert_eq!(shown(&[]), "");
@@ -179,7 +213,7 @@ mod tests {
         for cell in ["1", "日本", "x", "100", "é", "y", "2", "", "z", "3", "a", ""] {
             cells.push(|text| text.push_str(cell));
         }
-        cells.write(&[("", true), ("", false), ("", false)], &mut out);
+        cells.write(&[("", Align::Right), ("", Align::Left), ("", Align::Left)], &mut out);
         assert_eq!(str::from_utf8(&out), Ok("   1  日本  x\n 100  é     y\n   2        z\n   3  a\n\n"));
     }
 }

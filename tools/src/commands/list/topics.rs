@@ -9,18 +9,19 @@ pub(super) struct TopicSorter<'a> {
 }
 
 impl<'a> TopicSorter<'a> {
-    /// Visits each topic once, by the bytes of its name, with its partition numbers ascending and without duplicates.
+    /// Visits each topic once, in the byte order of the names. Its partition numbers are sorted and have no duplicates.
     pub(super) fn for_each(&mut self, view: &TransactionView<'a>, mut visit: impl FnMut(&'a [u8], &[i32])) {
         let Some(topics) = view.partitions().filter(|topics| topics.len() > 0) else { return };
         self.topics.clear();
         self.topics.extend(topics.map(|topic| (topic.topic, topic.partition_ids())));
         self.topics.sort_unstable_by_key(|(name, _)| *name);
-        for same in self.topics.chunk_by(|a, b| a.0 == b.0) {
+        for same_topic in self.topics.chunk_by(|(name, _), (next_name, _)| name == next_name) {
+            let (name, _) = same_topic[0];
             self.ids.clear();
-            self.ids.extend(same.iter().flat_map(|(_, ids)| *ids));
+            self.ids.extend(same_topic.iter().flat_map(|(_, ids)| *ids));
             self.ids.sort_unstable();
             self.ids.dedup();
-            visit(same[0].0, &self.ids);
+            visit(name, &self.ids);
         }
     }
 }

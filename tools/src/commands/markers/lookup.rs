@@ -35,7 +35,7 @@ type Record = (i32, i64);
 #[derive(Debug, Default)]
 pub struct Markers {
     /// The markers of each id, by the id's newest record.
-    of: HashMap<Record, Vec<Marker>>,
+    by_record: HashMap<Record, Vec<Marker>>,
 }
 
 impl Markers {
@@ -49,6 +49,7 @@ impl Markers {
         is_wanted: impl Fn(&TransactionEntry) -> bool,
         console: &mut Console,
     ) -> Result<Self, Failure> {
+        // `records` and `pending` have one element for each selected transaction, in the same order.
         let mut records = Vec::new();
         let mut pending = Vec::new();
         for outcome in &load.loaded.partitions {
@@ -67,6 +68,7 @@ impl Markers {
         }
 
         let inspector = Inspector::new(load.replay.directories()?).cancel(load.cancel.clone());
+        // A running broker can truncate a file while it is mapped here.
         if inspector.is_live() {
             end_on_lost_pages(console)?;
         }
@@ -80,8 +82,7 @@ impl Markers {
             let is_commit = metadata.state == TransactionState::PrepareCommit;
             found.into_iter().map(|(partition, found)| Marker { partition, found, is_commit }).collect()
         });
-        let of = records.into_iter().zip(markers).collect();
-        Ok(Self { of })
+        Ok(Self { by_record: records.into_iter().zip(markers).collect() })
     }
 
     /// The former name of [`Self::find`].
@@ -97,7 +98,7 @@ impl Markers {
     /// The markers of the id whose latest record is at this partition and offset; `None` if the id is not
     /// prepared or was not selected.
     pub fn of(&self, partition: i32, offset: i64) -> Option<&[Marker]> {
-        self.of.get(&(partition, offset)).map(|markers| &markers[..])
+        self.by_record.get(&(partition, offset)).map(|markers| &markers[..])
     }
 
     /// Marker counts for each partition of a prepared transaction, sorted by partition.
@@ -107,7 +108,7 @@ impl Markers {
 
     /// All markers, of all transactions.
     fn all(&self) -> impl Iterator<Item = &Marker> {
-        self.of.values().flatten()
+        self.by_record.values().flatten()
     }
 
     /// Prints an error for each unreadable partition, and returns whether there was one.

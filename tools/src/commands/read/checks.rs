@@ -40,7 +40,8 @@ pub(super) fn check_transaction_indexes(
         let sentence = format!("{} {what}; using the abort markers in the log instead", path.display());
         console.say(Style::Bad, sentence);
     }
-    if let Some(more) = wrong.len().checked_sub(WRONG_INDEXES_MAX).filter(|more| *more > 0) {
+    if wrong.len() > WRONG_INDEXES_MAX {
+        let more = wrong.len() - WRONG_INDEXES_MAX;
         console.say(Style::Bad, format!("{more} more transaction indexes are missing or incorrect"));
     }
     if wrong.is_empty() { Status::Fine } else { Status::FoundWrong }

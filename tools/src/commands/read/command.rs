@@ -156,15 +156,12 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
             "--topic needs --partition <N>, or --latest for the whole topic".to_owned(),
         ));
     }
+
     let (partition, mut coverage) = args.partition.open_checked(console)?;
-    let from = if flags.from_beginning { Some(Start::Earliest) } else { flags.offset };
-    // If the path names one segment file, the read starts at that segment, unless an option names another start.
-    let segment =
-        args.partition.directory.file_name().and_then(|name| SegmentFileName::parse(name.to_str()?));
-    let from = from.or(segment.map(|segment| Start::At(segment.offset.0)));
-    let from = args.from.map(Start::At).or(from);
-    let start = start(from, &partition, &mut coverage)?;
+    let from = requested_start(args, flags);
+    let start = resolve_start(from, &partition, &mut coverage)?;
     let isolation = Isolation::from(args.isolation);
+    // For `read_committed`, this notes the offsets that an open transaction hides.
     coverage.isolate(isolation, partition.copy.log.offsets());
     let status = match isolation {
         Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
@@ -176,11 +173,17 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         limits: flags.limit.limits(),
         ..ConsumeOptions::default()
     };
-    let records = partition.copy.log.records(start, isolation).options(options.clone());
-    let left = args.max_records.unwrap_or(u64::MAX);
-    let next = start.max(partition.copy.log.log_start_offset());
-    let directory = partition.copy.log.directory();
-    let mut reading = Reading { records, directory, isolation, options, left, next, coverage, failure: None };
+    let log = &partition.copy.log;
+    let mut reading = Reading {
+        records: log.records(start, isolation).options(options.clone()),
+        records_left: args.max_records.unwrap_or(u64::MAX),
+        next_offset: start.max(log.log_start_offset()),
+        directory: log.directory(),
+        isolation,
+        options,
+        coverage,
+        failure: None,
+    };
 
     let paint = console.paint_out;
     let out = &mut *console.out;
@@ -190,10 +193,12 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
         Format::Ndjson => reading.for_each(|record| write_line(out, &RecordJson::new(record, payload))),
     };
     let written = written.and_then(|()| out.flush());
+
     let Reading { coverage, failure, .. } = reading;
     let status = status.worst(coverage.status());
     // Deleted offsets are worth a warning only if the user asked for one of them.
-    coverage.report_if(|reason| reason != Reason::Deleted || matches!(from, Some(Start::At(_))), console);
+    let names_offset = matches!(from, Some(Start::At(_)));
+    coverage.report_if(|reason| reason != Reason::Deleted || names_offset, console);
     if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
         // The reader closed the pipe, so skip the summary too.
         return Ok(status);
@@ -204,8 +209,28 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     Ok(status)
 }
 
+/// Returns the start that the command line asks for, if any.
+fn requested_start(args: &ReadArgs, flags: &ReadFlags) -> Option<Start> {
+    if let Some(offset) = args.from {
+        return Some(Start::At(offset));
+    }
+    if flags.from_beginning {
+        return Some(Start::Earliest);
+    }
+    if let Some(start) = flags.offset {
+        return Some(start);
+    }
+    // If the path names one segment file, the read starts at that segment.
+    let segment = SegmentFileName::parse(args.partition.directory.file_name()?.to_str()?)?;
+    Some(Start::At(segment.offset.0))
+}
+
 /// Returns the first offset to read, and narrows the coverage to it.
-fn start(from: Option<Start>, partition: &OpenPartition, coverage: &mut Coverage) -> Result<Offset, Failure> {
+fn resolve_start(
+    from: Option<Start>,
+    partition: &OpenPartition,
+    coverage: &mut Coverage,
+) -> Result<Offset, Failure> {
     let log = &partition.copy.log;
     let log_start = log.log_start_offset();
     let log_end = log.log_end_offset();
@@ -230,9 +255,9 @@ struct Reading {
     isolation: Isolation,
     options: ConsumeOptions,
     /// The number of records that `--max-records` still allows.
-    left: u64,
+    records_left: u64,
     /// The offset after the last record that was read.
-    next: Offset,
+    next_offset: Offset,
     coverage: Coverage,
     /// The failure that ended the read.
     failure: Option<Failure>,
@@ -244,40 +269,43 @@ impl Reading {
     /// Passes each record to `receive`. An error of the log ends the read and is kept in `failure`. Only an error of
     /// `receive` is returned.
     fn for_each(&mut self, mut receive: impl FnMut(&ConsumedRecord<'_>) -> io::Result<()>) -> io::Result<()> {
-        while self.left > 0 {
-            let error = match self.records.next() {
+        while self.records_left > 0 {
+            let fatal_error = match self.records.next() {
                 Ok(Some(record)) => {
-                    self.next = record.offset.next();
-                    receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
+                    self.next_offset = record.offset.next();
+                    receive(&record).inspect_err(|_| self.coverage.end_at(self.next_offset))?;
                     // Control records do not count towards `--max-records`.
-                    self.left -= u64::from(!record.batch.is_control());
+                    if !record.batch.is_control() {
+                        self.records_left -= 1;
+                    }
                     continue;
                 }
                 Ok(None) => return Ok(()),
                 Err(error @ Error::Unsupported { .. }) => self.read_old_formats(error, &mut receive)?,
                 Err(error) => Some(error),
             };
-            if let Some(error) = error {
+            if let Some(error) = fatal_error {
                 let failure = self.failure.insert(Failure::of_log(error));
-                self.coverage.fail(Some(self.next), failure);
+                self.coverage.fail(Some(self.next_offset), failure);
                 return Ok(());
             }
         }
-        self.coverage.end_at(self.next);
+        self.coverage.end_at(self.next_offset);
         Ok(())
     }
 
-    /// Handles the error `unsupported` from `records`, which stops at messages of format 0 or 1. If it has stopped at
-    /// such messages, this reads some of them and restarts `records` after them.
+    /// Continues the read after `self.records` has failed with the error `unsupported`. One cause of that error is a
+    /// message of format 0 or 1. In that case, this passes some of those messages to `receive`, and restarts
+    /// `self.records` after them.
     ///
-    /// Returns the error that ends the read, if there is one.
+    /// Returns `Some` with an error of the log if the read cannot continue. The outer error comes from `receive`.
     fn read_old_formats(
         &mut self,
         unsupported: Error,
         receive: &mut Receiver<'_>,
     ) -> io::Result<Option<Error>> {
         let log = self.records.log().clone();
-        let start = self.records.next_offset().max(self.next);
+        let start = self.records.next_offset().max(self.next_offset);
         let batches = match old_formats::convert_from(
             &log,
             &self.directory,
@@ -289,13 +317,14 @@ impl Reading {
             Err(error) => return Ok(Some(error)),
         };
 
+        // The old formats have no transactions, so there are no aborted ones to filter out.
         let mut converted = CommittedRecords::new(batches, start, Isolation::ReadUncommitted, []);
-        while self.left > 0
+        while self.records_left > 0
             && let Ok(Some(record)) = converted.next()
         {
-            self.next = record.offset.next();
-            receive(&record).inspect_err(|_| self.coverage.end_at(self.next))?;
-            self.left -= 1;
+            self.next_offset = record.offset.next();
+            receive(&record).inspect_err(|_| self.coverage.end_at(self.next_offset))?;
+            self.records_left -= 1;
         }
 
         // No message was converted, so the unsupported batch is of another kind.

@@ -1,4 +1,5 @@
-//! Reads message formats 0 and 1, at which the engine's consumer stops. Each message is converted to a batch of format 2.
+//! Reads message formats 0 and 1, at which the engine's consumer stops. Each message is converted to a batch of
+//! format 2.
 //!
 //! These formats have no producers, so no transaction hides their records.
 
@@ -14,13 +15,13 @@ use redrive::types::Offset;
 
 use crate::input::partition::segment_path;
 
-/// The stored bytes that are read at a time, and the converted bytes after which no further message is added.
+/// The size of one read from the log. Conversion also stops once its output has reached this size.
 const BYTES_MAX: u32 = 1 << 20;
 
 /// Converts the old messages that begin at offset `start`, until a batch of format 2 or the size limit is reached. The
 /// result is empty if the log has no old message at `start`.
 ///
-/// If the first message cannot be converted, that is the error. A later such message only ends the result.
+/// Fails if the first message cannot be converted. If a later one cannot, the result ends before that message.
 pub(super) fn convert_from(
     log: &LogView,
     directory: &Path,
@@ -32,7 +33,8 @@ pub(super) fn convert_from(
         Isolation::ReadUncommitted => ReadUpTo::HighWatermark,
         Isolation::ReadCommitted => ReadUpTo::LastStable,
     };
-    let read = log.read(start, BYTES_MAX, up_to, true)?;
+    let at_least_one_batch = true;
+    let read = log.read(start, BYTES_MAX, up_to, at_least_one_batch)?;
     let Some((base_offset, position)) = read.position else { return Ok(Vec::new()) };
 
     let mut batches = Vec::new();

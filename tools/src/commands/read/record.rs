@@ -35,9 +35,13 @@ impl Payload {
         }
     }
 
-    /// The value of a JSON field such as `keyBase64`, if [`Self::field`] loses bytes.
+    /// The value of a JSON field such as `keyBase64`. It is present only if [`Self::field`] loses bytes, which happens
+    /// with `FullText` when they are not valid UTF-8.
     fn exact(self, bytes: Option<&[u8]>) -> Option<String> {
-        bytes.filter(|_| self == Self::FullText).and_then(base64_unless_text)
+        match self {
+            Self::Default => None,
+            Self::FullText => bytes.and_then(base64_unless_text),
+        }
     }
 }
 

@@ -1,6 +1,8 @@
-//! Finds the keys that are in several partitions of a topic, as after a change of the partitioner or the partition count.
+//! Finds the keys that are in several partitions of a topic, as after a change of the partitioner or the partition
+//! count.
 //!
-//! Offsets order the records of only one partition, so such a key has no single latest record.
+//! Offsets order the records of only one partition, so such a key has no single latest record. A partition's table is
+//! an index from each of its keys to the latest record of that key.
 
 use std::hash::{BuildHasher, RandomState};
 use std::num::NonZero;
@@ -16,11 +18,13 @@ use crate::output::text::{counted, quoted, utc};
 use crate::process::memory;
 
 const EXAMPLES_MAX: usize = 10;
+/// The longest key in a message, in characters.
+const KEY_CHARS_MAX: usize = 200;
 /// The peak memory for each key, while the map grows.
 const ENTRY_BYTES: u64 = 100;
 /// The keys get at most the remaining memory divided by this.
 const MEMORY_DIVISOR: u64 = 8;
-/// With this many keys, the map has 420 MB, and two have the same hash with a probability of 1 in 200,000.
+/// With this many keys, the map has 420 MB, and the probability of any hash collision is 1 in 200,000.
 const KEYS_MAX: u64 = 14_000_000;
 
 #[derive(Serialize)]
@@ -30,13 +34,21 @@ pub(super) struct SharedKeys {
     /// Whether the keys of all partitions that were read fitted into memory.
     complete: bool,
     examples: Vec<Example>,
-    /// The first place of each key, by its hash. `None` once the key has been counted.
+    /// Where each key has been seen so far, by the key's hash.
     #[serde(skip)]
-    seen: HashMap<u64, Option<Place>>,
+    seen: HashMap<u64, KeyPresence>,
     #[serde(skip)]
     keys_max: u64,
     #[serde(skip)]
     hasher: RandomState,
+}
+
+#[derive(Clone, Copy)]
+enum KeyPresence {
+    /// The key is not known to be shared. This is the record of it that was seen last.
+    Single(Place),
+    /// The key has been counted as shared.
+    Shared,
 }
 
 #[derive(Serialize)]
@@ -44,6 +56,7 @@ struct Example {
     /// In base64.
     key: String,
     records: Vec<Place>,
+    /// The key as it appears in messages.
     #[serde(skip)]
     shown: String,
     #[serde(skip)]
@@ -76,9 +89,9 @@ impl SharedKeys {
         for record in table.changes(table.log_start_offset())? {
             let record = record?;
             let hash = self.hasher.hash_one(&record.key()[..]);
-            // A table that was resumed from a checkpoint can list a key twice, with a superseded record first. The
-            // costly lookup is done only for a key that was seen before. For a new key, the later record replaces the
-            // superseded one in `seen`.
+            // A table that was resumed from a checkpoint can list a key twice, with a superseded record first. For a
+            // new key that is harmless, because the later record replaces the superseded one in `seen`. So the costly
+            // lookup that detects a superseded record is done only for a key that was seen before.
             let is_superseded = self.seen.contains_key(&hash)
                 && table.latest(&record.key())?.is_some_and(|latest| latest.offset() != record.offset());
             if !is_superseded {
@@ -97,29 +110,42 @@ impl SharedKeys {
         let place =
             Place { partition, timestamp: record.consumed().timestamp, tombstone: record.is_tombstone() };
         match self.seen.get(&hash).copied() {
-            None if self.seen.len() as u64 >= self.keys_max => self.complete = false,
-            // The key has already been counted as shared.
-            Some(None) => {
+            None => {
+                if (self.seen.len() as u64) < self.keys_max {
+                    self.seen.insert(hash, KeyPresence::Single(place));
+                } else {
+                    self.complete = false;
+                }
+            }
+            Some(KeyPresence::Single(earlier)) => {
+                let are_both_tombstones = earlier.tombstone && place.tombstone;
+                if earlier.partition == partition || are_both_tombstones {
+                    self.seen.insert(hash, KeyPresence::Single(place));
+                } else {
+                    self.count_as_shared(hash, record, earlier, place);
+                }
+            }
+            Some(KeyPresence::Shared) => {
                 if let Some(example) = self.examples.iter_mut().find(|example| example.hash == hash) {
                     example.records.push(place);
                 }
             }
-            Some(Some(first)) if first.partition != partition && !(first.tombstone && place.tombstone) => {
-                self.seen.insert(hash, None);
-                self.count += 1;
-                if self.examples.len() < EXAMPLES_MAX {
-                    let key = record.key();
-                    let records = vec![first, place];
-                    self.examples.push(Example {
-                        key: base64(&key),
-                        records,
-                        shown: quoted(&key, 200),
-                        hash,
-                    });
-                }
-            }
-            // The key is new, or was seen only in this partition, or both of its records are tombstones.
-            _ => _ = self.seen.insert(hash, Some(place)),
+        }
+    }
+
+    /// Counts the key of `record`, which has now been found in a second partition.
+    fn count_as_shared(&mut self, hash: u64, record: &TableRecord, first: Place, second: Place) {
+        self.seen.insert(hash, KeyPresence::Shared);
+        self.count += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            let key = record.key();
+            let records = vec![first, second];
+            self.examples.push(Example {
+                key: base64(&key),
+                records,
+                shown: quoted(&key, KEY_CHARS_MAX),
+                hash,
+            });
         }
     }
 

@@ -78,7 +78,7 @@ impl Summary {
             value_bytes: record.value().len() as u64,
         });
         let mut summary = Self { totals, largest_keys: largest.collect() };
-        summary.rank();
+        summary.keep_largest();
         Ok(summary)
     }
 
@@ -95,10 +95,10 @@ impl Summary {
         totals.value_bytes += other.totals.value_bytes;
         totals.scanned_bytes += other.totals.scanned_bytes;
         self.largest_keys.extend(other.largest_keys);
-        self.rank();
+        self.keep_largest();
     }
 
-    fn rank(&mut self) {
+    fn keep_largest(&mut self) {
         let order =
             |one: &LargeKey| (Reverse(one.key.len() as u64 + one.value_bytes), one.partition, one.offset);
         self.largest_keys.cold_sort_by_key(order);

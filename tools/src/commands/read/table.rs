@@ -22,8 +22,8 @@ use crate::input::partition::OpenPartition;
 use crate::output::console::{Console, Style};
 use crate::process::memory;
 
-/// Writing a checkpoint costs time for every key. It is therefore replaced only once the tail is larger than the bytes
-/// that it covers, divided by this.
+/// Writing a checkpoint costs time for every key. A checkpoint is therefore replaced only once the tail is larger than
+/// 1/100 of the log that the checkpoint covers.
 const TAIL_DIVISOR: u64 = 100;
 /// Writing a checkpoint merges the index and encodes it. Both together need at most this many times the index's size.
 const WRITE_MEMORY_FACTOR: u64 = 4;
@@ -38,23 +38,26 @@ pub(super) fn load(
     console: &mut Console,
 ) -> (Result<TableSnapshot, Error>, Status) {
     let log = &partition.copy.log;
-    let checkpoint = may_cache.then(|| mirror_checkpoint(log, settings.isolation)).flatten();
+    let checkpoint = if may_cache { mirror_checkpoint(log, settings.isolation) } else { None };
     let resumed = checkpoint.as_ref().and_then(|checkpoint| resume(log, settings, checkpoint));
 
     // The run that wrote the checkpoint has already checked the transaction indexes up to the checkpoint's end.
-    let unchecked = match resumed.as_ref().map(TableSnapshot::checkpoint) {
+    let first_unchecked = match resumed.as_ref().map(TableSnapshot::checkpoint) {
         Some(checkpoint) if checkpoint.is_used => checkpoint.end_offset,
         _ => log.log_start_offset(),
     };
     let status = match settings.isolation {
-        Isolation::ReadCommitted => check_transaction_indexes(partition, unchecked, console),
+        Isolation::ReadCommitted => check_transaction_indexes(partition, first_unchecked, console),
         Isolation::ReadUncommitted => Status::Fine,
     };
 
     // If a transaction index was wrong, the resumed table may include aborted records, so it is loaded again in full.
-    let table =
-        resumed.filter(|_| status == Status::Fine).map_or_else(|| TableSnapshot::load(log, settings), Ok);
-    if let (Ok(table), Some(checkpoint), Status::Fine) = (&table, &checkpoint, status) {
+    let are_indexes_correct = status == Status::Fine;
+    let table = match resumed.filter(|_| are_indexes_correct) {
+        Some(table) => Ok(table),
+        None => TableSnapshot::load(log, settings),
+    };
+    if are_indexes_correct && let (Ok(table), Some(checkpoint)) = (&table, &checkpoint) {
         update_checkpoint(table, checkpoint, console);
     }
     (table, status)
@@ -76,8 +79,8 @@ fn mirror_checkpoint(log: &Log, isolation: Isolation) -> Option<TableCheckpoint>
     Some(TableCheckpoint { storage: Arc::new(FileSystem), path: directory.join(name) })
 }
 
-/// Loads the table from the checkpoint, if one exists. An error gives `None`, so that the caller does a full load after
-/// its check of the transaction indexes, and reports any error from that.
+/// Loads the table from the checkpoint. Returns `None` if there is no checkpoint, or if the load fails. The error can
+/// be dropped, because the caller then does a full load, which reports its own errors.
 fn resume(log: &Log, settings: &TableSettings, checkpoint: &TableCheckpoint) -> Option<TableSnapshot> {
     if !checkpoint.path.exists() {
         return None;
@@ -98,8 +101,10 @@ fn update_checkpoint(table: &TableSnapshot, checkpoint: &TableCheckpoint, consol
     }
     // If another process holds the lock, it is writing a checkpoint already. A second writer would use the same
     // temporary file.
-    let lock = checkpoint.path.parent().and_then(|directory| File::open(directory).ok());
-    if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock))) {
+    let directory = checkpoint.path.parent().and_then(|directory| File::open(directory).ok());
+    // If the lock is acquired, it is held until `directory` is closed at the end of this function.
+    let lock_result = directory.as_ref().map(File::try_lock);
+    if matches!(lock_result, Some(Err(TryLockError::WouldBlock))) {
         return;
     }
     // A cache must not make the command run out of memory.
@@ -125,15 +130,19 @@ pub(super) fn has_uncommitted(log: &Log) -> bool {
     has_aborted || offsets.last_stable_offset < offsets.high_watermark
 }
 
-/// Whether a key has a record at or above the last stable offset that is not itself in an open transaction.
+/// Whether `read_committed` hides a record of the key only because of another, earlier transaction. Such a record is at
+/// or above the last stable offset, but is not itself part of an open transaction.
 pub(super) fn is_held_back(log: &Log, key: &[u8]) -> Result<bool, Error> {
-    let open: HashMap<_, _> =
+    let first_open_offsets: HashMap<_, _> =
         log.ongoing_transactions().iter().map(|one| (one.producer_id, one.first_offset)).collect();
     let mut records = log.records(log.offsets().last_stable_offset, Isolation::ReadUncommitted);
     while let Some(record) = records.next()? {
-        if record.key == Some(key)
-            && open.get(&record.batch.producer_id()).is_none_or(|first| record.offset < *first)
-        {
+        if record.key != Some(key) {
+            continue;
+        }
+        let first_open = first_open_offsets.get(&record.batch.producer_id());
+        let is_in_open_transaction = first_open.is_some_and(|first| record.offset >= *first);
+        if !is_in_open_transaction {
             return Ok(true);
         }
     }

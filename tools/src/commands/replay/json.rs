@@ -1,4 +1,5 @@
-//! The JSON that `redrive replay` prints: the totals of a load, and the figures, timings and problems of each partition.
+//! The JSON that `redrive replay` prints: the totals of a load, and the figures, timings and problems of each
+//! partition.
 
 use std::time::Duration;
 
@@ -144,6 +145,7 @@ struct LoadedJson {
     unknown_records: u64,
     empty_batches: u64,
     control_batches: u64,
+    /// The values that are readable, but not as Kafka writes them.
     odd_values: u64,
     gaps: u64,
     gap_offsets: u64,
@@ -177,6 +179,7 @@ struct CheckpointJson {
 }
 
 impl CheckpointJson {
+    /// Returns `None` if the load neither used nor rejected a checkpoint.
     fn new(status: CheckpointStatus) -> Option<Self> {
         let CheckpointStatus {
             is_used: used,

@@ -55,12 +55,17 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let loader = args.load.open(&args.directories, &flags.load, console)?;
-    let load = loader.run(args.format != Format::Text, console)?;
+    // Only the JSON formats show the size of the live records, which can cost a second pass over the log.
+    let counts_live_bytes = args.format != Format::Text;
+    let load = loader.run(counts_live_bytes, console)?;
     let markers = match args.markers.markers {
         true => Some(Markers::find(&load, |_| true, console)?),
         false => None,
     };
-    let is_all_readable = !markers.as_ref().is_some_and(|markers| markers.tell_unreadable(console));
+    let has_unreadable_markers = match &markers {
+        Some(markers) => markers.tell_unreadable(console),
+        None => false,
+    };
 
     let view = LoadView::from(&load.loaded);
     // Warn only about data outside the local segments. The summary itself lists the problems that the load found in
@@ -70,7 +75,7 @@ pub(crate) fn run_with(
         |reason| matches!(reason, Reason::Remote | Reason::UnknownStart),
         console,
     );
-    let status = if is_all_readable { view.status() } else { Status::FoundWrong };
+    let status = if has_unreadable_markers { Status::FoundWrong } else { view.status() };
 
     let out = &mut *console.out;
     let markers = markers.as_ref().map(Markers::by_partition);

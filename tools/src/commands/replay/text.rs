@@ -1,5 +1,7 @@
 //! Prints the summary of `redrive replay` for people: what was loaded, any damage, and the transactions that are still
 //! open or waiting for markers.
+//!
+//! A partition is *refused* if it fails to load. With `--lenient`, the load skips corrupt data instead.
 
 use std::cmp::Reverse;
 use std::fmt::Display;
@@ -22,7 +24,9 @@ use crate::output::shell::CommandLine;
 use crate::output::text::{age, count, cut, duration, numbered, percent, sanitize, signed, size};
 
 /// Width of the column of names.
-const NAME: usize = 20;
+const NAME_WIDTH: usize = 20;
+/// Width of the column of labels, such as "refused", in the reports of damage.
+const LABEL_WIDTH: usize = 13;
 /// The maximum number of items shown per list. The JSON output has all of them.
 const ITEMS_MAX: usize = 10;
 /// Longest id in characters.
@@ -45,6 +49,7 @@ struct SummaryText<'a> {
     /// Marker counts by data partition, with `--markers`.
     markers: Option<&'a [PartitionMarkers<'a>]>,
     totals: Totals,
+    /// The paths from the command line, for the commands that the summary suggests.
     directories: &'a [PathBuf],
     paint: Paint,
     clock: Clock,
@@ -52,29 +57,29 @@ struct SummaryText<'a> {
 
 impl SummaryText<'_> {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.head(out)?;
+        self.write_head(out)?;
         for note in self.load.checkpoint_notes() {
             writeln!(out, "  {}", sanitize(&note))?;
         }
-        self.refused(out)?;
-        self.skipped(out)?;
-        self.tails(out)?;
+        self.write_refused(out)?;
+        self.write_skipped(out)?;
+        self.write_tails(out)?;
         writeln!(out)?;
-        self.states(out)?;
-        self.pending(out)?;
-        self.markers(out)?;
-        self.open(out)?;
-        self.anomalies(out)?;
-        self.notices(out)
+        self.write_states(out)?;
+        self.write_pending(out)?;
+        self.write_markers(out)?;
+        self.write_ongoing(out)?;
+        self.write_anomalies(out)?;
+        self.write_notices(out)
     }
 
-    fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
+    fn write_named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
         // Pad the name before colouring it, because the padding would count the colour codes.
-        writeln!(out, "  {}{text}", self.paint.style(Style::Bold, format_args!("{name:<NAME$}")))
+        writeln!(out, "  {}{text}", self.paint.style(Style::Bold, format_args!("{name:<NAME_WIDTH$}")))
     }
 
     /// Writes how the log was loaded, and how long that took.
-    fn head(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_head(&self, out: &mut dyn Write) -> io::Result<()> {
         let loaded = &self.load.loaded;
         let totals = &self.totals;
         let partitions = loaded.partitions.len();
@@ -93,14 +98,15 @@ impl SummaryText<'_> {
             writeln!(out, "  {}", self.paint.style(Style::Warning, RUNNING_BROKER))?;
         }
 
+        // For example: "loaded 50 of 50 partitions in 1.2 s    ids 100    records 400 (75% superseded)".
         let style = if totals.refused == 0 { Style::Good } else { Style::Bad };
-        let text = format!("loaded {} of {}", count(totals.loaded as u64), count(partitions as u64));
+        let loaded_share = format!("loaded {} of {}", count(totals.loaded as u64), count(partitions as u64));
         let dead = totals.records.saturating_sub(totals.ids + totals.unknown_records);
-        let what = if totals.tombstones > 0 { "superseded or tombstones" } else { "superseded" };
+        let dead_label = if totals.tombstones > 0 { "superseded or tombstones" } else { "superseded" };
         writeln!(
             out,
-            "\n  {} {} in {}    ids {}    records {} ({} {what})",
-            self.paint.style(style, text),
+            "\n  {} {} in {}    ids {}    records {} ({} {dead_label})",
+            self.paint.style(style, loaded_share),
             plural(partitions as u64, "partition", "partitions"),
             duration(loaded.elapsed),
             count(totals.ids),
@@ -109,35 +115,43 @@ impl SummaryText<'_> {
         )
     }
 
-    fn refused(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_refused(&self, out: &mut dyn Write) -> io::Result<()> {
         for outcome in self.load.loaded.refused() {
             let Some(error) = outcome.error() else { continue };
-            self.refusal(out, outcome, error)?;
+            self.write_refusal(out, outcome, error)?;
             if matches!(error.kind(), "corrupt" | "missing-records" | "not-read") {
                 self.suggest_check(out, outcome)?;
             }
         }
         if self.totals.refused > 0 {
-            writeln!(out, "  {:13}these figures exclude refused partitions", "")?;
+            write_detail(out, "these figures exclude refused partitions")?;
         }
         Ok(())
     }
 
-    fn refusal(&self, out: &mut dyn Write, outcome: &ReplayedPartition, error: &Error) -> io::Result<()> {
+    fn write_refusal(
+        &self,
+        out: &mut dyn Write,
+        outcome: &ReplayedPartition,
+        error: &Error,
+    ) -> io::Result<()> {
         let head = format!("refused      {}", sanitize(&outcome.topic_partition.to_string()));
         let head = self.paint.style(Style::Bad, head);
         match error {
             Error::Corrupt(corruption) => {
                 writeln!(out, "  {head}  {}", sanitize(&corruption.reason.to_string()))?;
-                self.location(out, &corruption.path, corruption.offset.0, corruption.position)?;
+                self.write_location(out, &corruption.path, corruption.offset.0, corruption.position)?;
                 if let Some(id) = &corruption.transactional_id {
-                    writeln!(out, "  {:13}transactional id {}", "", cut(&decode_utf8(id), ID_CHARS_MAX))?;
+                    write_detail(
+                        out,
+                        format_args!("transactional id {}", cut(&decode_utf8(id), ID_CHARS_MAX)),
+                    )?;
                 }
-                writeln!(out, "  {:13}{}", "", sanitize(&corruption.broker.to_string()))
+                write_detail(out, sanitize(&corruption.broker.to_string()))
             }
             Error::Unsupported { path, offset, position, reason } => {
                 writeln!(out, "  {head}  {}", sanitize(reason))?;
-                self.location(out, path, offset.0, *position)
+                self.write_location(out, path, offset.0, *position)
             }
             other => writeln!(out, "  {head}  {}", sanitize(&other.to_string())),
         }
@@ -145,20 +159,22 @@ impl SummaryText<'_> {
 
     /// Writes a command that examines a partition in detail.
     fn suggest_check(&self, out: &mut dyn Write, outcome: &ReplayedPartition) -> io::Result<()> {
-        let command = match self.directories.iter().any(|path| path.is_file()) {
-            true => CommandLine::new("dump").paths(self.directories),
-            false => CommandLine::new("verify").path(&outcome.directory),
+        let names_files = self.directories.iter().any(|path| path.is_file());
+        let command = if names_files {
+            CommandLine::new("dump").paths(self.directories)
+        } else {
+            CommandLine::new("verify").path(&outcome.directory)
         };
-        writeln!(out, "  {:13}{command}", "")
+        write_detail(out, command)
     }
 
-    fn location(&self, out: &mut dyn Write, path: &Path, offset: i64, position: u64) -> io::Result<()> {
-        writeln!(out, "  {:13}{}", "", shown_path(path))?;
-        writeln!(out, "  {:13}offset {}  byte {}", "", signed(offset), count(position))
+    fn write_location(&self, out: &mut dyn Write, path: &Path, offset: i64, position: u64) -> io::Result<()> {
+        write_detail(out, shown_path(path))?;
+        write_detail(out, format_args!("offset {}  byte {}", signed(offset), count(position)))
     }
 
     /// Lists the corrupt data that a lenient load has skipped.
-    fn skipped(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_skipped(&self, out: &mut dyn Write) -> io::Result<()> {
         for outcome in &self.load.loaded.partitions {
             let Some(skipped) = outcome.stats().map(|stats| &stats.skipped).filter(|skipped| skipped.any())
             else {
@@ -174,16 +190,16 @@ impl SummaryText<'_> {
                 size(skipped.bytes),
             )?;
             for location in skipped.places.iter().take(ITEMS_MAX) {
-                self.location(out, &location.path, location.offset.0, location.position)?;
-                writeln!(out, "  {:13}{}", "", sanitize(&location.reason))?;
+                self.write_location(out, &location.path, location.offset.0, location.position)?;
+                write_detail(out, sanitize(&location.reason))?;
             }
-            self.more(out, skipped.places.len())?;
+            self.write_omitted_count(out, skipped.places.len())?;
             self.suggest_check(out, outcome)?;
         }
         Ok(())
     }
 
-    fn tails(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_tails(&self, out: &mut dyn Write) -> io::Result<()> {
         for outcome in &self.load.loaded.partitions {
             let Some(tail) = outcome.stats().and_then(|stats| stats.tail.as_ref()) else { continue };
             let head = format!("torn tail    {}", sanitize(&outcome.topic_partition.to_string()));
@@ -193,14 +209,14 @@ impl SummaryText<'_> {
                 self.paint.style(Style::Warning, head),
                 size(tail.bytes),
             )?;
-            self.location(out, &tail.path, tail.offset.0, tail.position)?;
-            writeln!(out, "  {:13}{}", "", sanitize(&tail.reason.to_string()))?;
+            self.write_location(out, &tail.path, tail.offset.0, tail.position)?;
+            write_detail(out, sanitize(&tail.reason.to_string()))?;
             self.suggest_check(out, outcome)?;
         }
         Ok(())
     }
 
-    fn states(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_states(&self, out: &mut dyn Write) -> io::Result<()> {
         let states: Vec<String> = self
             .totals
             .by_state
@@ -209,13 +225,13 @@ impl SummaryText<'_> {
             .map(|(name, ids)| format!("{name} {}", count(*ids)))
             .collect();
         let states = if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") };
-        self.named(out, "states", states)
+        self.write_named(out, "states", states)
     }
 
     /// Counts the transactions that are decided but not complete.
-    fn pending(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_pending(&self, out: &mut dyn Write) -> io::Result<()> {
         if self.totals.pending_completion() == 0 {
-            return self.named(out, "pending completion", "none");
+            return self.write_named(out, "pending completion", "none");
         }
         let states: Vec<(&str, u64)> = ["PrepareCommit", "PrepareAbort"]
             .into_iter()
@@ -225,9 +241,12 @@ impl SummaryText<'_> {
         let counts: Vec<String> =
             states.iter().map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
         let text = format!("{} · a coordinator must write their markers first", counts.join(" · "));
-        self.named(out, "pending completion", self.paint.style(Style::Warning, text))?;
-        let list = self.command("list").arg("--markers");
-        self.named(out, "", states.iter().fold(list, |list, (name, _)| list.option("--state", name)))
+        self.write_named(out, "pending completion", self.paint.style(Style::Warning, text))?;
+        let mut list = self.command("list").arg("--markers");
+        for (name, _) in &states {
+            list = list.option("--state", name);
+        }
+        self.write_named(out, "", list)
     }
 
     /// Starts a command line that reads the same log.
@@ -240,20 +259,20 @@ impl SummaryText<'_> {
     }
 
     /// Lists the data partitions with the most missing markers.
-    fn markers(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_markers(&self, out: &mut dyn Write) -> io::Result<()> {
         let Some(markers) = self.markers.filter(|markers| !markers.is_empty()) else { return Ok(()) };
-        self.named(out, "markers", MarkerCounts::sum(markers))?;
+        self.write_named(out, "markers", MarkerCounts::sum(markers))?;
         let mut waiting: Vec<_> = markers.iter().filter(|partition| partition.counts.missing > 0).collect();
         waiting.cold_sort_by_key(|partition| Reverse(partition.counts.missing));
         for PartitionMarkers { topic, partition, counts } in waiting.iter().take(ITEMS_MAX) {
             let name = cut(&format!("{topic}-{partition}"), ID_CHARS_MAX);
-            self.named(out, "", format_args!("{name}  {counts}"))?;
+            self.write_named(out, "", format_args!("{name}  {counts}"))?;
         }
-        self.more(out, waiting.len())
+        self.write_omitted_count(out, waiting.len())
     }
 
     /// Counts the ongoing transactions, and names the oldest.
-    fn open(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_ongoing(&self, out: &mut dyn Write) -> io::Result<()> {
         let open = self.totals.count(TransactionState::Ongoing.name());
         let oldest = oldest_open(self.load).map_err(io::Error::other)?;
         let mut text = if open == 0 { "none".to_owned() } else { format!("Ongoing {}", count(open)) };
@@ -264,15 +283,15 @@ impl SummaryText<'_> {
                 None => text.push_str(&format!(" · the oldest starts after the reference time: {id}")),
             }
         }
-        self.named(out, "open", text)?;
+        self.write_named(out, "open", text)?;
         if open > 0 {
-            self.named(out, "", self.paint.style(Style::Dim, format_args!("as of {}", self.clock)))?;
-            self.named(out, "", self.command("list").option("--state", "Ongoing"))?;
+            self.write_named(out, "", self.paint.style(Style::Dim, format_args!("as of {}", self.clock)))?;
+            self.write_named(out, "", self.command("list").option("--state", "Ongoing"))?;
         }
         Ok(())
     }
 
-    fn anomalies(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_anomalies(&self, out: &mut dyn Write) -> io::Result<()> {
         let totals = &self.totals;
         if totals.gaps > 0 {
             let text = format!(
@@ -280,57 +299,63 @@ impl SummaryText<'_> {
                 count(totals.gaps),
                 numbered(totals.gap_offsets, "offset", "offsets")
             );
-            self.named(out, "gaps", self.paint.style(Style::Dim, text))?;
+            self.write_named(out, "gaps", self.paint.style(Style::Dim, text))?;
         }
 
-        for (number, name, what) in [
-            (
-                totals.unknown_records,
-                "unknown records",
-                "with newer key or value versions; skipped, as a broker does",
-            ),
-            (totals.control_batches, "control batches", "unexpected in this log; skipped"),
-            (
-                totals.odd_values,
-                "unusual values",
-                "readable, but not as Kafka writes them (redrive describe shows a warning)",
-            ),
-        ] {
-            if number > 0 {
-                self.named(
-                    out,
-                    name,
-                    self.paint.style(Style::Warning, format!("{}, {what}", count(number))),
-                )?;
+        let mut warn_if_any = |number: u64, name: &str, explanation: &str| -> io::Result<()> {
+            if number == 0 {
+                return Ok(());
             }
-        }
-        Ok(())
+            self.write_named(
+                out,
+                name,
+                self.paint.style(Style::Warning, format!("{}, {explanation}", count(number))),
+            )
+        };
+        warn_if_any(
+            totals.unknown_records,
+            "unknown records",
+            "with newer key or value versions; skipped, as a broker does",
+        )?;
+        warn_if_any(totals.control_batches, "control batches", "unexpected in this log; skipped")?;
+        warn_if_any(
+            totals.odd_values,
+            "unusual values",
+            "readable, but not as Kafka writes them (redrive describe shows a warning)",
+        )
     }
 
-    fn notices(&self, out: &mut dyn Write) -> io::Result<()> {
+    fn write_notices(&self, out: &mut dyn Write) -> io::Result<()> {
         let loaded = &self.load.loaded;
         let mut notices: Vec<_> =
             loaded.notices.iter().chain(loaded.partitions.iter().flat_map(|p| &p.notices)).collect();
-        // False sorts first, so the notices about bad replicas come first.
-        notices.cold_sort_by_key(|notice| !is_bad_replica(notice));
+        // The notices about bad replicas come first.
+        notices.cold_sort_by_key(|notice| Reverse(is_bad_replica(notice)));
         for (i, notice) in notices.iter().take(ITEMS_MAX).enumerate() {
             let name = if i == 0 { "notices" } else { "" };
             let text = format!("{}: {}", shown_path(&notice.path), sanitize(&notice.kind.to_string()));
             let style = if is_bad_replica(notice) { Style::Warning } else { Style::Dim };
-            self.named(out, name, self.paint.style(style, text))?;
+            self.write_named(out, name, self.paint.style(style, text))?;
         }
-        self.more(out, notices.len())
+        self.write_omitted_count(out, notices.len())
     }
 
     /// Says how many of a list's `items` were not shown.
-    fn more(&self, out: &mut dyn Write, items: usize) -> io::Result<()> {
+    fn write_omitted_count(&self, out: &mut dyn Write, items: usize) -> io::Result<()> {
         match items.saturating_sub(ITEMS_MAX) {
             0 => Ok(()),
-            more => {
-                self.named(out, "", format_args!("and {} more: --format json lists them", count(more as u64)))
-            }
+            more => self.write_named(
+                out,
+                "",
+                format_args!("and {} more: --format json lists them", count(more as u64)),
+            ),
         }
     }
+}
+
+/// Writes a further line of a report of damage, indented past the column of labels.
+fn write_detail(out: &mut dyn Write, text: impl Display) -> io::Result<()> {
+    writeln!(out, "  {:LABEL_WIDTH$}{text}", "")
 }
 
 /// Finds the ongoing transaction that started first, and its start time.
@@ -338,17 +363,19 @@ fn oldest_open(load: &Load) -> Result<Option<(i64, TransactionEntry)>, Error> {
     let oldest_of = |map: &PartitionMap| {
         let mut oldest = None;
         map.for_each(&[TransactionState::Ongoing], |entry| {
-            let start_ms = entry.view().map_or(-1, |view| view.fields().start_timestamp_ms);
-            if start_ms >= 0 && oldest.as_ref().is_none_or(|(oldest_ms, _)| start_ms < *oldest_ms) {
+            let Ok(view) = entry.view() else { return ControlFlow::Continue(()) };
+            let start_ms = view.fields().start_timestamp_ms;
+            let is_oldest_so_far = oldest.as_ref().is_none_or(|(oldest_ms, _)| start_ms < *oldest_ms);
+            if start_ms >= 0 && is_oldest_so_far {
                 oldest = Some((start_ms, entry.to_entry()));
             }
             ControlFlow::Continue(())
         })?;
         Ok(oldest)
     };
-    let each = load.numbered_maps().into_par_iter().map(|map| load.read_map(map, oldest_of));
-    let found = load.pool()?.install(|| each.collect::<Result<Vec<_>, Error>>())?;
-    Ok(found.into_iter().flatten().min_by_key(|(start_ms, entry)| (*start_ms, entry.offset())))
+    let searches = load.numbered_maps().into_par_iter().map(|map| load.read_map(map, oldest_of));
+    let oldest_by_partition = load.pool()?.install(|| searches.collect::<Result<Vec<_>, Error>>())?;
+    Ok(oldest_by_partition.into_iter().flatten().min_by_key(|(start_ms, entry)| (*start_ms, entry.offset())))
 }
 
 fn plural<'a>(number: u64, one: &'a str, many: &'a str) -> &'a str {

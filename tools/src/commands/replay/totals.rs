@@ -5,7 +5,9 @@ use redrive::replay::{Loaded, StateCounts};
 /// Sums over the loaded partitions.
 #[derive(Debug, Default)]
 pub(crate) struct Totals {
+    /// The number of partitions that were loaded.
     pub(crate) loaded: usize,
+    /// The number of partitions that failed to load. They do not count in the other fields.
     pub(crate) refused: usize,
     pub(crate) bytes: u64,
     pub(crate) batches: u64,
@@ -14,6 +16,7 @@ pub(crate) struct Totals {
     pub(crate) tombstones: u64,
     pub(crate) unknown_records: u64,
     pub(crate) control_batches: u64,
+    /// The values that are readable, but not as Kafka writes them.
     pub(crate) odd_values: u64,
     pub(crate) gaps: u64,
     pub(crate) gap_offsets: u64,
