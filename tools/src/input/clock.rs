@@ -31,7 +31,7 @@ pub(crate) struct Clock {
 
 impl Clock {
     /// Returns the first of these that applies: `now` (the value of `--now`), the wall clock if a broker is running,
-    /// and the time of the last write to `topic`. Returns `None` if that is needed and the topic has no readable batch.
+    /// and the time of the last write to `topic`. In the last case, returns `None` if the topic has no readable batch.
     pub(crate) fn of(now: Option<i64>, dirs: &[LogDir], topic: &str) -> Option<Self> {
         Self::in_storage(&FileSystem, now, dirs, topic)
     }
@@ -54,12 +54,12 @@ impl Clock {
                 dir.partitions().iter().filter(|partition| partition.topic_partition.topic == topic);
             partitions.filter_map(|partition| dir.listing(partition).ok())
         });
-        let has_offsets = topic == CONSUMER_OFFSETS_TOPIC;
+        let is_offsets_log = topic == CONSUMER_OFFSETS_TOPIC;
         let times = snapshots.filter_map(|(log, _)| {
-            log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment, has_offsets))
+            log.segments.iter().rev().find_map(|segment| last_write_ms(storage, segment, is_offsets_log))
         });
 
-        let origin = if has_offsets {
+        let origin = if is_offsets_log {
             "the last write to __consumer_offsets"
         } else {
             "the last write to the transaction log"
@@ -80,8 +80,10 @@ impl fmt::Display for Clock {
 
 /// Returns the newest time among the last batches of a segment.
 ///
-/// Batches are recognised by their checksums, searching from the end. That needs no index and usually one small read.
-fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool) -> Option<i64> {
+/// This reads a window at the end of the file, and tries each position in it as the start of a batch, which its
+/// checksum must confirm. If the window has no batch, it first grows and then moves towards the start of the file. That
+/// needs no index, and usually only one small read.
+fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, is_offsets_log: bool) -> Option<i64> {
     let file = storage.open(&segment.path).ok()?;
     let mut end = segment.len;
     let mut window = WINDOW_MIN;
@@ -96,21 +98,19 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
         let mut at = 0;
         let mut newest = None;
         while at < used && mismatches < MISMATCHES_MAX {
-            match BatchFrame::parse(&bytes[at..]).map(|(frame, _)| frame.verify()) {
-                Ok(Ok(batch)) => {
-                    newest = newest.max(Some(if has_offsets {
-                        batch.frame().max_timestamp()
-                    } else {
-                        written_ms(&batch)
-                    }));
-                    at += batch.frame().size();
-                }
-                other => {
-                    // No batch starts here. `Ok` means that the header parsed and only the checksum was wrong.
-                    mismatches += usize::from(other.is_ok());
-                    at += 1;
-                }
-            }
+            let Ok((frame, _)) = BatchFrame::parse(&bytes[at..]) else {
+                at += 1;
+                continue;
+            };
+            let Ok(batch) = frame.verify() else {
+                // The bytes look like a batch header, but the checksum is wrong.
+                mismatches += 1;
+                at += 1;
+                continue;
+            };
+            let time_ms = if is_offsets_log { batch.frame().max_timestamp() } else { written_ms(&batch) };
+            newest = newest.max(Some(time_ms));
+            at += batch.frame().size();
         }
 
         if newest.is_some() || start == 0 || mismatches == MISMATCHES_MAX {
@@ -119,13 +119,13 @@ fn last_write_ms(storage: &dyn Storage, segment: &SegmentInfo, has_offsets: bool
         if window < WINDOW_MAX {
             window *= 32;
         } else {
-            // The windows overlap, so that a batch on a boundary is found.
+            // The windows overlap by a quarter, so that a batch on a boundary is found.
             end -= WINDOW_MAX / 4 * 3;
         }
     }
 }
 
-/// Returns the later of a batch's timestamp and the update times that the coordinator stored in its records.
+/// For a batch of the transaction log, returns the latest of its timestamp and the update times in its records.
 fn written_ms(batch: &Batch<'_>) -> i64 {
     let mut decompressor = Decompressor::new();
     let limits = Limits::default().with_decompressed_bytes_max(WINDOW_MAX as usize);

@@ -1,8 +1,8 @@
 //! Warns about the `-stray`, `-future` and `-delete` directories that a command skips, if they may have the records
 //! that the user wants. These are called inactive replicas here.
 //!
-//! A broker renames a partition to `-stray` if the cluster metadata does not assign it. After the loss of that metadata, these
-//! directories have all the data, and the partitions of the same name are new and empty.
+//! A broker renames a partition to `-stray` if the cluster metadata does not assign it. After the loss of that
+//! metadata, these directories have all the data, and the partitions of the same name are new and empty.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ pub(crate) struct InactiveReplica<'a> {
     reason: String,
 }
 
-/// The inactive replicas of a whole log directory.
+/// Returns the inactive replicas of a log directory, or none if only one of its partitions was opened. They are found
+/// through the directory's notices, which name the entries that were skipped.
 pub(crate) fn inactive_replicas(dir: &LogDir) -> impl Iterator<Item = InactiveReplica<'_>> {
     dir.notices().iter().filter(|_| !dir.is_single_partition()).filter_map(move |notice| {
         let DirectoryName { topic_partition, state } =
@@ -35,7 +36,8 @@ pub(crate) fn inactive_replicas(dir: &LogDir) -> impl Iterator<Item = InactiveRe
     })
 }
 
-/// Warns about the stray partitions of an earlier topic of this name. Any answer about the topic may lack their records.
+/// Warns about the stray partitions of an earlier topic of this name. Any answer about the topic may lack their
+/// records.
 pub(crate) fn warn_about_former_topic(dirs: &[LogDir], topic: &str, console: &mut Console) {
     let (former, _) = split_by_topic_id(dirs, topic);
     warn(&former, console);
@@ -68,8 +70,11 @@ fn split_by_topic_id<'a>(
     };
     let replicas = dirs.iter().flat_map(inactive_replicas).filter(|replica| is_of_topic(&replica.partition));
     replicas.partition(|replica| {
-        replica.state == DirectoryState::Stray
-            && !Assignments::topic_id(replica.dir, &replica.partition).is_some_and(is_current)
+        if replica.state != DirectoryState::Stray {
+            return false;
+        }
+        let has_current_id = Assignments::topic_id(replica.dir, &replica.partition).is_some_and(is_current);
+        !has_current_id
     })
 }
 

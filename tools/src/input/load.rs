@@ -1,4 +1,7 @@
 //! Loading a coordinator's log: options, progress, warnings and Ctrl-C.
+//!
+//! A load replays each partition into a *map*, which leads from each id to its latest record in the segments. A
+//! partition that fails to load is *refused*. A partition's *coverage* lists the offsets that the load did not see.
 
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
@@ -39,6 +42,8 @@ pub(crate) const RUNNING_BROKER: &str =
 
 /// The typical memory for one id's entry, once a command has copied it out of the map to sort it.
 const ENTRY_BYTES: u64 = 200;
+/// The maximum number of rejected checkpoints that are reported individually.
+const REJECTIONS_MAX: usize = 3;
 
 /// Options of the commands that load the transaction log.
 #[derive(Clone, Debug, clap::Args)]
@@ -202,7 +207,8 @@ impl LoadArgs {
     /// A directory is unusable, or a requested partition does not exist. A refused partition is not an error:
     /// see [`Load::status`].
     pub fn load(&self, directories: &[PathBuf], console: &mut Console) -> Result<Load, Failure> {
-        self.open(directories, &LoadFlags::default(), console)?.run(true, console)
+        let counts_live_bytes = true;
+        self.open(directories, &LoadFlags::default(), console)?.run(counts_live_bytes, console)
     }
 
     /// Opens the directories and configures a load.
@@ -213,6 +219,7 @@ impl LoadArgs {
         console: &mut Console,
     ) -> Result<Loader<'_>, Failure> {
         let cancel = cancel_on_interrupt()?;
+        // If the paths are segment files outside a partition directory, they are read as this partition.
         let partition = TopicPartition::new(&self.topic, self.partition.first().copied().unwrap_or(0));
         let (storage, directories) = storage_for(paths, &partition, console)?;
         let threads = threads_or_cores(self.threads);
@@ -277,9 +284,9 @@ impl Loader<'_> {
         Ok(Clock::in_storage(&*self.storage, now, &directories, self.topic).unwrap_or_else(Clock::wall))
     }
 
-    /// Like [`Self::clock`], but defaults to the current time if `is_current`.
-    pub(crate) fn current_clock(&self, now: Option<i64>, is_current: bool) -> Result<Clock, Failure> {
-        if is_current && now.is_none() { Ok(Clock::wall()) } else { self.clock(now) }
+    /// Like [`Self::clock`], but defaults to the current time if `uses_wall_clock`.
+    pub(crate) fn current_clock(&self, now: Option<i64>, uses_wall_clock: bool) -> Result<Clock, Failure> {
+        if uses_wall_clock && now.is_none() { Ok(Clock::wall()) } else { self.clock(now) }
     }
 }
 
@@ -338,25 +345,32 @@ impl Load {
     /// Describes the use of checkpoints, if they are on: a summary, and the first few rejections.
     pub(crate) fn checkpoint_notes(&self) -> Vec<String> {
         let mut used = 0;
-        let mut unchecked = 0;
-        let mut notes = Vec::new();
+        let mut unchecked_bytes = 0;
+        let mut rejections = Vec::new();
         for outcome in &self.loaded.partitions {
             let name = &outcome.topic_partition;
             let status = outcome.checkpoint();
-            used += usize::from(status.is_used);
-            unchecked += if status.is_verified { 0 } else { status.covered_bytes };
-            notes.extend(
-                status.rejected.map(|reason| format!("did not use a checkpoint for {name}: {reason}")),
-            );
+            if status.is_used {
+                used += 1;
+            }
+            if !status.is_verified {
+                unchecked_bytes += status.covered_bytes;
+            }
+            if let Some(reason) = status.rejected {
+                rejections.push(format!("did not use a checkpoint for {name}: {reason}"));
+            }
         }
-        let checked = match unchecked {
+        let total = used + rejections.len();
+        if total == 0 {
+            return Vec::new();
+        }
+
+        let checked = match unchecked_bytes {
             0 => "the whole log was checked".to_owned(),
             bytes => format!("skipped {} of log without checking its CRCs", size(bytes)),
         };
-        if let total @ 1.. = used + notes.len() {
-            notes.insert(0, format!("used {used} of {total} checkpoints; {checked}"));
-        }
-        notes.truncate(4);
+        let mut notes = vec![format!("used {used} of {total} checkpoints; {checked}")];
+        notes.extend(rejections.into_iter().take(REJECTIONS_MAX));
         notes
     }
 
@@ -377,8 +391,10 @@ impl Load {
         match read(map) {
             Err(Error::Changed { .. }) => retry_if_changed(|| {
                 let replay = self.replay.clone().partitions([partition]).threads(NonZero::<usize>::MIN);
+                let reloaded = replay.run_with(&mut (), &self.cancel)?;
                 // If the new load refuses the partition, the old map is read again, which returns the same error.
-                read(replay.run_with(&mut (), &self.cancel)?.maps().next().unwrap_or(map))
+                let current_map = reloaded.maps().next().unwrap_or(map);
+                read(current_map)
             }),
             result => result,
         }
@@ -446,9 +462,9 @@ pub(crate) fn warn_about_replicas<'a>(notices: impl IntoIterator<Item = &'a Noti
             lagging.push(notice);
         }
     }
-    if let [first, others @ ..] = &lagging[..] {
+    if let Some(first) = lagging.first() {
         let total =
-            if others.is_empty() { String::new() } else { format!(" ({} replicas lag)", lagging.len()) };
+            if lagging.len() == 1 { String::new() } else { format!(" ({} replicas lag)", lagging.len()) };
         console.say(Style::Dim, format!("{}: {}{total}", first.path.display(), first.kind));
     }
 }

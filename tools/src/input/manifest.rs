@@ -1,8 +1,8 @@
 //! Reads and writes a mirror's manifests. A mirror is a directory written by `redrive mirror`, and a manifest records
 //! which cluster and topic it has copied, and how far.
 //!
-//! Each coordinator's topic has a file of its own. The other topics share one, because a topic's name can be too long to
-//! be part of a file name.
+//! Each coordinator's topic has a file of its own. The other topics share one, because a topic's name can be too long
+//! to be part of a file name.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -123,10 +123,12 @@ impl Manifest {
     pub(crate) const VERSION: u32 = 1;
 
     /// Returns `None` if `dir` is not a mirror of this coordinator's topic.
-    pub(crate) fn read(dir: &Path, of: Coordinator) -> Result<Option<Self>, Failure> {
-        let path = path(dir, of);
+    pub(crate) fn read(dir: &Path, coordinator: Coordinator) -> Result<Option<Self>, Failure> {
+        let path = coordinator_file(dir, coordinator);
         let manifest: Option<Self> = read_file(&path)?;
-        manifest.iter().try_for_each(|manifest| manifest.check(&path))?;
+        if let Some(manifest) = &manifest {
+            manifest.check(&path)?;
+        }
         Ok(manifest)
     }
 
@@ -140,8 +142,10 @@ impl Manifest {
 /// Returns the manifest of each topic that `dir` mirrors.
 pub(crate) fn read_manifests(dir: &Path) -> Result<Manifests, Failure> {
     let mut manifests = read_named(dir)?;
-    for of in Coordinator::ALL {
-        manifests.extend(Manifest::read(dir, of)?.map(|manifest| (of.topic().to_owned(), manifest)));
+    for coordinator in Coordinator::ALL {
+        if let Some(manifest) = Manifest::read(dir, coordinator)? {
+            manifests.insert(coordinator.topic().to_owned(), manifest);
+        }
     }
     Ok(manifests)
 }
@@ -165,8 +169,10 @@ pub(crate) fn write_manifests(dir: &Path, manifests: &Manifests) -> Result<(), F
     let mut topics = Manifests::new();
     for (topic, manifest) in manifests {
         match Coordinator::of_topic(topic) {
-            Some(of) => write_file(&path(dir, of), manifest)?,
-            None => _ = topics.insert(topic.clone(), manifest.clone()),
+            Some(coordinator) => write_file(&coordinator_file(dir, coordinator), manifest)?,
+            None => {
+                topics.insert(topic.clone(), manifest.clone());
+            }
         }
     }
     if topics.is_empty() {
@@ -175,8 +181,11 @@ pub(crate) fn write_manifests(dir: &Path, manifests: &Manifests) -> Result<(), F
     write_file(&dir.join(TOPICS_FILE), &Topics { version: Manifest::VERSION, topics })
 }
 
-fn path(dir: &Path, of: Coordinator) -> PathBuf {
-    dir.join(of.choose("redrive-mirror.json", "redrive-mirror-offsets.json"))
+fn coordinator_file(dir: &Path, coordinator: Coordinator) -> PathBuf {
+    dir.join(match coordinator {
+        Coordinator::Transaction => "redrive-mirror.json",
+        Coordinator::Group => "redrive-mirror-offsets.json",
+    })
 }
 
 fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
@@ -212,13 +221,17 @@ fn unreadable(path: &Path, reason: impl Display) -> Failure {
 
 /// Refuses a mirror, or one of its partition directories, that holds only a prefix of a log.
 pub(super) fn check_complete(dir: &Path) -> Result<(), Failure> {
+    // If `dir` is a mirror, all of its partitions will be read.
     check_partitions(dir, |_, _| true)?;
+
+    // If `dir` is a partition directory, its parent may be a mirror, of which only this partition will be read.
     let name = dir.file_name().and_then(|name| DirectoryName::parse(name.to_str()?));
     let (Some(name), Some(root)) = (name, dir.parent()) else { return Ok(()) };
     let only = name.topic_partition;
     check_partitions(root, |topic, partition| topic == only.topic && partition == only.partition)
 }
 
+/// Fails if the mirror in `root` has an incomplete partition for which `is_read` is true.
 fn check_partitions(root: &Path, is_read: impl Fn(&str, i32) -> bool) -> Result<(), Failure> {
     for (topic, manifest) in read_manifests(root)? {
         let mut incomplete = manifest.partitions.iter().filter(|state| !state.complete);

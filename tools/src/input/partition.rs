@@ -102,24 +102,26 @@ pub(crate) struct Inputs {
     pub(crate) dirs: Vec<LogDir>,
     /// Whether the argument is one partition, and not a log directory.
     is_partition: bool,
+    /// Builds the coverage of each partition, and caches the files that it reads for that.
     evidence: RefCell<Evidence>,
     has_warned_about_broker: Cell<bool>,
 }
 
 impl Inputs {
-    /// Opens the directories. `loose_name` is the partition that the user wants. If `argument` is a segment file
-    /// outside a partition directory, that segment is read under this name.
+    /// Opens the directories. `wanted` is the partition that the user wants. If `argument` is a segment file outside a
+    /// partition directory, that segment is read under this name.
     pub(crate) fn open(
         argument: &Path,
-        loose_name: &TopicPartition,
+        wanted: &TopicPartition,
         console: &mut Console,
     ) -> Result<Self, Failure> {
         let paths = resolve(&[argument.to_owned()], Access::Records, console)?;
-        let (storage, paths) = storage_for(&paths, loose_name, console)?;
+        let (storage, paths) = storage_for(&paths, wanted, console)?;
         let dirs = paths.iter().map(|path| LogDir::open(Arc::clone(&storage), path));
         let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
-        warn_about_former_topic(&dirs, &loose_name.topic, console);
+        warn_about_former_topic(&dirs, &wanted.topic, console);
 
+        // For a partition directory, the root of the opened directory is its parent, and not the path itself.
         let is_partition = storage.resolve(&paths[0]).is_ok_and(|path| path != dirs[0].root());
         Ok(Self {
             dirs,
@@ -142,7 +144,8 @@ impl Inputs {
         let replica = self.cluster()?.authoritative(name).map_err(Failure::of_log)?;
         warn_about_replicas(&replica.notices, console);
         let dir = replica.dir;
-        if dir.is_held() && !self.has_warned_about_broker.replace(true) {
+        if dir.is_held() && !self.has_warned_about_broker.get() {
+            self.has_warned_about_broker.set(true);
             end_on_lost_pages(console)?;
         }
         let copy = dir.open_log(replica.partition).map_err(Failure::of_log)?;
@@ -172,8 +175,9 @@ impl PartitionArgs {
 
     /// Opens the directories, and returns them with the partition that the arguments select.
     pub(crate) fn open_inputs(&self, console: &mut Console) -> Result<(Inputs, TopicPartition), Failure> {
-        let loose_name = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
-        let inputs = Inputs::open(&self.directory, &loose_name, console)?;
+        // A segment file outside a partition directory needs some name, even if the user has given none.
+        let wanted = self.partition.clone().unwrap_or_else(|| TopicPartition::new("segment", 0));
+        let inputs = Inputs::open(&self.directory, &wanted, console)?;
         let name = match (&self.partition, &inputs.cluster()?.partitions().collect::<Vec<_>>()[..]) {
             (Some(name), _) => name.clone(),
             (None, &[only]) if inputs.is_partition => only.clone(),
@@ -247,8 +251,11 @@ impl OpenPartition {
     /// tail or a running broker's append in flight.
     pub fn tell_cuts(&self, console: &mut Console) -> bool {
         let cuts = cuts(&self.copy);
-        for cut in cuts.iter().filter(|cut| !(cut.is_torn && self.is_moving)) {
-            console.say(if cut.is_torn { Style::Warning } else { Style::Bad }, &cut.sentence);
+        for cut in &cuts {
+            let is_append_in_flight = cut.is_torn && self.is_moving;
+            if !is_append_in_flight {
+                console.say(if cut.is_torn { Style::Warning } else { Style::Bad }, &cut.sentence);
+            }
         }
         cuts.iter().any(|cut| !cut.is_torn)
     }

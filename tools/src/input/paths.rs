@@ -54,7 +54,7 @@ pub(crate) enum Access {
     Records,
     /// Reads whole partitions.
     Partitions,
-    /// Modifies it. A directory that the user did not name is suggested, never used.
+    /// Modifies its input. If the user did not name the directory exactly, it is only suggested, and never used.
     Write,
 }
 
@@ -67,23 +67,19 @@ pub(crate) fn resolve(
     let mut resolved = Vec::new();
     for path in arguments.iter().flat_map(|argument| split(argument)) {
         let configured = configured_dirs(&path)?;
-        for path in if configured.is_empty() { vec![path] } else { configured } {
-            let found = locate(&path, access)?;
-            if found != [path.as_path()] {
-                let path = path.display();
-                let found = listed(&found);
-                if access == Access::Write {
-                    return Err(Failure::Usage(format!(
-                        "{path} is not a log directory, and nothing was changed; name the directory itself: {found}"
-                    )));
-                }
-                console.say(Style::Dim, format!("{path} is not a log directory; reading {found}"));
+        let candidates = if configured.is_empty() { vec![path] } else { configured };
+        for candidate in candidates {
+            let found = locate(&candidate, access)?;
+            if found != [candidate.as_path()] {
+                report_substitution(&candidate, &found, access, console)?;
             }
             resolved.extend(found);
         }
     }
+
     let mut seen = HashSet::new();
     resolved.retain(|path| seen.insert(canonical(path)));
+    // Refuse a mirror that has not been fully copied.
     resolved.iter().try_for_each(|path| check_complete(&canonical(path)))?;
 
     tracing::debug!(?arguments, ?resolved, "resolved the input paths");
@@ -93,10 +89,29 @@ pub(crate) fn resolve(
     Ok(resolved)
 }
 
+/// Tells the user that the directories `found` are read in place of `path`. For a command that writes, this fails.
+fn report_substitution(
+    path: &Path,
+    found: &[PathBuf],
+    access: Access,
+    console: &mut Console,
+) -> Result<(), Failure> {
+    let path = path.display();
+    let found = listed(found);
+    if access == Access::Write {
+        return Err(Failure::Usage(format!(
+            "{path} is not a log directory, and nothing was changed; name the directory itself: {found}"
+        )));
+    }
+    console.say(Style::Dim, format!("{path} is not a log directory; reading {found}"));
+    Ok(())
+}
+
 /// Compares a directory's logs with its journal, in which a redrive store records its writes first.
 ///
-/// If a store's journal cannot be read, it may hold any record, so it counts as inconsistent. For any other directory
-/// the error is ignored: it has no journal, and it may be the unreadable parent of a copied partition.
+/// If a store's journal cannot be read, it may hold any record, so it counts as inconsistent. If the directory is not a
+/// store's, it has no journal, so a read error is ignored. That happens with the unreadable parent of a copied
+/// partition.
 pub(crate) fn journal_status(dir: &LogDir) -> JournalStatus {
     if dir.is_clean_shutdown() {
         return JournalStatus::Complete;
@@ -137,46 +152,66 @@ fn warn_about_journals(paths: &[PathBuf], console: &mut Console) {
 
 /// Resolves the arguments of `dump`: a file is itself, and a directory or `server.properties` is all its segments.
 pub(crate) fn resolve_files(arguments: &[PathBuf], console: &mut Console) -> Result<Vec<PathBuf>, Failure> {
-    let list = |dir: &Path| children(dir).map_err(|error| unreadable(dir, &error));
-    let is_segment = |file: &PathBuf| file_name(file).ends_with(".log") && is_partition_file(file_name(file));
     let paths = Vec::from_iter(arguments.iter().flat_map(|argument| split(argument)));
-    let mut files = Vec::new();
-    let mut partitions = Vec::from_iter(paths.iter().filter_map(|path| match path.is_dir() {
-        true => has_partition_name(path).then(|| path.clone()),
-        false => canonical(path).parent().filter(|parent| has_partition_name(parent)).map(Path::to_owned),
-    }));
+
+    // A log directory has one journal, so one of its partitions is enough to check it.
+    let mut partitions = Vec::from_iter(paths.iter().filter_map(|path| partition_dir_of(path)));
     partitions.dedup_by(|one, other| one.parent() == other.parent());
     warn_about_journals(&partitions, console);
 
+    let mut files = Vec::new();
     for path in &paths {
-        let is_config = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
-        if !path.is_dir() && !is_config {
-            // An archive is refused only if it is the single argument. Among several, `dump` reports and skips it.
-            unpack_advice(path).filter(|_| paths.len() == 1).map_or(Ok(()), Err)?;
-            files.push(path.clone());
+        if path.is_dir() || is_broker_config(file_name(path)) {
+            files.extend(segments_of(path, console)?);
             continue;
         }
-
-        let before = files.len();
-        let dirs = match path.is_dir() && list(path)?.iter().any(is_segment) {
-            true => vec![path.clone()],
-            false => resolve(std::slice::from_ref(path), Access::Partitions, console)?,
-        };
-        for dir in dirs {
-            for entry in list(&dir)? {
-                let entries =
-                    if entry.is_dir() && has_partition_name(&entry) { list(&entry)? } else { vec![entry] };
-                files.extend(entries.into_iter().filter(is_segment));
-            }
+        // An archive is refused only if it is the single argument. Among several, `dump` reports and skips it.
+        if paths.len() == 1
+            && let Some(failure) = unpack_advice(path)
+        {
+            return Err(failure);
         }
-        if files.len() == before {
-            return Err(Failure::Input(format!(
-                "found no segments in {}; name the files to dump",
-                path.display()
-            )));
-        }
+        files.push(path.clone());
     }
     Ok(files)
+}
+
+/// Returns the partition directory that `path` is, or that holds the file `path`.
+fn partition_dir_of(path: &Path) -> Option<PathBuf> {
+    if path.is_dir() {
+        has_partition_name(path).then(|| path.to_owned())
+    } else {
+        canonical(path).parent().filter(|parent| has_partition_name(parent)).map(Path::to_owned)
+    }
+}
+
+/// Returns the `.log` files that a directory or a broker's configuration file stands for. Fails if there are none.
+fn segments_of(path: &Path, console: &mut Console) -> Result<Vec<PathBuf>, Failure> {
+    let list = |dir: &Path| children(dir).map_err(|error| unreadable(dir, &error));
+    let is_segment = |file: &PathBuf| file_name(file).ends_with(".log") && is_partition_file(file_name(file));
+    let has_segments = path.is_dir() && list(path)?.iter().any(is_segment);
+    let dirs = if has_segments {
+        vec![path.to_owned()]
+    } else {
+        resolve(&[path.to_owned()], Access::Partitions, console)?
+    };
+
+    // Each of `dirs` holds either segments, or partition directories with segments.
+    let mut segments = Vec::new();
+    for dir in dirs {
+        for entry in list(&dir)? {
+            let files =
+                if entry.is_dir() && has_partition_name(&entry) { list(&entry)? } else { vec![entry] };
+            segments.extend(files.into_iter().filter(is_segment));
+        }
+    }
+    if segments.is_empty() {
+        return Err(Failure::Input(format!(
+            "found no segments in {}; name the files to dump",
+            path.display()
+        )));
+    }
+    Ok(segments)
 }
 
 /// Resolves the argument of a command that works on one directory.
@@ -199,15 +234,19 @@ pub(crate) fn only(mut paths: Vec<PathBuf>) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Whether a path is a file that cannot be a `LOG_DIR` argument. A broker's application log is recognized by its name,
-/// because it also contains a `log.dirs` line and would otherwise pass for a configuration file.
+/// Whether a path is a file that cannot be a `LOG_DIR` argument, because it is neither one of Kafka's files nor a
+/// configuration file that names log directories.
+///
+/// A broker's application log is recognized by its name. It also contains a `log.dirs` line, and would otherwise pass
+/// for a configuration file.
 pub(crate) fn is_other_file(path: &Path) -> bool {
     let name = file_name(path);
     let is_kafka_file = is_root_file(name) || is_partition_file(name) || name.ends_with(".properties");
     let is_application_log = name.contains(".log") || name.contains(".out");
-    path.is_file()
-        && !is_kafka_file
-        && (is_application_log || configured_dirs(path).is_ok_and(|dirs| dirs.is_empty()))
+    if !path.is_file() || is_kafka_file {
+        return false;
+    }
+    is_application_log || configured_dirs(path).is_ok_and(|dirs| dirs.is_empty())
 }
 
 fn listed(paths: &[PathBuf]) -> String {
@@ -249,11 +288,14 @@ pub(crate) fn broker_settings(path: &Path, used: &[&str]) -> Result<HashMap<Stri
     if !path.is_file() || is_partition_file(file_name(path)) || unpack_advice(path).is_some() {
         return Ok(HashMap::new());
     }
+    // A file that cannot be opened is an error. One that cannot be read, or is too large, only has no settings.
     fs::File::open(path).map_err(|error| unreadable(path, &error))?;
     let bytes = read_small(&FileSystem, path, PROPERTIES_BYTES_MAX).unwrap_or_default();
     let settings = java_properties(&bytes);
-    let is_configuration = file_name(path).ends_with(".properties") && !is_root_file(file_name(path));
-    match encoding_fault(&bytes, &settings, used).filter(|_| is_configuration) {
+    if !is_broker_config(file_name(path)) {
+        return Ok(settings);
+    }
+    match encoding_fault(&bytes, &settings, used) {
         Some(fault) => Err(Failure::Input(format!(
             "{} {fault}, which Kafka misreads too; save it in the encoding ASCII or ISO 8859-1, with plain spaces",
             path.display()
@@ -262,7 +304,11 @@ pub(crate) fn broker_settings(path: &Path, used: &[&str]) -> Result<HashMap<Stri
     }
 }
 
-/// Describes an encoding that hides one of the `used` settings. Java reads each byte of the file as one character.
+/// Describes an encoding that hides one of the `used` settings, in words that follow the file's name, such as "is in
+/// UTF-16".
+///
+/// Java reads each byte of the file as one character. A byte order mark or a no-break space therefore becomes part of a
+/// key or a value.
 fn encoding_fault(bytes: &[u8], settings: &HashMap<String, String>, used: &[&str]) -> Option<String> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
         return Some("is in UTF-16".to_owned());
@@ -311,22 +357,26 @@ fn locate(path: &Path, access: Access) -> Result<Vec<PathBuf>, Failure> {
     }
     let name = if metadata.is_file() { file_name(path) } else { "" };
     let parent = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    if is_root_file(name) || is_partition_file(name) && has_partition_name(parent) {
+    if is_root_file(name) || (is_partition_file(name) && has_partition_name(parent)) {
         return Ok(vec![parent.to_owned()]);
     }
-    let advice = match name.rsplit('.').next() {
-        Some("log") if access == Access::Records && is_partition_file(name) => {
-            return Ok(vec![path.to_owned()]);
-        }
-        Some("log") if !is_partition_file(name) => {
-            "if it is a segment, restore its original name, such as 00000000000000000000.log".to_owned()
-        }
-        Some("properties") => "it sets neither log.dirs nor log.dir, so pass the directory itself".to_owned(),
-        _ if is_partition_file(name) => format!(
+
+    // From here on, a partition's file is outside its partition directory. A segment can still be read on its own.
+    let extension = name.rsplit('.').next();
+    if extension == Some("log") && is_partition_file(name) && access == Access::Records {
+        return Ok(vec![path.to_owned()]);
+    }
+    let advice = if extension == Some("properties") {
+        "it sets neither log.dirs nor log.dir, so pass the directory itself".to_owned()
+    } else if is_partition_file(name) {
+        format!(
             "move it into a directory named after its partition, such as orders-0, or run: {}",
             CommandLine::new("dump").path(path)
-        ),
-        _ => "pass an entry of the broker's log.dirs, a partition directory or server.properties".to_owned(),
+        )
+    } else if extension == Some("log") {
+        "if it is a segment, restore its original name, such as 00000000000000000000.log".to_owned()
+    } else {
+        "pass an entry of the broker's log.dirs, a partition directory or server.properties".to_owned()
     };
     Err(unpack_advice(path).unwrap_or_else(|| not_a_log_dir(path, &advice)))
 }
@@ -340,6 +390,12 @@ fn is_root_file(name: &str) -> bool {
     [META_PROPERTIES, CLEAN_SHUTDOWN].contains(&name) || name.ends_with("-offset-checkpoint")
 }
 
+/// Whether this is the name of a broker's configuration file, such as `server.properties` but not `meta.properties`.
+fn is_broker_config(name: &str) -> bool {
+    name.ends_with(".properties") && !is_root_file(name)
+}
+
+/// Whether this is the name of a file that Kafka keeps in a partition directory.
 fn is_partition_file(name: &str) -> bool {
     [PARTITION_METADATA, LEADER_EPOCHS].contains(&name) || SegmentFileName::parse(name).is_some()
 }
@@ -358,8 +414,8 @@ fn holds(entries: &[PathBuf], is_wanted: fn(&str) -> bool) -> bool {
     entries.iter().any(|entry| is_wanted(file_name(entry)))
 }
 
-/// Whether these are the entries of a log directory. The names of its subdirectories cannot decide that, because
-/// `broker-1` looks like a partition, so their contents are checked too.
+/// Whether these are the entries of a log directory. The names of its subdirectories cannot decide that, because a
+/// name such as `broker-1` looks like a partition. So the contents of those subdirectories are checked too.
 fn is_log_dir(entries: &[PathBuf]) -> bool {
     if holds(entries, |name| name == META_PROPERTIES) {
         return true;
@@ -370,6 +426,7 @@ fn is_log_dir(entries: &[PathBuf]) -> bool {
         if holds(&inner, is_partition_file) {
             has_evidence = true;
         } else if holds(&inner, is_root_file) || inner.iter().any(|path| path.is_dir()) {
+            // This subdirectory is no partition. It is a log directory itself, or may have some below it.
             return false;
         }
     }
@@ -380,6 +437,7 @@ fn is_log_dir(entries: &[PathBuf]) -> bool {
 fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
     let mut found = Vec::new();
     let mut seen = HashSet::new();
+    // The most helpful error, in case nothing is found.
     let mut hint = None;
     let mut queue = VecDeque::from([(top.to_owned(), 0)]);
     while let Some((path, depth)) = queue.pop_front() {
@@ -387,7 +445,7 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
         let entries = children(&path).map_err(|error| unreadable(&path, &error))?;
         let has_segments = holds(&entries, is_partition_file);
         let is_in_log_dir = || canonical(&path).with_file_name(META_PROPERTIES).exists();
-        if is_log_dir(&entries) || has_partition_name(&path) && (has_segments || is_in_log_dir()) {
+        if is_log_dir(&entries) || (has_partition_name(&path) && (has_segments || is_in_log_dir())) {
             found.push(path);
             continue;
         }
@@ -397,14 +455,23 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
         }
 
         for entry in entries {
+            if !entry.is_dir() {
+                // An archive directly in `top` may be what the user meant.
+                if depth == 0 && hint.is_none() {
+                    hint = unpack_advice(&entry);
+                }
+                continue;
+            }
             // Hidden directories and backups are skipped, because they can hold old copies of the same logs, as file
             // system snapshots do.
             let name = file_name(&entry);
             let is_skipped =
                 name == "lost+found" || name.starts_with('.') || name.contains(".redrive-backup.");
-            if !entry.is_dir() {
-                hint = hint.or_else(|| unpack_advice(&entry).filter(|_| depth == 0));
-            } else if depth < DEPTH_MAX && !is_skipped && seen.insert(canonical(&entry)) {
+            if depth >= DEPTH_MAX || is_skipped {
+                continue;
+            }
+            let is_new = seen.insert(canonical(&entry));
+            if is_new {
                 queue.push_back((entry, depth + 1));
             }
         }
@@ -426,6 +493,7 @@ fn search(top: &Path) -> Result<Vec<PathBuf>, Failure> {
 
 /// Whether a path, which need not exist, is inside a log directory or its partitions, through any symlinks and mounts.
 pub(crate) fn is_inside(path: &Path, root: &Path) -> bool {
+    // A directory is identified by its device and inode, which are the same under each of its paths.
     let identity = |path: &Path| {
         let found = fs::metadata(path).ok().filter(fs::Metadata::is_dir)?;
         Some((found.dev(), found.ino()))
@@ -435,9 +503,10 @@ pub(crate) fn is_inside(path: &Path, root: &Path) -> bool {
         .chain(below)
         .filter_map(|directory| identity(&directory))
         .collect();
+
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    let there = path.ancestors().find_map(|above| above.canonicalize().ok());
-    there.is_some_and(|there| {
-        there.ancestors().filter_map(identity).any(|directory| directories.contains(&directory))
-    })
+    let Some(nearest_existing) = path.ancestors().find_map(|above| above.canonicalize().ok()) else {
+        return false;
+    };
+    nearest_existing.ancestors().filter_map(identity).any(|directory| directories.contains(&directory))
 }

@@ -19,7 +19,8 @@ pub(crate) fn preflight(
     if dir.is_held() {
         return Err(Error::HeldByBroker { path: dir.root().to_path_buf() });
     }
-    if partitions.iter().all(|path| fs::read_dir(path).is_ok_and(|mut files| files.next().is_none())) {
+    let is_empty = |path: &Path| fs::read_dir(path).is_ok_and(|mut files| files.next().is_none());
+    if partitions.iter().copied().all(is_empty) {
         let reason = "no partition in it has any files; pass an entry of the broker's log.dirs";
         return Err(Error::NotALogDirectory { path: dir.root().to_path_buf(), reason });
     }

@@ -59,10 +59,14 @@ impl Storage for LooseSegments {
             let name = self.directory.file_name().unwrap_or_default().to_owned();
             return Ok(vec![Entry { name, kind: EntryKind::Directory }]);
         }
-        self.files.iter().filter(|_| directory == self.directory).map(entry).collect()
+        if directory != self.directory {
+            return Ok(Vec::new());
+        }
+        self.files.iter().map(entry).collect()
     }
 
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        // Only the virtual directory, its ancestors and the files exist.
         if !self.directory.starts_with(path) {
             self.file(path)?;
         }

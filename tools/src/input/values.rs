@@ -37,8 +37,8 @@ impl LimitFlags {
 
 /// Parses a size in bytes.
 ///
-/// Units are powers of 1,024: `512M`, `1.5g`, `8GB`, `8 GiB`. The exception is the form that the commands print, a space
-/// and then `kB`, `MB` and so on, which is decimal: `11.8 GB`.
+/// Units are powers of 1,024: `512M`, `1.5g`, `8GB`, `8 GiB`. The exception is the form that the commands print, a
+/// space and then `kB`, `MB` and so on, which is decimal: `11.8 GB`.
 ///
 /// # Errors
 /// A message that shows the accepted forms.
@@ -49,7 +49,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let mut size = text.trim().trim_start_matches('+').to_ascii_lowercase();
     let stem = size.trim_end_matches('b');
     // ByteSize reads "512m" as decimal, so a binary unit is rewritten to "512mib".
-    if stem.ends_with(['k', 'm', 'g', 't', 'p']) && !(size.contains(' ') && size.ends_with('b')) {
+    let has_unit_prefix = stem.ends_with(['k', 'm', 'g', 't', 'p']);
+    let is_printed_form = size.contains(' ') && size.ends_with('b');
+    if has_unit_prefix && !is_printed_form {
         size = format!("{stem}ib");
     }
     // ByteSize saturates on overflow.
@@ -62,18 +64,31 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A message that shows the accepted forms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parse = |term: &[u8]| {
-        let span: Span = str::from_utf8(term).ok()?.parse().ok()?;
-        Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?).ok()
-    };
+    let invalid = || format!("{text:?} is not a duration; write it like 90s, 15m, 6h or 1d12h");
+    // jiff would read the comma of "1,000ms" as a decimal point.
+    if text.contains(',') {
+        return Err(invalid());
+    }
     let compact = text.to_ascii_lowercase().replace(char::is_whitespace, "");
     let compact = compact.trim_end_matches("ago").as_bytes();
     // jiff requires descending units, so any other order is parsed term by term.
-    let mut terms = compact.chunk_by(|a, b| !(a.is_ascii_alphabetic() && b.is_ascii_digit())).map(parse);
-    let sum = || terms.next()?.and_then(|first| terms.try_fold(first, |sum, term| sum.checked_add(term?)));
-    // jiff would read the comma of "1,000ms" as a decimal point.
-    let duration = parse(compact).or_else(sum).filter(|_| !text.contains(','));
-    duration.ok_or_else(|| format!("{text:?} is not a duration; write it like 90s, 15m, 6h or 1d12h"))
+    parse_span(compact).or_else(|| sum_terms(compact)).ok_or_else(invalid)
+}
+
+/// Parses a duration in one of jiff's formats.
+fn parse_span(text: &[u8]) -> Option<Duration> {
+    let span: Span = str::from_utf8(text).ok()?.parse().ok()?;
+    Duration::try_from(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?).ok()
+}
+
+/// Adds up the terms of a duration such as `30m1h`. A new term starts wherever a digit follows a letter.
+fn sum_terms(text: &[u8]) -> Option<Duration> {
+    let mut terms = text.chunk_by(|byte, next| !(byte.is_ascii_alphabetic() && next.is_ascii_digit()));
+    let mut sum = parse_span(terms.next()?)?;
+    for term in terms {
+        sum = sum.checked_add(parse_span(term)?)?;
+    }
+    Some(sum)
 }
 
 /// Parses a number of milliseconds, or a duration with units.
@@ -86,6 +101,7 @@ pub(crate) fn parse_millis(text: &str) -> Result<i64, String> {
 /// Parses Unix time in ms or seconds, `now`, or an ISO 8601 date with optional time and offset (UTC by default).
 pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
     let upper = text.trim().to_ascii_uppercase();
+    // A number is Unix time, unless it looks like a date without hyphens. The suffix "ms" settles any doubt.
     match parse_offset(upper.trim_end_matches("MS")) {
         Ok(ms) if upper.ends_with("MS") => return Ok(ms),
         Ok(seconds) if UNIX_SECONDS.contains(&seconds) => return Ok(seconds * 1000),
@@ -104,15 +120,17 @@ pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
 /// Parses an integer that may have thousands separators: `1074`, `1,074`, `1_074`.
 pub(crate) fn parse_count<T: FromStr>(text: &str) -> Result<T, String> {
     let groups: Vec<_> = text.trim().split([',', '_']).collect();
-    let is_grouped =
-        groups.iter().skip(1).all(|group| group.len() == 3 && (1..=3).contains(&groups[0].len()));
-    let number = groups.concat().parse().ok().filter(|_| is_grouped);
+    // With separators, the first group must have one to three digits, and every other group three.
+    let is_well_grouped = groups.len() == 1
+        || ((1..=3).contains(&groups[0].len()) && groups[1..].iter().all(|group| group.len() == 3));
+    let number = groups.concat().parse().ok().filter(|_| is_well_grouped);
     number.ok_or_else(|| format!("{text:?} is not a whole number in range; write it like 1074 or 1,074"))
 }
 
 /// Parses an offset, or another 64-bit number that cannot be negative.
 pub(crate) fn parse_offset(text: &str) -> Result<i64, String> {
-    Some(parse_count(text)?).filter(|offset| *offset >= 0).ok_or_else(|| "must not be negative".to_owned())
+    let offset: i64 = parse_count(text)?;
+    if offset < 0 { Err("must not be negative".to_owned()) } else { Ok(offset) }
 }
 
 /// Parses a transaction state: `PrepareCommit`, `PREPARE_COMMIT` or `prepare-commit`.
@@ -146,6 +164,7 @@ pub(crate) fn partition_numbers(text: &str) -> Option<Vec<i32>> {
     for item in text.split(',').map(str::trim) {
         let (first, last) = item.split_once('-').unwrap_or((item, item));
         let range = first.parse::<i32>().ok()?..=last.parse().ok()?;
+        // One number beyond the limit is enough to detect a list that is too long.
         numbers.extend(range.clone().take(PARTITIONS_MAX + 1));
         if range.is_empty() || numbers.len() > PARTITIONS_MAX {
             return None;
@@ -157,19 +176,21 @@ pub(crate) fn partition_numbers(text: &str) -> Option<Vec<i32>> {
 /// Expands a list of partitions, such as `orders-0,3,5-7 payments-1`, into single `topic-N` names.
 pub(crate) fn topic_partitions(text: &str) -> Option<Vec<String>> {
     let mut names = Vec::new();
-    let mut topic = None::<String>;
+    // The topic of the last full name. Bare numbers after that name belong to this topic.
+    let mut current_topic = None::<String>;
     for item in text.split([',', ' ']).filter(|item| !item.is_empty()) {
-        if let (Some(topic), Some(numbers)) = (&topic, partition_numbers(item)) {
+        if let (Some(topic), Some(numbers)) = (&current_topic, partition_numbers(item)) {
             names.extend(numbers.iter().map(|number| format!("{topic}-{number}")));
         } else {
-            topic = Some(parse_topic_partition(item).ok()?.0);
+            let (topic, _) = parse_topic_partition(item).ok()?;
+            current_topic = Some(topic);
             names.push(item.to_owned());
         }
         if names.len() > PARTITIONS_MAX {
             return None;
         }
     }
-    topic.map(|_| names)
+    if names.is_empty() { None } else { Some(names) }
 }
 
 #[cfg(test)]

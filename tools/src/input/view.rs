@@ -29,6 +29,7 @@ pub(crate) struct LoadView<'a> {
     pub(crate) cache: Cache,
     pub(crate) cpu: CpuPath,
     pub(crate) peak_map_bytes: u64,
+    /// Whether a broker was running, so that the load is not a consistent snapshot.
     pub(crate) is_moving: bool,
     pub(crate) lenient: bool,
     pub(crate) elapsed: Duration,
@@ -41,6 +42,7 @@ pub(crate) struct PartitionView<'a> {
     pub(crate) name: &'a TopicPartition,
     directory: &'a Path,
     pub(crate) notices: &'a [Notice],
+    /// An error means that the partition was refused.
     pub(crate) result: Result<&'a PartitionStats, &'a Error>,
 }
 
@@ -117,6 +119,7 @@ impl LoadView<'_> {
     /// Marks the records that retention has deleted as harmless, once it is known that the coordinators need none of
     /// them.
     pub(crate) fn confirm_state(&mut self) {
+        // Compute the coverage first, if that has not happened yet.
         self.coverage();
         self.coverage.get_mut().into_iter().flatten().for_each(Coverage::confirm_state);
     }
@@ -139,8 +142,8 @@ impl LoadView<'_> {
     }
 
     pub(crate) fn refused_json(&self) -> Vec<RefusedJson> {
-        let refused = |of: &PartitionView<'_>| {
-            Some(RefusedJson { partition: of.name.partition, error: ErrorJson::from(of.result.err()?) })
+        let refused = |view: &PartitionView<'_>| {
+            Some(RefusedJson { partition: view.name.partition, error: ErrorJson::from(view.result.err()?) })
         };
         self.partitions.iter().filter_map(refused).collect()
     }

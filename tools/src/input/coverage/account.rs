@@ -85,7 +85,7 @@ struct Gap {
 #[derive(Clone, Debug)]
 pub(crate) struct Coverage {
     name: TopicPartition,
-    /// `None` if the partition was refused.
+    /// `None` if the partition was refused, which means that it could not be loaded at all.
     seen: Option<Range<Offset>>,
     gaps: Vec<Gap>,
 }
@@ -140,6 +140,7 @@ impl Coverage {
                 message = format!("{} was refused: {message}", self.name);
             }
         }
+        // Exit status 1 means that something is wrong with the data.
         let status = if failure.code() == 1 { Status::FoundWrong } else { Status::Unreadable };
         self.add_as(status, Reason::Unreadable, at..None, message);
     }
@@ -177,13 +178,17 @@ impl Coverage {
             end.0 - 1
         );
         self.add(Reason::OpenTransaction, Some(stable)..Some(end), message);
-        self.seen.iter_mut().for_each(|seen| seen.end = stable);
+        if let Some(seen) = &mut self.seen {
+            seen.end = stable;
+        }
     }
 
     /// Notes that the read began at an offset because the user asked for that.
     pub(crate) fn start_at(&mut self, offset: Offset) {
         self.ignore_before(offset);
-        self.seen.iter_mut().for_each(|seen| seen.start = seen.start.max(offset).min(seen.end));
+        if let Some(seen) = &mut self.seen {
+            seen.start = seen.start.max(offset).min(seen.end);
+        }
     }
 
     /// Drops the gaps before `offset`, because the answer does not depend on those records. Gaps from damage are kept.
@@ -198,7 +203,9 @@ impl Coverage {
         self.gaps.retain(|gap| {
             gap.reason == Reason::Lost || gap.start_offset.is_none_or(|start| start < offset.0)
         });
-        self.seen.iter_mut().for_each(|seen| seen.end = seen.end.min(offset).max(seen.start));
+        if let Some(seen) = &mut self.seen {
+            seen.end = seen.end.min(offset).max(seen.start);
+        }
     }
 
     pub(crate) fn has(&self, reason: Reason) -> bool {
@@ -240,7 +247,9 @@ impl Coverage {
             if let Some(worst) = affected.clone().max_by_key(|coverage| coverage.status().code()) {
                 worst.report_if(|other| other == reason, console);
             }
-            if let count @ 2.. = affected.count() {
+            // For example: "the mirror missed offsets in 12 partitions; --format json lists them".
+            let count = affected.count();
+            if count > 1 {
                 console
                     .say(Style::Warning, format!("{summary} {count} partitions; --format json lists them"));
             }

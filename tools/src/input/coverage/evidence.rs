@@ -1,5 +1,8 @@
 //! Builds the coverage of a partition, which lists its gaps: the offsets that a command cannot see, each with a reason.
 //! The evidence is the result of opening or loading the partition, and the other files in its log directory.
+//!
+//! The *local start* is the first offset in the local segments. With tiered storage, the log start offset is lower,
+//! because the oldest segments are only in remote storage. A *mirror* is a copy made by `redrive mirror`.
 
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -40,8 +43,9 @@ struct Directory {
     /// The cluster metadata, which is read only if the checkpoints leave a doubt.
     metadata: OnceCell<Option<Assignments>>,
     is_clean_shutdown: bool,
-    /// `None` if the checkpoint is missing or unreadable.
+    /// The checkpoint of log start offsets, or `None` if it is missing or unreadable.
     log_starts: Option<HashMap<TopicPartition, Offset>>,
+    /// Whether the logs have all that a redrive store's journal has. `None` if the directory cannot be opened.
     journal: Option<JournalStatus>,
     /// Empty unless the directory is a mirror.
     manifests: Manifests,
@@ -53,18 +57,17 @@ impl Evidence {
         let view = copy.log.view();
         let offsets = view.offsets();
         let seen = offsets.log_start_offset..offsets.high_watermark;
-        let mut coverage = self.around(
-            &partition.topic_partition,
-            &partition.path,
-            seen,
-            dir.check_complete(partition).err(),
-        );
+        let loss = dir.check_complete(partition).err();
+        let mut coverage = self.base_coverage(&partition.topic_partition, &partition.path, seen, loss);
+
+        // Add a gap for each segment that recovery would truncate. `truncations` describes them in the same order.
         let truncated = copy.recovery.segments.iter().filter(|segment| segment.cut.is_some());
         for (segment, (message, is_torn)) in truncated.zip(truncations(copy)) {
             // Under a running broker, a torn tail is only an append in flight.
             if is_torn && dir.is_held() {
                 continue;
             }
+            // The gap starts where the kept part of the segment ends, and ends at the next segment.
             let mut rest = view.segments().iter().skip_while(|one| one.base_offset() != segment.base_offset);
             let start = rest.next().and_then(|kept| kept.next_offset().ok());
             let end = rest.next().map(|next| next.base_offset());
@@ -77,8 +80,9 @@ impl Evidence {
     pub(crate) fn of_search(&mut self, replica: &CheckedReplica) -> Coverage {
         let CheckedReplica { partition, offsets, damage, .. } = replica;
         let seen = offsets.log_start_offset..offsets.high_watermark;
-        let mut coverage = self.around(&partition.topic_partition, &partition.path, seen, None);
-        // A broker moves a segment to remote storage only after its transactions have ended.
+        let mut coverage = self.base_coverage(&partition.topic_partition, &partition.path, seen, None);
+        // A broker moves a segment to remote storage only after its transactions have ended, so the search has missed
+        // nothing there.
         if coverage.has(Reason::Remote) {
             coverage.ignore_before(offsets.log_start_offset);
         }
@@ -104,13 +108,15 @@ impl Evidence {
             }
         };
 
-        let mut coverage = self.around(name, path, stats.log_start_offset..stats.log_end_offset, None);
+        let seen = stats.log_start_offset..stats.log_end_offset;
+        let mut coverage = self.base_coverage(name, path, seen, None);
         coverage.count_deleted_as_state();
         let skipped = &stats.skipped;
         if skipped.any() {
-            let message = match (skipped.batches + skipped.records + skipped.bytes, skipped.places.first()) {
-                // Nothing was skipped, so the problem is missing records. Its own reason describes that better.
-                (0, Some(place)) => place.reason.clone(),
+            let is_nothing_skipped = skipped.batches + skipped.records + skipped.bytes == 0;
+            let message = match skipped.places.first() {
+                // A range was noted although nothing was skipped, so its records are missing. Its own reason says so.
+                Some(place) if is_nothing_skipped => place.reason.clone(),
                 _ => format!(
                     "{name} is corrupt: skipped {} batches and {} single records, {} bytes in total",
                     skipped.batches, skipped.records, skipped.bytes
@@ -141,7 +147,8 @@ impl Evidence {
         coverage
     }
 
-    /// The log start offset that consumers see, for a partition in the directory `path` whose records begin at `local_start`.
+    /// The log start offset that consumers see, for a partition in the directory `path` whose records begin at
+    /// `local_start`.
     pub(crate) fn log_start(&mut self, name: &TopicPartition, path: &Path, local_start: Offset) -> Offset {
         self.directory(path).log_start(name, path, local_start).unwrap_or(local_start)
     }
@@ -162,12 +169,12 @@ impl Evidence {
 
     /// The coverage of a partition that a mirror has just saved in the directory `path`.
     pub(crate) fn of_mirror(&mut self, name: &TopicPartition, path: &Path, seen: Range<Offset>) -> Coverage {
-        self.around(name, path, seen, None)
+        self.base_coverage(name, path, seen, None)
     }
 
     /// Creates the coverage of the offsets `seen`, with a gap for each range that the local segments lack. `loss` is
     /// the error from the check for lost segments, if that found any.
-    fn around(
+    fn base_coverage(
         &mut self,
         name: &TopicPartition,
         path: &Path,
@@ -189,51 +196,9 @@ impl Evidence {
         }
 
         let directory = self.directory(path);
-        let known_start = directory.log_start(name, path, local_start);
-        let start = known_start.unwrap_or(local_start);
-        if known_start.is_none() {
-            let message = format!(
-                "{name}: the first segment starts at offset {start}, and without {LEADER_EPOCHS} it is unknown whether the \
-                 log has earlier records; copy the whole partition"
-            );
-            coverage.add(Reason::UnknownStart, None..Some(start), message);
-        } else if start.0 > 0 {
-            let message = format!("{name}: the records before the log start offset, {start}, were deleted");
-            coverage.add(Reason::Deleted, Some(Offset(0))..Some(start), message);
-        }
-        if start < local_start {
-            let message = format!(
-                "{name}: offsets {start} to {} are before the first local segment, so they are in remote storage or, unless \
-                 the topic is tiered, missing; `redrive mirror` fetches them from the cluster",
-                local_start.0 - 1
-            );
-            coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
-        }
-
-        let mut mirrored =
-            directory.manifests.get(&name.topic).into_iter().flat_map(|topic| &topic.partitions);
-        if let Some(state) = mirrored.find(|state| state.partition == name.partition)
-            && let Some((offsets, missed)) = state.unseen().zip(state.missed)
-        {
-            let offsets = Some(Offset(offsets.start))..Some(Offset(offsets.end));
-            let status = match missed.cause {
-                MissedCause::BetweenRuns => Status::Fine,
-                MissedCause::DuringCopy => Status::Unreadable,
-            };
-            coverage.add_as(status, Reason::MissedByMirror, offsets, format!("{name}: {missed}"));
-        }
-
-        match &directory.journal {
-            Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
-                coverage.add(
-                    Reason::Journal,
-                    Some(seen.end)..None,
-                    "the last records are only in the store's journal",
-                );
-            }
-            Some(JournalStatus::Inconsistent(error)) => coverage.add(Reason::Journal, None..None, error),
-            _ => {}
-        }
+        directory.add_start_gaps(&mut coverage, name, path, local_start);
+        directory.add_mirror_gap(&mut coverage, name);
+        directory.add_journal_gap(&mut coverage, name, seen.end);
         coverage
     }
 
@@ -263,6 +228,67 @@ impl Directory {
         }
     }
 
+    /// Adds the gaps before the local start, whose offsets are deleted, in remote storage, or unknown.
+    fn add_start_gaps(
+        &self,
+        coverage: &mut Coverage,
+        name: &TopicPartition,
+        path: &Path,
+        local_start: Offset,
+    ) {
+        let known_start = self.log_start(name, path, local_start);
+        let start = known_start.unwrap_or(local_start);
+        if known_start.is_none() {
+            let message = format!(
+                "{name}: the first segment starts at offset {start}, and without {LEADER_EPOCHS} it is unknown whether the \
+                 log has earlier records; copy the whole partition"
+            );
+            coverage.add(Reason::UnknownStart, None..Some(start), message);
+        } else if start.0 > 0 {
+            let message = format!("{name}: the records before the log start offset, {start}, were deleted");
+            coverage.add(Reason::Deleted, Some(Offset(0))..Some(start), message);
+        }
+        if start < local_start {
+            let message = format!(
+                "{name}: offsets {start} to {} are before the first local segment, so they are in remote storage or, unless \
+                 the topic is tiered, missing; `redrive mirror` fetches them from the cluster",
+                local_start.0 - 1
+            );
+            coverage.add(Reason::Remote, Some(start)..Some(local_start), message);
+        }
+    }
+
+    /// In a mirror, adds a gap for the records that the cleaner removed before they were copied.
+    fn add_mirror_gap(&self, coverage: &mut Coverage, name: &TopicPartition) {
+        let Some(manifest) = self.manifests.get(&name.topic) else { return };
+        let Some(state) = manifest.partitions.iter().find(|state| state.partition == name.partition) else {
+            return;
+        };
+        let (Some(offsets), Some(missed)) = (state.unseen(), state.missed) else { return };
+
+        let offsets = Some(Offset(offsets.start))..Some(Offset(offsets.end));
+        let status = match missed.cause {
+            MissedCause::BetweenRuns => Status::Fine,
+            MissedCause::DuringCopy => Status::Unreadable,
+        };
+        coverage.add_as(status, Reason::MissedByMirror, offsets, format!("{name}: {missed}"));
+    }
+
+    /// For a store that crashed, adds a gap for the records that may be only in its journal.
+    fn add_journal_gap(&self, coverage: &mut Coverage, name: &TopicPartition, seen_end: Offset) {
+        match &self.journal {
+            Some(JournalStatus::Unapplied(partitions)) if partitions.contains(name) => {
+                coverage.add(
+                    Reason::Journal,
+                    Some(seen_end)..None,
+                    "the last records are only in the store's journal",
+                );
+            }
+            Some(JournalStatus::Inconsistent(error)) => coverage.add(Reason::Journal, None..None, error),
+            _ => {}
+        }
+    }
+
     /// As [`Evidence::log_start`], but `None` if no file shows it.
     fn log_start(&self, name: &TopicPartition, path: &Path, local_start: Offset) -> Option<Offset> {
         if local_start.0 <= 0 || self.is_own {
@@ -270,15 +296,25 @@ impl Directory {
         }
         // A tiered log starts before its first local segment. Two files show where: the checkpoint of log start offsets
         // lists every tiered partition, and the leader epochs also cover the remote segments.
-        let start = match self.log_starts.as_ref().map(|starts| starts.get(name).copied()) {
-            // The checkpoint file is missing or unreadable.
-            None => Some(first_epoch_start(path)?),
-            Some(checkpoint) if self.is_clean_shutdown => checkpoint,
-            // The checkpoint is written once a minute, so it may lack a new topic or the last deletion.
-            Some(None) => first_epoch_start(path)
-                .filter(|start| *start < local_start && self.may_be_tiered(&name.topic)),
-            Some(checkpoint) => checkpoint.max(first_epoch_start(path)),
+        let start = if let Some(log_starts) = &self.log_starts {
+            let checkpointed = log_starts.get(name).copied();
+            // The checkpoint is written once a minute, so it is sure to be current only after a clean shutdown.
+            if self.is_clean_shutdown {
+                checkpointed
+            } else if checkpointed.is_some() {
+                // It may lack the last deletion.
+                checkpointed.max(first_epoch_start(path))
+            } else {
+                // It may lack a new topic.
+                first_epoch_start(path)
+                    .filter(|start| *start < local_start && self.may_be_tiered(&name.topic))
+            }
+        } else {
+            // Without the checkpoint, the start is known only if the leader epochs can be read.
+            Some(first_epoch_start(path)?)
         };
+
+        // Unless the files show an earlier start, the log starts with its local segments.
         Some(start.filter(|start| (Offset(0)..local_start).contains(start)).unwrap_or(local_start))
     }
 

@@ -30,6 +30,7 @@ impl TopicPartitions {
     /// The inputs have no partition of the topic, or partitions of two topics with this name.
     pub(crate) fn find(dirs: &[LogDir], topic: &str) -> Result<Self, Failure> {
         let mut present = BTreeSet::new();
+        // The first topic id that was found, with the path of its partition.
         let mut topic_id = None;
         for dir in dirs {
             for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
@@ -71,10 +72,11 @@ impl TopicPartitions {
     /// partitions by number or by path.
     pub(crate) fn of_load(dirs: &[LogDir], topic: &str, chosen: &[i32]) -> Option<Self> {
         let is_whole = chosen.is_empty() && !dirs.iter().any(LogDir::is_single_partition);
-        is_whole.then(|| Self::find(dirs, topic).ok()).flatten()
+        if is_whole { Self::find(dirs, topic).ok() } else { None }
     }
 
-    /// Says which partitions of a coordinator's topic are missing. That is no fault: a broker has only its share of them.
+    /// Says which partitions of a coordinator's topic are missing. That is no error: a broker has only its share of
+    /// them. `contents` names what the partitions hold, such as "ids".
     pub(crate) fn warn(&self, dirs: &[LogDir], topic: &str, contents: &str, console: &mut Console) {
         if !self.missing.is_empty() {
             let sentence = format!(
@@ -125,5 +127,6 @@ fn stated_count(dir: &LogDir, topic: &str, topic_id: Option<Uuid>) -> Option<u32
     }
     // An unreadable metadata log only leaves the count unknown. `verify` reports it.
     let topic_id = topic_id?;
-    Some(Assignments::read(dir).ok()??.partition_count(topic_id)?.get())
+    let metadata = Assignments::read(dir).ok().flatten()?;
+    Some(metadata.partition_count(topic_id)?.get())
 }
