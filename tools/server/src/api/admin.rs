@@ -88,7 +88,8 @@ async fn describe_transaction(context: &Context, id: TransactionalId) -> Describ
     let transaction = match described {
         Ok(transaction) => transaction,
         Err(error) => {
-            return entry.with_error_code(error.error_code_for(ApiKey::DescribeTransactions as i16, 0));
+            let version = 0;
+            return entry.with_error_code(error.error_code_for(ApiKey::DescribeTransactions as i16, version));
         }
     };
     let topics = transaction.partitions().topics().map(|(topic, partitions)| {
@@ -141,14 +142,17 @@ pub(super) async fn write_markers(
 ) -> WriteTxnMarkersResponse {
     let epoch = context.node.view().epoch;
     let mut transactions: Vec<_> = request.markers.iter().map(ended_transaction).collect();
-    // A marker with an epoch above the coordinator's would fence the coordinator's own markers, so it is not written.
-    // The store then returns no codes for it, and the code below fills in INVALID_REQUEST for each of its partitions.
-    for transaction in transactions.iter_mut().filter(|ended| ended.marker.end.coordinator_epoch > epoch) {
-        transaction.partitions.clear();
+    // A marker with an epoch above the coordinator's would fence the coordinator's own markers. Removing its
+    // partitions keeps it from being written.
+    for transaction in &mut transactions {
+        if transaction.marker.end.coordinator_epoch > epoch {
+            transaction.partitions.clear();
+        }
     }
 
     let codes = context.broker.write_markers(&transactions).await;
     let results = request.markers.into_iter().zip(codes).map(|(marker, codes)| {
+        // The store returns no codes for a marker that was not written, so each of its partitions gets INVALID_REQUEST.
         let mut codes = codes.into_iter().chain(std::iter::repeat(InvalidRequest.code()));
         let topics = marker.topics.into_iter().map(|topic| {
             let partitions = topic.partition_indexes.into_iter().zip(&mut codes).map(|(index, code)| {

@@ -64,7 +64,7 @@ fn entry(name: String, value: String, source: i8, has_synonyms: bool) -> Describ
         // No API changes a property.
         .with_read_only(true)
         .with_config_source(source)
-        .with_synonyms(has_synonyms.then(|| synonym.with_source(source)).into_iter().collect())
+        .with_synonyms(if has_synonyms { vec![synonym.with_source(source)] } else { Vec::new() })
         .with_documentation(None)
 }
 
@@ -73,7 +73,8 @@ fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Pro
     let id = context.node.id();
     match wanted.resource_type {
         TOPIC => {
-            Ok(of_topic(context, &context.node.store().get_topic(name).ok_or_else(|| unknown_topic(name))?)?)
+            let topic = context.node.store().get_topic(name).ok_or_else(|| unknown_topic(name))?;
+            Ok(of_topic(context, &topic)?)
         }
         // The empty name stands for the cluster's dynamic defaults.
         BROKER if name.is_empty() => Ok(Properties::new()),
@@ -82,7 +83,8 @@ fn properties(context: &Context, wanted: &DescribeConfigsResource) -> Result<Pro
     }
 }
 
-/// Returns a topic's properties: the values in effect, of which those stored with the topic are marked as its own.
+/// Returns the values in effect for a topic. Those that are stored with the topic have the source `TOPIC_CONFIG`, and
+/// all others count as defaults.
 pub(super) fn of_topic(context: &Context, topic: &Topic) -> Result<Properties, StoreError> {
     let log = topic.partition(0)?.log().config();
     let stored = topic.config();

@@ -18,8 +18,13 @@ use crate::groups::Coordinator;
 use crate::metrics::Metrics;
 use crate::replication::{self, Node, View};
 
+/// Kafka's limit for a topic's name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// Two Raft entries of the default size: one in flight, and the next.
 const UNREPLICATED_BYTES_MAX: u32 = 8 << 20;
+
+/// The `current_leader_epoch` with which the broker does not check the epoch.
+pub(super) const ANY_LEADER_EPOCH: i32 = -1;
 
 /// The state of the server that all connections share.
 pub(crate) struct Context {
@@ -87,7 +92,8 @@ impl Context {
         self.node.current_view().await.ok_or_else(behind)
     }
 
-    /// Waits until the store has every topic change that was acknowledged before the call. Fails as [`view`](Self::view) does.
+    /// Waits until the store has every topic change that was acknowledged before the call. Fails as
+    /// [`view`](Self::view) does.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
         self.view().await?;
         self.node.settled().await;
@@ -166,5 +172,5 @@ pub(super) fn text(bytes: impl AsRef<[u8]>) -> StrBytes {
 /// Returns the name under which to look up a topic. A name that is too long to exist becomes the empty name, so that it
 /// is not hashed or copied for each partition in the request.
 pub(super) fn lookup_name(topic: &str) -> &str {
-    if topic.len() > 249 { "" } else { topic }
+    if topic.len() > TOPIC_NAME_BYTES_MAX { "" } else { topic }
 }

@@ -6,16 +6,18 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use redrive::store::Partition;
 
-use super::context::{ApiError, Context};
+use super::context::{ANY_LEADER_EPOCH, ApiError, Context};
 
 pub(super) async fn delete(context: &Context, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     // Each partition with its new log start offset, or its error code.
     let mut checked = Vec::new();
     for topic in &request.topics {
         for wanted in &topic.partitions {
-            let result = context.broker.leader_partition(&topic.name, wanted.partition_index, -1).and_then(
-                |partition| partition.check_delete_records(wanted.offset).map(|start| (partition, start)),
-            );
+            let partition =
+                context.broker.leader_partition(&topic.name, wanted.partition_index, ANY_LEADER_EPOCH);
+            let result = partition.and_then(|partition| {
+                partition.check_delete_records(wanted.offset).map(|start| (partition, start))
+            });
             checked.push(result.map_err(|error| error.error_code()));
         }
     }
@@ -30,9 +32,11 @@ pub(super) async fn delete(context: &Context, request: DeleteRecordsRequest) -> 
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut checked).map(|(wanted, checked)| {
             let result = DeleteRecordsPartitionResult::default().with_partition_index(wanted.partition_index);
-            match checked.and_then(|(partition, _)| deleted.map(|()| partition)) {
-                Ok(partition) => result.with_low_watermark(partition.offsets().log_start_offset.0),
-                Err(code) => result.with_low_watermark(-1).with_error_code(code),
+            match (checked, deleted) {
+                (Ok((partition, _)), Ok(())) => {
+                    result.with_low_watermark(partition.offsets().log_start_offset.0)
+                }
+                (Err(code), _) | (_, Err(code)) => result.with_low_watermark(-1).with_error_code(code),
             }
         });
         DeleteRecordsTopicResult::default().with_partitions(partitions.collect()).with_name(topic.name)

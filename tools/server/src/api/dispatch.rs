@@ -1,4 +1,7 @@
 //! Decodes a request, runs its handler and encodes the response.
+//!
+//! A *frame* is an encoded request or response. A `Reservation` holds a large frame's memory in one of the server's
+//! budgets, and returns it when it is dropped. A small frame has no reservation.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,7 +24,10 @@ use crate::groups::Client;
 /// The most fields that a request may have. It is enough to fetch from 4,000 partitions at once.
 const FIELDS_MAX: usize = 1 << 15;
 const HEADER_FIELDS_MAX: usize = 64;
+/// The most memory that one decoded field takes.
 const BYTES_PER_FIELD_MAX: usize = 200;
+/// The size of the API key, the version and the correlation id, with which every request starts.
+const FIXED_HEADER_BYTES: usize = 8;
 /// A larger response is encoded in `block_in_place`. Encoding copies the records, which may read a mapped segment from
 /// disk, and that must not delay other connections.
 const INLINE_RESPONSE_BYTES: usize = 256 << 10;
@@ -45,8 +51,9 @@ pub(crate) async fn respond<'a>(
     frame: Bytes,
     reservation: Reservation<'a>,
 ) -> io::Result<Response<'a>> {
-    let mut header =
-        frame.get(..8).ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
+    let mut header = frame
+        .get(..FIXED_HEADER_BYTES)
+        .ok_or_else(|| invalid("the request is shorter than a header".to_owned()))?;
     let key = header.get_i16();
     let version = header.get_i16();
     let correlation_id = header.get_i32();
@@ -55,10 +62,11 @@ pub(crate) async fn respond<'a>(
     match versions::supported(key, version) {
         Some(api) => {
             let started = Instant::now();
-            call.handle(api, reservation)
-                .await
-                .inspect(|_| context.metrics.record_request(api, started.elapsed()))
+            let response = call.handle(api, reservation).await?;
+            context.metrics.record_request(api, started.elapsed());
+            Ok(response)
         }
+        // The client is newer than this server. Tell it which version to retry with.
         None if key == ApiKey::ApiVersions as i16 => {
             Call { version: 0, ..call }.reply(versions::downgrade()).await
         }
@@ -69,8 +77,10 @@ pub(crate) async fn respond<'a>(
 /// Replaces the non-ASCII bytes of a client id that is not UTF-8 with `?`. Kafka accepts any bytes as a client id, but
 /// the decoder insists on UTF-8.
 fn with_valid_client_id(frame: Bytes) -> Bytes {
-    let id = client_id(&frame);
-    if frame.get(id.clone()).is_none_or(|id| str::from_utf8(id).is_ok()) {
+    let id = client_id_range(&frame);
+    // A truncated frame is left for the decoder to reject.
+    let needs_repair = frame.get(id.clone()).is_some_and(|bytes| str::from_utf8(bytes).is_err());
+    if !needs_repair {
         return frame;
     }
     let mut frame = Vec::from(frame);
@@ -78,9 +88,11 @@ fn with_valid_client_id(frame: Bytes) -> Bytes {
     frame.into()
 }
 
-/// The position of the client id, whose 16-bit length follows the API key, the version and the correlation id.
-fn client_id(frame: &[u8]) -> Range<usize> {
-    10..10 + frame.get(8..10).map_or(0, |mut length| length.get_i16().max(0) as usize)
+/// The position of the client id, which follows the fixed header and a 16-bit length. A null id has a negative length.
+fn client_id_range(frame: &[u8]) -> Range<usize> {
+    let start = FIXED_HEADER_BYTES + size_of::<i16>();
+    let length = frame.get(FIXED_HEADER_BYTES..start).map_or(0, |mut bytes| bytes.get_i16().max(0) as usize);
+    start..start + length
 }
 
 /// A request that is being handled, with the start of its header.
@@ -155,9 +167,13 @@ impl<'a> Call<'a> {
 
     async fn handle_group(&mut self, api: ApiKey, reservation: Reservation<'a>) -> io::Result<Response<'a>> {
         let Self { context, version, .. } = *self;
-        // These requests can cover every group, so they run one at a time. A consumer's own OffsetFetch does not wait for them.
-        let is_listing = matches!(api, ApiKey::ListGroups | ApiKey::DescribeGroups | ApiKey::DeleteGroups)
-            || api == ApiKey::OffsetFetch && self.decode::<OffsetFetchRequest>()?.groups.len() > 1;
+        // A response that can cover every group may be huge, so such requests run one at a time. An OffsetFetch for a
+        // single group, as a consumer sends it, does not wait for them.
+        let is_listing = match api {
+            ApiKey::ListGroups | ApiKey::DescribeGroups | ApiKey::DeleteGroups => true,
+            ApiKey::OffsetFetch => self.decode::<OffsetFetchRequest>()?.groups.len() > 1,
+            _ => false,
+        };
         let _listing = if is_listing { Some(context.listing.lock().await) } else { None };
 
         match api {
@@ -201,7 +217,7 @@ impl<'a> Call<'a> {
 
     /// Returns the sender of the request, with only the first 255 characters of its client id.
     fn client(&self) -> Client {
-        let id = self.frame.get(client_id(&self.frame)).unwrap_or_default();
+        let id = self.frame.get(client_id_range(&self.frame)).unwrap_or_default();
         Client { id: String::from_utf8_lossy(id).chars().take(255).collect(), host: self.peer }
     }
 
@@ -210,16 +226,21 @@ impl<'a> Call<'a> {
     async fn fetch(
         &self,
         mut request: FetchRequest,
-        mut reservation: Reservation<'a>,
+        reservation: Reservation<'a>,
     ) -> io::Result<Response<'a>> {
-        // A small request has no reservation to move. After a successful move, `reservation` is `None`.
-        let _long_poll = reservation
-            .as_ref()
-            .and_then(|_| self.context.long_polls.try_reserve(self.frame.len() + fetch::shrink(&mut request)))
-            .inspect(|_| reservation = None);
-        if reservation.is_some() {
-            request.max_wait_ms = 0;
-        }
+        let _long_poll = if reservation.is_some() {
+            let bytes = self.frame.len() + fetch::shrink(&mut request);
+            let long_poll = self.context.long_polls.try_reserve(bytes);
+            if long_poll.is_some() {
+                drop(reservation);
+            } else {
+                request.max_wait_ms = 0;
+            }
+            long_poll
+        } else {
+            // A small request has no reservation to move.
+            None
+        };
         self.reply(fetch::fetch(self.context, request, self.version).await).await
     }
 
@@ -246,7 +267,8 @@ impl<'a> Call<'a> {
 
     async fn reply(&self, message: impl Encodable + HeaderVersion) -> io::Result<Response<'a>> {
         let size = message.compute_size(self.version).map_err(io::Error::other)?;
-        let _reservation = self.context.responses.reserve(size, 0).await;
+        let extra_bytes = 0;
+        let _reservation = self.context.responses.reserve(size, extra_bytes).await;
         let encode = || redrive_wire::encode_response(&message, self.version, self.correlation_id);
         let frame = if size > INLINE_RESPONSE_BYTES { block_in_place(encode) } else { encode() };
         Ok(Response { frame: frame.map_err(io::Error::other)?, _reservation })

@@ -66,6 +66,7 @@ async fn read(context: &Context, request: &FetchRequest) -> Vec<redrive::Result<
             partition_max_bytes: wanted.partition_max_bytes,
         }));
     }
+    // These are closures because the free memory changes, and is read again for each use.
     let share = || (context.responses.available() / SHARE_DIVISOR).clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX);
     let params = || FetchParams {
         isolation_level: request.isolation_level,
@@ -76,7 +77,7 @@ async fn read(context: &Context, request: &FetchRequest) -> Vec<redrive::Result<
         tokio::select! {
             () = sleep(wait_limit(request.max_wait_ms)) => {}
             () = context.stopped() => {}
-            // Even an empty sleep lasts until the timer's next tick.
+            // Even a sleep of 0 ms lasts until the timer's next tick. This branch completes at once instead.
             () = async {}, if request.max_wait_ms <= 0 => {}
         }
     };
@@ -84,7 +85,11 @@ async fn read(context: &Context, request: &FetchRequest) -> Vec<redrive::Result<
 
     // Other responses may have taken the memory during the wait. If so, read again at once, with the smaller share.
     let bytes: usize = results.iter().flatten().map(|fetched| fetched.records.len()).sum();
-    if bytes <= share() { results } else { context.broker.fetch(&params(), &partitions, async {}).await }
+    if bytes <= share() {
+        return results;
+    }
+    let no_wait = async {};
+    context.broker.fetch(&params(), &partitions, no_wait).await
 }
 
 fn partition_data(fetched: FetchedPartition) -> PartitionData {

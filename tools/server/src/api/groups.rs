@@ -22,6 +22,8 @@ use super::context::{Context, text};
 use crate::groups::{Client, Group, Identity, Waiting};
 
 const GROUP_TYPE: &str = "classic";
+/// A failed JoinGroup repeats at most this much of the request's member id.
+const ECHOED_ID_BYTES_MAX: usize = 2048;
 
 /// Starts a JoinGroup, and returns a future that waits for the other members. The future does not refer to the request,
 /// so the caller can release the request's memory first.
@@ -32,8 +34,8 @@ pub(super) async fn join<'a>(
     client: Client,
 ) -> impl Future<Output = JoinGroupResponse> + use<'a> {
     let waiting = context.groups.join(&request, version, &client).await;
-    let member_id =
-        text(request.member_id.as_bytes().get(..request.member_id.len().min(2048)).unwrap_or_default());
+    let echoed_bytes = request.member_id.len().min(ECHOED_ID_BYTES_MAX);
+    let member_id = text(request.member_id.as_bytes().get(..echoed_bytes).unwrap_or_default());
     async move {
         let failed = |error: ResponseError| {
             JoinGroupResponse::default().with_error_code(error.code()).with_member_id(member_id)
@@ -42,16 +44,19 @@ pub(super) async fn join<'a>(
     }
 }
 
-/// Like [`join`].
+/// Starts a SyncGroup, and returns a future that waits for the assignment. Like that of [`join`], the future does not
+/// refer to the request.
 pub(super) async fn sync(
     context: &Context,
     request: SyncGroupRequest,
     version: i16,
 ) -> impl Future<Output = SyncGroupResponse> + use<'_> {
     // From version 5 on, a member must name its protocol (KIP-559).
-    let waiting = match version < 5 || request.protocol_type.is_some() && request.protocol_name.is_some() {
-        true => context.groups.sync(&request).await,
-        false => Err(ResponseError::InconsistentGroupProtocol),
+    let names_protocol = request.protocol_type.is_some() && request.protocol_name.is_some();
+    let waiting = if version < 5 || names_protocol {
+        context.groups.sync(&request).await
+    } else {
+        Err(ResponseError::InconsistentGroupProtocol)
     };
     // Clients do not expect COORDINATOR_LOAD_IN_PROGRESS from SyncGroup. A load means that the rebalance was lost with
     // the previous coordinator, so the clients must rejoin.
@@ -115,6 +120,7 @@ pub(super) async fn leave(context: &Context, request: LeaveGroupRequest, version
 }
 
 pub(super) async fn list(context: &Context, request: ListGroupsRequest) -> ListGroupsResponse {
+    // Turns a filter of the request into a test that ignores case. An empty filter matches everything.
     let filter = |names: &[StrBytes]| {
         let names: HashSet<_> = names.iter().map(|name| name.trim().to_lowercase()).collect();
         move |name: &str| names.is_empty() || names.contains(&name.to_lowercase())

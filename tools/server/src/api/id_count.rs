@@ -1,5 +1,5 @@
-//! Counts the transactional ids for `--max-transactional-ids`. A count visits every recently used id, so the ids are counted only
-//! when the limit may have been reached.
+//! Counts the transactional ids for `--max-transactional-ids`. A count visits every recently used id, so the ids are
+//! counted only when the limit may have been reached.
 
 use std::time::{Duration, Instant};
 
@@ -27,8 +27,8 @@ impl IdCount {
 
     /// Whether the limit is reached. It counts the ids again only if the last count cannot decide that.
     pub(super) fn reaches(&mut self, limit: u64, store: &Store) -> bool {
-        let is_known = self.ids >= limit && self.at.is_some_and(|at| at.elapsed() < RECOUNT_INTERVAL);
-        if !is_known && self.may_reach(limit, store) {
+        let was_just_reached = self.ids >= limit && self.at.is_some_and(|at| at.elapsed() < RECOUNT_INTERVAL);
+        if !was_just_reached && self.may_reach(limit, store) {
             self.records = records(store);
             self.ids = block_in_place(|| store.metrics().ids);
             self.at = Some(Instant::now());

@@ -12,7 +12,10 @@ use super::id_count::IdCount;
 /// Decides whether an InitProducerId may proceed, and returns the error code if not. New ids in other requests that are
 /// still in flight do not count against the limit.
 pub(super) async fn admit(context: &Context, id: Option<&[u8]>) -> Result<(), i16> {
-    let (Some(id), limits, store) = (id, &context.config.limits, context.node.store()) else { return Ok(()) };
+    // An idempotent producer has no transactional id.
+    let Some(id) = id else { return Ok(()) };
+    let limits = &context.config.limits;
+    let store = context.node.store();
     if context.node.is_leader() && !context.node.disk().admits_coordinator_records() {
         return Err(CoordinatorNotAvailable.code());
     }

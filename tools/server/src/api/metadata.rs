@@ -42,20 +42,20 @@ pub(super) async fn metadata(
     // Version 0 has no null array, and asks for all topics with an empty one.
     let wanted = request.topics.filter(|topics| version > 0 || !topics.is_empty());
     // Creating thousands of partitions takes seconds, so only a request that may concern an unsettled topic waits.
-    if needs_unsettled_topic(&view, wanted.as_deref())
-        && timeout(context.broker.max_hold(), context.node.settled()).await.is_ok()
-    {
-        view.unsettled_topics.clear();
+    if needs_unsettled_topic(&view, wanted.as_deref()) {
+        let has_settled = timeout(context.broker.max_hold(), context.node.settled()).await.is_ok();
+        if has_settled {
+            view.unsettled_topics.clear();
+        }
     }
 
     let topics = match wanted {
         None => all(context, &view),
         // As in Kafka, a request with any id is a request by id.
-        Some(wanted) if version >= 12 && wanted.iter().any(|topic| !topic.topic_id.is_nil()) => by_id(
-            context,
-            &view,
-            wanted.iter().map(|topic| topic.topic_id).filter(|id| !id.is_nil()).collect(),
-        ),
+        Some(wanted) if version >= 12 && wanted.iter().any(|topic| !topic.topic_id.is_nil()) => {
+            let ids = wanted.iter().map(|topic| topic.topic_id).filter(|id| !id.is_nil()).collect();
+            by_id(context, &view, ids)
+        }
         Some(wanted) => by_name(context, &view, wanted, request.allow_auto_topic_creation).await,
     };
     let brokers = view.brokers.iter().map(|(id, host, port)| {
@@ -79,7 +79,14 @@ fn needs_unsettled_topic(view: &View, wanted: Option<&[MetadataRequestTopic]>) -
         !topic.topic_id.is_nil()
             || topic.name.as_ref().is_some_and(|name| view.unsettled_topics.contains(name.as_str()))
     };
-    !view.unsettled_topics.is_empty() && wanted.is_none_or(|topics| topics.iter().any(may_be_unsettled))
+    if view.unsettled_topics.is_empty() {
+        return false;
+    }
+    match wanted {
+        Some(topics) => topics.iter().any(may_be_unsettled),
+        // The request is for all topics.
+        None => true,
+    }
 }
 
 fn all(context: &Context, view: &View) -> Vec<MetadataResponseTopic> {
@@ -99,6 +106,7 @@ fn unavailable(name: &str) -> MetadataResponseTopic {
 fn by_id(context: &Context, view: &View, ids: BTreeSet<Uuid>) -> Vec<MetadataResponseTopic> {
     let known: BTreeMap<_, _> =
         context.node.store().topics().into_iter().map(|topic| (id_of(&topic), topic)).collect();
+    // An unknown id may belong to a topic that is still being created, so the client should then ask again.
     let error = if view.unsettled_topics.is_empty() { UnknownTopicId } else { LeaderNotAvailable };
     let unknown = MetadataResponseTopic::default().with_name(None).with_error_code(error.code());
     let find =

@@ -1,7 +1,7 @@
 //! Translates Kafka's requests into calls on [`Broker`](redrive::store::Broker), which has Kafka's rules for them.
 //!
-//! Start with `dispatch`, which decodes a request and picks its handler. `context` has what the handlers share. The other files are
-//! named after their requests, except `id_limits` and `id_count`, which limit new transactional ids.
+//! Start with `dispatch`, which decodes a request and picks its handler. `context` has what the handlers share. The
+//! other files are named after their requests, except `id_limits` and `id_count`, which limit new transactional ids.
 
 mod admin;
 mod configs;

@@ -32,18 +32,23 @@ use super::groups::code;
 use super::transactions::producer;
 use crate::groups::{Group, Identity, group_error};
 
-/// The valid offsets of a request, and for each of its partitions the error code if it is not valid.
+/// The checked offsets of a commit request.
 #[derive(Default)]
 struct Commits {
     valid: Vec<(TopicPartition, OffsetCommit)>,
+    /// For each partition of the request, in order: its error code, or `None` if it is in `valid`.
     errors: Vec<Option<i16>>,
 }
 
 impl Commits {
     fn push(&mut self, context: &Context, topic: &str, index: i32, commit: OffsetCommit) {
-        let checked = context.broker.check_offset_commit(topic, index, commit);
-        self.errors.push(checked.as_ref().err().map(|error| error.error_code()));
-        self.valid.extend(checked);
+        match context.broker.check_offset_commit(topic, index, commit) {
+            Ok(checked) => {
+                self.errors.push(None);
+                self.valid.push(checked);
+            }
+            Err(error) => self.errors.push(Some(error.error_code())),
+        }
     }
 
     /// Returns a function whose calls give each partition's error code, in request order. All valid partitions get the
@@ -76,21 +81,21 @@ pub(super) async fn commit(
         }
     }
 
-    let member = (
-        Identity::new(&request.member_id, &request.group_instance_id),
-        request.generation_id_or_member_epoch,
-    );
-    let result = match commits.valid.is_empty() {
-        true => Ok(()),
-        false => context.groups.commit(&request.group_id, member, &commits.valid, None).await,
+    let result = if commits.valid.is_empty() {
+        Ok(())
+    } else {
+        let identity = Identity::new(&request.member_id, &request.group_instance_id);
+        let generation = request.generation_id_or_member_epoch;
+        let no_transaction = None;
+        context.groups.commit(&request.group_id, identity, generation, &commits.valid, no_transaction).await
     };
 
-    let mut code = commits.codes(result, ApiKey::OffsetCommit, version);
+    let mut next_code = commits.codes(result, ApiKey::OffsetCommit, version);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|entry| {
             OffsetCommitResponsePartition::default()
                 .with_partition_index(entry.partition_index)
-                .with_error_code(code())
+                .with_error_code(next_code())
         });
         OffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
@@ -105,7 +110,8 @@ pub(super) async fn add_to_transaction(
     let id = request.transactional_id.as_bytes();
     let group = request.group_id.as_str();
     let producer = producer(request.producer_id.0, request.producer_epoch);
-    let code = match context.groups.create(group).await {
+    // The group's partition must exist before it can be added to a transaction.
+    let code = match context.groups.storage_for_write(group).await {
         Ok(_) => {
             let added = context.broker.add_offsets(id, producer, group, TransactionVersion::V0).await;
             added.err().map_or(0, |error| error.error_code_for(ApiKey::AddOffsetsToTxn as i16, version))
@@ -141,20 +147,20 @@ pub(super) async fn commit_in_transaction(
         if commits.valid.is_empty() {
             return Ok(());
         }
-        context.groups.create(group).await?;
+        context.groups.storage_for_write(group).await?;
         let transaction =
             context.broker.verify_offsets(id, producer, group, protocol).await.map_err(group_error)?;
-        let member = (Identity::new(&request.member_id, &request.group_instance_id), request.generation_id);
-        context.groups.commit(group, member, &commits.valid, Some(transaction)).await
+        let identity = Identity::new(&request.member_id, &request.group_instance_id);
+        context.groups.commit(group, identity, request.generation_id, &commits.valid, Some(transaction)).await
     };
     let result = commit.await;
 
-    let mut code = commits.codes(result, ApiKey::TxnOffsetCommit, version);
+    let mut next_code = commits.codes(result, ApiKey::TxnOffsetCommit, version);
     let topics = request.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|entry| {
             TxnOffsetCommitResponsePartition::default()
                 .with_partition_index(entry.partition_index)
-                .with_error_code(code())
+                .with_error_code(next_code())
         });
         TxnOffsetCommitResponseTopic::default().with_partitions(partitions.collect()).with_name(topic.name)
     });
@@ -186,6 +192,7 @@ pub(super) async fn fetch(
     OffsetFetchResponse::default().with_groups(join_all(groups).await)
 }
 
+/// Topics, each with the indexes of its partitions.
 type Topics = Vec<(TopicName, Vec<i32>)>;
 
 /// Handles OffsetFetch before version 8, in which a request names a single group.
@@ -200,9 +207,9 @@ async fn fetch_one_group(
     let topics = match fetch_group(context, &request.group_id, topics.clone(), request.require_stable).await {
         Ok(topics) => topics,
         Err(error) if version >= 2 => return OffsetFetchResponse::default().with_error_code(error.code()),
-        // Version 1 has no error code for the group.
+        // Version 1 has no error code for the group, so each partition reports the error.
         Err(error) => by_topic(topics.unwrap_or_default(), || {
-            fetched(FetchedOffset::None).with_error_code(error.code())
+            partition_entry(FetchedOffset::None).with_error_code(error.code())
         }),
     };
     let topics = topics.into_iter().map(|topic| {
@@ -226,20 +233,8 @@ async fn fetch_group(
     topics: Option<Topics>,
     require_stable: bool,
 ) -> Result<Vec<OffsetFetchResponseTopics>, ResponseError> {
-    let mut seen = HashSet::new();
-    // A partition that is asked for twice is answered once.
-    let topics = topics.map(|mut topics| {
-        for (topic, indexes) in &mut topics {
-            let name = text(lookup_name(topic));
-            indexes.retain(|index| seen.insert((name.clone(), *index)));
-        }
-        topics
-    });
-    let names = topics.as_ref().map(|topics| {
-        let names =
-            topics.iter().flat_map(|(topic, indexes)| indexes.iter().map(move |index| (topic, index)));
-        Vec::from_iter(names.map(|(topic, index)| TopicPartition::new(lookup_name(topic), *index)))
-    });
+    let topics = topics.map(without_repeated_partitions);
+    let names = topics.as_ref().map(partition_names);
 
     let mut offsets = match context.groups.storage(group).await? {
         Some(storage) => storage.fetch(group, names.as_deref(), require_stable).await.map_err(group_error)?,
@@ -248,15 +243,44 @@ async fn fetch_group(
     context.broker.hide_stale_offsets(&mut offsets);
 
     // If the request names no topics, the response lists those for which the group has offsets.
-    let topics = topics.unwrap_or_else(|| {
-        offsets.retain(|(_, offset)| *offset != FetchedOffset::None);
-        let topics = offsets.chunk_by(|a, b| a.0.topic == b.0.topic);
-        topics
-            .map(|all| (text(&all[0].0.topic).into(), all.iter().map(|(name, _)| name.partition).collect()))
-            .collect()
-    });
+    let topics = match topics {
+        Some(topics) => topics,
+        None => {
+            offsets.retain(|(_, offset)| *offset != FetchedOffset::None);
+            topics_of(&offsets)
+        }
+    };
     let mut offsets = offsets.into_iter().map(|(_, offset)| offset);
-    Ok(by_topic(topics, || fetched(offsets.next().unwrap_or(FetchedOffset::None))))
+    Ok(by_topic(topics, || partition_entry(offsets.next().unwrap_or(FetchedOffset::None))))
+}
+
+/// Keeps only the first mention of each partition, so that it is answered once.
+fn without_repeated_partitions(mut topics: Topics) -> Topics {
+    let mut seen = HashSet::new();
+    for (topic, indexes) in &mut topics {
+        let name = text(lookup_name(topic));
+        indexes.retain(|index| seen.insert((name.clone(), *index)));
+    }
+    topics
+}
+
+fn partition_names(topics: &Topics) -> Vec<TopicPartition> {
+    let mut names = Vec::new();
+    for (topic, indexes) in topics {
+        names.extend(indexes.iter().map(|index| TopicPartition::new(lookup_name(topic), *index)));
+    }
+    names
+}
+
+/// Groups the partitions of `offsets` by topic, in the same order. A topic's partitions must be adjacent.
+fn topics_of(offsets: &[(TopicPartition, FetchedOffset)]) -> Topics {
+    let mut topics = Topics::new();
+    for of_one_topic in offsets.chunk_by(|(a, _), (b, _)| a.topic == b.topic) {
+        let (first, _) = &of_one_topic[0];
+        let indexes = of_one_topic.iter().map(|(name, _)| name.partition).collect();
+        topics.push((text(&first.topic).into(), indexes));
+    }
+    topics
 }
 
 /// Builds the response for `topics`. `next` supplies the entry of each partition, in order.
@@ -271,30 +295,34 @@ fn by_topic(
     topics.collect()
 }
 
-fn fetched(offset: FetchedOffset) -> OffsetFetchResponsePartitions {
-    let none = OffsetFetchResponsePartitions::default().with_committed_offset(-1);
+fn partition_entry(offset: FetchedOffset) -> OffsetFetchResponsePartitions {
+    let entry = OffsetFetchResponsePartitions::default().with_committed_offset(-1);
     match offset {
-        FetchedOffset::Committed(commit) => none
+        FetchedOffset::Committed(commit) => entry
             .with_committed_offset(commit.offset)
             .with_committed_leader_epoch(commit.leader_epoch)
             .with_metadata(Some(commit.metadata.into())),
-        FetchedOffset::None => none,
-        FetchedOffset::Unstable => none.with_error_code(UnstableOffsetCommit.code()),
+        FetchedOffset::None => entry,
+        FetchedOffset::Unstable => entry.with_error_code(UnstableOffsetCommit.code()),
     }
 }
 
 pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
-    let delete = |group: &mut Group| {
+    // This runs while the group is locked. It returns the response, and the write of the tombstones if there are any.
+    let start_deletion = |group: &mut Group| {
+        // If the members' subscriptions are unknown, any offset may be in use.
         let subscribed = group.subscribed_topics().ok_or(NonEmptyGroup)?;
         let mut deleted = BTreeSet::new();
         let topics = request.topics.iter().map(|topic| {
             let partitions = topic.partitions.iter().map(|entry| {
-                let result = match entry.partition_index {
-                    index if context.broker.partition(&topic.name, index).is_err() => {
-                        Err(UnknownTopicOrPartition)
-                    }
-                    _ if subscribed.contains(topic.name.as_bytes()) => Err(GroupSubscribedToTopic),
-                    index => Ok(deleted.insert(TopicPartition::new(topic.name.as_str(), index))),
+                let index = entry.partition_index;
+                let result = if context.broker.partition(&topic.name, index).is_err() {
+                    Err(UnknownTopicOrPartition)
+                } else if subscribed.contains(topic.name.as_bytes()) {
+                    Err(GroupSubscribedToTopic)
+                } else {
+                    deleted.insert(TopicPartition::new(topic.name.as_str(), index));
+                    Ok(())
                 };
                 OffsetDeleteResponsePartition::default()
                     .with_partition_index(entry.partition_index)
@@ -313,8 +341,8 @@ pub(super) async fn delete(context: &Context, request: OffsetDeleteRequest) -> O
         if request.group_id.is_empty() {
             return Err(InvalidGroupId);
         }
-        let (response, ack) =
-            context.groups.with_group(&request.group_id, delete).await?.ok_or(GroupIdNotFound)??;
+        let started = context.groups.with_group(&request.group_id, start_deletion).await?;
+        let (response, ack) = started.ok_or(GroupIdNotFound)??;
         if let Some(ack) = ack {
             ack.await.map_err(group_error)?;
         }

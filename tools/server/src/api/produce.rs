@@ -1,4 +1,5 @@
-//! Produce. The store appends the batches. This file adds the limits on disk space and memory, and waits for replication.
+//! Produce. The store appends the batches. This file adds the limits on disk space and memory, and waits for
+//! replication.
 
 use kafka_protocol::ResponseError::RequestTimedOut;
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
@@ -8,7 +9,7 @@ use redrive::log::AppendInfo;
 use redrive::store::{Ack, ProduceParams, ProducePartition};
 use tokio::time::{Instant, timeout_at};
 
-use super::context::{ApiError, Context, wait_limit};
+use super::context::{ANY_LEADER_EPOCH, ApiError, Context, wait_limit};
 
 /// About the memory of a task that waits for an acknowledgement.
 const TASK_BYTES: usize = 1024;
@@ -16,7 +17,7 @@ const TASK_BYTES: usize = 1024;
 pub(super) async fn produce(context: &Context, request: &ProduceRequest, version: i16) -> ProduceResponse {
     let mut appended = append(context, request, version).await.into_iter();
 
-    // Kafka applies the request's timeout only to acks=all. `wait_limit` bounds either wait.
+    // Kafka applies the request's timeout only to acks=all, so acks=1 gets the longest wait that `wait_limit` allows.
     let timeout_ms = if request.acks == 1 { i32::MAX } else { request.timeout_ms };
     let deadline = Instant::now() + wait_limit(timeout_ms);
     let mut topics = Vec::new();
@@ -45,11 +46,11 @@ async fn append(context: &Context, request: &ProduceRequest, version: i16) -> Ve
     for topic in &request.topic_data {
         for data in &topic.partition_data {
             let records = data.records.as_deref().unwrap_or_default();
-            // A batch that the store refuses in any case takes no space, and gets the store's error.
-            let is_refused = !(-1..=1).contains(&request.acks)
+            // A batch that the store refuses in any case takes no space. It is passed on, to get the store's error.
+            let store_will_refuse = !(-1..=1).contains(&request.acks)
                 || redrive::Broker::is_internal(&topic.name)
-                || context.broker.leader_partition(&topic.name, data.index, -1).is_err();
-            let is_admitted = is_refused || context.node.disk().admits_batch(records.len());
+                || context.broker.leader_partition(&topic.name, data.index, ANY_LEADER_EPOCH).is_err();
+            let is_admitted = store_will_refuse || context.node.disk().admits_batch(records.len());
             if is_admitted {
                 admitted.push(ProducePartition { topic: &topic.name, partition: data.index, records });
             }
@@ -70,9 +71,14 @@ async fn append(context: &Context, request: &ProduceRequest, version: i16) -> Ve
 /// With `acks=0`, waits only if replication has fallen behind. The connection is then not read, which slows the client.
 async fn throttle(context: &Context, ack: Ack) -> Result<AppendInfo, ApiError> {
     let info = ack.info;
-    match context.unreplicated.try_reserve(info.bytes + TASK_BYTES) {
-        Some(reservation) => drop(tokio::spawn(async move { drop((ack.await, reservation)) })),
-        None => _ = ack.await?,
+    if let Some(reservation) = context.unreplicated.try_reserve(info.bytes + TASK_BYTES) {
+        // A task holds the reservation until the batch is replicated.
+        tokio::spawn(async move {
+            let _ = ack.await;
+            drop(reservation);
+        });
+    } else {
+        ack.await?;
     }
     Ok(info)
 }

@@ -38,12 +38,14 @@ type Properties = Vec<(String, String)>;
 pub(super) async fn create_topics(context: &Context, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let nodes = context.node.voter_count();
     let mut results = Vec::<CreatableTopicResult>::new();
-    for (topic, unique) in distinct(request.topics, |topic| topic.name.clone()) {
+    for (topic, repeat_check) in distinct(request.topics, |topic| topic.name.clone()) {
         let count =
             if topic.num_partitions == -1 { context.config.default_partitions } else { topic.num_partitions };
         let created = async {
-            unique.and(check_not_timed_out(results.last().map(|last| last.error_code)))?;
-            create(context, &topic.name, count, properties(&topic, nodes)?, request.validate_only).await
+            repeat_check?;
+            check_not_timed_out(results.last().map(|last| last.error_code))?;
+            let properties = properties(&topic, nodes)?;
+            create(context, &topic.name, count, properties, request.validate_only).await
         };
         let result = CreatableTopicResult::default().with_name(topic.name.clone());
         results.push(match created.await {
@@ -72,10 +74,11 @@ pub(super) async fn create_partitions(
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let mut results = Vec::<CreatePartitionsTopicResult>::new();
-    for (wanted, unique) in distinct(request.topics, |topic| topic.name.clone()) {
+    for (wanted, repeat_check) in distinct(request.topics, |topic| topic.name.clone()) {
         let result = CreatePartitionsTopicResult::default().with_name(wanted.name.clone());
         let grown = async {
-            unique.and(check_not_timed_out(results.last().map(|last| last.error_code)))?;
+            repeat_check?;
+            check_not_timed_out(results.last().map(|last| last.error_code))?;
             grow(context, wanted, request.validate_only).await
         };
         results.push(match grown.await {
@@ -105,33 +108,39 @@ async fn grow(context: &Context, wanted: CreatePartitionsTopic, validate_only: b
         return Ok(());
     }
     let node = context.node.clone();
-    let first = topic.partition(0)?;
-    holding(creating, async move { node.create_partitions(&first, wanted.count).await }).await
+    let first_partition = topic.partition(0)?;
+    spawn_with_lock(creating, async move { node.create_partitions(&first_partition, wanted.count).await })
+        .await
 }
 
 pub(super) async fn delete_topics(context: &Context, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let named = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
     let wanted = named.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
     let mut results = Vec::new();
-    let mut partitions = Vec::new();
-    for ((name, id), unique) in distinct(wanted.collect(), Clone::clone) {
+    // The node identifies a topic by one of its partitions.
+    let mut first_partitions = Vec::new();
+    for ((name, id), repeat_check) in distinct(wanted.collect(), Clone::clone) {
         let mut result = DeletableTopicResult::default().with_name(name.clone()).with_topic_id(id);
-        let found = unique.and_then(|()| find(context, name, id)).and_then(|topic| {
+        let found = repeat_check.and_then(|()| find(context, name, id)).and_then(|topic| {
             result.name = Some(text(topic.name()).into());
             result.topic_id = id_of(&topic);
             check_not_internal(topic.name())?;
-            Ok(topic.partition(0)?)
+            first_partitions.push(topic.partition(0)?);
+            Ok(())
         });
-        results.push((result, found.map(|first| partitions.push(first))));
+        results.push((result, found));
     }
 
     // Deletions that are submitted together share their syncs.
-    let deleted = context.node.delete_topics(&partitions).await.map_err(ApiError::from);
-    for topic in partitions.iter().filter(|_| deleted.is_ok()).map(|first| &first.topic_partition().topic) {
-        // A failure is harmless. The offsets that remain carry the deleted topic's id, so they are never returned, and
-        // they expire in time.
-        if let Err(error) = delete_offsets(context, topic).await {
-            tracing::warn!(topic, %error, "cannot delete the topic's offsets");
+    let deleted = context.node.delete_topics(&first_partitions).await.map_err(ApiError::from);
+    if deleted.is_ok() {
+        for partition in &first_partitions {
+            let topic = &partition.topic_partition().topic;
+            // A failure is harmless. The offsets that remain carry the deleted topic's id, so they are never returned,
+            // and they expire in time.
+            if let Err(error) = delete_offsets(context, topic).await {
+                tracing::warn!(topic, %error, "cannot delete the topic's offsets");
+            }
         }
     }
 
@@ -150,7 +159,8 @@ async fn delete_offsets(context: &Context, topic: &str) -> Result<(), StoreError
         // new topic is therefore appended after the tombstones, and survives them.
         let is_deleted =
             |name: &TopicPartition| name.topic == topic && context.node.store().get_topic(topic).is_none();
-        if let Some(ack) = partition.delete_offsets(None, is_deleted)? {
+        let all_groups = None;
+        if let Some(ack) = partition.delete_offsets(all_groups, is_deleted)? {
             ack.await?;
         }
     }
@@ -175,12 +185,22 @@ pub(super) fn id_of(topic: &Topic) -> Uuid {
 /// topic.
 fn distinct<T, K: Hash + Eq>(entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(), ApiError>)> {
     let mut counts = HashMap::new();
-    entries.iter().for_each(|entry| *counts.entry(key(entry)).or_insert(0) += 1);
-    let checked = entries.into_iter().filter_map(|entry| match counts.remove(&key(&entry))? {
-        1 => Some((entry, Ok(()))),
-        _ => Some((entry, Err(ApiError::new(InvalidRequest, "the request repeats this topic")))),
-    });
-    checked.collect()
+    for entry in &entries {
+        *counts.entry(key(entry)).or_insert(0) += 1;
+    }
+
+    let mut checked = Vec::new();
+    for entry in entries {
+        // The first entry for a topic removes its count, so later entries are skipped.
+        match counts.remove(&key(&entry)) {
+            Some(1) => checked.push((entry, Ok(()))),
+            Some(_) => {
+                checked.push((entry, Err(ApiError::new(InvalidRequest, "the request repeats this topic"))))
+            }
+            None => {}
+        }
+    }
+    checked
 }
 
 /// Fails at once if the request's previous topic timed out. Without a leader, a request then waits only once, instead
@@ -215,15 +235,17 @@ pub(super) async fn auto_create(context: &Context, name: &str, deadline: Instant
     if Instant::now() >= deadline {
         return Err(LeaderNotAvailable.into());
     }
-    let created =
-        timeout_at(deadline, create(context, name, context.config.default_partitions, Vec::new(), false))
-            .await;
-    // Another client may have created it first.
-    match (context.node.store().get_topic(name), created) {
-        (Some(topic), _) => Ok(topic),
-        // Clients do not retry a storage error in Metadata, so the last arm reports it as one that they do retry.
-        (None, Ok(Err(error))) if error.code != KafkaStorageError.code() => Err(error),
-        (None, _) => Err(LeaderNotAvailable.into()),
+    let validate_only = false;
+    let creation = create(context, name, context.config.default_partitions, Vec::new(), validate_only);
+    let created = timeout_at(deadline, creation).await;
+    // Even if the creation failed, another client may have created the topic.
+    if let Some(topic) = context.node.store().get_topic(name) {
+        return Ok(topic);
+    }
+    match created {
+        Ok(Err(error)) if error.code != KafkaStorageError.code() => Err(error),
+        // Clients retry this error. It also stands in for a storage error, which they would not retry in Metadata.
+        _ => Err(LeaderNotAvailable.into()),
     }
 }
 
@@ -280,12 +302,14 @@ async fn create(
     let node = context.node.clone();
     let owned_name = name.to_owned();
     let is_new =
-        holding(creating, async move { node.create_topic(&owned_name, count, properties).await }).await?;
+        spawn_with_lock(creating, async move { node.create_topic(&owned_name, count, properties).await })
+            .await?;
     if is_new { Ok(()) } else { Err(exists()) }
 }
 
-/// Runs a topic change under `lock`, in a task of its own. A Raft proposal outlives a cancelled request, so the lock must too.
-async fn holding<T: Send + 'static>(
+/// Runs a topic change in a task of its own, which holds `lock`. A change that was proposed to Raft goes on even if the
+/// request is cancelled, so the lock must not be released with the request.
+async fn spawn_with_lock<T: Send + 'static>(
     lock: OwnedMutexGuard<()>,
     change: impl Future<Output = Result<T, replication::Error>> + Send + 'static,
 ) -> Result<T, ApiError> {

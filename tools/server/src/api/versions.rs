@@ -56,16 +56,16 @@ pub(super) fn api_versions(
     request: ApiVersionsRequest,
     version: i16,
 ) -> ApiVersionsResponse {
-    if version >= 3
-        && !(is_valid(&request.client_software_name) && is_valid(&request.client_software_version))
-    {
+    let has_valid_labels =
+        is_valid(&request.client_software_name) && is_valid(&request.client_software_version);
+    if version >= 3 && !has_valid_labels {
         return ApiVersionsResponse::default().with_error_code(ResponseError::InvalidRequest.code());
     }
     let level = context.broker.transaction_version().level();
     // Clients before version 4 reject a minimum of 0 (KAFKA-17011), so they are told 1.
     let supported = SupportedFeatureKey::default()
         .with_name(TRANSACTION_VERSION.into())
-        .with_min_version((version < 4).into())
+        .with_min_version(if version < 4 { 1 } else { 0 })
         .with_max_version(2);
     let finalized = FinalizedFeatureKey::default()
         .with_name(TRANSACTION_VERSION.into())
