@@ -21,7 +21,7 @@ use tokio::task::{block_in_place, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::error::group_error;
-use super::group::{Group, GroupState};
+use super::group::{Group, GroupState, JoinLimits};
 use super::member::{Client, Identity, Member};
 use super::options::Options;
 use crate::replication::Node;
@@ -46,16 +46,16 @@ pub(crate) struct Coordinator {
     node: Node,
     broker: Broker,
     table: Mutex<LoadedGroups>,
-    /// Held while the groups of a partition are listed, so that concurrent requests do not repeat that.
-    listing: tokio::sync::Mutex<()>,
+    /// Held while all groups of a partition are loaded, so that concurrent requests do not repeat that work.
+    loading: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
 struct LoadedGroups {
     /// The partitions of which any group is loaded.
     partitions: Vec<GroupPartition>,
-    /// The partitions of which all groups are loaded. Groups are deleted only from these partitions. In any other, the
-    /// rest of the load would bring a deleted group back.
+    /// The partitions of which all groups are loaded. A group is deleted only once its partition is complete, because a
+    /// load that is still running would bring the deleted group back.
     complete: Vec<GroupPartition>,
     groups: HashMap<String, Group>,
     /// The approximate memory of all groups' members. Requests raise it, and each tick recomputes it.
@@ -64,7 +64,7 @@ struct LoadedGroups {
 
 impl LoadedGroups {
     /// Forgets the groups of an earlier leadership, which fails their waiting requests.
-    fn unload(&mut self) {
+    fn unload_stale(&mut self) {
         if !self.partitions.iter().all(GroupPartition::is_current) {
             self.partitions.retain(GroupPartition::is_current);
             self.complete.retain(|partition| self.partitions.contains(partition));
@@ -72,25 +72,32 @@ impl LoadedGroups {
         }
     }
 
-    /// Adds a group as it was read from its partition. A group that is already loaded may have changed since, and is kept.
+    /// Adds a group as it was read from its partition. A group that is already loaded may have changed since, and is
+    /// kept.
     fn add_stored(&mut self, storage: &GroupPartition, id: String, stored: Option<ClassicGroup>) {
-        if !self.complete.contains(storage)
-            && let Entry::Vacant(entry) = self.groups.entry(id)
-        {
+        if self.complete.contains(storage) {
+            return;
+        }
+        if let Entry::Vacant(entry) = self.groups.entry(id) {
             let group = Group::new(entry.key(), storage.clone(), stored);
-            self.member_bytes += entry.insert(group).bytes();
+            self.member_bytes += group.bytes();
+            entry.insert(group);
         }
     }
 }
 
 /// A JoinGroup or SyncGroup that waits for other members. It does not keep the request's memory alive.
-pub(crate) struct Waiting<T>(Receiver<Result<T>>, GroupPartition);
+pub(crate) struct Waiting<T> {
+    response: Receiver<Result<T>>,
+    storage: GroupPartition,
+}
 
 impl<T> Waiting<T> {
     /// Waits for the response, and then until the records that the group's partition has so far are acknowledged.
     pub(crate) async fn response(self) -> Result<T> {
-        let response = self.0.await.map_err(|_| NotCoordinator)??;
-        self.1.acknowledged().await.map_err(group_error)?;
+        // The sender is dropped if the group is unloaded.
+        let response = self.response.await.map_err(|_| NotCoordinator)??;
+        self.storage.acknowledged().await.map_err(group_error)?;
         Ok(response)
     }
 }
@@ -102,7 +109,7 @@ impl Coordinator {
             broker: node.store().broker(),
             node,
             table: Mutex::default(),
-            listing: Default::default(),
+            loading: Default::default(),
         }
     }
 
@@ -126,22 +133,28 @@ impl Coordinator {
     fn check_timeouts(&self) {
         let mut table = self.table.lock();
         let now = Instant::now();
-        table.unload();
+        table.unload_stale();
         table.groups.values_mut().for_each(|group| group.check_timeouts(now));
         table.member_bytes = table.groups.values().map(Group::bytes).sum();
     }
 
     async fn expire(&self, retention_ms: i64) {
         let ids = Vec::from_iter(self.table.lock().groups.keys().cloned());
-        for ids in ids.chunks(GROUPS_PER_LOCK) {
+        for chunk in ids.chunks(GROUPS_PER_LOCK) {
             yield_now().await;
             let mut table = self.table.lock();
-            for id in ids {
-                let group = table.groups.get(id).filter(|group| table.complete.contains(&group.storage));
-                match group.map(|group| group.expire(retention_ms)) {
-                    Some(Ok(true)) => _ = table.groups.remove(id),
-                    Some(Err(error)) => tracing::warn!(group = ?id, %error, "cannot expire offsets"),
-                    _ => {}
+            for id in chunk {
+                let Some(group) = table.groups.get(id) else { continue };
+                if !table.complete.contains(&group.storage) {
+                    continue;
+                }
+                match group.expire(retention_ms) {
+                    Ok(is_deleted) => {
+                        if is_deleted {
+                            table.groups.remove(id);
+                        }
+                    }
+                    Err(error) => tracing::warn!(group = ?id, %error, "cannot expire offsets"),
                 }
             }
         }
@@ -172,31 +185,38 @@ impl Coordinator {
             return Err(MessageTooLarge);
         }
 
-        // A new group enters the table only once its first member is accepted.
-        let storage = self.create(id).await?;
+        let storage = self.storage_for_write(id).await?;
         let (reply, response) = oneshot::channel();
         let table = &mut *self.lock(&storage)?;
-        let mut new = None;
-        let before = table.member_bytes;
-        let limits = (self.options.max_group_members, self.options.max_group_bytes.saturating_sub(before));
-        let count = table.groups.len();
+        let limits = JoinLimits {
+            members_max: self.options.max_group_members,
+            bytes_left: self.options.max_group_bytes.saturating_sub(table.member_bytes),
+        };
+
+        // A new group enters the table only once its first member is accepted.
+        let mut created = None;
+        let group_count = table.groups.len();
         let group = match table.groups.get_mut(id) {
             Some(group) => group,
-            None if request.member_id.is_empty() => new.insert(self.new_group(id, &storage, count)?),
+            None if request.member_id.is_empty() => {
+                created.insert(self.new_group(id, &storage, group_count)?)
+            }
             None => return Err(UnknownMemberId),
         };
 
-        let others = before.saturating_sub(group.bytes());
+        let other_groups_bytes = table.member_bytes.saturating_sub(group.bytes());
         group.join(request, version, member, limits, reply)?;
-        table.member_bytes = others + group.bytes();
-        table.groups.extend(new.map(|group| (id.to_owned(), group)));
-        Ok(Waiting(response, storage))
+        table.member_bytes = other_groups_bytes + group.bytes();
+        if let Some(group) = created {
+            table.groups.insert(id.to_owned(), group);
+        }
+        Ok(Waiting { response, storage })
     }
 
     pub(crate) async fn sync(&self, request: &SyncGroupRequest) -> Result<Waiting<SyncGroupResponse>> {
         let (reply, response) = oneshot::channel();
         let synced = self.member_request(&request.group_id, |group| {
-            group.sync(request, reply).map(|()| Waiting(response, group.storage.clone()))
+            group.sync(request, reply).map(|()| Waiting { response, storage: group.storage.clone() })
         });
         synced.await
     }
@@ -231,22 +251,24 @@ impl Coordinator {
             Err(error) => return Err(error),
         }
         let mut table = self.table.lock();
-        table.unload();
+        table.unload_stale();
         Ok(table.groups.iter().filter_map(|(id, group)| entry(id, group)).collect())
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<()> {
         let storage = self.storage(id).await?.ok_or(GroupIdNotFound)?;
-        self.hold(self.load(&storage)).await?;
+        self.hold(self.load_partition(&storage)).await?;
         storage.acknowledged().await.map_err(group_error)?;
         let ack = {
             let mut table = self.lock(&storage)?;
             if table.groups.get(id).ok_or(GroupIdNotFound)?.state != GroupState::Empty {
                 return Err(NonEmptyGroup);
             }
-            storage.delete_group(id).inspect(|_| _ = table.groups.remove(id))
+            let ack = storage.delete_group(id).map_err(group_error)?;
+            table.groups.remove(id);
+            ack
         };
-        ack.map_err(group_error)?.await.map(drop).map_err(group_error)
+        ack.await.map(drop).map_err(group_error)
     }
 
     /// Commits offsets for a member. A missing group is created only for a negative generation, which a consumer sends
@@ -254,24 +276,28 @@ impl Coordinator {
     pub(crate) async fn commit(
         &self,
         id: &str,
-        (identity, generation): (Identity<'_>, i32),
+        identity: Identity<'_>,
+        generation: i32,
         offsets: &[(TopicPartition, OffsetCommit)],
         transaction: Option<OffsetsTransaction>,
     ) -> Result<()> {
-        let storage = self.create(id).await?;
+        let storage = self.storage_for_write(id).await?;
         self.check_offset_memory(id, &storage, offsets).await?;
         let ack = {
             let mut table = self.lock(&storage)?;
-            let mut new = None;
-            let count = table.groups.len();
+            // A new group enters the table only once its first commit is accepted.
+            let mut created = None;
+            let group_count = table.groups.len();
             let group = match table.groups.get_mut(id) {
                 Some(group) => group,
-                None if generation < 0 => new.insert(self.new_group(id, &storage, count)?),
+                None if generation < 0 => created.insert(self.new_group(id, &storage, group_count)?),
                 None => return Err(GroupIdNotFound),
             };
             group.check_commit(identity, generation, transaction.is_some())?;
             let ack = storage.commit(id, offsets, transaction).map_err(group_error)?;
-            table.groups.extend(new.map(|group| (id.to_owned(), group)));
+            if let Some(group) = created {
+                table.groups.insert(id.to_owned(), group);
+            }
             ack
         };
         ack.await.map(drop).map_err(group_error)
@@ -288,8 +314,9 @@ impl Coordinator {
         self.hold(self.broker.group_partition(id)).await.map(Some)
     }
 
-    /// Like [`storage`](Self::storage), for a request that writes. It creates the topic on first use, and loads the group.
-    pub(crate) async fn create(&self, id: &str) -> Result<GroupPartition> {
+    /// Like [`storage`](Self::storage), for a request that writes. It creates the topic on first use, and loads the
+    /// group.
+    pub(crate) async fn storage_for_write(&self, id: &str) -> Result<GroupPartition> {
         if id.len() > NAME_BYTES_MAX {
             return Err(InvalidGroupId);
         }
@@ -301,17 +328,19 @@ impl Coordinator {
             Some(storage) => storage,
             None => self.create_topic(id).await?,
         };
-        if !self.hold(self.load_group(&storage, id)).await? {
-            // The group is new. Checking the limit on the number of groups needs the existing ones to be loaded.
-            self.hold(self.load(&storage)).await?;
+        let exists = self.hold(self.load_group(&storage, id)).await?;
+        if !exists {
+            // A new group counts against the limit on groups, which can be checked only once the others are loaded.
+            self.hold(self.load_partition(&storage)).await?;
         }
         Ok(storage)
     }
 
     async fn create_topic(&self, id: &str) -> Result<GroupPartition> {
-        let properties = TopicConfig::consumer_offsets(1).properties().clone().into_iter().collect();
+        let partitions = 1;
+        let properties = TopicConfig::consumer_offsets(partitions).properties().clone().into_iter().collect();
         self.node
-            .create_topic(CONSUMER_OFFSETS_TOPIC, 1, properties)
+            .create_topic(CONSUMER_OFFSETS_TOPIC, partitions, properties)
             .await
             .map_err(|_| CoordinatorNotAvailable)?;
         self.storage(id).await?.ok_or(CoordinatorNotAvailable)
@@ -330,26 +359,31 @@ impl Coordinator {
         if bytes < self.options.max_group_bytes {
             return Ok(());
         }
+
         let names = Vec::from_iter(offsets.iter().map(|(name, _)| name.clone()));
-        let old = storage.fetch(id, Some(&names), false).await.map_err(group_error)?;
-        let is_replaced = |((_, old), (_, new)): (&(_, FetchedOffset), &(_, OffsetCommit))| matches!(old, FetchedOffset::Committed(old) if old.metadata.len() >= new.metadata.len());
+        let require_stable = false;
+        let stored = storage.fetch(id, Some(&names), require_stable).await.map_err(group_error)?;
+        let needs_no_more_memory = stored.iter().zip(offsets).all(|((_, stored), (_, new))| match stored {
+            FetchedOffset::Committed(old) => new.metadata.len() <= old.metadata.len(),
+            FetchedOffset::None | FetchedOffset::Unstable => false,
+        });
         // Each open transaction holds its own copy of an offset, so even replacements stop at twice the limit.
-        if bytes / 2 < self.options.max_group_bytes && old.iter().zip(offsets).all(is_replaced) {
+        if needs_no_more_memory && bytes / 2 < self.options.max_group_bytes {
             return Ok(());
         }
         tracing::warn!(group = ?id, "offsets take too much memory; delete groups or raise --max-group-bytes");
         Err(PolicyViolation)
     }
 
-    fn new_group(&self, id: &str, storage: &GroupPartition, count: usize) -> Result<Group> {
-        if count >= self.options.max_groups {
+    fn new_group(&self, id: &str, storage: &GroupPartition, group_count: usize) -> Result<Group> {
+        if group_count >= self.options.max_groups {
             tracing::warn!(group = ?id, "too many groups; delete some or raise --max-groups");
             return Err(PolicyViolation);
         }
         Ok(Group::new(id, storage.clone(), None))
     }
 
-    /// Waits for a load, at most for the broker's `max_hold`. Waiting is better than an immediate error, because a load
+    /// Waits for a load, for at most `redrive.hold.max.ms`. Waiting is better than an immediate error, because a load
     /// takes less time than a client would back off.
     async fn hold<T>(&self, load: impl Future<Output = std::result::Result<T, StoreError>>) -> Result<T> {
         timeout(self.broker.max_hold(), load)
@@ -360,18 +394,18 @@ impl Coordinator {
 
     async fn load_all(&self) -> std::result::Result<(), StoreError> {
         for storage in self.broker.group_partitions().await? {
-            self.load(&storage).await?;
+            self.load_partition(&storage).await?;
         }
         Ok(())
     }
 
     /// Loads all groups of a partition, unless they are loaded.
-    async fn load(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
+    async fn load_partition(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
         let is_complete = || self.table.lock().complete.contains(storage);
         if is_complete() {
             return Ok(());
         }
-        let _listing = self.listing.lock().await;
+        let _loading = self.loading.lock().await;
         if is_complete() {
             return Ok(());
         }
@@ -381,8 +415,9 @@ impl Coordinator {
         poll_fn(|context| block_in_place(|| add_all.as_mut().poll(context))).await
     }
 
-    /// Reads all groups of a partition, and adds them to the table. Requests run in between, but they write nothing for
-    /// a group without loading it first. So what was read stays true for each group that is not yet in the table.
+    /// Reads all groups of a partition, and adds them to the table a few at a time. Requests run in between, but a
+    /// request loads a group before it changes it. A group that is not yet in the table is therefore still as it was
+    /// read.
     async fn add_all(&self, storage: &GroupPartition) -> std::result::Result<(), StoreError> {
         let mut groups = storage.groups().await?.into_iter();
         loop {
@@ -406,6 +441,7 @@ impl Coordinator {
                 return Ok(is_loaded);
             }
         }
+        // The outer `Option` says whether the group exists. The inner one is `None` if it has offsets but no metadata.
         let stored = storage.group(id).await?;
         let mut table = self.lock_for_load(storage)?;
         if let Some(stored) = stored {
@@ -420,7 +456,7 @@ impl Coordinator {
         storage: &GroupPartition,
     ) -> std::result::Result<MutexGuard<'_, LoadedGroups>, StoreError> {
         let mut table = self.table.lock();
-        table.unload();
+        table.unload_stale();
         if !storage.is_current() {
             return Err(StoreError::NotLeader(storage.partition().topic_partition().clone()));
         }
@@ -432,6 +468,7 @@ impl Coordinator {
 
     /// Locks the table. Fails if the leadership under which `storage` was obtained has ended.
     fn lock(&self, storage: &GroupPartition) -> Result<MutexGuard<'_, LoadedGroups>> {
-        Some(self.table.lock()).filter(|_| storage.is_current()).ok_or(NotCoordinator)
+        let table = self.table.lock();
+        if storage.is_current() { Ok(table) } else { Err(NotCoordinator) }
     }
 }

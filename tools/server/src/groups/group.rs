@@ -7,6 +7,9 @@
 //!     └──────────────────┘        └──────────────────────────────┴───────────────────────────────────┘
 //!      no member is left                     a member joins, changes, leaves or times out
 //! ```
+//!
+//! A *static* member has an instance id, which stays the same across its restarts (KIP-345). Other members are
+//! *dynamic*. A *pending* member is a dynamic one that has been told its member id, but has not yet joined with it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -28,6 +31,8 @@ use super::member::{ENTRY_BYTES, Identity, Member, Responder};
 
 /// The longest that an empty group's rebalance waits for pending members: Kafka's `group.initial.rebalance.delay.ms`.
 const INITIAL_DELAY_MAX: Duration = Duration::from_secs(3);
+/// Stands for an unknown time, and is earlier than any real one.
+const NO_TIMESTAMP: i64 = -1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupState {
@@ -37,11 +42,20 @@ pub(crate) enum GroupState {
     Stable,
 }
 
+/// The limits that a JoinGroup must stay within.
+pub(super) struct JoinLimits {
+    /// The most members of this group, including pending ones.
+    pub(super) members_max: usize,
+    /// The memory that is still free for the members of all groups.
+    pub(super) bytes_left: usize,
+}
+
 pub(crate) struct Group {
     id: String,
+    /// The group's partition of `__consumer_offsets`.
     pub(crate) storage: GroupPartition,
     pub(crate) state: GroupState,
-    /// Unix time in ms, or −1 if it is unknown.
+    /// When the group entered its state, as Unix time in ms, or `NO_TIMESTAMP`.
     state_timestamp_ms: i64,
     generation: i32,
     /// Empty for a group that has only committed offsets.
@@ -49,7 +63,7 @@ pub(crate) struct Group {
     protocol: Option<String>,
     leader: Option<String>,
     members: BTreeMap<String, Member>,
-    /// The ids that were sent with MEMBER_ID_REQUIRED (KIP-394), and when each expires.
+    /// The ids of the pending members, which were sent with MEMBER_ID_REQUIRED (KIP-394), and when each expires.
     pending: HashMap<String, Instant>,
     /// When the members that have not joined, or not synced, are removed.
     deadline: Option<Instant>,
@@ -61,7 +75,7 @@ impl Group {
             id: id.to_owned(),
             storage,
             state: GroupState::Empty,
-            state_timestamp_ms: -1,
+            state_timestamp_ms: NO_TIMESTAMP,
             generation: 0,
             protocol_type: String::new(),
             protocol: None,
@@ -98,14 +112,13 @@ impl Group {
         group
     }
 
-    /// Handles JoinGroup. `members_max` limits the size of this group. `bytes_left` is the memory that is still free
-    /// for the members of all groups.
+    /// Handles JoinGroup. `member` is the member as the request describes it.
     pub(super) fn join(
         &mut self,
         request: &JoinGroupRequest,
         version: i16,
         mut member: Member,
-        (members_max, bytes_left): (usize, usize),
+        limits: JoinLimits,
         reply: Responder<JoinGroupResponse>,
     ) -> Result<(), ResponseError> {
         let identity = Identity::new(&request.member_id, &request.group_instance_id);
@@ -113,19 +126,16 @@ impl Group {
             return Err(InconsistentGroupProtocol);
         }
 
-        // Find the member that this request replaces, if any, and check the limits.
+        // Find the group's existing entry for this member, if any, and check the limits.
         let is_pending = identity.instance_id.is_none() && self.pending.contains_key(identity.member_id);
-        let old_id = match identity.member_id {
-            _ if is_pending => None,
-            "" => identity.instance_id.and_then(|instance_id| self.static_member(instance_id)).cloned(),
-            id => self.member(identity).map(|_| Some(id.to_owned()))?,
-        };
+        let old_id = if is_pending { None } else { self.existing_member_id(identity)? };
         let old = old_id.as_ref().and_then(|id| self.members.get(id));
-        if old.is_none() && !is_pending && self.members.len() + self.pending.len() >= members_max {
+        let adds_member = old.is_none() && !is_pending;
+        if adds_member && self.members.len() + self.pending.len() >= limits.members_max {
             tracing::warn!(group = ?self.id, "the group is full; raise --max-group-members");
             return Err(GroupMaxSizeReached);
         }
-        if member.bytes() > bytes_left + old.map_or(0, Member::bytes) {
+        if member.bytes() > limits.bytes_left + old.map_or(0, Member::bytes) {
             tracing::warn!(group = ?self.id, "members take too much memory; raise --max-group-bytes");
             return Err(PolicyViolation);
         }
@@ -144,13 +154,39 @@ impl Group {
         self.pending.remove(&id);
         self.protocol_type = request.protocol_type.to_string();
 
-        // A new member always causes a rebalance. A known member takes over the assignment of its old entry.
-        let Some((old_id, mut old)) = old_id.and_then(|id| self.members.remove_entry(&id)) else {
+        if let Some((old_id, old)) = old_id.and_then(|id| self.members.remove_entry(&id)) {
+            self.rejoin(id, member, old_id, old, version, reply);
+        } else {
+            // A new member always causes a rebalance.
             member.joining = Some(reply);
             self.members.insert(id, member);
             self.rebalance();
-            return Ok(());
-        };
+        }
+        Ok(())
+    }
+
+    /// Returns the id under which the group already has a joining member, or `None` if the member is new. Fails if the
+    /// request has a member id that is unknown or fenced.
+    fn existing_member_id(&mut self, identity: Identity<'_>) -> Result<Option<String>, ResponseError> {
+        if identity.member_id.is_empty() {
+            // A static member that has restarted knows only its instance id.
+            return Ok(identity.instance_id.and_then(|instance_id| self.static_member(instance_id)).cloned());
+        }
+        self.member(identity)?;
+        Ok(Some(identity.member_id.to_owned()))
+    }
+
+    /// Finishes the JoinGroup of a known member. `member` takes over the assignment of `old`, its previous entry, which
+    /// the caller has removed from the group.
+    fn rejoin(
+        &mut self,
+        id: String,
+        mut member: Member,
+        old_id: String,
+        mut old: Member,
+        version: i16,
+        reply: Responder<JoinGroupResponse>,
+    ) {
         // A static member that has restarted gets a new member id, which replaces its old one.
         let is_replaced = old_id != id;
         let is_leader = self.leader.as_ref() == Some(&old_id);
@@ -167,9 +203,11 @@ impl Group {
         // A known member causes a rebalance unless its assignment is still valid.
         let keeps_generation = match self.state {
             GroupState::Stable if is_replaced => {
-                self.select_protocol() == self.protocol && self.store().is_ok()
+                let keeps_protocol = self.select_protocol() == self.protocol;
+                // Keeping the generation requires storing the new member id. If that fails, the group rebalances.
+                keeps_protocol && self.store().is_ok()
             }
-            // The leader rejoins when the topics' partitions have changed.
+            // The leader rejoins when the topics' partitions have changed, so its JoinGroup asks for a rebalance.
             GroupState::Stable => !is_changed && !is_leader,
             // The leader may already have assigned partitions to a replaced id.
             GroupState::CompletingRebalance => !is_changed && !is_replaced,
@@ -178,18 +216,20 @@ impl Group {
         if !keeps_generation {
             self.members.entry(id).and_modify(|member| member.joining = Some(reply));
             self.rebalance();
-            return Ok(());
+            return;
         }
 
-        let response = match self.joined(&id) {
-            response if !(is_replaced && is_leader) => response,
-            // The static leader was replaced. It must not compute a new assignment, which a stable group would ignore
-            // (KIP-814). Clients before version 9 cannot be told that, so they are told that they do not lead.
-            response if version >= 9 => response.with_skip_assignment(true),
-            response => response.with_leader(old_id.into()).with_members(Vec::new()),
-        };
+        let mut response = self.join_response(&id);
+        if is_replaced && is_leader {
+            // The restarted leader must not compute a new assignment, which a stable group would ignore (KIP-814).
+            // Clients before version 9 cannot be told that, so they are told that the old member id still leads.
+            response = if version >= 9 {
+                response.with_skip_assignment(true)
+            } else {
+                response.with_leader(old_id.into()).with_members(Vec::new())
+            };
+        }
         drop(reply.send(Ok(response)));
-        Ok(())
     }
 
     /// Handles SyncGroup. The other members get their responses only once the leader has sent the assignment.
@@ -210,6 +250,7 @@ impl Group {
         }
 
         let member = self.member(identity)?;
+        // This request supersedes any earlier one of the member that is still waiting.
         member.fail(RebalanceInProgress);
         member.syncing = Some(reply);
         member.has_synced = true;
@@ -246,7 +287,9 @@ impl Group {
             }
             _ => self.member(identity).map(|_| identity.member_id.to_owned())?,
         };
-        self.members.remove(&id).into_iter().for_each(|mut member| member.fail(UnknownMemberId));
+        if let Some(mut member) = self.members.remove(&id) {
+            member.fail(UnknownMemberId);
+        }
         self.rebalance();
         Ok(())
     }
@@ -259,59 +302,73 @@ impl Group {
         generation: i32,
         is_transactional: bool,
     ) -> Result<(), ResponseError> {
-        let is_anonymous = generation < 0 && identity.member_id.is_empty() && identity.instance_id.is_none();
-        // Before KIP-447, TxnOffsetCommit did not name a member.
-        if generation < 0 && self.state == GroupState::Empty || is_anonymous && is_transactional {
+        if generation < 0 && self.state == GroupState::Empty {
             return Ok(());
         }
-        let state = self.state;
-        let member = self.current_member(identity, generation)?;
-        match state {
-            _ if is_transactional => {}
-            GroupState::CompletingRebalance => return Err(RebalanceInProgress),
-            _ => member.last_seen = Instant::now(),
+        // Before KIP-447, TxnOffsetCommit did not name a member.
+        let is_anonymous = generation < 0 && identity.member_id.is_empty() && identity.instance_id.is_none();
+        if is_anonymous && is_transactional {
+            return Ok(());
         }
+
+        let awaits_assignment = self.state == GroupState::CompletingRebalance;
+        let member = self.current_member(identity, generation)?;
+        if is_transactional {
+            return Ok(());
+        }
+        if awaits_assignment {
+            return Err(RebalanceInProgress);
+        }
+        // An ordinary commit also counts as a heartbeat.
+        member.last_seen = Instant::now();
         Ok(())
     }
 
     /// Removes the members whose session or rebalance timeout has passed.
     pub(super) fn check_timeouts(&mut self, now: Instant) {
-        let pending = self.pending.len();
+        let pending_before = self.pending.len();
         self.pending.retain(|_, deadline| now <= *deadline);
-        let is_due = self.deadline.take_if(|deadline| now > *deadline).is_some();
+
+        let is_past_deadline = self.deadline.is_some_and(|deadline| now > deadline);
+        if is_past_deadline {
+            self.deadline = None;
+        }
+
         let is_joining = self.state == GroupState::PreparingRebalance;
-        let count = self.members.len();
+        let members_before = self.members.len();
         self.members.retain(|id, member| {
-            // A static member keeps its partitions until its session ends.
+            // A static member that does not rejoin is not late. It keeps its partitions until its session ends.
             let is_late = if is_joining {
                 member.joining.is_none() && member.instance_id.is_none()
             } else {
                 !member.has_synced
             };
-            let is_removed = member.is_expired(now) || is_due && is_late;
+            let is_removed = member.is_expired(now) || (is_past_deadline && is_late);
             if is_removed {
                 tracing::info!(group = ?self.id, member = ?id, "removing a member that timed out");
             }
             !is_removed
         });
 
-        if is_due && is_joining {
+        if is_past_deadline && is_joining {
             self.start_generation();
-        } else if self.members.len() < count {
+        } else if self.members.len() < members_before {
             self.rebalance();
-        } else if self.pending.len() < pending {
+        } else if self.pending.len() < pending_before {
             self.complete_join();
         }
     }
 
     /// Deletes expired offsets by Kafka's rules (KIP-211), and returns whether the group was deleted too.
     pub(super) fn expire(&self, retention_ms: i64) -> Result<bool, StoreError> {
-        // The offsets of `topics` are in use, and never expire. `empty_since_ms` is −1 where only a commit's age
-        // counts.
-        let (topics, empty_since_ms) = match (self.state, self.subscribed_topics()) {
-            (GroupState::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), -1),
+        // The offsets of `topics_in_use` never expire. Any other offset is retained from its commit or from
+        // `empty_since_ms`, whichever is later.
+        let (topics_in_use, empty_since_ms) = match (self.state, self.subscribed_topics()) {
+            // The group has never had members.
+            (GroupState::Empty, _) if self.protocol_type.is_empty() => (BTreeSet::new(), NO_TIMESTAMP),
             (GroupState::Empty, _) => (BTreeSet::new(), self.state_timestamp_ms),
-            (GroupState::Stable, Some(topics)) => (topics, -1),
+            (GroupState::Stable, Some(topics)) => (topics, NO_TIMESTAMP),
+            // The group is rebalancing, or its subscriptions are unknown.
             _ => return Ok(false),
         };
         let now_ms = SystemClock.now_ms();
@@ -319,23 +376,30 @@ impl Group {
             // Unlike in Kafka, a commit to an empty group restarts the retention. That is how an operator resets
             // offsets.
             let since_ms = commit.commit_timestamp_ms.max(empty_since_ms);
-            !topics.contains(partition.topic.as_bytes())
+            !topics_in_use.contains(partition.topic.as_bytes())
                 && commit.expire_timestamp_ms.unwrap_or(since_ms.saturating_add(retention_ms)) <= now_ms
         };
-        self.storage.expire(&self.id, self.state != GroupState::Empty || !self.pending.is_empty(), is_expired)
+        let has_members = self.state != GroupState::Empty || !self.pending.is_empty();
+        self.storage.expire(&self.id, has_members, is_expired)
     }
 
-    /// The topics that members consume, unless the group has members with another protocol.
+    /// The topics that the members consume. Returns `None` if a member's subscription cannot be read, as in a group
+    /// whose protocol type is not `consumer`.
     pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<Bytes>> {
         let mut topics = BTreeSet::new();
         for member in self.members.values() {
-            let protocol = self.protocol.as_ref().or(member.protocols.first().map(|(name, _)| name))?;
-            topics.extend(member.topics(protocol).filter(|_| self.protocol_type == "consumer")?);
+            if self.protocol_type != "consumer" {
+                return None;
+            }
+            let first_choice = member.protocols.first().map(|(name, _)| name);
+            let protocol = self.protocol.as_ref().or(first_choice)?;
+            topics.extend(member.topics(protocol)?);
         }
         Some(topics)
     }
 
     pub(crate) fn describe(&self) -> DescribedGroup {
+        // Only a stable group reports its protocol, and its members' metadata and assignments.
         let protocol = self.protocol.as_deref().filter(|_| self.state == GroupState::Stable);
         let members = self.members.iter().map(|(id, member)| {
             DescribedGroupMember::default()
@@ -384,11 +448,13 @@ impl Group {
     }
 
     fn start_generation(&mut self) {
-        let mut joined = self.members.iter().filter(|(_, member)| member.joining.is_some()).map(|(id, _)| id);
+        let mut rejoined =
+            self.members.iter().filter(|(_, member)| member.joining.is_some()).map(|(id, _)| id);
         // The old leader stays if it has rejoined. If it has not, the first member that has rejoined leads.
-        let leader = joined.clone().find(|id| Some(*id) == self.leader.as_ref()).or(joined.next()).cloned();
+        let old_leader = rejoined.clone().find(|id| Some(*id) == self.leader.as_ref());
+        let leader = old_leader.or(rejoined.next()).cloned();
         if leader.is_none() && !self.members.is_empty() {
-            // Only absent static members are left. They will rejoin or expire.
+            // Only absent static members are left. Set a new deadline, and wait until they rejoin or expire.
             return self.enter(GroupState::PreparingRebalance);
         }
         self.generation = self.generation.checked_add(1).unwrap_or(1);
@@ -397,14 +463,14 @@ impl Group {
         tracing::info!(group = ?self.id, self.generation, members = self.members.len(), "rebalanced");
         if self.members.is_empty() {
             self.enter(GroupState::Empty);
-            // If this fails, the next leader loads the old members, which then time out.
+            // If this fails, the next coordinator loads the old members, which then time out.
             let _ = self.store();
             return;
         }
 
         self.enter(GroupState::CompletingRebalance);
         for id in Vec::from_iter(self.members.keys().cloned()) {
-            let response = self.joined(&id);
+            let response = self.join_response(&id);
             let Some(member) = self.members.get_mut(&id) else { continue };
             member.assignment = Bytes::new();
             member.has_synced = false;
@@ -415,6 +481,7 @@ impl Group {
         }
     }
 
+    /// Applies and stores the assignment in the leader's SyncGroup. If it cannot be stored, the group rebalances again.
     fn assign(&mut self, request: &SyncGroupRequest) {
         for entry in &request.assignments {
             if let Some(member) = self.members.get_mut(entry.member_id.as_str()) {
@@ -431,6 +498,7 @@ impl Group {
         }
     }
 
+    /// Changes the state, and restarts the deadline with the longest rebalance timeout of any member.
     fn enter(&mut self, state: GroupState) {
         self.state = state;
         self.state_timestamp_ms = SystemClock.now_ms();
@@ -454,9 +522,9 @@ impl Group {
     }
 
     /// The JoinGroup response for the member `id`. Only the leader's response lists the members.
-    fn joined(&self, id: &str) -> JoinGroupResponse {
+    fn join_response(&self, id: &str) -> JoinGroupResponse {
         let is_leader = self.leader.as_deref() == Some(id);
-        let members = self.members.iter().take_while(|_| is_leader).map(|(id, member)| {
+        let members = self.members.iter().map(|(id, member)| {
             JoinGroupResponseMember::default()
                 .with_member_id(text(id))
                 .with_group_instance_id(member.instance_id.as_deref().map(text))
@@ -468,22 +536,23 @@ impl Group {
             .with_protocol_name(Some(text(self.protocol())))
             .with_leader(text(self.leader.as_deref().unwrap_or_default()))
             .with_member_id(text(id))
-            .with_members(members.collect())
+            .with_members(if is_leader { members.collect() } else { Vec::new() })
     }
 
     fn protocol(&self) -> &str {
         self.protocol.as_deref().unwrap_or_default()
     }
 
+    /// Whether a joining member has the group's protocol type, and a protocol that all members support.
     fn supports(&self, protocol_type: &str, member: &Member) -> bool {
         let is_same_type = self.state == GroupState::Empty || self.protocol_type == protocol_type;
         !protocol_type.is_empty() && is_same_type && self.common_protocols(member).next().is_some()
     }
 
+    /// The protocols of `member` that every member of the group supports.
     fn common_protocols<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a String> {
         let names = member.protocols.iter().map(|(name, _)| name);
-        names
-            .filter(|name| self.members.values().all(|other| other.protocols.iter().any(|it| it.0 == **name)))
+        names.filter(|name| self.members.values().all(|other| other.supports(name)))
     }
 
     /// Each member votes for its first choice among the protocols that all support.
@@ -491,12 +560,13 @@ impl Group {
         let common = self.common_protocols(self.members.values().next()?);
         let mut votes: BTreeMap<_, usize> = common.map(|name| (name, 0)).collect();
         for member in self.members.values() {
-            let choice = member.protocols.iter().find(|(name, _)| votes.contains_key(name))?;
-            *votes.entry(&choice.0).or_default() += 1;
+            let (choice, _) = member.protocols.iter().find(|(name, _)| votes.contains_key(name))?;
+            *votes.entry(choice).or_default() += 1;
         }
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.clone())
     }
 
+    /// The member id of the static member with this instance id.
     fn static_member(&self, instance_id: &str) -> Option<&String> {
         self.members
             .iter()
@@ -509,13 +579,17 @@ impl Group {
         &mut self,
         Identity { member_id, instance_id }: Identity<'_>,
     ) -> Result<&mut Member, ResponseError> {
-        let own = self.members.get(member_id).and_then(|member| member.instance_id.as_deref());
-        if let Some(instance_id) = instance_id.filter(|id| Some(*id) != own) {
-            return Err(self.static_member(instance_id).map_or(UnknownMemberId, |_| FencedInstanceId));
+        let known_instance_id = self.members.get(member_id).and_then(|member| member.instance_id.as_deref());
+        if let Some(instance_id) = instance_id
+            && known_instance_id != Some(instance_id)
+        {
+            let belongs_to_another = self.static_member(instance_id).is_some();
+            return Err(if belongs_to_another { FencedInstanceId } else { UnknownMemberId });
         }
         self.members.get_mut(member_id).ok_or(UnknownMemberId)
     }
 
+    /// Like `member`, but the request must also have the group's generation.
     fn current_member(
         &mut self,
         identity: Identity<'_>,

@@ -110,6 +110,10 @@ impl Member {
         }
     }
 
+    pub(super) fn supports(&self, protocol: &str) -> bool {
+        self.protocols.iter().any(|(name, _)| name == protocol)
+    }
+
     pub(super) fn metadata(&self, protocol: &str) -> Option<Bytes> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| metadata.clone())
     }
