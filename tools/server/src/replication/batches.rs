@@ -16,10 +16,13 @@ pub(super) const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Copies whole batches from the front of `range`, and advances it. Returns at least one batch, unless none is left.
 pub(super) fn read(log: &LogView, range: &mut Range<i64>, max_bytes: u32) -> Result<Option<Bytes>> {
-    // `true` asks for the first batch even if it exceeds the limit.
-    let bytes = log.read(Offset(range.start), max_bytes.min(CHUNK_BYTES), ReadUpTo::LogEnd, true)?.bytes;
+    let min_one_batch = true;
+    let bytes =
+        log.read(Offset(range.start), max_bytes.min(CHUNK_BYTES), ReadUpTo::LogEnd, min_one_batch)?.bytes;
     // Bytes that do not start with a batch are corruption. They must not be mistaken for the end of the range.
-    if let (false, Err(error)) = (bytes.is_empty(), BatchFrame::parse(&bytes)) {
+    if !bytes.is_empty()
+        && let Err(error) = BatchFrame::parse(&bytes)
+    {
         let offset = range.start;
         return Err(Error::Invalid(format!(
             "cannot replicate the batch at offset {offset}: {error}; run `redrive verify`"
@@ -59,15 +62,22 @@ pub(super) fn rewind(partition: &Partition, end: i64) -> Result {
         tracing::info!(partition = %name, from = found, to = end, "truncating to the applied offset");
         // If compaction has removed the record at `end - 1`, the truncated log would end too early. In that case,
         // truncate one offset further, and put an empty batch at `end - 1`.
-        let is_gap = end > offsets.log_start_offset.0
-            && read(&partition.log().view(), &mut (end - 1..end), 1)?.is_none();
-        partition.truncate_to(Offset(end - i64::from(is_gap)))?;
-        if is_gap {
+        let ends_in_gap =
+            end > offsets.log_start_offset.0 && !has_batch_at(&partition.log().view(), end - 1)?;
+        if ends_in_gap {
+            partition.truncate_to(Offset(end - 1))?;
             pad(partition, end)?;
             partition.log().sync()?;
+        } else {
+            partition.truncate_to(Offset(end))?;
         }
     }
     Ok(partition.set_high_watermark(Offset(end))?)
+}
+
+fn has_batch_at(log: &LogView, offset: i64) -> Result<bool> {
+    let max_bytes = 1;
+    Ok(read(log, &mut (offset..offset + 1), max_bytes)?.is_some())
 }
 
 /// Makes a log end at `end` although compaction removed its last records, with an empty batch as Kafka's cleaner does.

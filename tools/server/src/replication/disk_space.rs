@@ -4,6 +4,9 @@
 //! refuses clients' writes before a disk is full. It considers its own disk, and the disks of the followers that it
 //! needs for a majority. Clients' records must leave a *margin* free, and the free space above the margin is *spare*.
 //!
+//! Writes are checked against a counter, `requested`, which only grows. Each measurement of the disk sets the limit for
+//! that counter to its current value plus the spare bytes.
+//!
 //! Another program can still fill the disk. The next startup then frees the store's *reserve*, which is disk space that
 //! the store has set aside.
 
@@ -93,10 +96,12 @@ impl DiskSpace {
 
     pub(crate) fn admits_partitions(&self, count: u32) -> bool {
         let bytes = PARTITION_BYTES * u64::from(count);
-        // A refused creation must not use up the space of the producers.
-        let reserve =
-            |requested: u64| Some(requested + bytes).filter(|sum| *sum <= self.requested_max.load(Relaxed));
-        self.requested.fetch_update(Relaxed, Relaxed, reserve).is_ok()
+        // Unlike a batch, a creation counts only if it fits. A refused one must not use up the space of the producers.
+        let add_if_it_fits = |requested: u64| {
+            let sum = requested + bytes;
+            (sum <= self.requested_max.load(Relaxed)).then_some(sum)
+        };
+        self.requested.fetch_update(Relaxed, Relaxed, add_if_it_fits).is_ok()
     }
 
     /// Whether there is space for a coordinator's small records. They may use the margin, so that consumers continue.
@@ -107,7 +112,8 @@ impl DiskSpace {
     /// Counts a write, and returns whether it fits. A refused write counts too. If it did not, the same producer's next
     /// batch could be admitted at once if it were smaller, and overtake the refused one.
     fn admits(&self, bytes: u64) -> bool {
-        self.requested.fetch_add(bytes, Relaxed) + bytes <= self.requested_max.load(Relaxed)
+        let requested = self.requested.fetch_add(bytes, Relaxed) + bytes;
+        requested <= self.requested_max.load(Relaxed)
     }
 
     pub(super) fn available_bytes(&self) -> u64 {
@@ -162,7 +168,8 @@ impl DiskSpace {
         self.requested_max.store(requested_max, Relaxed);
 
         let is_low = spare < margin;
-        if !self.is_low.swap(is_low, Relaxed) && is_low {
+        let was_low = self.is_low.swap(is_low, Relaxed);
+        if is_low && !was_low {
             tracing::warn!(
                 dir = ?self.dir,
                 free_bytes = volume.available,
@@ -175,7 +182,8 @@ impl DiskSpace {
     fn majority_limit(&self, own: u64) -> u64 {
         let mut reports = self.reports.lock();
         reports.retain(|_, report| report.at.elapsed() < REPORT_LIFETIME);
-        // A silent follower may be down, so its space counts only if too few others are left for a majority.
+        // Pick the followers with the most space. A silent follower may be down, so it ranks below all that have
+        // reported recently, and is picked only if too few of those are left for a majority.
         let rank = |report: &Report| (report.at.elapsed() < self.silence_max, report.requested_max);
         let mut ranked: Vec<_> = reports.values().map(rank).collect();
         ranked.sort_unstable();

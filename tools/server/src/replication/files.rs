@@ -54,7 +54,7 @@ impl Volume {
         }
     }
 
-    /// Whether a write that could be left out should go ahead.
+    /// Whether an optional write of this size would leave the headroom free.
     pub(super) fn can_spare(&self, bytes: u64) -> bool {
         self.available >= bytes + HEADROOM_BYTES
     }
@@ -132,6 +132,7 @@ pub(super) fn check_tail(file: &[u8], position: u64) -> io::Result<()> {
         parse_header(&file[at..], at as u64)
             .is_some_and(|(length, crc)| file[at + HEADER_BYTES..].get(..length).map(crc32c) == Some(crc))
     };
+    // The journal ends with preallocated zeros, in which no frame can start.
     let end = file.iter().rposition(|byte| *byte != 0).unwrap_or(0);
     if (position as usize..end).any(is_frame) { Err(corrupt(position)) } else { Ok(()) }
 }
@@ -215,10 +216,12 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(path.with_file_name("."))?.sync_all()
 }
 
+/// Returns the length and the CRC of the body, if `bytes` start with a valid header for a frame at `position`.
 fn parse_header(bytes: &[u8], position: u64) -> Option<(usize, u32)> {
-    let [length, crc, header_crc] = bytes.as_chunks().0.first_chunk()?.map(u32::from_be_bytes);
-    (length > 0 && crc32c_append(position as u32, &bytes[..8]) == header_crc)
-        .then_some((length as usize, crc))
+    let (fields, _) = bytes.as_chunks::<4>();
+    let [length, body_crc, header_crc] = fields.first_chunk::<3>()?.map(u32::from_be_bytes);
+    let is_valid = length > 0 && crc32c_append(position as u32, &bytes[..8]) == header_crc;
+    is_valid.then_some((length as usize, body_crc))
 }
 
 fn read_up_to(input: impl Read, length: usize) -> io::Result<Vec<u8>> {

@@ -82,6 +82,7 @@ impl Freshness {
         self.is_handing_over.store(true, SeqCst);
     }
 
+    /// Waits until this node is cut off.
     pub(super) async fn cut_off(&self) {
         drop(self.is_cut_off.subscribe().wait_for(|is_cut_off| *is_cut_off).await);
     }
@@ -107,6 +108,7 @@ impl Freshness {
                 }
             };
             self.confirmed.send_replace(Some(asked_at));
+            // Start the next round when a request asks for one, or after half an election timeout.
             let _ = timeout(self.peers.election_timeout / 2, self.wanted.notified()).await;
         }
     }
@@ -137,6 +139,7 @@ impl Freshness {
                 self.ask(client).await
             };
             if let Some(end) = answer {
+                // `changed_end` is the index after the latest change that this node has applied.
                 drop(self.machine.status.subscribe().wait_for(|status| status.changed_end >= end).await);
                 return asked_at;
             }
@@ -184,7 +187,7 @@ impl Freshness {
         if self.is_handing_over.load(SeqCst) {
             return None;
         }
-        let lease = self.peers.timeouts.lease();
+        let lease = self.peers.election_timeouts.lease();
         let is_recent = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lease);
         let is_alone = self.peers.seed.voters.len() == 1;
         (metrics.state.is_leader() && (is_recent || is_alone)).then_some(metrics.current_term)

@@ -9,7 +9,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Warns at most once a minute when a latency nears what the election timeout tolerates.
 pub(super) struct LatencyWarning {
     subject: &'static str,
+    /// A longer latency causes a warning.
     threshold: Duration,
+    /// The latency above which leadership is unstable, as the warning says.
     limit: Duration,
     warned: Mutex<Option<Instant>>,
 }

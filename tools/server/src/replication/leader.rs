@@ -29,13 +29,16 @@ impl Leadership {
         let mut last_term = None;
         loop {
             let term = self.until_elected().await?;
-            // `lead` resumes if this node has already led in the same term, and has only lost its quorum for a while.
+            // If this node has already led in the same term, it only lost its quorum for a while.
+            let is_resuming = last_term == Some(term);
+            last_term = Some(term);
             tokio::select! {
-                result = self.lead(term, last_term.replace(term) == Some(term)) => result?,
+                result = self.lead(term, is_resuming) => result?,
                 result = self.until_deposed(term) => result?,
                 result = self.unregister_silent_nodes() => result?,
             }
-            self.publish(None, term);
+            let no_leader = None;
+            self.publish(no_leader, term);
             block_in_place(|| self.machine.replica.lock().follow())?;
         }
     }
@@ -44,6 +47,7 @@ impl Leadership {
     async fn until_elected(&self) -> Result<u64> {
         until(&self.raft, |metrics| {
             let term = metrics.current_term;
+            // Another node is published as the leader at once. This node is published by `lead`, once its store leads.
             self.publish(metrics.current_leader.filter(|leader| *leader != metrics.id), term);
             let is_current = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
             (is_current && self.has_quorum(metrics)).then_some(term)
@@ -65,10 +69,13 @@ impl Leadership {
     }
 
     async fn lead(&self, term: u64, is_resuming: bool) -> Result {
-        // An entry from before the quorum was lost may still commit, and must be applied while the store still follows.
-        // Once a later blank entry is applied, no such entry is left.
-        while is_resuming && self.raft.write_blank().await.is_err() {
-            sleep(RETRY_BACKOFF).await;
+        // An entry that was proposed before the quorum was lost may still commit. The store has truncated that entry's
+        // batches, so it must apply the entry as a follower. Once a later blank entry is applied, no such entry is
+        // left.
+        if is_resuming {
+            while self.raft.write_blank().await.is_err() {
+                sleep(RETRY_BACKOFF).await;
+            }
         }
         let epoch =
             self.machine.seed.epoch(term).ok_or_else(|| Error::stopped("the leader epochs are exhausted"))?;
@@ -89,14 +96,19 @@ impl Leadership {
         let replica = &self.machine.replica;
         loop {
             let budget = self.options.raft_entry_bytes;
+            // `block_in_place` has a cost, so it is used only if the lock is contended.
             let chunks = replica
                 .try_lock()
                 .unwrap_or_else(|| block_in_place(|| replica.lock()))
                 .uncommitted(budget)?;
             if chunks.is_empty() {
                 self.appended.notified().await;
-            } else if self.raft.client_write(Command::Append { term, chunks }).await.is_err() {
-                // Either the lease lapsed and nothing was written, or the term is over and a repeat is ignored.
+                continue;
+            }
+            let has_failed = self.raft.client_write(Command::Append { term, chunks }).await.is_err();
+            if has_failed {
+                // A retry is safe. If the leader's lease has lapsed, nothing was written. If the term is over, replicas
+                // ignore the repeated command.
                 sleep(RETRY_BACKOFF).await;
             }
         }
@@ -110,10 +122,12 @@ impl Leadership {
             let heartbeats = self.raft.metrics().borrow_watched().heartbeat.clone();
             for (node, seen) in heartbeats.into_iter().flatten() {
                 let is_silent = node != self.options.node_id && seen.is_none_or(|at| at.elapsed() > limit);
-                if is_silent
-                    && self.machine.status.borrow().brokers.contains_key(&node)
-                    && self.raft.client_write(Command::Unregister(node)).await.is_ok()
-                {
+                let is_still_listed = is_silent && self.machine.status.borrow().brokers.contains_key(&node);
+                if !is_still_listed {
+                    continue;
+                }
+                let is_unregistered = self.raft.client_write(Command::Unregister(node)).await.is_ok();
+                if is_unregistered {
                     tracing::warn!(node, "a follower is not responding");
                 }
             }

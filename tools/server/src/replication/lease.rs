@@ -22,14 +22,16 @@ impl ElectionTimeouts {
         Self { own, voters, others: Mutex::default() }
     }
 
-    /// Records the timeout in a peer's hello. An older release sends none, and is assumed to have this node's.
+    /// Records the timeout in a peer's hello, its first message on a connection. An older release sends no timeout, and
+    /// is assumed to have this node's.
     pub(super) fn set(&self, node: NodeId, timeout: Option<Duration>) {
         let mut others = self.others.lock();
         let Some(theirs) = timeout.filter(|theirs| *theirs != self.own && self.voters.contains(&node)) else {
             others.remove(&node);
             return;
         };
-        if others.insert(node, theirs) != Some(theirs) {
+        let previous = others.insert(node, theirs);
+        if previous != Some(theirs) {
             tracing::warn!(node, ?theirs, ours = ?self.own, "a peer has another --election-timeout-ms; give all nodes the same");
         }
     }

@@ -85,6 +85,7 @@ impl VoteRequest {
     }
 }
 
+/// Whether `leader` has won the term just before that of `candidate`. openraft calls a won vote "committed".
 fn is_previous_leader(leader: Vote, candidate: Vote) -> bool {
     leader.committed && leader.leader_id.term.checked_add(1) == Some(candidate.leader_id.term)
 }

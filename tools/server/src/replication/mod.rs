@@ -4,8 +4,9 @@
 //! the entry appends the batches on followers and raises the high watermarks, which acknowledges the writes. Only the
 //! Raft log is synced on that path. See `docs/reference/server.md`.
 //!
-//! Start with `types`, the replicated commands and state, and `node`, which starts the tasks. `leader` proposes entries, `replica`
-//! applies them, and `state_machine` and `raft_log` store them. `transport` and `service` are the two ends of the peer protocol.
+//! Start with `types`, the replicated commands and state, and `node`, which starts the tasks. `leader` proposes
+//! entries, `replica` applies them, and `state_machine` and `raft_log` store them. `transport` and `service` are the
+//! two ends of the peer protocol.
 
 mod batches;
 mod disk_space;

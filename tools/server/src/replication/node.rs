@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join_all, join3};
+use futures_util::future::{join_all, join3};
 use openraft::LogIdOptionExt;
 use parking_lot::Mutex;
 use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, StandbyStatus, SystemClock};
@@ -63,11 +63,15 @@ pub(crate) struct Node(Arc<NodeParts>);
 struct NodeParts {
     raft: Raft,
     machine: Arc<StateMachine>,
+    /// The clients for the other nodes, and the timeouts that apply to them.
     peers: Arc<Peers>,
+    /// Confirms with the leader that this node's view is current.
     freshness: Arc<Freshness>,
     disk: Arc<DiskSpace>,
+    /// Limits the commands that are being forwarded to the leader.
     forwards: Semaphore,
     tasks: Mutex<JoinSet<()>>,
+    /// The first error of any background task.
     failure: watch::Sender<Option<String>>,
 }
 
@@ -81,15 +85,17 @@ impl Node {
         allow_remote: bool,
     ) -> Result<Self> {
         let voters = options.voters()?;
-        let own = options.peers.iter().find(|peer| peer.0 == options.node_id);
-        let listener = OptionFuture::from(own.map(|peer| crate::listener::bind(peer.1, allow_remote)))
-            .await
-            .transpose()?;
+        let own_entry = options.peers.iter().find(|(id, _)| *id == options.node_id);
+        let listener = match own_entry {
+            Some((_, address)) => Some(crate::listener::bind(*address, allow_remote).await?),
+            None => None,
+        };
 
         let appended = Arc::new(Notify::new());
-        let (requests, blocks) = mpsc::unbounded_channel();
+        let (block_sender, block_requests) = mpsc::unbounded_channel();
         let notify = appended.clone();
-        let producer_ids = ProducerIdManager::new(Arc::new(BlockRequests(requests)), Arc::new(SystemClock));
+        let producer_ids =
+            ProducerIdManager::new(Arc::new(BlockRequests(block_sender)), Arc::new(SystemClock));
         let store = store
             .replicated()
             .durability(Durability::PageCache)
@@ -105,7 +111,7 @@ impl Node {
         block_in_place(|| machine.settle())?;
 
         let NodeParts { raft, peers, freshness, disk, .. } = &*node.0;
-        node.spawn(settle(machine.clone()));
+        node.spawn(keep_settling(machine.clone()));
         if let Some(listener) = listener {
             let service = Service {
                 raft: raft.clone(),
@@ -125,8 +131,9 @@ impl Node {
         node.spawn(report_warm(node.store().clone()));
         node.spawn(node.clone().stay_registered(advertised.clone()));
         let granted = Arc::new(Notify::new());
-        node.spawn(node.clone().allocate_producer_ids(blocks, granted.clone()));
+        node.spawn(node.clone().allocate_producer_ids(block_requests, granted.clone()));
 
+        // A single node waits until it leads under its advertised address, has producer ids, and has a current view.
         if peers.seed.voters.len() == 1 {
             let is_ready =
                 |status: &Status| status.leader.and_then(|id| status.brokers.get(&id)) == Some(&advertised);
@@ -149,8 +156,8 @@ impl Node {
             seed: machine.seed.clone(),
             addresses: options.peers.iter().copied().collect(),
             election_timeout: options.election_timeout(),
-            timeouts: ElectionTimeouts::new(options.election_timeout(), options.voters()?),
-            timeout: options.election_timeout() * 4,
+            election_timeouts: ElectionTimeouts::new(options.election_timeout(), options.voters()?),
+            request_timeout: options.election_timeout() * 4,
             status: machine.status.subscribe(),
             mismatched: watch::Sender::new(BTreeSet::new()),
             first_sent_index: 0.into(),
@@ -161,8 +168,10 @@ impl Node {
 
         if machine.seed.voters.len() > 1 {
             log.slow_sync.get_or_init(|| LatencyWarning::sync(options.election_timeout()));
+            // Before its restart, this node may have promised a leader not to vote for a while. Wait until that is
+            // over.
             if log.may_hide_a_lease() {
-                sleep(peers.timeouts.lease()).await;
+                sleep(peers.election_timeouts.lease()).await;
             }
         }
 
@@ -274,7 +283,7 @@ impl Node {
 
     /// Grows the topic of a partition to `count` partitions, and waits until this node has them.
     pub(crate) async fn create_partitions(&self, partition: &Partition, count: i32) -> Result {
-        let slot = self.slots().get(&address(partition)).copied();
+        let slot = self.slots().get(&log_address(partition)).copied();
         let slot = slot.ok_or_else(|| StoreError::UnknownPartition(partition.topic_partition().clone()))?;
         self.change_topics([Command::CreatePartitions(slot, count)]).await
     }
@@ -283,24 +292,25 @@ impl Node {
     pub(crate) async fn delete_topics(&self, partitions: &[Partition]) -> Result {
         let slots = self.slots();
         let slots: Vec<_> =
-            partitions.iter().filter_map(|partition| slots.get(&address(partition)).copied()).collect();
+            partitions.iter().filter_map(|partition| slots.get(&log_address(partition)).copied()).collect();
         self.change_topics(slots.into_iter().map(Command::DeleteTopic)).await
     }
 
     /// Raises log start offsets, at most to the high watermarks, and waits until this node has done so.
     pub(crate) async fn delete_records(&self, starts: &[(Partition, i64)]) -> Result {
         let slots = self.slots();
-        let starts =
-            starts.iter().filter_map(|(partition, start)| Some((*slots.get(&address(partition))?, *start)));
+        let starts = starts
+            .iter()
+            .filter_map(|(partition, start)| Some((*slots.get(&log_address(partition))?, *start)));
         self.change_topics([Command::DeleteRecords(starts.collect())]).await
     }
 
-    /// Returns each partition's slot by its [`address`], and not by its name, because a topic may have been recreated since the
-    /// caller looked it up.
+    /// Maps each partition's [`log_address`] to its slot. A name would not do as the key, because a topic may have been
+    /// recreated since the caller looked it up.
     fn slots(&self) -> BTreeMap<usize, SlotId> {
         block_in_place(|| {
             let slots = &self.0.machine.replica.lock().state.slots;
-            slots.iter().filter_map(|(id, slot)| Some((address(slot.partition.as_ref()?), *id))).collect()
+            slots.iter().filter_map(|(id, slot)| Some((log_address(slot.partition.as_ref()?), *id))).collect()
         })
     }
 
@@ -332,9 +342,13 @@ impl Node {
 
     /// Hands over leadership, stops replicating and closes the store.
     pub(crate) async fn shutdown(&self) -> Result {
-        // If the handover fails, the followers hold an ordinary election.
-        if self.is_leader() && !matches!(timeout(self.0.peers.timeout, self.hand_over()).await, Ok(Ok(()))) {
-            tracing::warn!("stopping without a handover");
+        if self.is_leader() {
+            let has_handed_over =
+                matches!(timeout(self.0.peers.request_timeout, self.hand_over()).await, Ok(Ok(())));
+            if !has_handed_over {
+                // The followers will hold an ordinary election.
+                tracing::warn!("stopping without a handover");
+            }
         }
         let mut tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
@@ -343,12 +357,9 @@ impl Node {
     }
 
     async fn hand_over(&self) -> Result {
-        let NodeParts { raft, machine, .. } = &*self.0;
+        let raft = &self.0.raft;
         // Acknowledged commits still need their markers, which takes a few more entries.
-        while self.is_leader()
-            && (self.store().broker().coordinator().markers().stats().in_flight > 0
-                || !block_in_place(|| machine.replica.lock().uncommitted(1))?.is_empty())
-        {
+        while self.is_leader() && self.has_writes_in_flight()? {
             sleep(RETRY_BACKOFF).await;
         }
         // The successor is the follower with the most entries. Among equals, it is the one that answered last.
@@ -365,18 +376,28 @@ impl Node {
         Ok(())
     }
 
+    /// Whether a transaction marker is still to be written, or a batch is still to be committed.
+    fn has_writes_in_flight(&self) -> Result<bool> {
+        if self.store().broker().coordinator().markers().stats().in_flight > 0 {
+            return Ok(true);
+        }
+        let max_bytes = 1;
+        let uncommitted = block_in_place(|| self.0.machine.replica.lock().uncommitted(max_bytes))?;
+        Ok(!uncommitted.is_empty())
+    }
+
     /// Answers the store's requests for blocks of producer ids. Followers get a block too, so that a new leader does
     /// not have to wait for one.
     async fn allocate_producer_ids(
         self,
-        mut blocks: mpsc::UnboundedReceiver<BlockResponse>,
+        mut requests: mpsc::UnboundedReceiver<BlockResponse>,
         granted: Arc<Notify>,
     ) -> Result {
-        while let Some(response) = blocks.recv().await {
+        while let Some(response) = requests.recv().await {
             let floor = self.0.machine.producer_ids.get();
-            if let (Reply::ProducerIds(first), index) =
-                self.submit(Command::AllocateProducerIdsFrom(floor)).await
-            {
+            let (reply, index) = self.submit(Command::AllocateProducerIdsFrom(floor)).await;
+            if let Reply::ProducerIds(first) = reply {
+                // Settling records the end of the block on disk, before any of its ids is used.
                 self.until_settled(index).await;
                 response.grant(first, PRODUCER_ID_BLOCK);
                 granted.notify_one();
@@ -392,7 +413,7 @@ impl Node {
             self.until_status(|status| status.brokers.get(&id) != Some(&address)).await;
             self.submit(Command::Register(id, address.clone(), random_id())).await;
             // A follower applies the entry later than the leader. Wait for that, so as not to register again at once.
-            sleep(self.0.peers.timeout / 4).await;
+            sleep(self.0.peers.request_timeout / 4).await;
         }
     }
 
@@ -438,11 +459,11 @@ impl Node {
 }
 
 /// The memory address of a partition's log. It tells the partition from that of a recreated topic with the same name.
-fn address(partition: &Partition) -> usize {
+fn log_address(partition: &Partition) -> usize {
     Arc::as_ptr(partition.log()).addr()
 }
 
-async fn settle(machine: Arc<StateMachine>) -> Result {
+async fn keep_settling(machine: Arc<StateMachine>) -> Result {
     loop {
         machine.unsettled.notified().await;
         block_in_place(|| machine.settle())?;
@@ -469,26 +490,29 @@ impl ProducerIdBlocks for BlockRequests {
 /// Bounds the Raft log. Raft purges only what a snapshot covers, and taking a snapshot syncs the store.
 ///
 /// Raft postpones a purge while it is still sending the affected entries to a follower. A slow follower may delay the
-/// purge until the log is twice the limit, plus what is written during one request to that follower. After that, the
-/// follower gets snapshots until it keeps up again.
+/// purge until the log is twice the limit. This node then stops sending those entries, which takes effect when the
+/// current request to that follower ends. After that, the follower gets snapshots until it keeps up again.
 async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>, bytes_max: u64) -> Result {
+    // The index after the last entry that Raft has been told to purge.
     let mut scheduled_end = 0;
     loop {
         sleep(Duration::from_millis(50)).await;
-        // On a filling disk, the log makes way for the partitions while there is still space to rewrite it.
+        // On a filling disk, shrink the log early, while there is still space to rewrite its file.
         let limit = bytes_max.min(disk.available_bytes().max(FULL_DISK_LOG_BYTES));
         let Some(target) = log.purge_target(limit) else { continue };
         let (applied, mut snapshot, purged) =
             until(&raft, |metrics| Some((metrics.last_applied, metrics.snapshot, metrics.purged))).await?;
-        // The previous purge is still postponed. Wait for it, or end the delay by refusing to send its entries.
-        if purged.next_index() < scheduled_end {
+        let is_postponed = purged.next_index() < scheduled_end;
+        if is_postponed {
+            // Wait for the previous purge while the log is small enough. Then end the delay by not sending its entries.
             if log.bytes() <= 2 * limit {
                 continue;
             }
             peers.first_sent_index.store(scheduled_end, Relaxed);
         }
 
-        if applied > snapshot && snapshot.is_none_or(|id| id.index < target) {
+        let snapshot_covers_target = snapshot.is_some_and(|id| id.index >= target);
+        if !snapshot_covers_target && applied > snapshot {
             raft.trigger().snapshot().await.map_err(Error::stopped)?;
             snapshot =
                 until(&raft, |metrics| (metrics.snapshot > snapshot).then_some(metrics.snapshot)).await?;
@@ -498,13 +522,13 @@ async fn purge(raft: Raft, log: RaftLog, peers: Arc<Peers>, disk: Arc<DiskSpace>
     }
 }
 
-/// Tells the operator when this node can take over without loading a log.
+/// Tells the operator when this node is a warm standby, which means that it can take over without loading a log.
 async fn report_warm(store: Store) -> Result {
     let broker = store.broker();
     let is_warm = |status: &StandbyStatus| status.indexed_offset.is_some() && status.is_verified;
-    while !block_in_place(|| {
-        broker.coordinator().standby_status().values().all(is_warm) && broker.are_offsets_loaded()
-    }) {
+    let is_all_warm =
+        || broker.coordinator().standby_status().values().all(is_warm) && broker.are_offsets_loaded();
+    while !block_in_place(is_all_warm) {
         sleep(Duration::from_millis(100)).await;
     }
     tracing::info!("the standby is warm");

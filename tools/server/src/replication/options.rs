@@ -33,12 +33,14 @@ pub(crate) struct Options {
 
 impl Options {
     pub(super) fn voters(&self) -> Result<BTreeSet<NodeId>> {
-        let mut voters: BTreeSet<_> = self.peers.iter().map(|peer| peer.0).collect();
-        let addresses: BTreeSet<_> = self.peers.iter().map(|peer| peer.1).collect();
-        if voters.len().min(addresses.len()) < self.peers.len() {
+        let mut voters: BTreeSet<_> = self.peers.iter().map(|(id, _)| *id).collect();
+        let addresses: BTreeSet<_> = self.peers.iter().map(|(_, address)| *address).collect();
+        if voters.len() < self.peers.len() || addresses.len() < self.peers.len() {
             return Err(Error::Invalid("--peers repeats an id or address; list each node once".into()));
         }
-        if voters.insert(self.node_id) && !self.peers.is_empty() {
+        if self.peers.is_empty() {
+            voters.insert(self.node_id);
+        } else if !voters.contains(&self.node_id) {
             let id = self.node_id;
             return Err(Error::Invalid(format!(
                 "--peers does not list node {id}; add it, or correct --node-id"

@@ -17,6 +17,9 @@ use super::files;
 /// The number of ids that are skipped when a cluster starts from an existing directory. The directory's previous
 /// writers may still hold blocks of them.
 pub(super) const PRODUCER_ID_GAP: i64 = 1 << 32;
+const IDS_PER_MS: i64 = 1024;
+/// A later time counts as this one, so that a wrong clock cannot use up the ids.
+const TIME_MS_MAX: i64 = 1 << 50;
 
 pub(super) struct ProducerIdFloor {
     path: PathBuf,
@@ -29,7 +32,8 @@ impl ProducerIdFloor {
         let path = dir.join("redrive-producer-ids");
         let recorded = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => 0,
-            text => text.map_err(Error::file(&path))?.trim_end().parse().map_err(|_| {
+            Err(error) => return Err(Error::file(&path)(error)),
+            Ok(text) => text.trim_end().parse().map_err(|_| {
                 Error::Invalid(format!(
                     "{path:?} does not hold a producer id; restore it, or write a number above every id in use"
                 ))
@@ -40,9 +44,12 @@ impl ProducerIdFloor {
 
     /// The lowest id that a new block may have.
     pub(super) fn get(&self) -> i64 {
-        self.recorded.load(Relaxed).max(SystemClock.now_ms().clamp(0, 1 << 50) << 10)
+        let recorded = self.recorded.load(Relaxed);
+        let from_clock = SystemClock.now_ms().clamp(0, TIME_MS_MAX) * IDS_PER_MS;
+        recorded.max(from_clock)
     }
 
+    /// Raises the floor by `PRODUCER_ID_GAP`, unless the directory has never recorded a block.
     pub(super) fn skip_gap(&self) -> Result {
         match self.recorded.load(Relaxed) {
             0 => Ok(()),

@@ -41,6 +41,14 @@ enum Record {
     Purge(LogId),
 }
 
+/// The contents of the commit file.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+struct CommittedIds {
+    latest: Option<LogId>,
+    /// The last commit before the current leader's. It is needed if a crash loses all entries of the current leader.
+    of_previous_leader: Option<LogId>,
+}
+
 #[derive(Clone)]
 pub(super) struct RaftLog {
     contents: Arc<Mutex<RaftLogContents>>,
@@ -54,7 +62,7 @@ impl RaftLog {
     pub(super) fn create(dir: &Path) -> Result {
         // The new log reuses the log ids of any earlier log, so an earlier commit file must not survive.
         let path = dir.join(files::COMMIT);
-        files::replace(&path, &[None::<LogId>; 2]).map_err(Error::file(&path))?;
+        files::replace(&path, &CommittedIds::default()).map_err(Error::file(&path))?;
         let path = dir.join(files::LOG);
         files::replace(&path, &Vec::<Record>::new()).map(drop).map_err(Error::file(&path))
     }
@@ -66,7 +74,9 @@ impl RaftLog {
         let slow_sync = Arc::new(OnceLock::new());
         let journal = Journal { path, allocated: writer.position, writer, slow_sync: slow_sync.clone() };
         std::thread::Builder::new().name("raft-log".into()).spawn(move || journal.run(&queue))?;
+
         let path = dir.join(files::COMMIT);
+        // The commit file may be missing or torn. No entry is then known to be committed.
         contents.committed = files::read(&path, FrameReader::require).ok().flatten().unwrap_or_default();
         let file = File::options().write(true).create(true).truncate(false).open(&path);
         let commit_file = Arc::new(Mutex::new(file.and_then(FrameWriter::new).map_err(Error::file(&path))?));
@@ -107,23 +117,29 @@ impl RaftLog {
         if contents.bytes <= limit {
             return None;
         }
-        let mut kept = 0;
-        contents.entries.iter().rev().find_map(|(index, entry)| {
-            kept += size(entry);
-            (kept > limit / 8).then_some(*index)
-        })
+        let mut kept_bytes = 0;
+        for (index, entry) in contents.entries.iter().rev() {
+            kept_bytes += size(entry);
+            if kept_bytes > limit / 8 {
+                return Some(*index);
+            }
+        }
+        None
     }
 
     /// Applies records in memory, and queues them for the journal. `done` is called once they are durable.
     fn submit(&self, mut records: Vec<Record>, done: IOFlushed<Types>) -> io::Result<()> {
         let mut contents = self.contents.lock();
         records.iter().for_each(|record| contents.apply(record.clone()));
-        let replaces = matches!(records[..], [Record::Purge(_)]);
+        let is_purge = matches!(records[..], [Record::Purge(_)]);
         // A vote that `save_vote` has deferred is written before these records.
-        if std::mem::take(&mut contents.is_vote_deferred) {
-            records.splice(..0, contents.vote.map(Record::Vote));
+        if contents.is_vote_deferred {
+            contents.is_vote_deferred = false;
+            if let Some(vote) = contents.vote {
+                records.insert(0, Record::Vote(vote));
+            }
         }
-        let replacement = replaces.then(|| contents.records());
+        let replacement = is_purge.then(|| contents.records());
         self.jobs
             .send(Job { records, replacement, done })
             .map_err(|_| io::Error::other("the Raft log is closed"))
@@ -139,13 +155,14 @@ impl RaftLog {
 impl RaftLogReader<Types> for RaftLog {
     async fn try_get_log_entries<R: RangeBounds<u64>>(&mut self, range: R) -> io::Result<Vec<Entry>> {
         let contents = self.contents.lock();
-        // `BTreeMap::range` panics on an inverted range.
+        // `BTreeMap::range` panics on an inverted range, so it gets only the start, and `take_while` applies the end.
         let entries = contents.entries.range((range.start_bound(), std::ops::Bound::Unbounded));
         Ok(entries.take_while(|(index, _)| range.contains(*index)).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.try_get_log_entries(start..end).await?;
+        // Keep the entries up to and including the one that reaches the target size.
         let mut bytes = 0;
         entries.retain(|entry| {
             let fits = bytes < REQUEST_BYTES;
@@ -174,6 +191,7 @@ impl RaftLogStorage<Types> for RaftLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // openraft calls a vote "committed" once its candidate has won.
         let event = if vote.committed { "leader elected" } else { "election started" };
         tracing::info!(term = vote.leader_id.term, node = vote.leader_id.voted_for, "{event}");
         {
@@ -195,14 +213,15 @@ impl RaftLogStorage<Types> for RaftLog {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut contents = self.contents.lock();
-        // The commit file holds two ids: this commit, and the previous leader's last. The second is needed if a crash
-        // loses all entries of the latest leader. It changes only when the leader does.
-        let [latest, earlier] = contents.committed;
-        let is_same_leader = latest.map(|id| id.leader_id) == committed.map(|id| id.leader_id);
-        let both = [committed, if is_same_leader { earlier } else { contents.last_committed() }];
-        contents.committed = both;
+        let mut ids = contents.committed;
+        let is_same_leader = ids.latest.map(|id| id.leader_id) == committed.map(|id| id.leader_id);
+        if !is_same_leader {
+            ids.of_previous_leader = contents.last_committed();
+        }
+        ids.latest = committed;
+        contents.committed = ids;
         drop(contents);
-        self.commit_file.lock().overwrite(&both)
+        self.commit_file.lock().overwrite(&ids)
     }
 
     /// Lets a restarted node replay its log without a leader.
@@ -234,11 +253,13 @@ struct RaftLogContents {
     vote: Option<Vote>,
     /// Whether the vote is to be written with the next records.
     is_vote_deferred: bool,
+    /// When the other nodes will probably have synced their votes in the election that this node last voted in.
     voting_until: Option<Instant>,
+    /// The last entry that was purged.
     purged: Option<LogId>,
-    /// The latest commit, and the previous leader's last, in case a crash loses all entries of the latest leader.
-    committed: [Option<LogId>; 2],
+    committed: CommittedIds,
     entries: BTreeMap<u64, Entry>,
+    /// The approximate size of `entries`.
     bytes: u64,
 }
 
@@ -251,7 +272,8 @@ impl RaftLogContents {
                 self.entries.insert(entry.log_id.index, entry);
             }
             Record::TruncateAfter(last) => {
-                self.bytes -= self.entries.split_off(&last.next_index()).values().map(size).sum::<u64>();
+                let removed = self.entries.split_off(&last.next_index());
+                self.bytes -= removed.values().map(size).sum::<u64>();
             }
             Record::Purge(last) => {
                 self.purged = Some(last);
@@ -267,7 +289,8 @@ impl RaftLogContents {
     /// it. The last entry before it then counts, but only if it is from the same leader. An entry of another leader may
     /// have been replaced.
     fn last_committed(&self) -> Option<LogId> {
-        self.committed.iter().flatten().find_map(|committed| {
+        let CommittedIds { latest, of_previous_leader } = self.committed;
+        [latest, of_previous_leader].into_iter().flatten().find_map(|committed| {
             let (_, last) = self.entries.range(..=committed.index).next_back()?;
             (last.log_id.leader_id == committed.leader_id).then_some(last.log_id)
         })
@@ -305,7 +328,8 @@ fn recover(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     }
 }
 
-/// Recovers without needing disk space. It drops the page cache first, so that a frame whose sync failed shows as a torn tail.
+/// Recovers without needing disk space. It drops the page cache first, so that a frame whose sync failed shows as a
+/// torn tail.
 fn recover_in_place(path: &Path) -> io::Result<(RaftLogContents, FrameWriter)> {
     let mut file = File::options().write(true).open(path)?;
     files::evict(&file)?;
@@ -355,18 +379,22 @@ impl Journal {
         let mut status = Ok(());
         while let Ok(first) = queue.recv() {
             let jobs: Vec<_> = std::iter::once(first).chain(queue.try_iter()).collect();
-            status =
-                status.and_then(|()| self.write(&jobs).map_err(|error| format!("{:?}: {error}", self.path)));
-            jobs.into_iter().for_each(|job| job.done.io_completed(status.clone().map_err(io::Error::other)));
+            if status.is_ok() {
+                status = self.write(&jobs).map_err(|error| format!("{:?}: {error}", self.path));
+            }
+            for job in jobs {
+                job.done.io_completed(status.clone().map_err(io::Error::other));
+            }
         }
     }
 
     fn write(&mut self, jobs: &[Job]) -> io::Result<()> {
-        if let Some(writer) = self.replace(jobs)? {
+        if let Some(writer) = self.rewrite_if_purged(jobs)? {
             self.writer = writer;
             self.allocated = 0;
             return Ok(());
         }
+
         let records: Vec<_> = jobs.iter().flat_map(|job| &job.records).collect();
         self.writer.write(&records)?;
         if self.writer.position > self.allocated && Volume::of(&self.path).can_spare(PREALLOCATION_FREE_BYTES)
@@ -374,16 +402,20 @@ impl Journal {
             self.writer.file.write_all_at(&vec![0; PREALLOCATION_BYTES], self.writer.position)?;
             self.allocated = self.writer.position + PREALLOCATION_BYTES as u64;
         }
+
         let started = Instant::now();
         #[cfg(test)]
         super::tests::delay_sync(&self.path);
         self.writer.file.sync_data()?;
-        self.slow_sync.get().inspect(|warning| warning.check(started.elapsed()));
+        if let Some(warning) = self.slow_sync.get() {
+            warning.check(started.elapsed());
+        }
         Ok(())
     }
 
-    /// Rewrites the file if a job is a purge. Without space for that, the purge is appended like any other record.
-    fn replace(&self, jobs: &[Job]) -> io::Result<Option<FrameWriter>> {
+    /// Rewrites the file if a job is a purge, and returns the new file's writer. Returns `None` if no job is a purge,
+    /// or if the disk has no space for a rewrite. The caller then appends the purge like any other record.
+    fn rewrite_if_purged(&self, jobs: &[Job]) -> io::Result<Option<FrameWriter>> {
         let Some(last) = jobs.iter().rposition(|job| job.replacement.is_some()) else { return Ok(None) };
         let later = jobs[last + 1..].iter().flat_map(|job| &job.records);
         let records: Vec<_> = jobs[last].replacement.iter().flatten().chain(later).collect();

@@ -37,7 +37,9 @@ impl Replica {
         if let Some(slot) = self.state.slots.get_mut(&id) {
             // After a crash, the partition can have records whose entries have not been replayed yet.
             batches::rewind(&partition, slot.end)?;
-            self.leader_epoch.map(|epoch| partition.become_leader(epoch)).transpose()?;
+            if let Some(epoch) = self.leader_epoch {
+                partition.become_leader(epoch)?;
+            }
             slot.partition = Some(partition);
         }
         Ok(())
@@ -52,7 +54,8 @@ impl Replica {
 
     pub(super) fn lead(&mut self, epoch: i32) -> Result {
         self.leader_epoch = Some(epoch);
-        // Coordinators start last, so that the markers they re-drive find a leader.
+        // A coordinator that starts to lead writes the markers of unfinished transactions. The data partitions must
+        // lead by then, so they go first.
         let (coordinators, data): (Vec<_>, Vec<_>) = self
             .partitions()
             .partition(|partition| partition.topic_partition().topic == TRANSACTION_STATE_TOPIC);
@@ -68,6 +71,7 @@ impl Replica {
         Ok(())
     }
 
+    /// Truncates each attached partition to its committed end offset.
     pub(super) fn rewind(&self) -> Result {
         let mut slots =
             self.state.slots.values().filter_map(|slot| Some((slot.partition.as_ref()?, slot.end)));
@@ -84,10 +88,11 @@ impl Replica {
             let Some(log) = slot.partition.as_ref().map(Partition::log) else { continue };
             let start = slot.end;
             let mut range = start..log.log_end_offset().0;
-            if budget > 0
-                && !range.is_empty()
-                && let Some(batches) = batches::read(&log.view(), &mut range, budget)?
-            {
+            if budget == 0 || range.is_empty() {
+                continue;
+            }
+            // The read moves `range.start` past the batches that it returns.
+            if let Some(batches) = batches::read(&log.view(), &mut range, budget)? {
                 budget = budget.saturating_sub(batches.len() as u32);
                 chunks.push(Chunk { partition, start, end: range.start, batches });
                 self.cursor = partition + 1;
@@ -130,10 +135,9 @@ impl Replica {
             Command::DeleteTopic(id) => self.delete_topic(id),
             Command::DeleteRecords(starts) => {
                 for (id, start) in starts {
-                    self.state
-                        .slots
-                        .entry(id)
-                        .and_modify(|slot| slot.start = slot.start.max(start.min(slot.end)));
+                    if let Some(slot) = self.state.slots.get_mut(&id) {
+                        slot.start = slot.start.max(start.min(slot.end));
+                    }
                 }
                 Ok(Reply::Applied)
             }
@@ -159,11 +163,14 @@ impl Replica {
         let Chunk { partition: id, start, end, ref batches } = *chunk;
         let gap = || Error::stopped(format!("offset {start} does not continue partition number {id}"));
         let Some(slot) = self.state.slots.get_mut(&id) else {
-            // The topic was deleted while the entry was in flight.
+            // If the slot has existed, its topic was deleted while the entry was in flight.
             return if id < self.state.next_slot { Ok(()) } else { Err(gap()) };
         };
         // The chunk must start exactly where the partition's committed batches end.
-        let partition = slot.partition.as_ref().filter(|_| slot.end == start).ok_or_else(gap)?;
+        let partition = match &slot.partition {
+            Some(partition) if slot.end == start => partition,
+            _ => return Err(gap()),
+        };
         // Only a follower appends, because the leader's partition already has these batches.
         if self.leader_epoch.is_none() {
             partition.append_as_follower(batches)?;
@@ -189,9 +196,11 @@ impl Replica {
 
     fn delete_topic(&mut self, id: SlotId) -> Result<Reply> {
         let Some(TopicSpec { name, .. }) = self.client_topic(id) else { return Ok(Reply::Ignored) };
-        let mut partitions = self.partitions().filter(|partition| partition.topic_partition().topic == name);
-        partitions.try_for_each(Partition::become_follower)?;
-        drop(partitions);
+        for partition in self.partitions() {
+            if partition.topic_partition().topic == name {
+                partition.become_follower()?;
+            }
+        }
         self.state.slots.retain(|_, slot| slot.topic != name);
         self.state.topics.remove(&name);
         self.state.deleted.push(name);

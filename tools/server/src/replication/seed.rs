@@ -1,4 +1,7 @@
-//! Startup: adopts a directory as the initial state of a cluster, its *seed*, or checks that the directory still belongs to one.
+//! Checks at startup that a directory still belongs to its cluster, or *adopts* it as the start of a new cluster.
+//!
+//! The *seed* describes that start: the voters, a hash of the directory's contents, and its highest epoch. Only nodes
+//! with equal seeds talk to each other.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -42,16 +45,19 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
         if dir.join(files::LOG).exists() && !RaftLog::open(dir)?.is_empty() {
             return Err(refusal(dir, &format!("has a Raft log but no {}; restore that file", files::STATE)));
         }
-        return create(store, dir, node_id, voters, 0);
+        let next_producer_id = 0;
+        return adopt(store, dir, node_id, voters, next_producer_id);
     };
 
     let is_same_node = saved.node_id == node_id && saved.seed.voters == voters;
-    if is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state)) {
+    // After a crash, the partitions need not end at the saved offsets, so only a clean shutdown allows this check.
+    let is_usable = is_same_node && (!saved.is_clean || is_unchanged(store, &saved.state));
+    if is_usable {
         Ok(saved)
     } else if saved.is_clean && saved.seed.voters.len() == 1 {
         // This was a single node, so no replica can disagree with a change. Other programs may therefore use the
         // directory between runs, and it is adopted again.
-        create(store, dir, node_id, voters, saved.state.next_producer_id)
+        adopt(store, dir, node_id, voters, saved.state.next_producer_id)
     } else if is_same_node {
         Err(refusal(dir, "was modified while the node was stopped; undo the change"))
     } else {
@@ -79,13 +85,14 @@ pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
 }
 
 /// Adopts the directory as it is. New epochs and producer ids will start above all that its logs have.
-fn create(
+fn adopt(
     store: &Store,
     dir: &Path,
     node_id: NodeId,
     voters: BTreeSet<NodeId>,
     next_producer_id: i64,
 ) -> Result<Saved> {
+    // The hash covers the state in the encoding of version 1, so that every release computes the same seed.
     let mut state = StateV1 { next_producer_id, ..StateV1::default() };
     let mut hash = XxHash64::with_seed(0);
     let mut base_epoch = 0;
@@ -104,7 +111,8 @@ fn create(
             let range = log.log_start_offset().0..log.log_end_offset().0;
             state.ends.push(range.end);
             partition.set_high_watermark(log.log_end_offset())?;
-            if let used @ 0.. = max_producer_id(log)? {
+            let used = max_producer_id(log)?;
+            if used >= 0 {
                 state.next_producer_id = state.next_producer_id.max(used.saturating_add(PRODUCER_ID_GAP));
             }
             base_epoch = base_epoch.max(max_epoch(log)?);
@@ -137,6 +145,7 @@ fn max_epoch(log: &Log) -> Result<i32> {
     Ok(coordinator.max(log.leader_epochs().latest_epoch()).unwrap_or(0))
 }
 
+/// The highest producer id that a log knows, or −1 if it knows none.
 fn max_producer_id(log: &Log) -> Result<i64> {
     let mut max = log
         .try_producer_state()?
@@ -148,7 +157,7 @@ fn max_producer_id(log: &Log) -> Result<i64> {
     if log.topic_partition().topic == TRANSACTION_STATE_TOPIC {
         let mut records = log.records(log.log_start_offset(), Isolation::ReadUncommitted);
         while let Some(record) = records.next()? {
-            // The coordinator reports values that it cannot parse.
+            // A value that cannot be parsed is skipped here. The coordinator reports it when it loads the log.
             if let Some(Ok(Value::Known(fields))) = record.value.map(Value::parse) {
                 max = max.max(fields.producer_id.0).max(fields.next_producer_id.0);
             }

@@ -1,4 +1,4 @@
-//! Serves the peer protocol.
+//! Serves the peer protocol: the requests of the other nodes, most of which are passed on to Raft.
 
 use std::io;
 use std::sync::Arc;
@@ -35,12 +35,13 @@ pub(super) struct Service {
     pub terms: Arc<Mutex<ReceivedTerms>>,
 }
 
-/// The terms of requests that may still be in Raft's queue, and so not in its log.
+/// The terms of received requests. Raft may not have handled these requests yet, so its log may show a lower term.
 #[derive(Default)]
 pub(super) struct ReceivedTerms {
     /// The highest term of any append or heartbeat.
     leader: u64,
-    /// One for each unanswered vote request. Raft may refuse it and keep its term.
+    /// The term of each unanswered vote request. It counts only until the answer, because Raft may refuse the request
+    /// and keep its own term.
     candidates: Vec<u64>,
 }
 
@@ -58,7 +59,8 @@ impl Service {
     }
 
     async fn serve(self, stream: TcpStream) -> io::Result<()> {
-        let (mut channel, hello) = timeout(self.peers.timeout, Channel::open(stream, &self.peers)).await??;
+        let (mut channel, hello) =
+            timeout(self.peers.request_timeout, Channel::open(stream, &self.peers)).await??;
         if !self.peers.is_same_cluster(&hello) {
             return Err(io::Error::other("the peer belongs to another cluster"));
         }
@@ -78,14 +80,14 @@ impl Service {
                 }
                 Request::ReadIndex { spare_bytes } => {
                     self.disk.report(hello.node_id, spare_bytes);
-                    // A node that has just won an election starts to lead in a moment.
+                    // Wait for a while, because a node that has just won an election starts to lead in a moment.
                     let end = timeout(self.peers.election_timeout, self.freshness.read_index()).await;
                     channel.send(&end.ok()).await
                 }
                 Request::Snapshot(vote, state) => self.receive_snapshot(channel, vote, state).await,
                 Request::Forward(Command::Append { .. }) => Err(io::Error::other("only the leader appends")),
                 Request::Forward(command) => {
-                    let written = timeout(self.peers.timeout, raft.client_write(command)).await?;
+                    let written = timeout(self.peers.request_timeout, raft.client_write(command)).await?;
                     respond(channel, written.map(|written| (written.data, written.log_id.index))).await
                 }
             }?;
@@ -102,9 +104,12 @@ impl Service {
         Ok(AppendResponse::from_raft(result, range))
     }
 
-    /// Handles a heartbeat. Raft answers only after the sync in progress, which can outlast the leader's lease. So if
-    /// Raft is slow, this function answers in its place, provided that Raft is going to accept the leader. Only a later
-    /// term could prevent that, because a leader outranks every candidate of its own term.
+    /// Handles a heartbeat.
+    ///
+    /// Raft answers only after the sync in progress. On a slow disk the leader would then lose its lease, which needs
+    /// recent answers from a majority. So if Raft is slow, this function answers in its place, provided that Raft is
+    /// going to accept the leader. Only a later term could prevent that, because a leader outranks every candidate of
+    /// its term.
     async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> io::Result<AppendResponse> {
         let term = request.vote.leader_id.term;
         let mut answer = std::pin::pin!(self.append(request));
@@ -161,7 +166,10 @@ impl Service {
         });
         // Until the snapshot is installed, keep sending `None`, so that the leader does not time out.
         loop {
-            let response = timeout(self.peers.timeout / 4, &mut install).await.ok().transpose()?;
+            let response = match timeout(self.peers.request_timeout / 4, &mut install).await {
+                Ok(installed) => Some(installed?),
+                Err(_still_installing) => None,
+            };
             channel.send(&response).await?;
             if response.is_some() {
                 return Ok(());

@@ -2,6 +2,8 @@
 //!
 //! The leader streams the batches that the follower lacks. The follower spools them to a file, whose frames are the
 //! state and then [`Piece`]s. It installs from that file, and repeats the installation after a crash.
+//!
+//! A *slot* is a partition's entry in the state. It has the partition's committed end offset.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,7 +27,9 @@ use super::types::{SlotId, State, StateV1};
 pub(super) type Snapshot = openraft::type_config::alias::SnapshotOf<super::types::Types, SnapshotData>;
 
 pub(super) enum SnapshotData {
+    /// This node's own snapshot, whose batches are in its store.
     Local(Box<State>),
+    /// The file of a snapshot from the leader.
     Received(TempPath),
 }
 
@@ -53,7 +57,8 @@ pub(super) fn stream(
         };
         let log = partition.log().view();
         let end = slot.end;
-        let mut range = follower_ends.get(&id).map_or(0, |known| end.min(*known).max(0))..end;
+        let follower_end = follower_ends.get(&id).copied().unwrap_or(0);
+        let mut range = follower_end.min(end).max(0)..end;
         if is_intact(&log, range.start, end)? {
             emit(Piece::Keep(id, range.start))?;
         } else {
@@ -104,14 +109,16 @@ pub(super) fn install(store: &Store, path: &Path) -> Result<Replica> {
     let partition = |id: SlotId| {
         partitions.get(&id).ok_or_else(|| Error::stopped("a snapshot names an unknown partition"))
     };
+
     loop {
         match reader.require().map_err(Error::file(path))? {
-            Piece::Keep(index, end) => batches::rewind(partition(index)?, end)?,
-            Piece::Reset(index, start) => partition(index)?.reset(Offset(start))?,
-            Piece::Batches(index, bytes) => partition(index)?.append_as_follower(&bytes)?,
+            Piece::Keep(id, end) => batches::rewind(partition(id)?, end)?,
+            Piece::Reset(id, start) => partition(id)?.reset(Offset(start))?,
+            Piece::Batches(id, bytes) => partition(id)?.append_as_follower(&bytes)?,
             Piece::End => break,
         }
     }
+
     let mut replica = Replica::new(state);
     for (id, partition) in partitions {
         batches::pad(&partition, replica.state.slots[&id].end)?;

@@ -2,6 +2,9 @@
 //!
 //! Applying a command such as CreateTopic changes only the replicated state. The store does the command's I/O later,
 //! which is called *settling*. A *snapshot* is that state, saved after a sync of the partitions.
+//!
+//! The *replica* holds the current state and applies entries to the store. The *saved* state is the last snapshot, as
+//! the state file has it. A *slot* is a partition's entry in the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -36,7 +39,7 @@ pub(super) struct Status {
     pub term: u64,
     pub cluster_id: Option<ClusterId>,
     pub brokers: BTreeMap<NodeId, (String, u16)>,
-    /// The index after the latest change, which is an applied entry other than an append, or a snapshot.
+    /// The index after the latest change. A change is an installed snapshot, or any applied entry except an append.
     pub changed_end: u64,
     /// The store reflects all commands below this index.
     pub settled_end: u64,
@@ -56,7 +59,7 @@ pub(super) struct StateMachine {
     pub unsettled: Notify,
     /// Held while topics change and while a snapshot is taken or installed. Locked before `saved`.
     settling: Mutex<()>,
-    /// Locked before `replica`.
+    /// The contents of the state file. Locked before `replica`.
     saved: Mutex<Saved>,
 }
 
@@ -69,16 +72,18 @@ impl StateMachine {
         voters: BTreeSet<NodeId>,
     ) -> Result<(Arc<Self>, RaftLog)> {
         let mut saved = seed::load(&store, dir, node_id, voters)?;
-        // Nothing is truncated unless the entries that restore it are readable.
+        // The steps below truncate the partitions to the snapshot, and the Raft log's entries then restore the rest. So
+        // open that log first: if it is unreadable, nothing has been truncated.
         let log = RaftLog::open(dir)?;
         remove_downloads(dir).map_err(Error::file(dir))?;
 
-        let pending = dir.join(files::SNAPSHOT);
-        let replica = if pending.exists() {
+        let was_installing = dir.join(files::SNAPSHOT).exists();
+        let replica = if was_installing {
             finish_install(&store, dir, &mut saved)?
         } else {
             let state = saved.state.clone();
-            save(dir, &mut saved, state.clone(), false)?;
+            // Clear the mark of a clean shutdown.
+            save(dir, &mut saved, state.clone())?;
             Replica::new(state)
         };
 
@@ -106,23 +111,15 @@ impl StateMachine {
         Ok((Arc::new(machine), log))
     }
 
-    /// Does the I/O of the commands applied so far: deletes and creates topics, and deletes records. It can take seconds,
-    /// while later entries continue to be applied.
+    /// Does the I/O of the commands applied so far: deletes and creates topics, and deletes records. It can take
+    /// seconds, while later entries continue to be applied.
     pub(super) fn settle(&self) -> Result {
         let _settling = self.settling.lock();
         let state = self.replica.lock().state.clone();
         self.producer_ids.raise(state.next_producer_id)?;
 
         if !state.deleted.is_empty() {
-            // Take a snapshot first. A restart replays from the last snapshot, which must not need these partitions.
-            self.take_snapshot()?;
-            state.deleted.iter().try_for_each(|name| topics::delete(&self.store, name))?;
-            // Save that the deletions are done, or a restart would delete a later topic of the same name.
-            let mut saved = self.saved.lock();
-            self.replica.lock().state.deleted.drain(..state.deleted.len());
-            let rest =
-                State { deleted: saved.state.deleted[state.deleted.len()..].to_vec(), ..saved.state.clone() };
-            save(&self.dir, &mut saved, rest, false)?;
+            self.delete_topics(&state.deleted)?;
         }
 
         let opened = BTreeMap::from_iter(topics::open_missing(&self.store, &state)?);
@@ -145,6 +142,20 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Deletes topics from the store. `names` is a prefix of the state's `deleted` list. The caller holds `settling`.
+    fn delete_topics(&self, names: &[String]) -> Result {
+        // Take a snapshot first. A restart replays from the last snapshot, which must not need these partitions.
+        self.take_snapshot()?;
+        names.iter().try_for_each(|name| topics::delete(&self.store, name))?;
+
+        // Save that the deletions are done, or a restart would delete a later topic of the same name.
+        let mut saved = self.saved.lock();
+        self.replica.lock().state.deleted.drain(..names.len());
+        let still_to_delete = saved.state.deleted[names.len()..].to_vec();
+        let state = State { deleted: still_to_delete, ..saved.state.clone() };
+        save(&self.dir, &mut saved, state)
+    }
+
     /// Syncs the partitions, and saves the state. The caller holds `settling`.
     fn take_snapshot(&self) -> Result<Snapshot> {
         let state = self.replica.lock().state.clone();
@@ -153,7 +164,7 @@ impl StateMachine {
         // The cluster id may have been saved during the sync.
         let state = State { cluster_id: saved.state.cluster_id, ..state };
         if state.meta.last_log_id > saved.state.meta.last_log_id {
-            save(&self.dir, &mut saved, state, false)?;
+            save(&self.dir, &mut saved, state)?;
         }
         Ok(snapshot_of(&saved))
     }
@@ -168,7 +179,7 @@ impl StateMachine {
         let is_clean =
             seed::is_unchanged(&self.store, &replica.state) && !self.dir.join(files::SNAPSHOT).exists();
         self.store.close()?;
-        save(&self.dir, &mut saved, replica.state.clone(), is_clean)
+        write_state_file(&self.dir, &mut saved, replica.state.clone(), is_clean)
     }
 
     fn apply_entry(&self, entry: Entry) -> Result<Reply> {
@@ -181,6 +192,7 @@ impl StateMachine {
             return replica.apply(entry);
         }
         block_in_place(|| {
+            // An append may be for a partition that the store has not created yet.
             if !self.replica.lock().can_apply(&entry) {
                 self.settle()?;
             }
@@ -190,7 +202,7 @@ impl StateMachine {
             // Save a new cluster id at once, because after a restart it is needed before any entry is replayed.
             if saved.state.cluster_id != replica.state.cluster_id {
                 let state = State { cluster_id: replica.state.cluster_id, ..saved.state.clone() };
-                save(&self.dir, &mut saved, state, false)?;
+                save(&self.dir, &mut saved, state)?;
             }
             if !is_append {
                 self.publish(&replica);
@@ -199,6 +211,7 @@ impl StateMachine {
         })
     }
 
+    /// Shows the replica's latest change in the status, and wakes the task that settles it.
     fn publish(&self, replica: &Replica) {
         self.status.send_modify(|status| {
             status.brokers.clone_from(&replica.state.brokers);
@@ -209,6 +222,7 @@ impl StateMachine {
         self.unsettled.notify_one();
     }
 
+    /// Installs a snapshot from a file. The file gets its final name first, so that a restart can finish the work.
     fn install(&self, data: SnapshotData) -> Result {
         let _settling = self.settling.lock();
         let mut saved = self.saved.lock();
@@ -286,7 +300,13 @@ fn snapshot_of(saved: &Saved) -> Snapshot {
     Snapshot { meta: saved.state.meta.clone(), snapshot: SnapshotData::Local(Box::new(saved.state.clone())) }
 }
 
-fn save(dir: &Path, saved: &mut Saved, state: State, is_clean: bool) -> Result {
+/// Saves the state of a node that goes on running, and so has not shut down cleanly.
+fn save(dir: &Path, saved: &mut Saved, state: State) -> Result {
+    let is_clean = false;
+    write_state_file(dir, saved, state, is_clean)
+}
+
+fn write_state_file(dir: &Path, saved: &mut Saved, state: State, is_clean: bool) -> Result {
     saved.state = state;
     saved.is_clean = is_clean;
     let path = dir.join(files::STATE);
@@ -297,7 +317,7 @@ fn finish_install(store: &Store, dir: &Path, saved: &mut Saved) -> Result<Replic
     let path = dir.join(files::SNAPSHOT);
     let replica = snapshot::install(store, &path)?;
     store.sync()?;
-    save(dir, saved, replica.state.clone(), false)?;
+    save(dir, saved, replica.state.clone())?;
     fs::remove_file(&path).and_then(|()| files::sync_parent(&path)).map_err(Error::file(&path))?;
     Ok(replica)
 }

@@ -10,12 +10,15 @@ use super::error::Result;
 use super::types::{SlotId, State, TopicSpec};
 
 pub(super) fn config(spec: &TopicSpec) -> TopicConfig {
-    let config = TopicConfig::partitions(spec.partitions);
-    let config = spec.id.into_iter().fold(config, |config, id| config.id(Uuid(id)));
+    let mut config = TopicConfig::partitions(spec.partitions);
+    if let Some(id) = spec.id {
+        config = config.id(Uuid(id));
+    }
     spec.properties.iter().fold(config, |config, (key, value)| config.set(key, value))
 }
 
-/// Returns the store's partition for each slot, or replicated partition, that has none yet. It creates missing topics.
+/// Opens the partition of each slot that has none yet, and creates missing topics. A slot is a partition's entry in the
+/// replicated state.
 pub(super) fn open_missing(store: &Store, state: &State) -> Result<Vec<(SlotId, Partition)>> {
     let mut topics = BTreeMap::new();
     let mut partitions = Vec::new();
@@ -37,8 +40,8 @@ fn open(store: &Store, spec: &TopicSpec) -> Result<Topic> {
     };
     match store.get_topic(&spec.name) {
         Some(topic) if is_complete(&topic) => Ok(topic),
-        // The topic has more partitions if a later entry has not been replayed yet.
         found => {
+            // After a crash, the store can have partitions whose entry has not been replayed yet. They are kept.
             let partitions = found.map_or(0, |topic| topic.partition_count()).max(spec.partitions);
             Ok(store.topic(&spec.name, config(&TopicSpec { partitions, ..spec.clone() }))?)
         }

@@ -60,6 +60,7 @@ pub(super) struct Hello {
     /// Ends with the protocol version, which must be equal.
     pub magic: [u8; 8],
     pub node_id: NodeId,
+    /// The initial state of the sender's cluster.
     pub seed: Seed,
     pub cluster_id: Option<ClusterId>,
 }
@@ -76,7 +77,7 @@ impl Channel {
         let (hello, rest): (Hello, _) = postcard::take_from_bytes(&frame).map_err(io::Error::other)?;
         if hello.magic == *MAGIC {
             if peers.is_same_cluster(&hello) {
-                peers.timeouts.set(hello.node_id, postcard::from_bytes(rest).ok());
+                peers.election_timeouts.set(hello.node_id, postcard::from_bytes(rest).ok());
             }
             return Ok((channel, hello));
         }
@@ -122,15 +123,17 @@ pub(super) struct Peers {
     pub node_id: NodeId,
     pub seed: Seed,
     pub addresses: BTreeMap<NodeId, SocketAddr>,
+    /// This node's election timeout.
     pub election_timeout: Duration,
-    pub timeouts: ElectionTimeouts,
-    /// The timeout of one request.
-    pub timeout: Duration,
+    /// The election timeouts of all nodes, from which the length of the leader's lease follows.
+    pub election_timeouts: ElectionTimeouts,
+    pub request_timeout: Duration,
     pub status: watch::Receiver<Status>,
     /// The peers whose last hello had an unexpected id or seed.
     pub mismatched: watch::Sender<BTreeSet<NodeId>>,
     /// Entries below this index are overdue for purging, and are no longer sent.
     pub first_sent_index: AtomicU64,
+    /// Set once the warning about a peer's protocol version has been logged.
     pub has_met_other_version: AtomicBool,
     pub slow_round_trip: LatencyWarning,
     pub log: RaftLog,
@@ -143,11 +146,14 @@ impl Peers {
 
     /// Whether a peer has this node's seed and cluster id. If either node has no cluster id yet, equal seeds suffice.
     pub(super) fn is_same_cluster(&self, hello: &Hello) -> bool {
-        hello.seed == self.seed
-            && hello
-                .cluster_id
-                .zip(self.status.borrow().cluster_id)
-                .is_none_or(|(theirs, ours)| theirs == ours)
+        if hello.seed != self.seed {
+            return false;
+        }
+        let own_cluster_id = self.status.borrow().cluster_id;
+        match (hello.cluster_id, own_cluster_id) {
+            (Some(theirs), Some(ours)) => theirs == ours,
+            _ => true,
+        }
     }
 
     fn hello(&self) -> Hello {
@@ -166,7 +172,8 @@ impl Peers {
             self.mismatched.send_if_modified(|peers| peers.remove(&target));
             return Ok(channel);
         }
-        if self.mismatched.send_if_modified(|peers| peers.insert(target)) {
+        let is_new_mismatch = self.mismatched.send_if_modified(|peers| peers.insert(target));
+        if is_new_mismatch {
             let expected = Hello { node_id: target, ..self.hello() };
             tracing::error!(%address, ?expected, found = ?hello, "refusing a peer; check its flags and directory");
         }
@@ -199,16 +206,19 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 impl PeerClient {
     pub(super) async fn call<T: DeserializeOwned>(&mut self, request: Request) -> io::Result<T> {
         // Raft sends no other heartbeat until this one ends, so a dead connection must be replaced soon.
-        let limit = if self.is_heartbeat { self.peers.election_timeout } else { self.peers.timeout };
+        let limit = if self.is_heartbeat { self.peers.election_timeout } else { self.peers.request_timeout };
         timeout(limit, async {
             let mut channel = match self.channel.take() {
                 Some(channel) => channel,
                 None => self.peers.connect(self.target).await?,
             };
+            // Only a heartbeat measures the network, because other requests can wait for the peer's disk.
             let started = matches!(request, Request::Heartbeat(_)).then(Instant::now);
             channel.send(&request).await?;
             let response = channel.receive(MAX_FRAME_BYTES).await?;
-            started.inspect(|started| self.peers.slow_round_trip.check(started.elapsed()));
+            if let Some(started) = started {
+                self.peers.slow_round_trip.check(started.elapsed());
+            }
             self.channel = Some(channel);
             Ok(response)
         })
@@ -227,12 +237,14 @@ impl PeerClient {
             snapshot::stream(&state, &ends, |piece| sender.blocking_send(piece).map_err(io::Error::other))
         });
         while let Some(piece) = pieces.recv().await {
-            timeout(self.peers.timeout, channel.send(&piece)).await??;
+            timeout(self.peers.request_timeout, channel.send(&piece)).await??;
         }
         reader.await?.inspect_err(|error| tracing::error!(%error, "cannot read a snapshot"))?;
         // The follower sends `None` as a keep-alive while it installs.
         loop {
-            if let Some(response) = timeout(self.peers.timeout, channel.receive(MAX_FRAME_BYTES)).await?? {
+            if let Some(response) =
+                timeout(self.peers.request_timeout, channel.receive(MAX_FRAME_BYTES)).await??
+            {
                 return Ok(response);
             }
         }

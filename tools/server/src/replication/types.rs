@@ -1,4 +1,7 @@
 //! The replicated commands and state. Their postcard encoding is part of the file and peer formats.
+//!
+//! A *slot* is a partition's entry in the state. Commands name a partition by its slot's id. "Version 1" is the
+//! previous version of those formats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -140,7 +143,8 @@ impl From<StateV1> for State {
 impl State {
     /// Adds a topic, or the new partitions of an existing one.
     pub(super) fn put_topic(&mut self, topic: TopicSpec) {
-        for index in self.topics.get(&topic.name).map_or(0, |known| known.partitions)..topic.partitions {
+        let existing = self.topics.get(&topic.name).map_or(0, |known| known.partitions);
+        for index in existing..topic.partitions {
             let slot = Slot { topic: topic.name.clone(), index, start: 0, end: 0, partition: None };
             self.slots.insert(self.next_slot, slot);
             self.next_slot += 1;
@@ -174,7 +178,8 @@ pub(super) struct Seed {
 }
 
 impl Seed {
-    /// The leader and coordinator epoch of a term, unless it overflows. It is above every epoch in the initial directory.
+    /// The leader and coordinator epoch of a term, unless it overflows. It is above every epoch in the initial
+    /// directory.
     pub(super) fn epoch(&self, term: u64) -> Option<i32> {
         self.base_epoch.checked_add(term.try_into().ok()?)
     }
