@@ -17,9 +17,12 @@ pub(crate) type Reservation<'a> = Option<SemaphorePermit<'a>>;
 
 /// An amount of memory, from which frames reserve bytes.
 pub(crate) struct Budget {
+    /// One permit for each free byte.
     available: Arc<Semaphore>,
     total: u32,
+    /// The number of frames that are waiting for memory.
     waiters: watch::Sender<usize>,
+    /// Held by the one low-priority frame that is in the queue.
     low_priority: Mutex<()>,
 }
 
@@ -29,7 +32,8 @@ impl Budget {
         Self { available, total, waiters: watch::Sender::new(0), low_priority: Mutex::default() }
     }
 
-    /// Waits for the memory of a frame, first come, first served. A frame above the whole budget runs alone.
+    /// Waits for the memory of a frame, first come, first served. `extra_bytes` is what the frame needs besides its own
+    /// bytes, such as for its decoded form. A frame that needs more than the whole budget reserves the whole budget.
     pub(crate) async fn reserve(&self, frame_bytes: usize, extra_bytes: usize) -> Reservation<'_> {
         if frame_bytes <= SMALL_FRAME_BYTES {
             return None;
@@ -78,6 +82,7 @@ impl Budget {
     }
 }
 
+/// Counts as one waiting frame until it is dropped.
 pub(crate) struct Waiter<'a>(&'a watch::Sender<usize>);
 
 impl Drop for Waiter<'_> {

@@ -79,15 +79,14 @@ pub(crate) struct Limits {
 }
 
 fn parse_host_and_port(text: &str) -> Result<(String, u16), &'static str> {
-    let parsed = text
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    match parsed {
-        Some((host, port @ 1..)) if (1..=255).contains(&host.len()) && !host.contains(['/', ' ']) => {
-            Ok((host.to_owned(), port))
-        }
-        _ => Err("expected HOST:PORT, such as localhost:9092"),
-    }
+    const EXPECTED: &str = "expected HOST:PORT, such as localhost:9092";
+    let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
+    // An IPv6 address is written in brackets.
+    let host = host.trim_matches(['[', ']']);
+    let port: u16 = port.parse().map_err(|_| EXPECTED)?;
+
+    let is_valid_host = (1..=255).contains(&host.len()) && !host.contains(['/', ' ']);
+    if is_valid_host && port != 0 { Ok((host.to_owned(), port)) } else { Err(EXPECTED) }
 }
 
 fn parse_property(text: &str) -> Result<(String, String), &'static str> {

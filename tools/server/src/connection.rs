@@ -22,15 +22,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, peer: SocketAddr) {
     let mut stream = BufReader::new(stream);
-    if let Err(error) = serve_requests(&context, peer.ip(), &mut stream).await
-        && !matches!(
-            error.kind(),
-            ErrorKind::UnexpectedEof
-                | ErrorKind::ConnectionReset
-                | ErrorKind::ConnectionAborted
-                | ErrorKind::BrokenPipe
-        )
-    {
+    let Err(error) = serve_requests(&context, peer.ip(), &mut stream).await else { return };
+    let is_disconnect = matches!(
+        error.kind(),
+        ErrorKind::UnexpectedEof
+            | ErrorKind::ConnectionReset
+            | ErrorKind::ConnectionAborted
+            | ErrorKind::BrokenPipe
+    );
+    if !is_disconnect {
         context.metrics.connection_errors.fetch_add(1, Relaxed);
         tracing::warn!(%peer, %error, "closing the connection");
     }
@@ -43,6 +43,7 @@ async fn serve_requests(
 ) -> io::Result<()> {
     stream.get_ref().set_nodelay(true)?;
     let mut stopped = pin!(context.stopped());
+    // A node is cut off while it cannot catch up with a leader. Closing the connection sends the client elsewhere.
     let mut cut_off = pin!(context.node.cut_off());
     loop {
         let mut prefix = [0; 4];
@@ -52,8 +53,11 @@ async fn serve_requests(
             () = &mut cut_off => return Ok(()),
             read = timeout(IDLE_TIMEOUT, stream.read_exact(&mut prefix)) => read,
         };
-        let Ok(read) = read else { return Ok(()) };
-        read?;
+        match read {
+            Ok(result) => result?,
+            Err(_idle_too_long) => return Ok(()),
+        };
+
         let size = redrive_wire::frame_size(prefix, context.config.limits.max_request_bytes as usize);
         serve_request(context, peer, stream, size.map_err(io::Error::other)?).await?;
     }
@@ -70,7 +74,7 @@ async fn serve_request(
         within(transfer_timeout, "receiving a request", transfer::receive(context, stream, size)).await?;
 
     let is = |api: ApiKey| request.starts_with(&(api as i16).to_be_bytes());
-    // A producer with acks=0 may disconnect as soon as it has sent its records.
+    // A producer with acks=0 may disconnect as soon as it has sent its records, so a Produce is always finished.
     let is_produce = is(ApiKey::Produce);
     // A group's rebalance timeout bounds JoinGroup and SyncGroup.
     let limit = if is(ApiKey::JoinGroup) || is(ApiKey::SyncGroup) { Duration::MAX } else { REQUEST_TIMEOUT };

@@ -20,13 +20,16 @@ pub(crate) fn raise_limit() {
 /// Returns `--max-connections`, lowered so that clients cannot take the descriptors that the store needs.
 pub(crate) fn max_connections(config: &Config) -> io::Result<u32> {
     let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let set = config.properties.iter().find(|(property, _)| property == "redrive.max.open.files");
-    let files = set
+    let property = config.properties.iter().find(|(name, _)| name == "redrive.max.open.files");
+    let for_store = property
         .and_then(|(_, value)| value.trim().parse().ok())
         .unwrap_or(FileCache::default_limit().get() as u64);
-    // Clients always get at least an eighth of the descriptors. The store's own limit may seem to leave them none, but
-    // a store with few partitions does not use all that its limit allows.
-    let left = limit.saturating_sub(files).saturating_sub(RESERVED.min(limit / 4)).max(limit / 8);
+    let reserved = RESERVED.min(limit / 4);
+    let unclaimed = limit.saturating_sub(for_store).saturating_sub(reserved);
+    // The store may be allowed to open so many files that nothing is unclaimed. A store with few partitions opens far
+    // fewer than it may, so clients always get at least an eighth of the descriptors.
+    let left = unclaimed.max(limit / 8);
+
     let wanted = config.limits.max_connections;
     let remedy = "raise `ulimit -n`, or lower redrive.max.open.files";
     if left < wanted.into() {

@@ -26,16 +26,23 @@ pub(crate) struct Metrics {
     pub(crate) connections: AtomicU64,
     pub(crate) connections_refused: AtomicU64,
     pub(crate) connection_errors: AtomicU64,
-    /// The count and total duration of each API's requests.
-    requests: Mutex<BTreeMap<i16, (ApiKey, u64, Duration)>>,
+    /// The requests of each API, by its numeric key.
+    requests: Mutex<BTreeMap<i16, RequestTotals>>,
+}
+
+struct RequestTotals {
+    api: ApiKey,
+    count: u64,
+    duration: Duration,
 }
 
 impl Metrics {
     pub(crate) fn record_request(&self, api: ApiKey, duration: Duration) {
         let mut requests = self.requests.lock();
-        let (_, count, total) = requests.entry(api as i16).or_insert((api, 0, Duration::ZERO));
-        *count += 1;
-        *total += duration;
+        let zero = RequestTotals { api, count: 0, duration: Duration::ZERO };
+        let totals = requests.entry(api as i16).or_insert(zero);
+        totals.count += 1;
+        totals.duration += duration;
     }
 }
 
@@ -55,9 +62,10 @@ impl fmt::Display for Page {
             writeln!(f, "# TYPE redrive_server_{name} {kind}\nredrive_server_{name} {value}")?;
         }
         writeln!(f, "# TYPE redrive_server_request_seconds summary")?;
-        for (api, count, total) in metrics.requests.lock().values() {
+        for RequestTotals { api, count, duration } in metrics.requests.lock().values() {
+            let seconds = duration.as_secs_f64();
             writeln!(f, "redrive_server_request_seconds_count{{api=\"{api:?}\"}} {count}")?;
-            writeln!(f, "redrive_server_request_seconds_sum{{api=\"{api:?}\"}} {}", total.as_secs_f64())?;
+            writeln!(f, "redrive_server_request_seconds_sum{{api=\"{api:?}\"}} {seconds}")?;
         }
         write!(f, "{}", node.store().metrics())
     }
@@ -81,7 +89,9 @@ pub(crate) async fn serve(listener: Option<TcpListener>, node: &Node, metrics: &
 async fn scrape(mut stream: TcpStream, page: Page) -> io::Result<()> {
     let mut lines = BufReader::new((&mut stream).take(HEADER_BYTES_MAX)).lines();
     let request = lines.next_line().await?.unwrap_or_default();
+    // Skip the headers, which end with an empty line.
     while lines.next_line().await?.is_some_and(|header| !header.is_empty()) {}
+
     let (status, body) = if request.split([' ', '?']).take(2).eq(["GET", "/metrics"]) {
         ("200 OK", spawn_blocking(move || page.to_string()).await?)
     } else {

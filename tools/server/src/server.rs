@@ -28,7 +28,8 @@ pub struct Server {
     address: SocketAddr,
     listener: TcpListener,
     metrics_listener: Option<TcpListener>,
-    /// The groups' timers. They run from the start, because [`respond`](Self::respond) depends on them too.
+    /// The task that runs the consumer groups' timeouts. It starts before `run`, because a caller that only uses
+    /// [`respond`](Self::respond) needs the timeouts too.
     timers: JoinSet<()>,
 }
 
@@ -62,7 +63,7 @@ impl Server {
             config.properties.iter().fold(store, |store, (property, value)| store.set(property, value));
         let node = Node::start(&config.replication, &config.log_dir, store, advertised, config.allow_remote);
         let node = node.await.map_err(io::Error::other)?;
-        // The stored properties of earlier runs still apply.
+        // The store also keeps the properties that earlier runs have set, so read back all that are in effect.
         config.properties = node.store().properties().map_err(io::Error::other)?.into_iter().collect();
         config.limits.max_connections = descriptors::max_connections(&config)?;
 
@@ -98,6 +99,7 @@ impl Server {
     /// # Errors
     /// Storage or replication failed.
     pub async fn run(self, stop: impl Future<Output = ()>) -> io::Result<()> {
+        // Dropping `running` completes `stopped`, which starts the shutdown.
         let (running, stopped) = oneshot::channel();
         let mut serving = boxed::serve(self, stopped);
         tokio::select! {
@@ -139,7 +141,11 @@ mod boxed {
     }
 
     pub(super) fn respond(server: &Server, request: Bytes) -> BoxFuture<'_, io::Result<Bytes>> {
-        Box::pin(async { Ok(api::respond(&server.context, server.address.ip(), request, None).await?.frame) })
+        Box::pin(async {
+            let peer = server.address.ip();
+            let no_reservation = None;
+            Ok(api::respond(&server.context, peer, request, no_reservation).await?.frame)
+        })
     }
 
     pub(super) fn serve(

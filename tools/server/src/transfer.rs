@@ -1,8 +1,9 @@
 //! Receives requests and sends responses in such a way that a stalled client cannot hold memory that others need.
 //!
-//! A large request first reserves its buffer in growing *parts*, from the budget for partial requests. It then
-//! reserves all the memory that it needs from the budget for requests. A stalled transfer fails as soon as another
-//! request or response waits for its memory.
+//! A large request is received in two stages. First its buffer grows in *parts*, each reserved from the budget for
+//! partial requests, so that a client's memory grows only with the bytes that it has sent. Then the request reserves
+//! all the memory that it needs from the budget for whole requests, and releases the parts. A stalled transfer fails as
+//! soon as another request or response waits for its memory.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -36,14 +37,18 @@ pub(crate) async fn receive<'a>(
     let mut frame = Vec::new();
     let mut parts = Vec::new();
     while frame.len() < size {
-        let more = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
+        // Each part makes the buffer up to four times as large.
+        let part_bytes = (frame.len() * 3).max(STEP_BYTES).min(size - frame.len());
         // Half of the budget is kept for first parts. By default, that is enough for one from each connection.
         let spare = receiving.available().saturating_sub(receiving.total() / 2);
-        let leaves_enough = frame.is_empty() || more <= spare / SHARE_DIVISOR;
+        let is_first_part = frame.is_empty();
+        if !is_first_part && part_bytes > spare / SHARE_DIVISOR {
+            break;
+        }
         // Never wait for a part. Partial requests that each hold some parts could wait for each other forever.
-        let Some(part) = leaves_enough.then(|| receiving.try_reserve(more)).flatten() else { break };
+        let Some(part) = receiving.try_reserve(part_bytes) else { break };
         parts.push(part);
-        read(stream, &mut frame, more, receiving).await?;
+        read(stream, &mut frame, part_bytes, receiving).await?;
     }
 
     // Reserve the memory for the whole request, and then receive the rest.
@@ -51,9 +56,10 @@ pub(crate) async fn receive<'a>(
     let reservation = if rest == 0 {
         requests.reserve(size, decoded_bytes_max(size)).await
     } else {
-        // If memory for parts is short, register as a waiter, which ends the stalled transfers. Being refused a part
-        // does not prove a shortage, because the largest requests are refused one in any case.
-        let _waiter = (receiving.available() < receiving.total() / 4 * 3).then(|| receiving.waiter());
+        // This request was refused a part. That alone does not prove a shortage, because the largest requests are
+        // refused one even by an unused budget. If memory is short, count as a waiter, which ends stalled transfers.
+        let is_short = receiving.available() < receiving.total() / 4 * 3;
+        let _waiter = if is_short { Some(receiving.waiter()) } else { None };
         requests.reserve_low_priority(size, decoded_bytes_max(size)).await
     };
     drop(parts);
@@ -61,6 +67,7 @@ pub(crate) async fn receive<'a>(
     Ok((frame.into(), reservation))
 }
 
+/// Appends `left` bytes to `frame`. `budget` is the budget in which their memory is reserved.
 async fn read(
     stream: &mut BufReader<TcpStream>,
     frame: &mut Vec<u8>,
@@ -85,7 +92,8 @@ pub(crate) async fn send(
     }
     let mut deadline = TransferDeadline::new(&context.responses);
     while !frame.is_empty() {
-        frame = &frame[deadline.step(stream.write(frame)).await?..];
+        let written = deadline.step(stream.write(frame)).await?;
+        frame = &frame[written..];
     }
     Ok(())
 }
@@ -103,15 +111,16 @@ impl<'a> TransferDeadline<'a> {
         Self { budget, deadline: Instant::now() + STEP_TIME, moved: 0 }
     }
 
+    /// Runs one read or write, and returns its number of bytes. Each `STEP_BYTES` of progress renew the deadline.
     async fn step(&mut self, transfer: impl Future<Output = io::Result<usize>>) -> io::Result<usize> {
-        let is_in_the_way = async {
+        let blocks_others = async {
             sleep_until(self.deadline).await;
             self.budget.exhausted().await;
         };
         let moved = tokio::select! {
             biased;
             moved = transfer => moved?,
-            () = is_in_the_way => {
+            () = blocks_others => {
                 let reason = "the transfer stalled while other clients wait for memory; see --max-in-flight-bytes";
                 return Err(io::Error::new(ErrorKind::TimedOut, reason));
             }
