@@ -176,6 +176,6 @@ pub struct ManArgs {
 /// Returns the complete definition of the command line.
 pub(crate) fn definition() -> clap::Command {
     let root = AddedCommand::augment_subcommands(Cli::command());
-    let last = |command: clap::Command| command.display_order(900);
-    flags::definition(root.mut_subcommand("completions", last).mut_subcommand("man", last))
+    let list_last = |command: clap::Command| command.display_order(900);
+    flags::definition(root.mut_subcommand("completions", list_last).mut_subcommand("man", list_last))
 }

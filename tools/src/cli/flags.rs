@@ -39,9 +39,12 @@ pub(super) struct GlobalFlags {
 pub(super) fn definition(root: Command) -> Command {
     // Global options come last in each command's help.
     let root = add::<GlobalFlags>(root).mut_args(|arg| spellings(arg).display_order(900));
-    // Each subcommand gets, in this order: its own options, `--memory`, the shared spellings, and its examples.
-    with_examples(root)
-        .mut_subcommands(|command| with_examples(with_memory(with_own_flags(command)).mut_args(spellings)))
+
+    with_examples(root).mut_subcommands(|command| {
+        let command = with_own_flags(command);
+        let command = with_memory(command);
+        with_examples(command.mut_args(spellings))
+    })
 }
 
 /// Adds the options that are particular to one command, and adjusts its public arguments to them.
@@ -51,28 +54,32 @@ fn with_own_flags(command: Command) -> Command {
         // The public field's type cannot hold Kafka's pattern syntax, so ListFlags takes over its option name.
         "list" => {
             let command = command.mut_arg("id_pattern", |arg| arg.long("regex-lite").hide(true));
-            or_live(
+            allow_live_cluster(
                 add::<ListFlags>(command),
                 "directories",
                 &["directories", "markers", "topic", "checkpoint"],
             )
         }
         "describe" => {
-            or_live(add::<DescribeFlags>(command), "directory", &["log_dir", "topic", "checkpoint"])
-                // The public field needs a value, even with a live cluster, where it is not used.
-                .mut_arg("directory", |dir| {
-                    dir.default_value_if("bootstrap_server", ArgPredicate::IsPresent, ".")
-                })
-                .mut_arg("ids", |ids| {
-                    ids.required(false).required_unless_present_any(["transactional_id", "bootstrap_server"])
-                })
+            allow_live_cluster(
+                add::<DescribeFlags>(command),
+                "directory",
+                &["log_dir", "topic", "checkpoint"],
+            )
+            // The public field needs a value, even with a live cluster, where it is not used.
+            .mut_arg("directory", |dir| {
+                dir.default_value_if("bootstrap_server", ArgPredicate::IsPresent, ".")
+            })
+            .mut_arg("ids", |ids| {
+                ids.required(false).required_unless_present_any(["transactional_id", "bootstrap_server"])
+            })
         }
-        "find-hanging" => or_live(
+        "find-hanging" => allow_live_cluster(
             add::<FindHangingFlags>(command),
             "directories",
             &["directories", "threads", "max_decompressed_message_bytes"],
         ),
-        "offsets" => or_live(command, "directories", &["directories", "topic", "partition"]),
+        "offsets" => allow_live_cluster(command, "directories", &["directories", "topic", "partition"]),
         "read" => add::<ReadFlags>(command).mut_arg("topic", |topic| {
             let help =
                 "Topic; with --partition, replaces TOPIC-N; with --latest alone, selects all its partitions";
@@ -117,19 +124,20 @@ fn add<T: Args>(command: Command) -> Command {
         .long_about(Resettable::from(long_about))
 }
 
-/// Lets `--bootstrap-server` replace the argument `input`, and refuses the options that need files.
-fn or_live(command: Command, input: &str, needs_files: &[&'static str]) -> Command {
-    command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server")).mut_args(
-        |arg| match arg.get_id().as_str() {
-            // The other three options require `--bootstrap-server`, but clap drops that requirement when
-            // `--bootstrap-server` would conflict with a given argument. They would then be accepted together with
-            // files, so each needs the conflict itself.
-            "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
-                arg.conflicts_with_all(needs_files)
-            }
-            _ => arg,
-        },
-    )
+/// Lets a command read a live cluster instead of files. With `--bootstrap-server`, the argument `input` is no longer
+/// required, and the arguments in `needs_files` are refused.
+fn allow_live_cluster(command: Command, input: &str, needs_files: &[&'static str]) -> Command {
+    let command =
+        command.mut_arg(input, |arg| arg.required(false).required_unless_present("bootstrap_server"));
+    command.mut_args(|arg| match arg.get_id().as_str() {
+        // `--timeout` requires `--bootstrap-server`, so `LOG_DIR --timeout 5s` should be an error. But clap does not
+        // require an option that conflicts with a given argument, as `--bootstrap-server` does with LOG_DIR. So every
+        // option for a cluster declares the conflict itself.
+        "bootstrap_server" | "command_config" | "token_command" | "timeout" => {
+            arg.conflicts_with_all(needs_files)
+        }
+        _ => arg,
+    })
 }
 
 /// Extracts options that [`definition`] added.
@@ -157,16 +165,19 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
     while let Some(arg) = args.next_if(|arg| arg != "--") {
         let text = arg.to_str().unwrap_or_default();
         let next = args.peek().and_then(|next| next.to_str()).filter(|next| !next.starts_with('-'));
-        // `list` is the option's value: the text after `=`, or else the next argument. So `name == text` below means
-        // that there was no `=`, and that the value is a separate argument.
+        // An option's value is the text after `=`, or else the next argument.
         let (name, list) = text.split_once('=').unwrap_or((text, next.unwrap_or_default()));
+        let is_value_separate = !text.contains('=');
 
         if name == "--broker-log" {
+            expanded.push(arg);
+            if is_value_separate {
+                expanded.extend(args.next());
+            }
+
             // A shell glob gives several files. The option cannot simply take several values, because LOG_DIR may
-            // follow it.
-            let value = args.next_if(|_| name == text);
-            expanded.extend([arg].into_iter().chain(value));
-            // Further files belong to this option too, unless they could be a LOG_DIR, as `server.properties` can.
+            // follow it. So repeat the option for each further file that cannot be a LOG_DIR, which is what
+            // `is_other_file` tests. For example, `server.log.1` is taken, and `server.properties` is not.
             while let Some(file) = args.next_if(|next| is_other_file(next.as_ref())) {
                 expanded.push(OsString::from_iter(["--broker-log=".into(), file]));
             }
@@ -184,8 +195,10 @@ pub(super) fn expand_lists(args: impl IntoIterator<Item = OsString>) -> Vec<OsSt
             None => expanded.push(arg),
             Some(values) => {
                 expanded.extend(values.iter().map(|value| format!("{name}={value}").into()));
-                // Skip the list too, if it was a separate argument.
-                args.next_if(|_| name == text);
+                if is_value_separate {
+                    // Skip the list, which has just been expanded.
+                    args.next();
+                }
             }
         }
     }

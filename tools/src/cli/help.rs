@@ -70,13 +70,13 @@ man --out ~/.local/share/man/man1";
 
 /// Adds examples to both forms of a command's help, and moves its exit statuses to the long form.
 pub(super) fn with_examples(command: clap::Command) -> clap::Command {
-    let of = |name| EXAMPLES.lines().filter(move |line| line.split(' ').next() == Some(name));
+    let examples_of = |name| EXAMPLES.lines().filter(move |line| line.split(' ').next() == Some(name));
     let lines: Vec<_> = match command.get_name() {
         "redrive" => ["replay", "list", "find-hanging", "verify"]
             .into_iter()
-            .filter_map(|name| of(name).next())
+            .filter_map(|name| examples_of(name).next())
             .collect(),
-        name => of(name).collect(),
+        name => examples_of(name).collect(),
     };
     let examples = format!("Examples:\n  redrive {}", lines.join("\n  redrive "));
     let statuses = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();

@@ -11,16 +11,7 @@ use crate::output::text::sanitize;
 
 /// Starts logging if `-v` or `RUST_LOG` asks for it. `-v` sets the level of the targets that `RUST_LOG` does not name.
 pub(super) fn start(verbosity: u8, console: &mut Console) {
-    let configured = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty()).and_then(|text| {
-        let warn = |error| {
-            console.say(
-                Style::Warning,
-                format!("ignoring RUST_LOG: {error}; write it like info,redrive::replay=debug"),
-            );
-        };
-        text.parse::<Targets>().map_err(warn).ok()
-    });
-    let targets = match (verbosity, configured) {
+    let targets = match (verbosity, configured_targets(console)) {
         (0, None) => return,
         (0, Some(targets)) => targets,
         (1, targets) => targets.unwrap_or_default().with_default(LevelFilter::INFO),
@@ -40,6 +31,19 @@ pub(super) fn start(verbosity: u8, console: &mut Console) {
     // This fails, harmlessly, if a program that calls `run` has installed its own subscriber. Do not use `try_init`: it
     // also forwards the `log` crate, to which the HTTP client writes its bytes, including secrets.
     let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer).with(targets));
+}
+
+/// Parses `RUST_LOG`. Returns `None` if it is unset or empty. An invalid value is ignored with a warning.
+fn configured_targets(console: &mut Console) -> Option<Targets> {
+    let text = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty())?;
+    match text.parse::<Targets>() {
+        Ok(targets) => Some(targets),
+        Err(error) => {
+            let warning = format!("ignoring RUST_LOG: {error}; write it like info,redrive::replay=debug");
+            console.say(Style::Warning, warning);
+            None
+        }
+    }
 }
 
 /// Escapes control characters, since events contain paths and ids. The subscriber writes each event in one call.

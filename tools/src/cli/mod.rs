@@ -37,54 +37,73 @@ use crate::process::{memory, signals};
 /// It installs handlers for SIGINT, SIGTERM and SIGHUP. It cannot bound the memory of the calling program, so
 /// `--memory` limits only the maps that a load builds.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    execute(flags::expand_lists(args), false)
+    execute(flags::expand_lists(args), MemoryScope::MapsOnly)
 }
 
 /// Like [`run`], and `--memory` bounds the whole process. The global allocator must be `BoundedAllocator`.
 #[doc(hidden)]
 pub fn run_bounded(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    execute(flags::expand_lists(args), true)
+    execute(flags::expand_lists(args), MemoryScope::Process)
 }
 
-fn execute(args: Vec<OsString>, is_bounded: bool) -> ExitCode {
+/// The memory that `--memory` limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MemoryScope {
+    /// The maps that a load builds.
+    MapsOnly,
+    /// All allocations of the process.
+    Process,
+}
+
+fn execute(args: Vec<OsString>, memory_scope: MemoryScope) -> ExitCode {
     let matches = match definition().try_get_matches_from(&args) {
         Ok(matches) => matches,
         Err(error) => return explain(&error, ColorChoice::guess(&args)),
     };
 
-    allow_files();
+    raise_open_file_limit();
     let color = matches.get_one("color").copied().unwrap_or_default();
     let mut console = Console::new(color, matches.get_flag("quiet"));
 
-    match prepare_process(&matches, is_bounded).and_then(|()| dispatch(&matches, &mut console)) {
+    match prepare_process(&matches, memory_scope).and_then(|()| dispatch(&matches, &mut console)) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
             // Keep the output that preceded the failure.
             let _ = console.out.flush();
-            match memory::advice().filter(|_| memory::is_cause_of(&failure)) {
-                Some(advice) => console.say(Style::Bad, format!("{failure}; {advice}")),
-                None => console.say(Style::Bad, &failure),
+            match memory::advice() {
+                Some(advice) if memory::is_cause_of(&failure) => {
+                    console.say(Style::Bad, format!("{failure}; {advice}"))
+                }
+                _ => console.say(Style::Bad, &failure),
             }
             ExitCode::from(failure.code())
         }
     }
 }
 
-/// Installs the signal handlers and, if `is_bounded`, the memory limit.
-fn prepare_process(root: &ArgMatches, is_bounded: bool) -> Result<(), Failure> {
+/// Installs the signal handlers, and the memory limit if it applies to the whole process.
+fn prepare_process(root: &ArgMatches, memory_scope: MemoryScope) -> Result<(), Failure> {
     signals::handle_all()?;
-    let Some((name, matches)) = root.subcommand().filter(|_| is_bounded) else { return Ok(()) };
+    if memory_scope == MemoryScope::MapsOnly {
+        return Ok(());
+    }
+
+    let Some((name, matches)) = root.subcommand() else { return Ok(()) };
     // A command without `--memory` needs almost no memory.
     let Ok(limit) = matches.try_get_one::<u64>("memory") else { return Ok(()) };
 
     // These commands can run for weeks, and their memory does not grow with the log. They get no default limit, because
     // the memory that is free at their start says little about later.
     let is_service = ["mirror", "probe"].contains(&name);
+    let has_default_limit = !is_service;
+
+    // The message that is printed if memory runs out ends with `aftermath`.
     let is_recovering = name == "recover" && matches.get_flag("in_place");
     let aftermath = if is_recovering { ". It is safe to run the recovery again" } else { "" };
-    memory::enforce(limit.copied(), !is_service, aftermath)
+    memory::enforce(limit.copied(), has_default_limit, aftermath)
 }
 
+/// Runs the subcommand. `parsed(matches)` extracts the options that `flags` has added to it.
 fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure> {
     let (name, matches) = root.subcommand().unwrap_or(("", root));
     logging::start(parsed::<GlobalFlags>(matches)?.verbose, console);
@@ -127,19 +146,19 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
 }
 
 /// Raises the open file limit to its maximum, because an open log holds a descriptor per segment.
-fn allow_files() {
-    if let Ok((now, most)) = getrlimit(Resource::RLIMIT_NOFILE)
-        && now < most
+fn raise_open_file_limit() {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
+        && soft < hard
     {
         // An error is ignored, because the current limit is usually enough.
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, most, most);
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
 }
 
 /// Prints help, the version or a usage error.
 fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
-    let is_wrong = error.use_stderr();
-    let is_terminal = if is_wrong { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
+    let uses_stderr = error.use_stderr();
+    let is_terminal = if uses_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
     let plain = error.render().to_string();
     let mut text = if plain.lines().any(|line| line.contains(is_hostile)) {
         // The message quotes the user's arguments, which may have control characters.
@@ -160,7 +179,7 @@ fn explain(error: &clap::Error, color: ColorChoice) -> ExitCode {
     }
 
     // A closed pipe is not an error here.
-    let _ = if is_wrong {
+    let _ = if uses_stderr {
         io::stderr().write_all(text.as_bytes())
     } else {
         io::stdout().write_all(text.as_bytes())

@@ -37,6 +37,7 @@ pub(super) fn inputs(
             }
         }
         Command::Describe(args) => {
+            // Resolve the positional directory and the further ones as one list, and then split it again.
             args.log_dir.insert(0, mem::take(&mut args.directory));
             args.log_dir = resolve(&args.log_dir, Access::Records, console)?;
             args.directory = args.log_dir.remove(0);
@@ -51,25 +52,27 @@ pub(super) fn inputs(
 
             // If a broker has several directories, one holds the partition, and any of the others may hold its
             // coordinator.
-            let holds = |dir: &PathBuf| {
+            let has_partition = |dir: &PathBuf| {
                 place.partition.as_ref().is_some_and(|name| dir.join(name.to_string()).exists())
             };
-            let (holders, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(holds);
-            place.directory = only(if holders.is_empty() { mem::take(&mut others) } else { holders })?;
+            let (with_partition, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(has_partition);
+            // If no directory has the partition, all of them are candidates. `only` fails unless there is exactly one.
+            let candidates = if with_partition.is_empty() { mem::take(&mut others) } else { with_partition };
+            place.directory = only(candidates)?;
             args.coordinator = [resolve(&args.coordinator, Access::Partitions, console)?, others].concat();
         }
         Command::Recover(args) => args.directory = resolve_one(&args.directory, Access::Write, console)?,
         Command::Compact(args) => args.directory = resolve_one(&args.directory, Access::Partitions, console)?,
         Command::Generate(args) => {
-            args.into =
-                args.into.as_ref().map(|into| resolve_one(into, Access::Write, console)).transpose()?;
+            if let Some(into) = &mut args.into {
+                *into = resolve_one(into, Access::Write, console)?;
+            }
         }
         Command::Dump(args) => {
             // Refuse an archive only if it is the sole file. In a list, the command reports and skips the files that it
             // does not know.
-            if let Some(advice) =
-                unpack_advice(Path::new(&args.files)).filter(|_| !args.files.as_bytes().contains(&b','))
-            {
+            let is_list = args.files.as_bytes().contains(&b',');
+            if !is_list && let Some(advice) = unpack_advice(Path::new(&args.files)) {
                 return Err(advice);
             }
         }
