@@ -23,6 +23,7 @@ use super::properties::Properties;
 use super::sasl::{Command, Opening, Sasl};
 use super::tls::{Peer, Tls};
 
+const DEFAULT_REQUEST_TIMEOUT_MS: u32 = 10_000;
 const THROTTLE_MS_MAX: i32 = 300_000;
 /// Brokers close a connection that is idle for longer (`connections.max.idle.ms`).
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -41,13 +42,15 @@ pub(crate) struct Client {
     pub(crate) retry_timeout: Option<Duration>,
     /// Whether the properties file has librdkafka's settings, which Kafka's own tools cannot read.
     pub(crate) is_librdkafka: bool,
+    /// `client.id`.
     id: String,
+    /// `security.protocol`.
     protocol: &'static str,
     tls: Option<Tls>,
     sasl: Option<Sasl>,
-    /// The connections that are not in use, each with the time at which it became idle. They are kept because a new
-    /// connection costs a login, and brokers may limit the rate of logins.
-    idle: Mutex<Vec<(Instant, Channel)>>,
+    /// The connections that are not in use. They are kept because a new connection costs a login, and brokers may limit
+    /// the rate of logins.
+    idle: Mutex<Vec<IdleChannel>>,
 }
 
 /// A connection to one broker. It is opened by the first request, and again after a failure. When this is dropped, the
@@ -58,20 +61,30 @@ pub(crate) struct Broker<'a> {
     lacks_credentials: bool,
 }
 
-/// The part of a [`Broker`] that is reused.
+/// The part of a [`Broker`] that the client keeps for reuse: the connection, and what is known about its peer.
 #[derive(Default)]
 struct Channel {
     address: String,
+    /// The open connection. It is `None` before the first request, and after a failure.
     session: Option<Session>,
+    /// Whether the broker has ever answered a request on this channel.
     has_answered: bool,
     /// The broker reads no request before this time.
     throttled_until: Option<Instant>,
+    /// How long the current or last request has waited for the broker.
     wait: Arc<Mutex<Wait>>,
 }
 
+struct IdleChannel {
+    since: Instant,
+    channel: Channel,
+}
+
+/// A connection that is open and logged in.
 struct Session {
     connection: Connection<Box<dyn Stream>>,
     opened: Instant,
+    /// How long the SASL login stays valid (KIP-368). It is `Duration::MAX` if there is no limit.
     lifetime: Duration,
 }
 
@@ -85,12 +98,17 @@ impl Client {
         properties.refuse(&["config.providers"])?;
         let protocol = properties
             .take_choice("security.protocol", &["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"])?;
-        let timeout_ms = properties.take("request.timeout.ms").map(|text| text.parse::<NonZero<u32>>());
-        let timeout_ms =
-            timeout_ms.transpose().map_err(|_| "request.timeout.ms must be a positive number")?;
-        let request_timeout = Duration::from_millis(timeout_ms.map_or(10_000, NonZero::get).into());
+        let timeout_ms = match properties.take("request.timeout.ms") {
+            Some(text) => text
+                .parse::<NonZero<u32>>()
+                .map_err(|_| "request.timeout.ms must be a positive number")?
+                .get(),
+            None => DEFAULT_REQUEST_TIMEOUT_MS,
+        };
+        let request_timeout = Duration::from_millis(timeout_ms.into());
 
         let uses_sasl = protocol.starts_with("SASL");
+        let uses_tls = protocol.ends_with("SSL");
         if token_command.is_some() && !uses_sasl {
             return Err("--token-command needs security.protocol=SASL_SSL or SASL_PLAINTEXT".to_owned());
         }
@@ -102,8 +120,8 @@ impl Client {
             is_librdkafka: properties.is_librdkafka,
             id: properties.take("client.id").unwrap_or_else(|| "redrive".to_owned()),
             protocol,
-            sasl: uses_sasl.then(|| Sasl::new(properties, token_command, request_timeout)).transpose()?,
-            tls: protocol.ends_with("SSL").then(|| Tls::new(properties, Peer::BROKER)).transpose()?,
+            sasl: if uses_sasl { Some(Sasl::new(properties, token_command, request_timeout)?) } else { None },
+            tls: if uses_tls { Some(Tls::new(properties, Peer::BROKER)?) } else { None },
             idle: Mutex::default(),
         })
     }
@@ -111,9 +129,9 @@ impl Client {
     /// Takes an idle connection to this address, or prepares a new one.
     pub(crate) fn broker(&self, address: &str) -> Broker<'_> {
         let mut idle = self.idle.lock();
-        idle.retain(|(since, _)| since.elapsed() < IDLE_MAX);
-        let channel = match idle.iter().rposition(|(_, channel)| channel.address == address) {
-            Some(index) => idle.remove(index).1,
+        idle.retain(|entry| entry.since.elapsed() < IDLE_MAX);
+        let channel = match idle.iter().rposition(|entry| entry.channel.address == address) {
+            Some(index) => idle.remove(index).channel,
             None => Channel { address: address.to_owned(), ..Channel::default() },
         };
         *channel.wait.lock() = Wait::default();
@@ -123,35 +141,44 @@ impl Client {
     /// Sleeps, or returns early if the client is cancelled.
     pub(crate) fn sleep(&self, time: Duration) {
         let started = Instant::now();
-        while let Some(left) = time.checked_sub(started.elapsed()).filter(|_| !self.cancel.is_cancelled()) {
+        while let Some(left) = time.checked_sub(started.elapsed())
+            && !self.cancel.is_cancelled()
+        {
             thread::sleep(left.min(CANCEL_INTERVAL));
         }
     }
 
-    /// Converts an error of a connection. If the broker has never answered and nothing else explains the error, it adds
-    /// the advice to check `security.protocol`. That is because a listener with another protocol drops the connection
-    /// or sends unexpected bytes, without saying why.
+    /// Converts an error of a connection, and adds its likely cause.
+    ///
+    /// A listener with another protocol drops the connection or sends unexpected bytes, without saying why. So if the
+    /// broker has never answered and nothing else explains the error, the message advises checking `security.protocol`.
     fn explain(&self, error: ClientError, has_answered: bool) -> ClusterError {
+        // `identity` describes the answer to the broker's request for a client certificate, if it made one. A broker
+        // that has answered before has accepted that answer, so it cannot be the cause.
         let identity = self.tls.as_ref().and_then(Tls::last_identity).filter(|_| !has_answered);
         let is_explained = match &error {
             ClientError::Io(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                // The listener sent bytes that are not TLS.
                 Some(rustls::Error::InvalidMessage(_)) => false,
+                // Every other TLS error names its cause.
                 Some(_) => true,
+                // After a request for a certificate, a plain I/O error suggests that the certificate was refused.
                 None => identity.is_some(),
             },
             other => matches!(other, ClientError::Unsupported(_)),
         };
-        ClusterError::of_connection(error, identity.as_deref()).map(|text| {
-            match has_answered || is_explained {
-                true => text,
-                false => format!(
-                    "{text}; check that security.protocol={} matches the listener (--command-config)",
-                    self.protocol
-                ),
-            }
+
+        let error = ClusterError::of_connection(error, identity.as_deref());
+        if has_answered || is_explained {
+            return error;
+        }
+        let protocol = self.protocol;
+        error.map(|text| {
+            format!("{text}; check that security.protocol={protocol} matches the listener (--command-config)")
         })
     }
 
+    /// Connects and logs in. `opening` is the prepared start of the SASL exchange, if the client uses SASL.
     fn open(
         &self,
         address: &str,
@@ -176,10 +203,11 @@ impl Client {
 
         let mut connection = Connection::with_client_id(stream, &self.id)
             .map_err(|error| self.explain(error, has_answered))?;
-        let login = self.sasl.as_ref().zip(opening);
-        let lifetime =
-            login.map(|(sasl, opening)| sasl.authenticate(&mut connection, opening)).transpose()?;
-        Ok(Session { connection, opened, lifetime: lifetime.flatten().unwrap_or(Duration::MAX) })
+        let lifetime = match (&self.sasl, opening) {
+            (Some(sasl), Some(opening)) => sasl.authenticate(&mut connection, opening)?,
+            _ => None,
+        };
+        Ok(Session { connection, opened, lifetime: lifetime.unwrap_or(Duration::MAX) })
     }
 }
 
@@ -244,15 +272,21 @@ impl Broker<'_> {
             .is_some_and(|session| session.connection.version::<R>(versions).is_ok()))
     }
 
+    /// Gets the credentials, connects and logs in. It also updates `lacks_credentials`.
     fn open(&mut self) -> Result<Session, ClusterError> {
         let client = self.client;
-        let opening = client
-            .sasl
-            .as_ref()
-            .map(|sasl| sasl.prepare(host(&self.channel.address), &client.cancel))
-            .transpose();
-        self.lacks_credentials = opening.is_err();
-        let session = client.open(&self.channel.address, opening?, self.wait(), self.channel.has_answered);
+        let opening = match &client.sasl {
+            Some(sasl) => match sasl.prepare(host(&self.channel.address), &client.cancel) {
+                Ok(opening) => Some(opening),
+                Err(error) => {
+                    self.lacks_credentials = true;
+                    return Err(error);
+                }
+            },
+            None => None,
+        };
+
+        let session = client.open(&self.channel.address, opening, self.wait(), self.channel.has_answered);
         // Amazon MSK has no error code for its limit on logins, so look for its message.
         self.lacks_credentials =
             matches!(&session, Err(ClusterError::Retriable(text)) if text.contains("Too many connects"));
@@ -267,31 +301,34 @@ impl Broker<'_> {
         self.client.sleep(self.throttle_left());
         // The broker drops a connection that is used after its SASL session has expired, so a session is replaced after
         // half its lifetime.
-        let mut current =
+        let mut reusable =
             self.channel.session.take().filter(|session| session.opened.elapsed() < session.lifetime / 2);
         loop {
-            let is_connecting = current.is_none();
+            let is_connecting = reusable.is_none();
             *self.channel.wait.lock() = Wait { is_connecting, ..Wait::default() };
-            let mut session = current.take().map_or_else(|| self.open(), Ok)?;
+            let mut session = match reusable.take() {
+                Some(session) => session,
+                None => self.open()?,
+            };
 
             let version = match session.connection.version::<R>(versions.clone()) {
                 Ok(version) => version,
                 Err(error) => {
+                    // The broker lacks these versions of the API, but the connection still works.
                     self.channel.session = Some(session);
                     return Err(error.into());
                 }
             };
             match session.connection.call_at(request, version) {
-                // Brokers and proxies close idle connections, so this does not show that the broker is down. Try again
-                // on a new connection.
-                Err(error) if !is_connecting && is_closed(&error) => {}
-                response => {
-                    let response =
-                        response.map_err(|error| self.client.explain(error, self.channel.has_answered))?;
+                Ok(response) => {
                     self.channel.session = Some(session);
                     self.channel.has_answered = true;
                     return Ok(response);
                 }
+                // Brokers and proxies close idle connections, so a reused connection that is closed does not show that
+                // the broker is down. Try again on a new connection.
+                Err(error) if !is_connecting && is_closed(&error) => {}
+                Err(error) => return Err(self.client.explain(error, self.channel.has_answered)),
             }
         }
     }
@@ -300,7 +337,10 @@ impl Broker<'_> {
 impl Drop for Broker<'_> {
     fn drop(&mut self) {
         if self.channel.has_answered {
-            self.client.idle.lock().push((Instant::now(), mem::take(&mut self.channel)));
+            self.client
+                .idle
+                .lock()
+                .push(IdleChannel { since: Instant::now(), channel: mem::take(&mut self.channel) });
         }
     }
 }

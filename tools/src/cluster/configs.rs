@@ -34,11 +34,11 @@ impl Topology {
     /// If a coordinator's topic is absent, says why Kafka cannot create it, as far as the brokers' configuration shows
     /// that. Only transient errors are returned. A fatal one, such as a missing ACL, gives `None`.
     pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
-        let Some(of) = self.absent else { return Ok(None) };
+        let Some(coordinator) = self.absent else { return Ok(None) };
         let mut result = Ok(None);
         for (id, address) in &self.brokers {
             match client.broker(address).broker_configs(*id) {
-                Ok(configs) => return Ok(self.lack_of_brokers(of, &configs)),
+                Ok(configs) => return Ok(self.lack_of_brokers(coordinator, &configs)),
                 Err(ClusterError::Fatal(_)) => return Ok(None),
                 Err(error) => result = Err(error),
             }
@@ -46,8 +46,9 @@ impl Topology {
         result
     }
 
-    fn lack_of_brokers(&self, of: Coordinator, configs: &Configs) -> Option<String> {
-        let setting = replication_setting(of);
+    /// Returns an explanation if the replication factor of the coordinator's topic exceeds the number of brokers.
+    fn lack_of_brokers(&self, coordinator: Coordinator, configs: &Configs) -> Option<String> {
+        let setting = replication_setting(coordinator);
         let factor: usize = configs.get(setting)?.parse().ok()?;
         // Count the brokers that are down too, because the controller also places replicas on them.
         let assigned = self.replicas.iter().flat_map(|replicas| &replicas.assigned);
@@ -55,7 +56,7 @@ impl Topology {
         (factor > brokers).then(|| {
             format!(
                 "Kafka cannot create {}, because {setting} is {factor} and the cluster has {}; lower that setting, or add brokers",
-                of.topic(),
+                coordinator.topic(),
                 counted(brokers as u64, "broker")
             )
         })
@@ -71,6 +72,7 @@ fn describe(broker: &mut Broker<'_>, resource_type: i8, name: String) -> Result<
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
     let mut response = broker.call(&request, 1..=4)?;
     broker.throttle(response.throttle_time_ms);
+
     let result = response
         .results
         .pop()

@@ -54,7 +54,10 @@ impl ClusterFlags {
         let bootstrap = servers.split(',').map(address).collect::<Result<_, _>>()?;
 
         let path = self.command_config.as_deref();
-        let bytes = path.map(read_file).transpose().map_err(Failure::Input)?.unwrap_or_default();
+        let bytes = match path {
+            Some(path) => read_file(path).map_err(Failure::Input)?,
+            None => Vec::new(),
+        };
         let in_file = |text: String| format!("{}: {text}", path.unwrap_or(Path::new("")).display());
         let invalid = |text| Failure::Usage(in_file(text));
         let mut properties = Properties::parse(&bytes, java_properties).map_err(invalid)?;

@@ -30,7 +30,9 @@ impl Broker<'_> {
         let mut sizes = BTreeMap::new();
         for replica in topics.filter(|topic| topic.name == name).flat_map(|topic| &topic.partitions) {
             // A future replica is still being copied to another disk.
-            if let (Ok(bytes), false) = (u64::try_from(replica.partition_size), replica.is_future_key) {
+            if !replica.is_future_key
+                && let Ok(bytes) = u64::try_from(replica.partition_size)
+            {
                 sizes.insert(replica.partition_index, bytes);
             }
         }

@@ -10,6 +10,7 @@ use super::client::Broker;
 use super::error::ClusterError;
 use super::topology::topic_name;
 
+/// The timestamp with which ListOffsets asks for the log start offset.
 const EARLIEST: i64 = -2;
 
 /// The replica id of a ListOffsets request.
@@ -47,17 +48,18 @@ impl Broker<'_> {
         self.throttle(response.throttle_time_ms);
 
         let mut result = Ok(());
-        let mut disowned = Vec::new();
+        let mut not_served = Vec::new();
         for found in response.topics.iter().flat_map(|topic| &topic.partitions) {
             if found.error_code == 0 && found.offset >= 0 {
                 starts.insert(found.partition_index, found.offset);
             }
             if found.error_code == NotLeaderOrFollower.code() {
-                disowned.push(found.partition_index);
+                not_served.push(found.partition_index);
             } else {
+                // Keep the first error.
                 result = result.and(ClusterError::check(found.error_code));
             }
         }
-        result.map(|()| disowned)
+        result.map(|()| not_served)
     }
 }

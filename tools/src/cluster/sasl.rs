@@ -23,10 +23,13 @@ impl Sasl {
         sasl::Sasl::new(properties, command, timeout, lift_memory_bound).map(Self)
     }
 
+    /// Gets the credentials for `host`, and returns the start of a SASL exchange. This is done before connecting,
+    /// because a token may take long to get.
     pub(super) fn prepare(&self, host: &str, cancel: &Cancel) -> Result<Opening<'_>, ClusterError> {
         Ok(self.0.prepare(host, &cancel.flag().into())?)
     }
 
+    /// Logs in on a new connection. Returns the lifetime of the session, if the broker limits it (KIP-368).
     pub(super) fn authenticate(
         &self,
         connection: &mut Connection<impl Read + Write>,

@@ -1,4 +1,7 @@
-//! The brokers of a cluster, and the leaders of the coordinators' topics and of named ones.
+//! Finds a cluster's brokers and partition leaders with Metadata requests.
+//!
+//! A request covers the *coordinators' topics*, which are `__transaction_state` and `__consumer_offsets`, and any
+//! *named* topics that the user has asked for.
 
 use std::collections::BTreeMap;
 
@@ -126,7 +129,7 @@ fn fetch_metadata(
     coordinators: &[Coordinator],
     named: &[String],
 ) -> Result<MetadataResponse, ClusterError> {
-    let names = coordinators.iter().map(|of| topic_name(of.topic()));
+    let names = coordinators.iter().map(|coordinator| topic_name(coordinator.topic()));
     let names = names.chain(named.iter().map(|name| topic_name(name)));
     let topics = names.map(|name| MetadataRequestTopic::default().with_name(Some(name)));
     let request =
@@ -136,8 +139,9 @@ fn fetch_metadata(
     Ok(response)
 }
 
-fn topic_code(response: &MetadataResponse, of: Coordinator) -> i16 {
-    let topic = response.topics.iter().find(|topic| topic.name == Some(topic_name(of.topic())));
+/// The error code of a coordinator's topic. A topic that the response omits counts as unknown.
+fn topic_error_code(response: &MetadataResponse, coordinator: Coordinator) -> i16 {
+    let topic = response.topics.iter().find(|topic| topic.name == Some(topic_name(coordinator.topic())));
     topic.map_or(ResponseError::UnknownTopicOrPartition.code(), |topic| topic.error_code)
 }
 
@@ -151,13 +155,13 @@ fn is_denial(code: i16) -> bool {
     )
 }
 
-fn denied(of: Coordinator, code: i16) -> ClusterError {
+fn denial_error(coordinator: Coordinator, code: i16) -> ClusterError {
     let reason = ClusterError::check(code).err().map(|error| error.to_string());
-    ClusterError::Fatal(format!("{}: {}", of.topic(), reason.unwrap_or_default()))
+    ClusterError::Fatal(format!("{}: {}", coordinator.topic(), reason.unwrap_or_default()))
 }
 
 /// Extends an error about absent or denied internal topics with the commands that work without those topics.
-fn if_hidden(error: ClusterError) -> ClusterError {
+fn with_hidden_topic_advice(error: ClusterError) -> ClusterError {
     error.map(|text| {
         format!(
             "{text}. If the cluster hides its internal topics, `redrive probe` still works with --group or \
@@ -167,18 +171,33 @@ fn if_hidden(error: ClusterError) -> ClusterError {
 }
 
 /// The broker setting with the replication factor of a coordinator's topic.
-pub(super) fn replication_setting(of: Coordinator) -> &'static str {
-    of.choose("transaction.state.log.replication.factor", "offsets.topic.replication.factor")
+pub(super) fn replication_setting(coordinator: Coordinator) -> &'static str {
+    coordinator.choose("transaction.state.log.replication.factor", "offsets.topic.replication.factor")
 }
 
-fn absent(of: Coordinator, live_brokers: usize) -> ClusterError {
-    let client = of.choose("transactional producer", "consumer group");
+fn absent_topic_error(coordinator: Coordinator, live_brokers: usize) -> ClusterError {
+    let client = coordinator.choose("transactional producer", "consumer group");
     ClusterError::Absent(format!(
         "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {client}, unless \
          {} (3 by default) exceeds the number of brokers ({live_brokers} running)",
-        of.topic(),
-        replication_setting(of)
+        coordinator.topic(),
+        replication_setting(coordinator)
     ))
+}
+
+/// The reason why a coordinator cannot be used.
+struct CoordinatorObstacle {
+    coordinator: Coordinator,
+    /// It is `Absent` if the topic does not exist, and `Fatal` if access is denied.
+    error: ClusterError,
+}
+
+/// The error for a cluster on which neither coordinator can be used.
+fn no_coordinator_error(obstacles: &[CoordinatorObstacle]) -> ClusterError {
+    let reasons = obstacles.iter().map(|obstacle| obstacle.error.to_string()).collect::<Vec<_>>().join(". ");
+    let is_denied = obstacles.iter().any(|obstacle| matches!(obstacle.error, ClusterError::Fatal(_)));
+    let error = if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Absent(reasons) };
+    with_hidden_topic_advice(error)
 }
 
 impl Topology {
@@ -200,39 +219,45 @@ impl Topology {
         let response = fetch_metadata(broker, &Coordinator::ALL, &[])?;
         let mut usable = Vec::new();
         let mut obstacles = Vec::new();
-        for of in Coordinator::ALL {
-            match topic_code(&response, of) {
-                code if code == ResponseError::UnknownTopicOrPartition.code() => {
-                    obstacles.push((of, absent(of, response.brokers.len())))
-                }
-                code if is_denial(code) => obstacles.push((of, denied(of, code))),
-                _ => usable.push(of),
+        for coordinator in Coordinator::ALL {
+            let code = topic_error_code(&response, coordinator);
+            if code == ResponseError::UnknownTopicOrPartition.code() {
+                let error = absent_topic_error(coordinator, response.brokers.len());
+                obstacles.push(CoordinatorObstacle { coordinator, error });
+            } else if is_denial(code) {
+                obstacles.push(CoordinatorObstacle { coordinator, error: denial_error(coordinator, code) });
+            } else {
+                usable.push(coordinator);
             }
         }
 
         // Test the ACLs only if both topics are usable. If only one is, there is no other coordinator to fall back on,
         // and the command reports a denial itself.
         if obstacles.is_empty() {
-            for of in Coordinator::ALL {
-                let code = test(broker, of)?;
+            for coordinator in Coordinator::ALL {
+                let code = test(broker, coordinator)?;
                 if is_denial(code) {
-                    usable.retain(|other| *other != of);
-                    obstacles.push((of, denied(of, code)));
+                    usable.retain(|other| *other != coordinator);
+                    obstacles
+                        .push(CoordinatorObstacle { coordinator, error: denial_error(coordinator, code) });
                 }
             }
         }
 
         if usable.is_empty() {
-            let reasons = obstacles.iter().map(|(_, error)| error.to_string()).collect::<Vec<_>>().join(". ");
-            let is_denied = obstacles.iter().any(|(_, error)| matches!(error, ClusterError::Fatal(_)));
-            let error = if is_denied { ClusterError::Fatal(reasons) } else { ClusterError::Absent(reasons) };
-            return Err(if_hidden(error).at(broker.address()));
+            return Err(no_coordinator_error(&obstacles).at(broker.address()));
         }
 
-        let absent =
-            obstacles.iter().find(|(_, error)| matches!(error, ClusterError::Absent(_))).map(|(of, _)| *of);
-        let omission =
-            obstacles.pop().map(|(of, error)| format!("left out the {} coordinator: {error}", of.name()));
+        // One of the two coordinators is usable, so there is at most one obstacle.
+        let mut absent = None;
+        let mut omission = None;
+        if let Some(CoordinatorObstacle { coordinator, error }) = obstacles.pop() {
+            if matches!(error, ClusterError::Absent(_)) {
+                absent = Some(coordinator);
+            }
+            omission = Some(format!("left out the {} coordinator: {error}", coordinator.name()));
+        }
+
         let topology = Self::parse(response, &usable, &[]).map_err(|error| error.at(broker.address()))?;
         Ok((Self { absent, ..topology }, omission))
     }
@@ -265,12 +290,18 @@ impl Topology {
         }
 
         let named = named.iter().map(|name| take_named(&mut response, name)).collect::<Result<_, _>>()?;
+
+        // If one coordinator's topic fails and the other one's is visible, the error suggests using the other alone.
+        let visible: Vec<_> = coordinators
+            .iter()
+            .copied()
+            .filter(|&coordinator| topic_error_code(&response, coordinator) == 0)
+            .collect();
         let mut topics = Vec::new();
         let mut partitions = Vec::new();
-        let visible: Vec<_> = coordinators.iter().filter(|of| topic_code(&response, **of) == 0).collect();
         for &coordinator in coordinators {
             let (id, found) = take_topic(&mut response, coordinator).map_err(|error| match visible[..] {
-                [other] if *other != coordinator => error.map(|text| {
+                [other] if other != coordinator => error.map(|text| {
                     format!("{text}; for the other log alone, pass --coordinator {}", other.name())
                 }),
                 _ => error,
@@ -278,6 +309,7 @@ impl Topology {
             topics.push(Topic { coordinator, id, partitions: found.len() });
             partitions.extend(found);
         }
+
         Ok(Self {
             brokers: broker_addresses(&response),
             cluster_id: response.cluster_id.unwrap_or_default().to_string(),
@@ -313,9 +345,10 @@ fn take_topic(
 ) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
     let name = coordinator.topic();
     let live_brokers = response.brokers.len();
-    let topic = find_topic(response, name).ok_or_else(|| if_hidden(absent(coordinator, live_brokers)))?;
+    let topic = find_topic(response, name)
+        .ok_or_else(|| with_hidden_topic_advice(absent_topic_error(coordinator, live_brokers)))?;
     if is_denial(topic.error_code) {
-        return Err(if_hidden(denied(coordinator, topic.error_code)));
+        return Err(with_hidden_topic_advice(denial_error(coordinator, topic.error_code)));
     }
     take_partitions(topic, name)
 }
@@ -401,8 +434,11 @@ impl<'a> Bootstrap<'a> {
                 Err(error @ ClusterError::Absent(_)) => absent = Some(error),
                 result => return result,
             }
+            // Move the address that failed to the end.
             self.addresses.rotate_left(1);
         }
+
+        // The cluster may have many brokers, so report only the first three errors.
         errors.truncate(3);
         Err(absent.unwrap_or_else(|| ClusterError::Retriable(errors.join(". "))))
     }

@@ -39,7 +39,7 @@ impl Client {
         self.sleep((since.elapsed() / 4).clamp(BACKOFF_MIN, BACKOFF_MAX));
     }
 
-    /// Adds to the message of a transient error that its time has run out.
+    /// Extends the message of a transient error with the fact that the retries have timed out.
     pub(crate) fn timed_out(&self, text: &str) -> String {
         format!("{text}; gave up after {} (--timeout)", duration(self.timeout()))
     }
