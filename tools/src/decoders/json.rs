@@ -28,15 +28,21 @@ pub(crate) enum Escaping {
 /// Builds an anonymous struct that derives `Serialize`, with camelCase names in the order given. A field may be
 /// marked `#[flatten]`, or `#[optional]` to omit it when `None`.
 macro_rules! object {
+    // The rules that start with `@` are internal. They move one field at a time into the list in brackets, where it has
+    // the form `name (serde options) type = value;`. The last rule starts that process.
+    //
+    // No field is left: define the struct, with one type parameter for each field, and construct it.
     (@ [$($name:ident ($($serde:tt)*) $type:ty = $value:expr;)*] $(,)?) => {{
         #[derive(serde::Serialize)]
         #[serde(rename_all = "camelCase")]
         struct Object<$($name),*> { $(#[serde($($serde)*)] $name: $type),* }
         Object { $($name: $value),* }
     }};
+    // The next field is optional.
     (@ [$($done:tt)*] #[optional] $name:ident: $value:expr, $($rest:tt)*) => {
         object!(@ [$($done)* $name (skip_serializing_if = "Option::is_none") Option<$name> = $value;] $($rest)*)
     };
+    // The next field is plain or flattened.
     (@ [$($done:tt)*] $(#[$serde:ident])? $name:ident: $value:expr, $($rest:tt)*) => {
         object!(@ [$($done)* $name ($($serde)?) $name = $value;] $($rest)*)
     };
@@ -82,7 +88,9 @@ impl Formatter for JsonStyle {
     }
 
     fn begin_object_value<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
-        out.write_all(if std::mem::take(&mut self.in_name) { b"=" } else { b":" })
+        let separator = if self.in_name { b"=" } else { b":" };
+        self.in_name = false;
+        out.write_all(separator)
     }
 
     fn begin_string<W: ?Sized + Write>(&mut self, out: &mut W) -> io::Result<()> {
@@ -107,10 +115,11 @@ impl Formatter for JsonStyle {
     }
 
     fn write_string_fragment<W: ?Sized + Write>(&mut self, out: &mut W, text: &str) -> io::Result<()> {
+        // Printable ASCII is ruled out first, because it is the usual case.
+        let needs_escape =
+            |c: char| !matches!(c, ' '..='~') && self.escaping == Escaping::Safe && is_hostile(c);
         let mut start = 0;
-        for (at, found) in text
-            .match_indices(|c| !matches!(c, ' '..='~') && self.escaping == Escaping::Safe && is_hostile(c))
-        {
+        for (at, found) in text.match_indices(needs_escape) {
             out.write_all(&text.as_bytes()[start..at])?;
             found.encode_utf16().try_for_each(|unit| write!(out, "\\u{unit:04X}"))?;
             start = at + found.len();

@@ -55,9 +55,9 @@ pub(crate) fn decode(
         Err(Skipped::Type(version)) => {
             Decoded::Unknown(format!("Unknown record type {version} at offset {offset}, skipping."))
         }
-        Err(Skipped::Version(version, of)) => {
-            Decoded::Unknown(error(format!("Found an unknown record version {version} for {of} type")))
-        }
+        Err(Skipped::Version { version, record_type }) => Decoded::Unknown(error(format!(
+            "Found an unknown record version {version} for {record_type} type"
+        ))),
         Err(Skipped::NoVersion(part)) => {
             Decoded::Failed(error(format!("Could not read version from {part}'s buffer.")))
         }
@@ -71,15 +71,12 @@ pub(crate) fn decode(
 enum Skipped {
     /// The key's record type is unknown.
     Type(i16),
-    /// The value's version, and the record type for which that version is unknown.
-    Version(i16, i16),
+    /// The value's version is unknown for its record type.
+    Version { version: i16, record_type: i16 },
     /// The named part, "key" or "value", is too short to have a version.
     NoVersion(&'static str),
-    Damaged {
-        part: &'static str,
-        version: i16,
-        why: String,
-    },
+    /// The named part violates its schema.
+    Damaged { part: &'static str, version: i16, why: String },
 }
 
 impl Skipped {
@@ -100,14 +97,16 @@ fn split_version<'a>(bytes: &'a [u8], part: &'static str) -> Result<(i16, &'a [u
 fn offsets(key: &[u8], value: Option<&[u8]>, escaping: Escaping) -> Result<Texts, Skipped> {
     let (record_type, body) = split_version(key, "key")?;
     let (key_message, value_message) = group_record(record_type).ok_or(Skipped::Type(record_type))?;
-    let data = message(key_message, 0, body, escaping)
+    // A key has only one version, because its version field holds the record type.
+    let key_version = 0;
+    let data = message(key_message, key_version, body, escaping)
         .map_err(|fault| Skipped::damaged("key", record_type, fault))?;
     let key_text = format!(r#"{{"type":"{record_type}","data":{data}}}"#);
 
     let Some(value) = value else { return Ok((key_text, None)) };
     let (version, body) = split_version(value, "value")?;
     if !(0..=value_message.version_max).contains(&version) {
-        return Err(Skipped::Version(version, record_type));
+        return Err(Skipped::Version { version, record_type });
     }
     let data = message(value_message, version, body, escaping)
         .map_err(|fault| Skipped::damaged("value", version, fault))?;
@@ -122,7 +121,7 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, escaping: Escaping) -> Resu
         Err(fault) => return Err(Skipped::damaged("key", record_type, fault)),
     };
 
-    let base64 = |bytes| base64_unless_text(bytes).filter(|_| escaping == Escaping::Safe);
+    let base64 = |bytes| if escaping == Escaping::Safe { base64_unless_text(bytes) } else { None };
     let data = object! {
         transactional_id: decode_utf8(id),
         #[optional] transactional_id_base64: base64(id),
@@ -133,7 +132,7 @@ fn transaction_log(key: &[u8], value: Option<&[u8]>, escaping: Escaping) -> Resu
     let (version, _) = split_version(value, "value")?;
     let value = match Value::parse(value).map_err(|fault| Skipped::damaged("value", version, fault))? {
         Value::Known(fields) => fields,
-        Value::Unknown { version } => return Err(Skipped::Version(version, record_type)),
+        Value::Unknown { version } => return Err(Skipped::Version { version, record_type }),
     };
     let topics = value.partitions().map(|topics| {
         Vec::from_iter(topics.map(|topic| {
