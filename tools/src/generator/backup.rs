@@ -15,8 +15,11 @@ use redrive::log_dir::files::layout::{
 };
 
 /// Backs up the listed files of each partition, and the checkpoint files, as a durable log directory. Returns its path.
+///
+/// `partitions` has the directory and the files of each partition, starting with partition 0.
 pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Result<PathBuf, GenerateError> {
-    let backup = create(root, partitions[0].0).map_err(GenerateError::io("create a backup of", root))?;
+    let (first_partition, _) = partitions[0];
+    let backup = create(root, first_partition).map_err(GenerateError::io("create a backup of", root))?;
     let fill = || {
         for (partition, files) in partitions {
             let to = backup.join(partition.file_name().unwrap_or_default());
@@ -27,13 +30,16 @@ pub(super) fn back_up(root: &Path, partitions: &[(&Path, Vec<PathBuf>)]) -> Resu
         link_all(&checkpoints.map(|name| root.join(name)), &backup)?;
         sync(backup.parent().unwrap_or(&backup))
     };
-    fill().inspect_err(|_| drop(fs::remove_dir_all(&backup)))?;
+    if let Err(error) = fill() {
+        let _ = fs::remove_dir_all(&backup);
+        return Err(error);
+    }
     Ok(backup)
 }
 
 /// Creates an empty backup directory, with the first unused number in its name.
 fn create(root: &Path, first_partition: &Path) -> io::Result<PathBuf> {
-    let numbered = |parent: &Path, name: &str| {
+    let create_numbered = |parent: &Path, name: &str| {
         let mut paths = (1..=u32::MAX).map(|number| parent.join(format!("{name}.{number}")));
         let path = paths.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default();
         create_like(&path, root).map(|()| path)
@@ -43,11 +49,11 @@ fn create(root: &Path, first_partition: &Path) -> io::Result<PathBuf> {
     let name = format!("{}.redrive-backup", root.file_name().unwrap_or_default().display());
     if let Some(parent) = root.parent()
         && device(parent) == device(root)
-        && let Ok(beside) = numbered(parent, &name)
+        && let Ok(beside) = create_numbered(parent, &name)
     {
         return Ok(beside);
     }
-    numbered(first_partition, "redrive-backup")
+    create_numbered(first_partition, "redrive-backup")
 }
 
 fn create_like(path: &Path, model: &Path) -> io::Result<()> {

@@ -1,8 +1,8 @@
 //! Replaces a coordinator log of a stopped broker.
 //!
 //! A broker serves only partitions whose topic id the cluster knows, so the new segments go into its existing
-//! directories. They are first written with the suffix `.cleaned`, so that a starting broker would delete them. Once
-//! they are synced and the old log is backed up:
+//! directories. They are first *staged*: written with the suffix `.cleaned`, so that a starting broker would delete
+//! them. Once they are synced and the old log is backed up:
 //!
 //! 1. The clean-shutdown marker is removed.
 //! 2. Each partition's segments, snapshots and leader epochs are replaced.
@@ -82,13 +82,16 @@ fn replace(
     let dir = LogDir::open(Arc::new(FileSystem), broker_dir)?;
     let partitions = find_partitions(&dir, layout)?;
 
-    let held = || GenerateError::Held { path: broker_dir.to_path_buf() };
-    let storage = preflight(&dir, &partitions, false).map_err(|error| match error {
-        redrive::Error::HeldByBroker { .. } => held(),
+    let held_error = || GenerateError::Held { path: broker_dir.to_path_buf() };
+    // `preflight` checks that the partitions can be changed safely. The storage that it returns preserves the owner and
+    // mode of files.
+    let is_dry_run = false;
+    let storage = preflight(&dir, &partitions, is_dry_run).map_err(|error| match error {
+        redrive::Error::HeldByBroker { .. } => held_error(),
         other => other.into(),
     })?;
     let _lock = storage.lock_file(&dir.root().join(LOCK)).map_err(|e| match e.kind() {
-        io::ErrorKind::WouldBlock => held(),
+        io::ErrorKind::WouldBlock => held_error(),
         _ => GenerateError::io("lock", broker_dir)(e),
     })?;
 
@@ -99,7 +102,7 @@ fn replace(
     let old_files = old_files.collect::<Result<Vec<_>, GenerateError>>()?;
 
     let assignment = assign(workload, observer)?;
-    let staged = Staged(&destinations);
+    let rollback = StagedFilesGuard(&destinations);
     let written = write_all(workload, &assignment, &destinations, observer)?;
 
     let root = dir.root();
@@ -108,7 +111,7 @@ fn replace(
     observer.backed_up(&backup);
 
     // From here on, a failure must leave the staged files in place.
-    std::mem::forget(staged);
+    std::mem::forget(rollback);
     exchange(&*storage, root, layout.topic, &destinations, &written, checkpoints).map_err(|source| {
         GenerateError::HalfReplaced { path: root.to_path_buf(), source: Box::new(source) }
     })?;
@@ -185,7 +188,8 @@ fn destinations(storage: &Arc<dyn Storage>, partitions: &[&Path]) -> Result<Vec<
         };
         let identity = PartitionMetadata::parse(&identity)
             .map_err(|fault| unfit(path, format!("its partition.metadata cannot be read: {fault}")))?;
-        if *topic_id.get_or_insert(identity.topic_id) != identity.topic_id {
+        let first_topic_id = *topic_id.get_or_insert(identity.topic_id);
+        if identity.topic_id != first_topic_id {
             return Err(unfit(path, "its topic id differs from that of partition 0".to_owned()));
         }
 
@@ -210,9 +214,9 @@ fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, GenerateError> {
 }
 
 /// Deletes the staged files when dropped.
-struct Staged<'a>(&'a [Destination]);
+struct StagedFilesGuard<'a>(&'a [Destination]);
 
-impl Drop for Staged<'_> {
+impl Drop for StagedFilesGuard<'_> {
     fn drop(&mut self) {
         for destination in self.0 {
             // Errors are ignored, because the broker deletes any `.cleaned` files that remain.
@@ -261,7 +265,7 @@ impl Checkpoints {
     }
 }
 
-/// Takes steps 1 to 4, which replace the old log with the staged files.
+/// Replaces the old log with the staged files, in the four steps that the module's documentation lists.
 fn exchange(
     storage: &dyn Storage,
     root: &Path,
@@ -270,9 +274,9 @@ fn exchange(
     written: &[WrittenPartition],
     checkpoints: Checkpoints,
 ) -> Result<(), GenerateError> {
-    let mark = root.join(CLEAN_SHUTDOWN);
+    let marker = root.join(CLEAN_SHUTDOWN);
     if checkpoints.clean_shutdown.is_some() {
-        fs::remove_file(&mark).map_err(GenerateError::io("remove", &mark))?;
+        fs::remove_file(&marker).map_err(GenerateError::io("remove", &marker))?;
         sync(root)?;
     }
 
@@ -289,7 +293,7 @@ fn exchange(
         write_file(storage, &root.join(name), checkpoint.encode())?;
     }
     if let Some(content) = checkpoints.clean_shutdown {
-        write_file(storage, &mark, content)?;
+        write_file(storage, &marker, content)?;
     }
     Ok(())
 }
@@ -310,8 +314,10 @@ fn exchange_segments(destination: &Destination, written: &WrittenPartition) -> R
 
     for &base in &written.bases {
         for kind in KINDS {
-            let path = destination.path(base, kind).with_extension("");
-            fs::rename(destination.path(base, kind), &path).map_err(GenerateError::io("create", path))?;
+            let staged = destination.path(base, kind);
+            // Drop the suffix `.cleaned`.
+            let path = staged.with_extension("");
+            fs::rename(&staged, &path).map_err(GenerateError::io("create", path))?;
         }
     }
     Ok(())

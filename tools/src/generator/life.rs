@@ -22,6 +22,8 @@ const EPOCH_EXHAUSTED: i16 = i16::MAX - 1;
 const NO_PRODUCER_ID: i64 = -1;
 /// The epoch of an id before its first InitProducerId.
 const NO_EPOCH: i16 = -1;
+/// The start time of an id that has no transaction.
+const NO_START_MS: i64 = -1;
 
 /// The state that an id keeps over its whole life, from one transaction to the next.
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +31,7 @@ pub(super) struct IdLife {
     /// The number from which the id's text is computed.
     pub(super) number: u32,
     /// The number of completed transactions.
-    pub(super) done: u32,
+    pub(super) completed: u32,
     producer_id: i64,
     last_update_ms: i64,
     epoch: i16,
@@ -38,7 +40,7 @@ pub(super) struct IdLife {
 
 impl IdLife {
     pub(super) fn new(number: u32, producer_id: i64) -> Self {
-        Self { number, done: 0, producer_id, last_update_ms: 0, epoch: NO_EPOCH, client_version: 0 }
+        Self { number, completed: 0, producer_id, last_update_ms: 0, epoch: NO_EPOCH, client_version: 0 }
     }
 
     /// Whether the id has a producer epoch yet.
@@ -82,7 +84,7 @@ enum TransactionStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StepResult {
     /// The transaction has more records.
-    GoesOn,
+    Continues,
     /// The transaction is complete, and the id has further transactions.
     Done,
     /// The record was the id's last, and leaves the id in this state.
@@ -97,10 +99,11 @@ pub(super) struct Transaction {
     /// The record key of the id.
     pub(super) key: Vec<u8>,
     /// The index of the id's [`IdLife`] in the caller's list.
-    pub(super) life: usize,
+    pub(super) life_index: usize,
     step: TransactionStep,
     /// How many times the transaction adds partitions, at least 1.
     adds: usize,
+    /// The index of the transaction's partitions in `TopicSets`.
     topic_set: usize,
     commits: bool,
     /// Whether the client uses the protocol of KIP-890.
@@ -108,10 +111,11 @@ pub(super) struct Transaction {
     /// How the id ends, if this is its last transaction.
     end: Option<End>,
     start_ms: i64,
+    /// The producer id that the Prepare record has announced, because the epoch is exhausted.
     next_producer_id: i64,
 }
 
-/// The random choices for a transaction.
+/// The random choices for a transaction. All but `restarts` become the fields of `Transaction` with the same names.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choices {
     /// Whether the client restarts before the transaction.
@@ -134,9 +138,9 @@ pub(super) struct Moment<'a> {
 }
 
 impl Transaction {
-    /// Begins a transaction of the id whose state is `life`. `key` is the id's record key, and `index` is the position
-    /// of `life` in the caller's list.
-    pub(super) fn begin(key: Vec<u8>, index: usize, life: &IdLife, choices: Choices) -> Self {
+    /// Begins a transaction of the id whose state is `life`. `key` is the id's record key, and `life_index` is the
+    /// position of `life` in the caller's list.
+    pub(super) fn begin(key: Vec<u8>, life_index: usize, life: &IdLife, choices: Choices) -> Self {
         let commits = match choices.end {
             Some(End::PrepareCommit) => true,
             Some(End::PrepareAbort) => false,
@@ -144,7 +148,7 @@ impl Transaction {
         };
         Self {
             key,
-            life: index,
+            life_index,
             step: if choices.restarts || !life.is_initialized() {
                 TransactionStep::Init
             } else {
@@ -155,7 +159,7 @@ impl Transaction {
             commits,
             is_newer_client: choices.is_newer_client,
             end: choices.end,
-            start_ms: -1,
+            start_ms: NO_START_MS,
             next_producer_id: NO_PRODUCER_ID,
         }
     }
@@ -174,7 +178,7 @@ impl Transaction {
 
         // Ongoing lists the partitions that were added so far, and Prepare lists all of them.
         let adds = if let TransactionStep::Add(nth) = self.step { nth } else { self.adds };
-        let (state, progress) = match self.step {
+        let (state, result) = match self.step {
             TransactionStep::Init | TransactionStep::InitAgain => self.init(life, allocate),
             TransactionStep::Add(nth) => self.add_partitions(life, nth),
             TransactionStep::Prepare => self.prepare(life, allocate),
@@ -195,7 +199,7 @@ impl Transaction {
             next_producer_id: if has_tags { self.next_producer_id } else { NO_PRODUCER_ID },
             client_version: if has_tags { life.client_version } else { 0 },
         };
-        (image, progress)
+        (image, result)
     }
 
     fn init(&mut self, life: &mut IdLife, allocate: impl FnOnce() -> i64) -> (TransactionState, StepResult) {
@@ -206,11 +210,11 @@ impl Transaction {
         } else {
             life.epoch += 1;
         }
-        self.start_ms = -1;
+        self.start_ms = NO_START_MS;
         self.step = TransactionStep::Add(1);
 
         let empty = TransactionState::Empty;
-        (empty, if is_last { StepResult::Ended(empty) } else { StepResult::GoesOn })
+        (empty, if is_last { StepResult::Ended(empty) } else { StepResult::Continues })
     }
 
     fn add_partitions(&mut self, life: &mut IdLife, nth: usize) -> (TransactionState, StepResult) {
@@ -220,9 +224,9 @@ impl Transaction {
         life.client_version = self.client_version();
         self.step = if nth < self.adds { TransactionStep::Add(nth + 1) } else { TransactionStep::Prepare };
 
-        let ends = self.end == Some(End::Ongoing) && nth == self.adds;
+        let is_last = self.end == Some(End::Ongoing) && nth == self.adds;
         let ongoing = TransactionState::Ongoing;
-        (ongoing, if ends { StepResult::Ended(ongoing) } else { StepResult::GoesOn })
+        (ongoing, if is_last { StepResult::Ended(ongoing) } else { StepResult::Continues })
     }
 
     fn prepare(
@@ -242,8 +246,8 @@ impl Transaction {
 
         let prepare =
             if self.commits { TransactionState::PrepareCommit } else { TransactionState::PrepareAbort };
-        let ends = matches!(self.end, Some(End::PrepareCommit | End::PrepareAbort));
-        (prepare, if ends { StepResult::Ended(prepare) } else { StepResult::GoesOn })
+        let is_last = matches!(self.end, Some(End::PrepareCommit | End::PrepareAbort));
+        (prepare, if is_last { StepResult::Ended(prepare) } else { StepResult::Continues })
     }
 
     fn complete(&mut self, life: &mut IdLife) -> (TransactionState, StepResult) {
@@ -252,20 +256,20 @@ impl Transaction {
             life.epoch = 0;
             self.next_producer_id = NO_PRODUCER_ID;
         }
-        life.done += 1;
+        life.completed += 1;
 
         let complete =
             if self.commits { TransactionState::CompleteCommit } else { TransactionState::CompleteAbort };
-        let progress = match self.end {
+        let result = match self.end {
             None => StepResult::Done,
             Some(End::Tombstone) => StepResult::Expires,
             Some(End::Empty) => {
                 self.step = TransactionStep::InitAgain;
-                StepResult::GoesOn
+                StepResult::Continues
             }
             Some(_) => StepResult::Ended(complete),
         };
-        (complete, progress)
+        (complete, result)
     }
 
     /// The transaction version of the client.
@@ -297,7 +301,7 @@ mod tests {
                 image.next_producer_id,
                 image.client_version,
             ));
-            if progress != StepResult::GoesOn {
+            if progress != StepResult::Continues {
                 return records;
             }
         }
@@ -323,7 +327,7 @@ mod tests {
             records(&mut life, Choices { adds: 1, commits: false, ..NEWER }),
             [(1, 7, 1, 7, -1, 2), (3, 7, 2, 7, -1, 2), (5, 7, 2, 7, -1, 2)]
         );
-        assert_eq!(life.done, 2);
+        assert_eq!(life.completed, 2);
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub(super) struct Meter {
     pub(super) records: AtomicU64,
     pub(super) ids: AtomicU64,
     pub(super) partitions: AtomicUsize,
-    stops: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
 impl Meter {
@@ -31,10 +31,10 @@ impl Meter {
     }
 
     pub(super) fn check(&self) -> Result<(), GenerateError> {
-        if self.stops.load(Ordering::Relaxed) { Err(GenerateError::Cancelled) } else { Ok(()) }
+        if self.is_stopped.load(Ordering::Relaxed) { Err(GenerateError::Cancelled) } else { Ok(()) }
     }
 
     pub(super) fn stop(&self) {
-        self.stops.store(true, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 }

@@ -26,14 +26,19 @@ use super::workload::Workload;
 
 const BATCH_RECORDS_MAX: u32 = 10_000;
 const METADATA_BYTES_MAX: u16 = 4096;
+/// The epoch of every transactional producer.
+const PRODUCER_EPOCH: i16 = 0;
+const NO_PRODUCER_EPOCH: i16 = -1;
 /// The size of a record without metadata and topic id, and of a batch header.
 const RECORD_BYTES: f64 = 74.0;
 const HEADER_BYTES: f64 = 61.0;
 /// The size of the tagged field with a commit's topic id.
 const TOPIC_ID_BYTES: u16 = 18;
-/// The step between the keys of one commit. It is a prime above any number of keys, so steps modulo that number never
-/// visit a key twice, and usually do not visit neighbours.
+/// The step between the key numbers of one batch. It is a prime above any number of keys. So steps modulo the number of
+/// keys never visit a key twice, and usually do not visit neighbours.
 const KEY_STRIDE: u64 = 4_294_967_311;
+/// The bytes between two progress reports and cancellation checks.
+const REPORT_BYTES: u64 = 1 << 20;
 
 /// The `__consumer_offsets` to generate. Equal values give the same bytes, regardless of the thread count.
 #[derive(Clone, Debug, PartialEq)]
@@ -93,7 +98,7 @@ impl OffsetsSpec {
             group_keys: non_zero(100),
             topic_partitions: non_zero(10),
             batch_records: non_zero(if scenario == Scenario::Flink { 100 } else { 10 }),
-            transactional: f64::from(scenario == Scenario::Streams),
+            transactional: if scenario == Scenario::Streams { 1.0 } else { 0.0 },
             window: non_zero(64),
             tombstones: 0.0,
             metadata_bytes: 0,
@@ -110,6 +115,7 @@ impl OffsetsSpec {
 pub(super) struct OffsetsPlan<'a> {
     spec: &'a OffsetsSpec,
     keys: u64,
+    /// The estimated size of all log files.
     bytes: u64,
 }
 
@@ -117,7 +123,8 @@ impl<'a> OffsetsPlan<'a> {
     pub(super) fn new(spec: &'a OffsetsSpec) -> Result<Self, GenerateError> {
         let OffsetsSpec { volume, partitions, segment_bytes, now_ms, batch_records, metadata_bytes, .. } =
             *spec;
-        // The settings that both logs have are checked as for the transaction log.
+        // The settings that both logs have are checked by putting them into a `Spec` for the transaction log. It has no
+        // field for the share of transactions, so `aborts` stands in: that share must also be from 0 to 1.
         let ends = EndShares { tombstones: spec.tombstones, ..EndShares::COMPLETE };
         let common = Spec::new(Scenario::UpdateHeavy, spec.seed, now_ms);
         Spec { volume, partitions, segment_bytes, ends, aborts: spec.transactional, ..common }.check()?;
@@ -136,8 +143,9 @@ impl<'a> OffsetsPlan<'a> {
 
         // Estimate the bytes per key, to convert between a number of keys and a size.
         let batch_bytes = HEADER_BYTES + spec.transactional * redrive::internals::MARKER_LEN as f64;
+        let topic_id_bytes = if spec.has_topic_ids { TOPIC_ID_BYTES } else { 0 };
         let commit_bytes = RECORD_BYTES
-            + f64::from(metadata_bytes + TOPIC_ID_BYTES * u16::from(spec.has_topic_ids))
+            + f64::from(metadata_bytes + topic_id_bytes)
             + batch_bytes / f64::from(batch_records.min(spec.group_keys).get());
         let key_bytes = commit_bytes * f64::from(spec.commits.get());
         let keys = match volume {
@@ -150,6 +158,7 @@ impl<'a> OffsetsPlan<'a> {
         Ok(Self { spec, keys, bytes: (keys as f64 * key_bytes) as u64 })
     }
 
+    /// Appends the id of the group with this number.
     fn name(&self, group: u32, out: &mut Vec<u8>) {
         // Writing to a vector cannot fail.
         let _ = write!(out, "consumers-{:03x}-{group:07}", self.spec.seed & 0xfff);
@@ -193,11 +202,11 @@ impl Workload for OffsetsPlan<'_> {
     ) -> Result<(PartitionSummary, Vec<ProducerEntry>), GenerateError> {
         let spec = self.spec;
         let groups = &assignment.partitions[partition as usize];
-        let full = u64::from(spec.group_keys.get());
-        let size = u64::from(spec.batch_records.get());
-        // The last group has the keys that are left.
+        let group_keys = u64::from(spec.group_keys.get());
         let keys_of = |group: u32| {
-            if u64::from(group) + 1 == assignment.numbers_end { (self.keys - 1) % full + 1 } else { full }
+            // The last group has the keys that are left.
+            let is_last = u64::from(group) + 1 == assignment.numbers_end;
+            if is_last { (self.keys - 1) % group_keys + 1 } else { group_keys }
         };
         let keys: u64 = groups.iter().map(|group| keys_of(*group)).sum();
 
@@ -214,41 +223,44 @@ impl Workload for OffsetsPlan<'_> {
             ended: VecDeque::new(),
         };
 
-        // First commit every key once, then random keys, and finally delete some keys.
-        let in_batches =
-            |keys: u64| (0..keys).step_by(size as usize).map(move |first| first..keys.min(first + size));
         for &group in groups {
-            in_batches(keys_of(group)).try_for_each(|keys| writer.batch(group, keys, false))?;
+            writer.commit_all_keys(group, keys_of(group))?;
             writer.summary.ids += keys_of(group);
         }
 
         while writer.summary.records < writer.commits {
             let group = groups[writer.random.below(groups.len())];
-            let keys = keys_of(group);
-            let left = writer.commits - writer.summary.records;
-            let first = writer.random.below(keys as usize) as u64;
-            writer.batch(
-                group,
-                (0..size.min(keys).min(left)).map(|step| (first + step * KEY_STRIDE) % keys),
-                false,
-            )?;
+            writer.commit_random_keys(group, keys_of(group))?;
         }
 
         while !writer.open.is_empty() {
             writer.commit_oldest()?;
         }
 
-        let deleted = Chance::new(spec.tombstones);
-        for &group in groups.iter().filter(|_| !deleted.is_never()) {
-            let is_deleted = |key: &u64| deleted.happens(mix(mix(u64::from(group) << 32 | key) ^ spec.seed));
-            in_batches(keys_of(group))
-                .try_for_each(|keys: Range<u64>| writer.batch(group, keys.filter(is_deleted), true))?;
+        let deletion = Chance::new(spec.tombstones);
+        if !deletion.is_never() {
+            for &group in groups {
+                writer.delete_random_keys(group, keys_of(group), deletion)?;
+            }
         }
 
         writer.summary.segments = writer.log.segments();
         meter.report(&mut writer.reported, &writer.summary)?;
         Ok((writer.summary, writer.ended.into()))
     }
+}
+
+/// Splits the key numbers from 0 to `keys` into consecutive ranges of at most `batch_records`.
+fn batch_ranges(keys: u64, batch_records: NonZero<u32>) -> impl Iterator<Item = Range<u64>> {
+    let size = u64::from(batch_records.get());
+    (0..keys).step_by(size as usize).map(move |first| first..keys.min(first + size))
+}
+
+/// The kind of records in a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OffsetRecords {
+    Commits,
+    Tombstones,
 }
 
 /// The state of one partition of `__consumer_offsets` while it is written.
@@ -261,6 +273,7 @@ struct OffsetsWriter<'a> {
     /// The number of commits to write.
     commits: u64,
     summary: PartitionSummary,
+    /// The value of `summary` at the last progress report.
     reported: PartitionSummary,
     /// The producers with an open transaction, oldest first.
     open: VecDeque<ProducerEntry>,
@@ -275,14 +288,42 @@ impl OffsetsWriter<'_> {
         self.plan.spec.now_ms - (left * DAY_MS as f64) as i64
     }
 
+    /// Commits each key of a group once, in order. The group has `keys` keys.
+    fn commit_all_keys(&mut self, group: u32, keys: u64) -> Result<(), GenerateError> {
+        for numbers in batch_ranges(keys, self.plan.spec.batch_records) {
+            self.write_batch(group, numbers, OffsetRecords::Commits)?;
+        }
+        Ok(())
+    }
+
+    /// Writes one batch of commits for random keys of a group, which has `keys` keys.
+    fn commit_random_keys(&mut self, group: u32, keys: u64) -> Result<(), GenerateError> {
+        let commits_left = self.commits - self.summary.records;
+        let count = u64::from(self.plan.spec.batch_records.get()).min(keys).min(commits_left);
+        let first = self.random.below(keys as usize) as u64;
+        let numbers = (0..count).map(|step| (first + step * KEY_STRIDE) % keys);
+        self.write_batch(group, numbers, OffsetRecords::Commits)
+    }
+
+    /// Writes a tombstone for each of a group's `keys` keys with the probability `deletion`.
+    fn delete_random_keys(&mut self, group: u32, keys: u64, deletion: Chance) -> Result<(), GenerateError> {
+        let spec = self.plan.spec;
+        let is_deleted = |key: &u64| deletion.happens(mix(mix(u64::from(group) << 32 | key) ^ spec.seed));
+        for numbers in batch_ranges(keys, spec.batch_records) {
+            self.write_batch(group, numbers.filter(is_deleted), OffsetRecords::Tombstones)?;
+        }
+        Ok(())
+    }
+
     /// Writes commits or tombstones for some of a group's keys, which are numbered from 0.
-    fn batch(
+    fn write_batch(
         &mut self,
         group: u32,
         keys: impl Iterator<Item = u64>,
-        deletes: bool,
+        records: OffsetRecords,
     ) -> Result<(), GenerateError> {
         let spec = self.plan.spec;
+        let deletes = records == OffsetRecords::Tombstones;
         let timestamp = self.now_ms();
         let base = Offset(self.summary.log_end_offset);
         let mut name = Vec::new();
@@ -298,13 +339,18 @@ impl OffsetsWriter<'_> {
         let mut count = 0;
         let topic_partitions = u64::from(spec.topic_partitions.get());
         for number in keys {
-            [&mut topic, &mut key, &mut value].into_iter().for_each(Vec::clear);
+            topic.clear();
+            key.clear();
+            value.clear();
+
             let topic_number = number / topic_partitions;
             let _ = write!(topic, "events-{topic_number:04}");
             commit.offset = base.0 + count;
+            // The topic id is derived from the topic's number. Its lowest bit is set, so it is never the zero UUID.
             commit.topic_id =
                 spec.has_topic_ids.then(|| (u128::from(mix(!topic_number)) << 64 | 1).to_be_bytes());
             let partition = (number % topic_partitions) as i32;
+
             OffsetKey { group: &name, topic: &topic, partition }
                 .encode(&mut key)
                 .expect("the names are short");
@@ -320,22 +366,12 @@ impl OffsetsWriter<'_> {
         }
 
         // Kafka's coordinator gives every batch the base sequence 0, even one without a producer id.
-        builder.leader_epoch(self.leader_epoch).producer(ProducerId::NONE, -1, 0);
-        if !deletes && Chance::new(spec.transactional).happens(self.random.next()) {
-            let first_unused = i64::from(self.summary.partition) << 32 | self.open.len() as i64;
-            let earlier = self.ended.pop_front();
-            let producer_id = earlier.map_or(ProducerId(first_unused), |producer| producer.producer_id);
-            builder.producer(producer_id, 0, 0).transactional();
-            let last_offset = Offset(base.0 + count - 1);
-            let offset_delta = count as i32 - 1;
-            self.open.push_back(ProducerEntry {
-                producer_id,
-                producer_epoch: 0,
-                last_batch: Some(BatchMetadata { last_sequence: offset_delta, last_offset, offset_delta }),
-                last_timestamp: timestamp,
-                coordinator_epoch: 0,
-                current_txn_first_offset: None,
-            });
+        let base_sequence = 0;
+        builder.leader_epoch(self.leader_epoch).producer(ProducerId::NONE, NO_PRODUCER_EPOCH, base_sequence);
+        let is_transactional = !deletes && Chance::new(spec.transactional).happens(self.random.next());
+        if is_transactional {
+            let producer_id = self.begin_transaction(base, count, timestamp);
+            builder.producer(producer_id, PRODUCER_EPOCH, base_sequence).transactional();
         }
 
         self.summary.records += count.unsigned_abs();
@@ -348,13 +384,35 @@ impl OffsetsWriter<'_> {
         if self.open.len() >= spec.window.get() as usize { self.commit_oldest() } else { Ok(()) }
     }
 
+    /// Opens a transaction for a batch of `count` records that starts at `base`, and returns its producer id.
+    fn begin_transaction(&mut self, base: Offset, count: i64, timestamp: i64) -> ProducerId {
+        let producer_id = match self.ended.pop_front() {
+            Some(producer) => producer.producer_id,
+            // All producers so far are in `open`, so its length is an unused number. The partition number in the upper
+            // half keeps the ids of different partitions apart.
+            None => ProducerId(i64::from(self.summary.partition) << 32 | self.open.len() as i64),
+        };
+
+        let last_offset = Offset(base.0 + count - 1);
+        let offset_delta = count as i32 - 1;
+        self.open.push_back(ProducerEntry {
+            producer_id,
+            producer_epoch: PRODUCER_EPOCH,
+            last_batch: Some(BatchMetadata { last_sequence: offset_delta, last_offset, offset_delta }),
+            last_timestamp: timestamp,
+            coordinator_epoch: 0,
+            current_txn_first_offset: None,
+        });
+        producer_id
+    }
+
     /// Writes the COMMIT marker of the oldest open transaction.
     fn commit_oldest(&mut self) -> Result<(), GenerateError> {
         let Some(producer) = self.open.pop_front() else { return Ok(()) };
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
         let mut marker = MarkerBatches::new(Offset(self.summary.log_end_offset), self.leader_epoch);
         marker.push(
-            &TransactionMarker { producer_id: producer.producer_id, producer_epoch: 0, end },
+            &TransactionMarker { producer_id: producer.producer_id, producer_epoch: PRODUCER_EPOCH, end },
             self.now_ms(),
         );
         self.ended.push_back(ProducerEntry { last_timestamp: self.now_ms(), ..producer });
@@ -366,7 +424,7 @@ impl OffsetsWriter<'_> {
         self.summary.log_end_offset = facts.last_offset.next().0;
         self.summary.bytes += batch.len() as u64;
         self.summary.batches += 1;
-        if self.summary.bytes - self.reported.bytes >= 1 << 20 {
+        if self.summary.bytes - self.reported.bytes >= REPORT_BYTES {
             self.meter.report(&mut self.reported, &self.summary)?;
         }
         self.log.append(batch, facts)

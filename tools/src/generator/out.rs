@@ -96,7 +96,8 @@ fn create(
     ] {
         write_file(&FileSystem, &root.join(name), checkpoint.encode())?;
     }
-    write_file(&FileSystem, &root.join(CLEAN_SHUTDOWN), CleanShutdown::encode(1))?;
+    let broker_epoch = 1;
+    write_file(&FileSystem, &root.join(CLEAN_SHUTDOWN), CleanShutdown::encode(broker_epoch))?;
     staging.publish()?;
     Ok(summarize(written))
 }
@@ -105,8 +106,9 @@ fn topic_id(seed: u64) -> PartitionMetadata {
     let mut random = Random::new(seed, STREAM);
     let bits = u128::from(random.next()) << 64 | u128::from(random.next());
     // Set the version and variant bits of a random UUID. That also rules out the zero UUID, which Kafka reserves.
-    let bits = bits & !(0xf << 76) & !(0x3 << 62) | 4 << 76 | 2 << 62;
-    PartitionMetadata { version: 0, topic_id: Uuid(bits.to_be_bytes()) }
+    let with_version = (bits & !(0xf << 76)) | (4 << 76);
+    let with_variant = (with_version & !(0x3 << 62)) | (2 << 62);
+    PartitionMetadata { version: 0, topic_id: Uuid(with_variant.to_be_bytes()) }
 }
 
 /// Writes a partition's snapshots and leader epochs.

@@ -56,7 +56,9 @@ pub(super) struct Plan {
     pub(super) timeout_ms: i32,
     pub(super) start_ms: i64,
     pub(super) end_ms: i64,
+    /// The probability that a transaction aborts.
     pub(super) aborts: Chance,
+    /// The probability that a superseded record is left out, as if compacted.
     pub(super) gaps: Chance,
     pub(super) topics: TopicSets,
     pub(super) names: Ids,
@@ -78,19 +80,19 @@ pub(super) struct Assignment {
 }
 
 impl Plan {
-    /// Plans a log. `weight` is the number of bytes per transaction, which converts a requested size into counts.
-    pub(super) fn new(spec: &Spec, weight: f64) -> Result<Self, GenerateError> {
-        let transactions = f64::from(spec.transactions.get());
+    /// Plans a log. `transaction_bytes` is the size of one transaction, which converts a requested size into counts.
+    pub(super) fn new(spec: &Spec, transaction_bytes: f64) -> Result<Self, GenerateError> {
         // These counts are estimates, so rounding does not matter. A cast from a float saturates.
-        let (ids, transactions) = match (spec.volume, spec.scenario) {
+        let (ids, transactions_per_id) = match (spec.volume, spec.scenario) {
             (Volume::Ids(ids), _) => (ids, spec.transactions.get()),
             (Volume::Bytes(bytes), Scenario::Streams) => {
-                let in_all = (bytes as f64 / weight).max(1.0);
-                let ids = STREAMS_IDS.min(in_all as u64);
-                (ids, ((in_all / ids as f64).round() as u32).max(1))
+                let all_transactions = (bytes as f64 / transaction_bytes).max(1.0);
+                let ids = STREAMS_IDS.min(all_transactions as u64);
+                (ids, ((all_transactions / ids as f64).round() as u32).max(1))
             }
             (Volume::Bytes(bytes), _) => {
-                let ids = (bytes as f64 / (weight * transactions)).round().max(1.0) as u64;
+                let id_bytes = transaction_bytes * f64::from(spec.transactions.get());
+                let ids = (bytes as f64 / id_bytes).round().max(1.0) as u64;
                 if ids > u64::from(u32::MAX) {
                     let sentence = format!("{bytes} bytes take more ids than {}", u32::MAX);
                     return Err(GenerateError::Spec(sentence));
@@ -98,11 +100,11 @@ impl Plan {
                 (ids, spec.transactions.get())
             }
         };
-        let bytes = (weight * ids as f64 * f64::from(transactions)) as u64;
-        Ok(Self::with(spec, ids, transactions, bytes))
+        let bytes = (transaction_bytes * ids as f64 * f64::from(transactions_per_id)) as u64;
+        Ok(Self::with(spec, ids, transactions_per_id, bytes))
     }
 
-    /// Plans a log with the given counts.
+    /// Plans a log with the given counts. `transactions` is the number for each id, and `bytes` is the estimated size.
     pub(super) fn with(spec: &Spec, ids: u64, transactions: u32, bytes: u64) -> Self {
         let window = u64::from(spec.window.get()).min(ids);
         let transaction_ms = if spec.scenario == Scenario::Flink { 10_000 } else { 100 };
@@ -152,6 +154,7 @@ impl Plan {
 
     /// How the id of this number ends.
     pub(super) fn end_of(&self, number: u32) -> End {
+        // The constant makes this choice independent of the others that are derived from the same number.
         let random = mix(mix(u64::from(number)) ^ self.seed ^ 0xe2d);
         let at = self.ends.iter().position(|share| share.happens(random));
         at.map_or(End::Complete, |at| ENDS[at])
@@ -189,6 +192,7 @@ pub(super) fn assign_names(
 ) -> Result<Assignment, GenerateError> {
     let mut partitions = vec![Vec::new(); layout.partitions.get() as usize];
     // Names hash evenly to partitions. To make one partition hot, keep all its names but only a fraction of the others.
+    // For example, with 10 partitions, each of the other 9 keeps 1/81 of its names, so the hot one has 90% of all.
     let others = f64::from((layout.partitions.get() - 1).max(1));
     let is_hot = scenario == Scenario::HotPartition && layout.partitions.get() > 1;
     let kept = Chance::new(if is_hot { (1.0 - HOT_SHARE) / HOT_SHARE / others } else { 1.0 });

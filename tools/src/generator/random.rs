@@ -51,6 +51,7 @@ pub(super) fn mix_32(number: u32) -> u32 {
 pub(super) struct Chance(u64);
 
 impl Chance {
+    /// The stored value for the probability 1. An `f64` has 53 significant bits.
     const ONE: f64 = (1u64 << 53) as f64;
 
     /// `share` must be between 0 and 1.
@@ -65,6 +66,7 @@ impl Chance {
 
     /// Decides by a random number whether the event happens.
     pub(super) fn happens(self, random: u64) -> bool {
+        // Compare the upper 53 bits.
         random >> 11 < self.0
     }
 }

@@ -75,10 +75,10 @@ pub(super) fn assign(
     workload: &impl Workload,
     observer: &mut dyn Observer,
 ) -> Result<Assignment, GenerateError> {
-    let plan = workload.layout();
+    let layout = workload.layout();
     let progress = Progress {
-        bytes_total: plan.bytes,
-        partitions_total: plan.partitions.get() as usize,
+        bytes_total: layout.bytes,
+        partitions_total: layout.partitions.get() as usize,
         ..Progress::default()
     };
     workload.assignment(|| observer.progress(&progress))
@@ -94,7 +94,7 @@ pub(super) fn write_all(
     destinations: &[Destination],
     observer: &mut dyn Observer,
 ) -> Result<Vec<WrittenPartition>, GenerateError> {
-    let plan = workload.layout();
+    let layout = workload.layout();
     let meter = Meter::default();
     let started = Instant::now();
     let mut order: Vec<usize> = (0..destinations.len()).collect();
@@ -102,7 +102,7 @@ pub(super) fn write_all(
 
     let progress = || Progress {
         bytes: meter.bytes.load(Ordering::Relaxed),
-        bytes_total: plan.bytes.max(meter.bytes.load(Ordering::Relaxed)),
+        bytes_total: layout.bytes.max(meter.bytes.load(Ordering::Relaxed)),
         records: meter.records.load(Ordering::Relaxed),
         ids: meter.ids.load(Ordering::Relaxed),
         partitions: meter.partitions.load(Ordering::Relaxed),
@@ -112,22 +112,26 @@ pub(super) fn write_all(
     let write = |partition: usize| -> Result<WrittenPartition, GenerateError> {
         meter.check()?;
         let destination = &destinations[partition];
-        let mut log = LogWriter::new(Some(destination.clone()), plan.segment_bytes)?;
+        let mut log = LogWriter::new(Some(destination.clone()), layout.segment_bytes)?;
         let (summary, producers) =
             workload.write(partition as u32, assignment, &mut log, destination.leader_epoch, &meter)?;
         let bases = log.finish()?;
         meter.partitions.fetch_add(1, Ordering::Relaxed);
         Ok(WrittenPartition { summary, bases, producers })
     };
-    let report = |done| {
-        if done < destinations.len() && observer.progress(&progress()).is_break() {
+    let report = |partitions_done| {
+        // The final report comes below, with the exact total.
+        if partitions_done < destinations.len() && observer.progress(&progress()).is_break() {
             meter.stop();
         }
     };
 
-    let mut results =
-        parallel_map(&order, plan.threads, report, |&n| write(n).inspect_err(|_| meter.stop()))?;
-    // One partition's failure cancels the others. Sort it first, so that it is the error that is returned.
+    let mut results = parallel_map(&order, layout.threads, report, |&partition| {
+        write(partition).inspect_err(|_| meter.stop())
+    })?;
+
+    // One partition's failure cancels the others. Sort the cancellations last (`false` sorts before `true`), so that
+    // the failure is the error that is returned.
     results.cold_sort_by_key(|result| matches!(result, Err(GenerateError::Cancelled)));
     let mut written = results.into_iter().collect::<Result<Vec<_>, _>>()?;
     meter.check()?;

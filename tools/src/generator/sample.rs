@@ -29,11 +29,18 @@ fn bytes_per_transaction(spec: &Spec) -> Result<f64, GenerateError> {
         (Volume::Bytes(_), Scenario::Streams) => SAMPLE_TRANSACTIONS,
         _ => spec.transactions.get().min(SAMPLE_TRANSACTIONS),
     };
-    let one = NonZero::<u32>::MIN;
-    let spec = Spec { partitions: one, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
-    let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, 0);
+
+    // The sample is one partition with one segment. Its size is not known yet, so the plan has no estimate.
+    let spec =
+        Spec { partitions: NonZero::<u32>::MIN, segment_bytes: i32::MAX.unsigned_abs(), ..spec.clone() };
+    let estimated_bytes = 0;
+    let plan = Plan::with(&spec, u64::from(SAMPLE_IDS), transactions, estimated_bytes);
     let assignment = plan.assign(|| ControlFlow::Continue(()))?;
-    let mut nowhere = LogWriter::new(None, spec.segment_bytes)?;
-    let summary = write_partition(&plan, 0, &assignment, &mut nowhere, 0, &Meter::default())?;
+
+    let partition = 0;
+    let leader_epoch = 0;
+    let mut discarding_log = LogWriter::new(None, spec.segment_bytes)?;
+    let summary =
+        write_partition(&plan, partition, &assignment, &mut discarding_log, leader_epoch, &Meter::default())?;
     Ok(summary.bytes as f64 / f64::from(SAMPLE_IDS) / f64::from(transactions))
 }

@@ -87,11 +87,12 @@ impl CountedLog<'_> {
     }
 }
 
+/// The state of one partition while it is generated.
 struct Schedule<'a> {
     plan: &'a Plan,
     random: Random,
     encoder: StateEncoder,
-    /// Every id of the partition.
+    /// The producer id, epoch and progress of every id of the partition.
     lives: Vec<IdLife>,
     /// The indexes in `lives` of the ids that have transactions left, and none in flight.
     waiting: Vec<usize>,
@@ -99,8 +100,8 @@ struct Schedule<'a> {
     is_in_order: bool,
     /// The ids whose last transaction stays open. They wait for the end of the log.
     held_back: Vec<usize>,
-    /// Whether the ids in `held_back` have been released.
-    is_closing: bool,
+    /// Whether the ids in `held_back` have been moved to `waiting`, because no others were left.
+    has_released_held_back: bool,
     /// The number of transactions that have begun.
     begun: u64,
     /// The total number of transactions.
@@ -114,6 +115,7 @@ struct Schedule<'a> {
     /// The time since the start of the log, and the time that each record adds.
     ticks: u64,
     ticks_per_record: u64,
+    /// The producer id for the next id whose epoch is exhausted.
     next_producer_id: i64,
     /// Buffer for the current id.
     id: Vec<u8>,
@@ -123,10 +125,12 @@ impl<'a> Schedule<'a> {
     fn new(plan: &'a Plan, partition: u32, numbers: &[u32], numbers_end: u64, leader_epoch: i32) -> Self {
         let mut random = Random::new(plan.seed, u64::from(partition));
         let mut numbers = numbers.to_vec();
-        let is_in_order = plan.scenario == Scenario::Flink || plan.transactions == 1;
-        if plan.scenario != Scenario::Flink && is_in_order {
-            // Shuffle ids that are used only once in advance. Drawing each in the main loop would cost two cache
-            // misses.
+        // Flink uses its ids in the order of their numbers. Other ids are used in random order. If each is used only
+        // once, they are shuffled in advance, because drawing each in the main loop would cost two cache misses.
+        let is_flink = plan.scenario == Scenario::Flink;
+        let is_shuffled = !is_flink && plan.transactions == 1;
+        let is_in_order = is_flink || is_shuffled;
+        if is_shuffled {
             for last in (1..numbers.len()).rev() {
                 numbers.swap(last, random.below(last + 1));
             }
@@ -141,7 +145,7 @@ impl<'a> Schedule<'a> {
         // each restart and each id.
         let records =
             transactions * 4 + transactions / THIRD_ADDS + transactions / RESTARTS + lives.len() as u64;
-        let span = (plan.end_ms - plan.start_ms).unsigned_abs() << TICK_BITS;
+        let span_ticks = (plan.end_ms - plan.start_ms).unsigned_abs() << TICK_BITS;
         Self {
             plan,
             random,
@@ -150,7 +154,7 @@ impl<'a> Schedule<'a> {
             waiting,
             is_in_order,
             held_back: Vec::new(),
-            is_closing: false,
+            has_released_held_back: false,
             begun: 0,
             transactions,
             expired: Vec::new(),
@@ -158,7 +162,7 @@ impl<'a> Schedule<'a> {
             offset: 0,
             ticks: 0,
             // Round down a little, so that the clock does not reach the end before the last records.
-            ticks_per_record: span / (records + records / 64).max(1),
+            ticks_per_record: span_ticks / (records + records / 64).max(1),
             // An id's first producer id is its number. Later producer ids start above all numbers, and are interleaved
             // between the partitions.
             next_producer_id: numbers_end.cast_signed() + i64::from(partition),
@@ -183,10 +187,10 @@ impl<'a> Schedule<'a> {
         while !open.is_empty() {
             let random = self.random.next();
             let at = scale(random, open.len());
-            // The lowest two bits give a lag of 0 to 3 ms.
-            let progress = self.advance(&mut open[at], random & 3, writer)?;
-            if progress != StepResult::GoesOn {
-                self.replace(&mut open, at, progress);
+            let lag_ms = random & 3;
+            let result = self.advance(&mut open[at], lag_ms, writer)?;
+            if result != StepResult::Continues {
+                self.replace(&mut open, at, result);
                 if self.expired.len() >= self.expired_batch {
                     self.write_tombstones(writer)?;
                 }
@@ -240,36 +244,38 @@ impl<'a> Schedule<'a> {
             *next_producer_id += step;
             allocated
         };
-        let (image, progress) = transaction.advance(&mut self.lives[transaction.life], &moment, allocate);
+        let (image, result) = transaction.advance(&mut self.lives[transaction.life_index], &moment, allocate);
 
         let offset = self.offset;
         self.offset += 1;
         // Compaction never removes an id's newest record.
-        let is_newest = matches!(progress, StepResult::Ended(_));
+        let is_newest = matches!(result, StepResult::Ended(_));
         let gaps = self.plan.gaps;
-        if !is_newest && !gaps.is_never() && gaps.happens(self.random.next()) {
-            return Ok(progress);
+        let is_compacted = !is_newest && !gaps.is_never() && gaps.happens(self.random.next());
+        if is_compacted {
+            return Ok(result);
         }
 
         let batch = self.encoder.encode(offset, timestamp_ms, &transaction.key, &image);
-        if let StepResult::Ended(state) = progress {
+        if let StepResult::Ended(state) = result {
             writer.summary.count_state(state, batch.len() as u64);
         }
-        writer.append(batch, offset, 1, timestamp_ms)?;
-        Ok(progress)
+        let records = 1;
+        writer.append(batch, offset, records, timestamp_ms)?;
+        Ok(result)
     }
 
-    /// Replaces a finished transaction with a new one.
-    fn replace(&mut self, open: &mut Vec<Transaction>, at: usize, progress: StepResult) {
-        let over = &mut open[at];
-        let mut key = std::mem::take(&mut over.key);
-        match progress {
-            StepResult::Done => self.waiting.push(over.life),
+    /// Replaces the finished transaction `open[at]` with a new one, or removes it if no id is waiting.
+    fn replace(&mut self, open: &mut Vec<Transaction>, at: usize, result: StepResult) {
+        let finished = &mut open[at];
+        let mut key = std::mem::take(&mut finished.key);
+        match result {
+            StepResult::Done => self.waiting.push(finished.life_index),
             StepResult::Expires => self.expired.push(std::mem::take(&mut key)),
-            StepResult::GoesOn | StepResult::Ended(_) => {}
+            StepResult::Continues | StepResult::Ended(_) => {}
         }
         match self.begin(key) {
-            Some(next) => *over = next,
+            Some(next) => *finished = next,
             None => {
                 open.swap_remove(at);
             }
@@ -287,6 +293,7 @@ impl<'a> Schedule<'a> {
         plan.names.write(life.number, &mut self.id);
         set_key(&mut key, &self.id);
 
+        // Three choices share one random number, and each uses other bits of it.
         let random = self.random.next();
         let choices = Choices {
             restarts: random.is_multiple_of(RESTARTS),
@@ -294,13 +301,13 @@ impl<'a> Schedule<'a> {
             topic_set: TopicSets::choose(random),
             commits: !plan.aborts.happens(self.random.next()),
             is_newer_client: version == ValueVersion::V1 && plan.is_newer_client(life.number),
-            end: self.is_last(index).then(|| plan.end_of(life.number)),
+            end: self.has_one_transaction_left(index).then(|| plan.end_of(life.number)),
         };
         Some(Transaction::begin(key, index, life, choices))
     }
 
-    fn is_last(&self, index: usize) -> bool {
-        self.lives[index].done + 1 == self.plan.transactions
+    fn has_one_transaction_left(&self, index: usize) -> bool {
+        self.lives[index].completed + 1 == self.plan.transactions
     }
 
     /// Chooses the id for the next transaction, and returns its index in `lives`.
@@ -311,16 +318,19 @@ impl<'a> Schedule<'a> {
                     return None;
                 }
                 std::mem::swap(&mut self.waiting, &mut self.held_back);
-                self.is_closing = true;
+                self.has_released_held_back = true;
             }
+
             let index = if self.is_in_order {
                 self.waiting.pop()?
             } else {
                 let at = self.random.below(self.waiting.len());
                 self.waiting.swap_remove(at)
             };
-            let stays_open = self.is_last(index) && self.plan.end_of(self.lives[index].number).is_open();
-            if !stays_open || self.is_closing {
+
+            let stays_open =
+                self.has_one_transaction_left(index) && self.plan.end_of(self.lives[index].number).is_open();
+            if !stays_open || self.has_released_held_back {
                 return Some(index);
             }
             self.held_back.push(index);

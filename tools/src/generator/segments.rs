@@ -44,11 +44,13 @@ pub(super) struct LogWriter {
     /// `None` discards the batches, to estimate the size of a log.
     destination: Option<Destination>,
     segment_bytes: u64,
+    /// The base offsets of all segments so far.
     bases: Vec<i64>,
     active: Option<SegmentWriter>,
     /// Size of the active segment, including `buffer`.
     position: u64,
     buffer: Vec<u8>,
+    /// The size, offsets and timestamp of each batch in `buffer`, which the segment needs for its indexes.
     facts: Vec<BatchFacts>,
 }
 
@@ -62,8 +64,10 @@ impl LogWriter {
 
     /// Appends a batch, rolling first if the segment would be too large or its relative offsets would overflow.
     pub(super) fn append(&mut self, batch: &[u8], facts: BatchFacts) -> Result<(), GenerateError> {
-        let overflows = facts.last_offset.0 - self.bases.last().unwrap_or(&0) > i64::from(i32::MAX);
-        if self.position > 0 && (self.position + u64::from(facts.size) > self.segment_bytes || overflows) {
+        let relative_offset = facts.last_offset.0 - self.bases.last().unwrap_or(&0);
+        let overflows_offsets = relative_offset > i64::from(i32::MAX);
+        let is_too_large = self.position + u64::from(facts.size) > self.segment_bytes;
+        if self.position > 0 && (is_too_large || overflows_offsets) {
             self.roll(facts.base_offset)?;
         }
         self.position += u64::from(facts.size);
@@ -91,9 +95,13 @@ impl LogWriter {
         self.bases.push(base.0);
         self.position = 0;
         if let Some(Destination { storage, directory, is_staged, .. }) = self.destination.clone() {
-            self.active = Some(match is_staged {
-                true => SegmentWriter::create_cleaned(storage, &directory, base, SegmentConfig::default())?,
-                false => SegmentWriter::create(storage, &directory, base, SegmentConfig::default(), 0)?,
+            let config = SegmentConfig::default();
+            self.active = Some(if is_staged {
+                SegmentWriter::create_cleaned(storage, &directory, base, config)?
+            } else {
+                // Segments are never rolled by time here, so their creation time does not matter.
+                let now_ms = 0;
+                SegmentWriter::create(storage, &directory, base, config, now_ms)?
             });
         }
         Ok(())
@@ -115,12 +123,15 @@ impl LogWriter {
 
     fn seal(&mut self) -> Result<(), GenerateError> {
         self.flush()?;
-        self.active.take().map(SegmentWriter::seal).transpose()?;
+        if let Some(active) = self.active.take() {
+            active.seal()?;
+        }
         Ok(())
     }
 }
 
-/// Writes the producer snapshot at the log end offset. A log without producers also gets one at each roll.
+/// Writes the producer snapshot at the log end offset. If the log has no producers, the same empty snapshot is also
+/// correct at the base offset of each segment, so it is written there too.
 pub(super) fn write_snapshots(
     to: &Destination,
     bases: &[i64],
@@ -128,8 +139,8 @@ pub(super) fn write_snapshots(
     producers: &[ProducerEntry],
 ) -> Result<(), GenerateError> {
     let snapshot = ProducerSnapshot { entries: producers.to_vec() }.encode().expect("the entries are valid");
-    let rolls = bases.iter().copied().filter(|_| producers.is_empty());
-    let offsets = rolls.chain([end_offset]).filter(|&offset| offset > 0);
+    let rolls: &[i64] = if producers.is_empty() { bases } else { &[] };
+    let offsets = rolls.iter().copied().chain([end_offset]).filter(|&offset| offset > 0);
     let files: Vec<_> = offsets.map(|offset| to.directory.join(format!("{offset:020}.snapshot"))).collect();
     for path in &files {
         let written = to.storage.create_file(path).and_then(|file| file.write_at(0, &snapshot));

@@ -138,11 +138,20 @@ impl Spec {
     /// Returns the scenario's defaults: 50 partitions, value version 1, one thread, and 100,000 ids.
     /// [`Scenario::Streams`] has 256 ids with 1,000 transactions each.
     pub fn new(scenario: Scenario, seed: u64, now_ms: i64) -> Self {
-        let (ids, transactions, window, id_shape) = match scenario {
-            Scenario::UpdateHeavy | Scenario::HotPartition => (100_000, 5, 2000, IdShape::Prefix),
-            Scenario::Distinct => (100_000, 1, 2000, IdShape::Prefix),
-            Scenario::Streams => (256, 1000, u32::MAX, IdShape::Real),
-            Scenario::Flink => (100_000, 1, FLINK_SUBTASKS, IdShape::Real),
+        let (ids, transactions) = match scenario {
+            Scenario::UpdateHeavy | Scenario::HotPartition => (100_000, 5),
+            Scenario::Distinct | Scenario::Flink => (100_000, 1),
+            Scenario::Streams => (256, 1000),
+        };
+        let window = match scenario {
+            Scenario::UpdateHeavy | Scenario::HotPartition | Scenario::Distinct => 2000,
+            // Every id has a transaction open.
+            Scenario::Streams => u32::MAX,
+            Scenario::Flink => FLINK_SUBTASKS,
+        };
+        let id_shape = match scenario {
+            Scenario::UpdateHeavy | Scenario::HotPartition | Scenario::Distinct => IdShape::Prefix,
+            Scenario::Streams | Scenario::Flink => IdShape::Real,
         };
 
         Self {

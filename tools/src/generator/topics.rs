@@ -31,7 +31,7 @@ pub(super) struct TopicSets {
     /// The null list, for the state Empty.
     null: PartitionsField,
     /// The empty list, for CompleteCommit and CompleteAbort.
-    none: PartitionsField,
+    empty: PartitionsField,
 }
 
 /// A scenario's topics, each with its number of partitions.
@@ -59,6 +59,7 @@ impl TopicSets {
         let mut random = Random::new(seed, STREAM);
         let sets = (0..SETS).map(|_| {
             let mut partitions: Vec<TopicPartitions> = Vec::new();
+            // Each element of the array has the partitions of the element before it, and one or two more.
             std::array::from_fn(|_| {
                 add(topics(scenario), &mut partitions, &mut random);
                 PartitionsField::encode(TransactionState::Ongoing, Some(partitions.clone()))
@@ -67,7 +68,7 @@ impl TopicSets {
         Self {
             sets: sets.collect(),
             null: PartitionsField::encode(TransactionState::Empty, None),
-            none: PartitionsField::encode(TransactionState::CompleteCommit, Some(Vec::new())),
+            empty: PartitionsField::encode(TransactionState::CompleteCommit, Some(Vec::new())),
         }
     }
 
@@ -90,7 +91,7 @@ impl TopicSets {
             TransactionState::Ongoing | TransactionState::PrepareCommit | TransactionState::PrepareAbort => {
                 &self.sets[set][adds - 1]
             }
-            _ => &self.none,
+            _ => &self.empty,
         };
         match version {
             ValueVersion::V0 => &field.v0,
@@ -119,9 +120,9 @@ fn add(topics: &[(&str, usize)], partitions: &mut Vec<TopicPartitions>, random: 
 }
 
 /// Bytes of a value before the field: version, producer id, epoch, timeout, status.
-const BEFORE: usize = 17;
+const PREFIX_BYTES: usize = 17;
 /// Bytes after the field: two timestamps.
-const TIMES: usize = 16;
+const SUFFIX_BYTES: usize = 16;
 
 impl PartitionsField {
     /// Has the engine encode a whole value, and cuts the field out of it.
@@ -144,10 +145,10 @@ impl PartitionsField {
             let mut value = Vec::new();
             metadata.encode(version, &mut value).expect("short names and no tagged fields");
             value.truncate(value.len() - suffix_len);
-            value.split_off(BEFORE)
+            value.split_off(PREFIX_BYTES)
         };
         // Version 1 has one more byte at its end: the number of tagged fields, which is 0.
-        Self { v0: encode(ValueVersion::V0, TIMES), v1: encode(ValueVersion::V1, TIMES + 1) }
+        Self { v0: encode(ValueVersion::V0, SUFFIX_BYTES), v1: encode(ValueVersion::V1, SUFFIX_BYTES + 1) }
     }
 }
 
