@@ -29,7 +29,7 @@ impl ColorChoice {
         match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Auto => is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),
+            Self::Auto => is_terminal && std::env::var_os("NO_COLOR").unwrap_or_default().is_empty(),
         }
     }
 
@@ -131,8 +131,10 @@ impl Console {
     pub fn say(&mut self, style: Style, sentence: impl fmt::Display) {
         let name = self.paint_err.style(style, "redrive:");
         let wrap = Wrap::of(io::stderr().is_terminal());
+        let indent = 2;
         // One write, so that a second interrupt cannot split the message.
-        let line = wrap.lines(&format!("{name} "), 2, &sanitize(&sentence.to_string())).join("\n") + "\n";
+        let line =
+            wrap.lines(&format!("{name} "), indent, &sanitize(&sentence.to_string())).join("\n") + "\n";
         // There is nowhere to report this error.
         let _ = self.err.write_all(line.as_bytes());
     }

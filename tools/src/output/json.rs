@@ -43,7 +43,8 @@ impl Elements {
     /// # Errors
     /// The writer's error.
     pub fn push(&mut self, out: &mut dyn Write, value: &impl Serialize) -> io::Result<()> {
-        if std::mem::replace(&mut self.any, true) {
+        let has_predecessor = std::mem::replace(&mut self.any, true);
+        if has_predecessor {
             out.write_all(b",")?;
         }
         write_json(out, value)
@@ -54,15 +55,15 @@ struct SafeFormatter;
 
 impl Formatter for SafeFormatter {
     fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
-        let mut safe = 0;
+        let mut unwritten = 0;
         for (at, c) in fragment.char_indices().filter(|&(_, c)| is_hostile(c)) {
-            CompactFormatter.write_string_fragment(writer, &fragment[safe..at])?;
+            CompactFormatter.write_string_fragment(writer, &fragment[unwritten..at])?;
             for unit in c.encode_utf16(&mut [0; 2]) {
                 write!(writer, "\\u{unit:04x}")?;
             }
-            safe = at + c.len_utf8();
+            unwritten = at + c.len_utf8();
         }
-        CompactFormatter.write_string_fragment(writer, &fragment[safe..])
+        CompactFormatter.write_string_fragment(writer, &fragment[unwritten..])
     }
 }
 

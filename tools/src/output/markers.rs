@@ -60,10 +60,10 @@ impl fmt::Display for Marker {
                 let is_committed = marker.end.committed;
                 let epoch = marker.end.coordinator_epoch;
                 write!(f, "{} at offset {offset}, coordinator epoch {epoch}", control(is_committed))?;
-                match is_committed == self.is_commit {
-                    true => Ok(()),
-                    false => f.write_str(", the opposite of what was decided"),
+                if is_committed != self.is_commit {
+                    f.write_str(", the opposite of what was decided")?;
                 }
+                Ok(())
             }
             MarkerState::Checked(Completion::Written(None)) => {
                 f.write_str("written, then removed by compaction or retention")
@@ -85,8 +85,8 @@ pub fn summary(markers: &[Marker]) -> String {
         (MarkerStatus::Absent, "elsewhere"),
     ];
     let part = |(status, words): (MarkerStatus, &str)| {
-        let of_it = markers.iter().filter(|marker| marker.status() == status);
-        let names: Vec<_> = of_it.map(|marker| marker.partition.to_string()).collect();
+        let with_status = markers.iter().filter(|marker| marker.status() == status);
+        let names: Vec<_> = with_status.map(|marker| marker.partition.to_string()).collect();
         (!names.is_empty()).then(|| format!("{words} {}", cut(&names.join(" "), PARTITIONS_CHARS_MAX)))
     };
     let parts: Vec<_> = named.into_iter().filter_map(part).collect();
@@ -195,12 +195,12 @@ pub(crate) fn count_by_partition<'a>(markers: impl Iterator<Item = &'a Marker>) 
     let mut all: BTreeMap<&TopicPartition, MarkerCounts> = BTreeMap::new();
     for marker in markers {
         let counts = all.entry(&marker.partition).or_default();
-        *match marker.status() {
-            MarkerStatus::Written => &mut counts.written,
-            MarkerStatus::Missing => &mut counts.missing,
-            MarkerStatus::Unknown => &mut counts.unknown,
-            MarkerStatus::Absent => &mut counts.absent,
-        } += 1;
+        match marker.status() {
+            MarkerStatus::Written => counts.written += 1,
+            MarkerStatus::Missing => counts.missing += 1,
+            MarkerStatus::Unknown => counts.unknown += 1,
+            MarkerStatus::Absent => counts.absent += 1,
+        }
     }
     all.into_iter()
         .map(|(name, counts)| PartitionMarkers { topic: &name.topic, partition: name.partition, counts })

@@ -57,7 +57,7 @@ impl Target {
                 check_empty(out)?;
                 found
             }
-            // A dangling symlink counts as occupied.
+            // The path does not exist. The second test leaves a dangling symlink to the next arm, as an error.
             Err(e) if e.kind() == ErrorKind::NotFound && fs::symlink_metadata(out).is_err() => {
                 let parent = out.parent().filter(|parent| !parent.as_os_str().is_empty());
                 let parent = parent.unwrap_or(Path::new("."));
@@ -74,24 +74,25 @@ impl Target {
     }
 
     /// Creates a staging directory next to the target, or inside the target if that cannot be replaced by a rename.
-    /// `doing` becomes part of its name.
+    /// `doing` becomes part of its name, as in `.sample.generating-1234`.
     pub(crate) fn stage(self, doing: &str) -> Result<Staging, StagingError> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
         let name = format!(".{name}.{doing}-{}", std::process::id());
         let inside = self.path.join(&name);
         let beside = self.parent.join(&name);
-        let mut directory = if self.path.exists() { inside.clone() } else { beside.clone() };
+        let target_exists = self.path.exists();
+        let mut directory = if target_exists { inside.clone() } else { beside.clone() };
         fs::create_dir(&directory).map_err(StagingError::io("create", &directory))?;
 
-        // If the target exists, the staging directory was created inside it. Moving it beside the target tests whether
-        // a rename can publish it later. The move fails for a mount point, or if the parent is not writable, and the
-        // directory then stays inside. It also stays if the target has `lost+found`, since a rename cannot replace
-        // that.
-        if directory == inside
-            && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err()
-            && fs::rename(&inside, &beside).is_ok()
-        {
-            directory = beside;
+        // A rename can replace an existing target only if it is empty, so not if it has `lost+found`.
+        let is_empty_target = target_exists && fs::symlink_metadata(self.path.join(LOST_AND_FOUND)).is_err();
+        if is_empty_target {
+            // Moving the staging directory out of the target tests whether a rename can publish it later. The move
+            // fails for a mount point, or if the parent is not writable. The directory then stays inside the target.
+            let moved = fs::rename(&inside, &beside);
+            if moved.is_ok() {
+                directory = beside;
+            }
         }
 
         let on_exit = Some(DeleteOnExit::new(&directory));
@@ -101,16 +102,17 @@ impl Target {
 
 /// Refuses a file, and a directory that has anything but `lost+found`.
 fn check_empty(out: &Path) -> Result<(), StagingError> {
-    let is_content = |entry: io::Result<fs::DirEntry>| {
-        !entry.is_ok_and(|entry| {
+    let is_lost_and_found = |entry: io::Result<fs::DirEntry>| {
+        entry.is_ok_and(|entry| {
             entry.file_name() == LOST_AND_FOUND && entry.file_type().is_ok_and(|kind| kind.is_dir())
         })
     };
-    match fs::read_dir(out).map(|mut entries| entries.any(is_content)) {
-        Ok(false) => Ok(()),
-        Err(e) if e.kind() != ErrorKind::NotADirectory => Err(StagingError::io("list", out)(e)),
-        _ => Err(StagingError::Occupied { path: out.to_path_buf() }),
-    }
+    let is_empty = match fs::read_dir(out) {
+        Ok(mut entries) => entries.all(is_lost_and_found),
+        Err(e) if e.kind() == ErrorKind::NotADirectory => false,
+        Err(e) => return Err(StagingError::io("list", out)(e)),
+    };
+    if is_empty { Ok(()) } else { Err(StagingError::Occupied { path: out.to_path_buf() }) }
 }
 
 /// A directory that is deleted on drop, or at an early exit, unless it was published.
@@ -133,9 +135,10 @@ impl Staging {
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
         let is_inside = self.directory.starts_with(&path);
+        // Unregister the directory first, so that an exit cannot delete it while it is being moved.
         drop(self.on_exit.take());
 
-        // A rename replaces only an empty directory.
+        // A rename replaces only an empty directory. The target is not empty if the staging directory is inside it.
         let moved =
             if is_inside { move_entries(&self.directory, &path) } else { fs::rename(&self.directory, &path) };
         moved.map_err(StagingError::io("create", &path))?;
@@ -162,7 +165,10 @@ fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
             Err(_) => fs::rename(from.join(name), to.join(name)),
         };
         if moved.is_err() {
-            names[..number].iter().for_each(|name| _ = fs::rename(to.join(name), from.join(name)));
+            // Move the earlier entries back.
+            for name in &names[..number] {
+                let _ = fs::rename(to.join(name), from.join(name));
+            }
             return moved;
         }
     }
@@ -202,11 +208,8 @@ pub(crate) fn check_outside_log_directories(
 ) -> Result<(), Failure> {
     let is_log_directory =
         |dir: &&Path| inputs.iter().any(|input| input == dir) || dir.join("meta.properties").exists();
-    canonical.ancestors().find(is_log_directory).map_or(Ok(()), |dir| {
-        let out = out.display();
-        let dir = dir.display();
-        Err(Failure::Usage(format!(
-            "--out {out} is inside the log directory {dir}; choose a path outside it"
-        )))
-    })
+    let Some(dir) = canonical.ancestors().find(is_log_directory) else { return Ok(()) };
+    let out = out.display();
+    let dir = dir.display();
+    Err(Failure::Usage(format!("--out {out} is inside the log directory {dir}; choose a path outside it")))
 }

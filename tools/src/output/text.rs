@@ -30,6 +30,7 @@ pub(crate) fn is_plain(text: &[u8]) -> bool {
         .fold(true, |plain, byte| plain & matches!(byte, b' '..=b'~') & (*byte != b'"') & (*byte != b'\\'))
 }
 
+/// Returns the text that a `push_…` function appends.
 fn collected(push: impl FnOnce(&mut String)) -> String {
     let mut text = String::new();
     push(&mut text);
@@ -39,12 +40,14 @@ fn collected(push: impl FnOnce(&mut String)) -> String {
 /// Escapes [unsafe](is_hostile) characters as `\u{…}` and doubles backslashes, so different texts stay
 /// different.
 pub fn escape(text: &str) -> String {
-    replaced(text, true)
+    let doubles_backslash = true;
+    replaced(text, doubles_backslash)
 }
 
 /// Escapes [unsafe](is_hostile) characters as `\u{…}`, leaving backslashes unchanged.
 pub fn sanitize(sentence: &str) -> String {
-    replaced(sentence, false)
+    let doubles_backslash = false;
+    replaced(sentence, doubles_backslash)
 }
 
 fn replaced(text: &str, doubles_backslash: bool) -> String {
@@ -71,11 +74,13 @@ pub fn cut(text: &str, chars_max: usize) -> String {
     // Escaping only lengthens text, so the part after the limit is not needed.
     let head_bytes = text.char_indices().nth(chars_max).map_or(text.len(), |(at, _)| at);
     let mut shown = escape(&text[..head_bytes]);
-    let end = shown.char_indices().nth(chars_max).map(|(at, _)| at);
-    if end.is_none() && head_bytes == text.len() {
+
+    // The escapes may have made the head too long again.
+    let excess_start = shown.char_indices().nth(chars_max).map(|(at, _)| at);
+    if excess_start.is_none() && head_bytes == text.len() {
         return shown;
     }
-    shown.truncate(end.unwrap_or(shown.len()));
+    shown.truncate(excess_start.unwrap_or(shown.len()));
     let _ = write!(shown, "… ({} bytes)", count(text.len() as u64));
     shown
 }
@@ -120,8 +125,9 @@ pub fn count(n: u64) -> String {
 /// Appends a number with thousands separators.
 pub(crate) fn push_grouped(text: &mut String, n: impl itoa::Integer) {
     let mut buffer = itoa::Buffer::new();
-    // The digits come from left to right, each with the number of digits that follow it.
-    for (following, digit) in buffer.format(n).bytes().rev().enumerate().rev() {
+    let digits = buffer.format(n);
+    for (at, digit) in digits.bytes().enumerate() {
+        let following = digits.len() - 1 - at;
         text.push(digit.into());
         if following > 0 && following.is_multiple_of(3) && digit != b'-' {
             text.push(',');
@@ -178,20 +184,32 @@ pub fn duration(duration: Duration) -> String {
 pub(crate) fn push_duration(text: &mut String, duration: Duration) {
     let seconds = duration.as_secs();
     let ms = u64::from(duration.subsec_millis());
-    let (large, unit, small, small_unit) = match seconds {
-        0 if ms == 0 => return text.push_str("under 1 ms"),
-        0 => (ms, " ms", 0, ""),
-        1..=59 if ms < 100 => (seconds, " s", 0, ""),
-        1..=59 => (seconds, ".", ms / 100, " s"),
-        60..=3599 => (seconds / 60, " min ", seconds % 60, " s"),
-        3600..=86_399 => (seconds / 3600, " h ", seconds / 60 % 60, " min"),
-        _ => (seconds / 86_400, " d ", seconds / 3600 % 24, " h"),
-    };
-    text.push_str(itoa::Buffer::new().format(large));
-    match small {
-        0 => text.push_str(unit.trim_end()),
-        _ => text.extend([unit, itoa::Buffer::new().format(small), small_unit]),
+    match seconds {
+        0 if ms == 0 => text.push_str("under 1 ms"),
+        0 => push_amount(text, ms, " ms"),
+        1..=59 if ms < 100 => push_amount(text, seconds, " s"),
+        1..=59 => {
+            push_amount(text, seconds, ".");
+            push_amount(text, ms / 100, " s");
+        }
+        60..=3599 => push_two_units(text, seconds / 60, " min", seconds % 60, " s"),
+        3600..=86_399 => push_two_units(text, seconds / 3600, " h", seconds / 60 % 60, " min"),
+        _ => push_two_units(text, seconds / 86_400, " d", seconds / 3600 % 24, " h"),
     }
+}
+
+/// Appends `4 min 50 s`, or only `4 min` if the amount of the smaller unit is 0.
+fn push_two_units(text: &mut String, large: u64, large_unit: &str, small: u64, small_unit: &str) {
+    push_amount(text, large, large_unit);
+    if small > 0 {
+        text.push(' ');
+        push_amount(text, small, small_unit);
+    }
+}
+
+fn push_amount(text: &mut String, amount: u64, suffix: &str) {
+    text.push_str(itoa::Buffer::new().format(amount));
+    text.push_str(suffix);
 }
 
 /// Formats a table with one line per row. Columns are right-aligned, except those named in `left`.

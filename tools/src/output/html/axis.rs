@@ -31,8 +31,10 @@ pub enum Unit {
 impl Unit {
     /// Formats a value with three significant digits.
     pub fn format(self, value: f64) -> String {
+        if value == 0.0 {
+            return "0".to_owned();
+        }
         let steps: &[(f64, &str)] = match self {
-            _ if value == 0.0 => return "0".to_owned(),
             Self::Seconds => &[(1e-9, " ns"), (1e-6, " µs"), (1e-3, " ms"), (1.0, " s")],
             Self::Bytes => &[(1.0, " B"), (1e3, " kB"), (1e6, " MB"), (1e9, " GB"), (1e12, " TB")],
             Self::Count => &[(1.0, ""), (1e3, " k"), (1e6, " M"), (1e9, " G")],
@@ -44,10 +46,8 @@ impl Unit {
         let scaled = value / step;
         let decimals = (2.0 - scaled.abs().log10().floor()).clamp(0.0, 6.0) as usize;
         let text = format!("{scaled:.decimals$}");
-        format!(
-            "{}{suffix}",
-            if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
-        )
+        let digits = if decimals > 0 { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
+        format!("{digits}{suffix}")
     }
 }
 
@@ -96,8 +96,11 @@ impl Axis {
 
     /// Chooses a range that covers the values.
     pub(super) fn fit(&self, values: impl Iterator<Item = f64>) -> Scale {
-        let usable = values.filter(|value| (1e-12..1e30).contains(value)).map(|value| (value, value));
-        let (min, max) = usable.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or((1.0, 1.0));
+        let usable: Vec<f64> = values.filter(|value| (1e-12..1e30).contains(value)).collect();
+        let min = usable.iter().copied().reduce(f64::min).unwrap_or(1.0);
+        let max = usable.iter().copied().reduce(f64::max).unwrap_or(1.0);
+
+        // Leave a margin around the values.
         let range = if self.is_log { min / 1.6..max * 1.6 } else { 0.0..max * 1.02 };
         Scale { axis: self.clone(), range }
     }
@@ -107,6 +110,48 @@ impl Axis {
 pub(super) struct Scale {
     axis: Axis,
     range: Range<f64>,
+}
+
+impl Scale {
+    /// Ticks at round clock times, in seconds since `origin_ms`. `ticks_max` is not 0.
+    fn clock_ticks(&self, origin_ms: u64, ticks_max: usize) -> Vec<f64> {
+        let length_ms = (self.range.end * 1000.0) as u64;
+        let step_min = length_ms.div_ceil(ticks_max as u64);
+        let step = CLOCK_STEPS_MS
+            .into_iter()
+            .find(|step| *step >= step_min)
+            .unwrap_or(step_min.next_multiple_of(DAY_MS));
+        let first_ms = origin_ms.next_multiple_of(step) - origin_ms;
+        (first_ms..=length_ms).step_by(step as usize).map(|ms| ms as f64 / 1000.0).collect()
+    }
+
+    /// Evenly spaced ticks. Counts and bytes get only whole numbers, unless the axis ends below 1.
+    fn linear_ticks(&self, ticks_max: usize) -> Vec<f64> {
+        let mut ticks = RangedCoordf64::from(self.range()).key_points(ticks_max);
+        let needs_whole_numbers =
+            matches!(self.axis.unit, Unit::Count | Unit::Bytes) && self.range.end >= 1.0;
+        if needs_whole_numbers {
+            ticks.retain(|tick| (tick - tick.round()).abs() < 1e-6);
+        }
+        ticks
+    }
+
+    /// Ticks at 1, 2 and 5 in each decade if they fit, and otherwise only at powers of ten. `ticks_max` is not 0.
+    fn log_ticks(&self, ticks_max: usize) -> Vec<f64> {
+        let ticks = |factors: &[f64]| -> Vec<f64> {
+            let all =
+                (-12..=30).flat_map(|power| factors.iter().map(move |factor| factor * 10f64.powi(power)));
+            all.filter(|tick| self.range.contains(tick)).collect()
+        };
+        let fine = ticks(&[1.0, 2.0, 5.0]);
+        let decades = ticks(&[1.0]);
+        let step = decades.len().div_ceil(ticks_max).max(1);
+        if fine.len() <= ticks_max || decades.len() < 2 {
+            fine
+        } else {
+            decades.into_iter().step_by(step).collect()
+        }
+    }
 }
 
 impl Ranged for Scale {
@@ -121,36 +166,15 @@ impl Ranged for Scale {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
-        let max = hint.max_num_points();
-        if let Some(origin_ms) = self.axis.origin_ms.filter(|_| max > 0) {
-            let length_ms = (self.range.end * 1000.0) as u64;
-            let min = length_ms.div_ceil(max as u64);
-            let step =
-                CLOCK_STEPS_MS.into_iter().find(|step| *step >= min).unwrap_or(min.next_multiple_of(DAY_MS));
-            let ticks = (origin_ms.next_multiple_of(step) - origin_ms..=length_ms).step_by(step as usize);
-            return ticks.map(|ms| ms as f64 / 1000.0).collect();
-        }
-
-        if !self.axis.is_log || max == 0 {
-            let mut ticks = RangedCoordf64::from(self.range()).key_points(max);
-            let is_whole = matches!(self.axis.unit, Unit::Count | Unit::Bytes) && self.range.end >= 1.0;
-            ticks.retain(|tick| !is_whole || (tick - tick.round()).abs() < 1e-6);
-            return ticks;
-        }
-
-        // A logarithmic axis has ticks at 1, 2 and 5 in each decade if they fit, and otherwise only at powers of ten.
-        let ticks = |factors: &[f64]| -> Vec<f64> {
-            let all =
-                (-12..=30).flat_map(|power| factors.iter().map(move |factor| factor * 10f64.powi(power)));
-            all.filter(|tick| self.range.contains(tick)).collect()
-        };
-        let fine = ticks(&[1.0, 2.0, 5.0]);
-        let decades = ticks(&[1.0]);
-        let step = decades.len().div_ceil(max).max(1);
-        if fine.len() <= max || decades.len() < 2 {
-            fine
+        let ticks_max = hint.max_num_points();
+        if let Some(origin_ms) = self.axis.origin_ms
+            && ticks_max > 0
+        {
+            self.clock_ticks(origin_ms, ticks_max)
+        } else if self.axis.is_log && ticks_max > 0 {
+            self.log_ticks(ticks_max)
         } else {
-            decades.into_iter().step_by(step).collect()
+            self.linear_ticks(ticks_max)
         }
     }
 
@@ -165,9 +189,9 @@ impl ValueFormatter<f64> for Scale {
         let text = utc((origin_ms + (value * 1000.0).round() as u64).cast_signed());
         // Show the part of `2026-11-30 20:25:01.123` that suits the length of the axis.
         let shown = match self.range.end {
-            ..10.0 => 11..23,
-            ..86_400.0 => 11..19,
-            _ => 5..16,
+            ..10.0 => 11..23,     // 20:25:01.123
+            ..86_400.0 => 11..19, // 20:25:01
+            _ => 5..16,           // 11-30 20:25
         };
         text.get(shown).unwrap_or(&text).to_owned()
     }

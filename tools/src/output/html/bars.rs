@@ -24,25 +24,31 @@ pub struct Bars {
 #[derive(Clone, Debug)]
 struct BarRow {
     label: String,
-    /// The colour, start and end of each span.
-    spans: Vec<(RGBColor, f64, f64)>,
+    spans: Vec<BarSpan>,
     /// A second bar, below the spans.
-    beside: Option<(RGBColor, f64, f64)>,
+    beside: Option<BarSpan>,
     /// The two ends of the whiskers.
     spread: Option<(f64, f64)>,
     note: String,
+}
+
+/// A coloured range of values. A plain bar is a span that starts at 0.
+#[derive(Clone, Copy, Debug)]
+struct BarSpan {
+    color: RGBColor,
+    start: f64,
+    end: f64,
 }
 
 /// The sizes of a chart's parts, in pixels.
 struct BarsLayout {
     width: i32,
     /// The width of the label column, or `None` if the labels are so long that they are drawn above their bars.
-    labels: Option<i32>,
-    notes: i32,
-    /// The height of the headings.
-    top: i32,
-    bar: i32,
-    row: i32,
+    labels_width: Option<i32>,
+    notes_width: i32,
+    headings_height: i32,
+    bar_height: i32,
+    row_height: i32,
 }
 
 impl Bars {
@@ -65,7 +71,7 @@ impl Bars {
 
     /// Adds a row with one bar, and optionally whiskers from a min to a max.
     pub fn bar(&mut self, label: &str, series: &str, value: f64, spread: Option<(f64, f64)>) -> &mut Self {
-        let spans = vec![(self.legend.color(series, None), 0.0, value)];
+        let spans = vec![BarSpan { color: self.legend.color(series, None), start: 0.0, end: value }];
         self.rows.push(BarRow {
             label: sanitize(label),
             spans,
@@ -83,8 +89,10 @@ impl Bars {
         spans: impl IntoIterator<Item = (&'a str, f64, f64)>,
         note: &str,
     ) -> &mut Self {
-        let spans =
-            spans.into_iter().map(|(name, from, to)| (self.legend.color(name, None), from, to)).collect();
+        let spans = spans
+            .into_iter()
+            .map(|(name, start, end)| BarSpan { color: self.legend.color(name, None), start, end })
+            .collect();
         self.rows.push(BarRow {
             label: sanitize(label),
             spans,
@@ -98,7 +106,7 @@ impl Bars {
     /// Adds a thinner bar to the last row, for comparison.
     pub fn beside(&mut self, series: &str, value: f64) -> &mut Self {
         if let Some(row) = self.rows.last_mut() {
-            row.beside = Some((self.legend.color(series, None), 0.0, value));
+            row.beside = Some(BarSpan { color: self.legend.color(series, None), start: 0.0, end: value });
         }
         self
     }
@@ -110,45 +118,59 @@ impl Bars {
     }
 
     fn layout(&self, width: i32) -> BarsLayout {
-        let widest = |column: usize, text: fn(&BarRow) -> &str| {
-            let heading = self.headings.iter().map(|headings| &*headings[column]);
-            self.rows.iter().map(text).chain(heading).map(text_width).max().unwrap_or(0)
-        };
-        let labels = Some(widest(0, |row| &row.label) + 14).filter(|labels| labels * 5 <= width * 2);
-        let top = if self.headings.is_some() { 20 } else { 0 };
-        let (bar, row) = if self.rows.len() > 20 { (10, 14) } else { (14, 22) };
-        let notes = (widest(1, |row| &row.note) + 14).max(24).min(width * 2 / 5);
-        BarsLayout { width, labels, notes, top, bar, row: if labels.is_some() { row } else { bar + 24 } }
+        let headings = self.headings.iter();
+        let labels = self.rows.iter().map(|row| &row.label).chain(headings.clone().map(|[labels, _]| labels));
+        let notes = self.rows.iter().map(|row| &row.note).chain(headings.map(|[_, notes]| notes));
+
+        // Each of the two columns may take up to two fifths of the width.
+        let needed_by_labels = column_width(labels);
+        let labels_fit = needed_by_labels * 5 <= width * 2;
+        let notes_width = column_width(notes).max(24).min(width * 2 / 5);
+
+        let (bar_height, row_height) = if self.rows.len() > 20 { (10, 14) } else { (14, 22) };
+        BarsLayout {
+            width,
+            labels_width: labels_fit.then_some(needed_by_labels),
+            notes_width,
+            headings_height: if self.headings.is_some() { 20 } else { 0 },
+            bar_height,
+            // A label that is drawn above its bar needs a higher row.
+            row_height: if labels_fit { row_height } else { bar_height + 24 },
+        }
     }
 
     fn plot(&self, canvas: &Canvas<'_>, layout: &BarsLayout) -> Drawn {
         let ends = self.rows.iter().flat_map(|row| {
-            row.spans.iter().chain(&row.beside).map(|span| (span.1, span.2)).chain(row.spread)
+            row.spans.iter().chain(&row.beside).map(|span| (span.start, span.end)).chain(row.spread)
         });
         let scale = self.axis.fit(ends.flat_map(<[f64; 2]>::from).chain(self.reference));
-        let left = layout.labels.unwrap_or(12);
+        let left = layout.labels_width.unwrap_or(12);
 
         if let Some([labels, notes]) = &self.headings {
-            let (side, x) = layout.labels.map_or((HPos::Left, left), |labels| (HPos::Right, labels - 8));
+            let (side, x) = match layout.labels_width {
+                Some(labels_width) => (HPos::Right, labels_width - 8),
+                None => (HPos::Left, left),
+            };
             canvas.draw_text(labels, &aligned(side), (x, 7))?;
             canvas.draw_text(notes, &aligned(HPos::Right), (layout.width - 2, 7))?;
-            canvas.draw(&PathElement::new([(0, layout.top - 2), (layout.width, layout.top - 2)], GRID))?;
+            let rule_y = layout.headings_height - 2;
+            canvas.draw(&PathElement::new([(0, rule_y), (layout.width, rule_y)], GRID))?;
         }
 
-        let canvas = &canvas.margin(layout.top, 0, 0, 0);
+        // Plotters draws only the horizontal axis and its grid. The vertical axis that it requires is a placeholder.
+        let plot_width = layout.width - left - layout.notes_width;
+        let ticks = plot_width.max(224) / self.axis.tick_width();
+        let canvas = &canvas.margin(layout.headings_height, 0, 0, 0);
         let mut chart = ChartBuilder::on(canvas)
             .margin_left(left)
-            .margin_right(layout.notes)
+            .margin_right(layout.notes_width)
             .x_label_area_size(self.axis.height())
             .build_cartesian_2d(scale, Axis::new(Unit::Count).fit(std::iter::empty()))?;
         chart
             .configure_mesh()
             .disable_y_mesh()
             .max_light_lines(0)
-            .x_labels(
-                ((layout.width - left - layout.notes) / self.axis.tick_width())
-                    .max(224 / self.axis.tick_width()) as usize,
-            )
+            .x_labels(ticks as usize)
             .bold_line_style(GRID)
             .axis_style(GRID)
             .label_style(font())
@@ -157,10 +179,29 @@ impl Bars {
 
         let x = |value: f64| chart.backend_coord(&(value, 0.0)).0;
         for (row, number) in self.rows.iter().zip(1..) {
-            row.draw(canvas, layout, &x, number * layout.row - layout.bar / 2 - 2)?;
+            let center_y = number * layout.row_height - layout.bar_height / 2 - 2;
+            row.draw(canvas, layout, &x, center_y)?;
         }
         if let Some(x) = self.reference.map(x) {
-            canvas.draw(&PathElement::new([(x, 0), (x, self.rows.len() as i32 * layout.row + 4)], INK))?;
+            let bottom = self.rows.len() as i32 * layout.row_height + 4;
+            canvas.draw(&PathElement::new([(x, 0), (x, bottom)], INK))?;
+        }
+        Ok(())
+    }
+}
+
+/// The pixels that a column needs for its widest text, with padding.
+fn column_width<'a>(texts: impl Iterator<Item = &'a String>) -> i32 {
+    texts.map(|text| text_width(text)).max().unwrap_or(0) + 14
+}
+
+impl BarSpan {
+    /// Draws the span between the heights `top` and `bottom`, unless it is empty. `x` maps a value to its pixel column.
+    fn draw(self, canvas: &Canvas<'_>, x: &dyn Fn(f64) -> i32, top: i32, bottom: i32) -> Drawn {
+        if self.end > self.start {
+            // Even the shortest span stays visible.
+            let right = x(self.end).max(x(self.start) + 2);
+            canvas.draw(&Rectangle::new([(x(self.start), top), (right, bottom)], self.color.filled()))?;
         }
         Ok(())
     }
@@ -169,14 +210,14 @@ impl Bars {
 impl BarRow {
     /// Draws the row, centred on the height `y`. `x` maps a value to its pixel column.
     fn draw(&self, canvas: &Canvas<'_>, layout: &BarsLayout, x: &dyn Fn(f64) -> i32, y: i32) -> Drawn {
-        let half = layout.bar / 2;
-        let split = if self.beside.is_some() { y + 1 } else { y + half };
-        let upper = self.spans.iter().map(|span| (*span, y - half, split));
-        let all = upper.chain(self.beside.map(|span| (span, split + 1, y + half + 1)));
-        for ((color, from, to), top, bottom) in all.filter(|((_, from, to), ..)| to > from) {
-            // Even the shortest span stays visible.
-            let corners = [(x(from), top), (x(to).max(x(from) + 2), bottom)];
-            canvas.draw(&Rectangle::new(corners, color.filled()))?;
+        // If there is a second bar, the spans take the upper half of the height, and that bar takes the lower half.
+        let half = layout.bar_height / 2;
+        let spans_bottom = if self.beside.is_some() { y + 1 } else { y + half };
+        for span in &self.spans {
+            span.draw(canvas, x, y - half, spans_bottom)?;
+        }
+        if let Some(span) = self.beside {
+            span.draw(canvas, x, spans_bottom + 1, y + half + 1)?;
         }
 
         if let Some((min, max)) = self.spread.map(|(min, max)| (x(min), x(max))) {
@@ -184,19 +225,24 @@ impl BarRow {
             canvas.draw(&PathElement::new(whiskers, INK))?;
         }
 
-        let (side, at) = match layout.labels {
-            Some(labels) => (HPos::Right, (labels - 8, y)),
+        let (side, at) = match layout.labels_width {
+            Some(labels_width) => (HPos::Right, (labels_width - 8, y)),
             None => (HPos::Left, (x(0.0), y - half - 9)),
         };
         canvas.draw_text(&truncated(&self.label, layout.width - 12), &aligned(side), at)?;
-        canvas.draw_text(&truncated(&self.note, layout.notes), &aligned(HPos::Right), (layout.width - 2, y))
+        canvas.draw_text(
+            &truncated(&self.note, layout.notes_width),
+            &aligned(HPos::Right),
+            (layout.width - 2, y),
+        )
     }
 }
 
 impl Chart for Bars {
     fn svg(&self, width: u32) -> io::Result<String> {
         let layout = self.layout(width as i32);
-        let height = layout.top + self.rows.len() as i32 * layout.row + 4 + self.axis.height();
+        let height =
+            layout.headings_height + self.rows.len() as i32 * layout.row_height + 4 + self.axis.height();
         self.legend.above(width, height, &|canvas| self.plot(canvas, &layout))
     }
 }

@@ -122,6 +122,7 @@ fn write_card(
     }
     write!(f, "</header>\n  <dl>")?;
     for [label, text] in rows {
+        // The label `$` marks a command.
         if label.0 == "$" {
             write!(f, "<dt></dt><dd><code>{text}</code></dd>")?;
         } else {

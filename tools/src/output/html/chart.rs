@@ -14,7 +14,12 @@ use crate::output::text::sanitize;
 
 pub(super) const INK: RGBColor = RGBColor(0x37, 0x41, 0x51);
 pub(super) const GRID: RGBColor = RGBColor(0xe5, 0xe7, 0xeb);
+/// The sizes of a legend, in pixels: the height of a line, its left margin, the distance from the start of an entry to
+/// its name, and the gap between entries.
 const LEGEND_LINE: i32 = 20;
+const LEGEND_MARGIN: i32 = 2;
+const LEGEND_NAME_OFFSET: i32 = 16;
+const LEGEND_GAP: i32 = 12;
 
 pub(super) type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 pub(super) type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
@@ -56,7 +61,8 @@ impl Legend {
             return *color;
         }
         let palette = [Blue, Orange, Green, Purple, Red, Gray, PaleBlue, PaleOrange];
-        let [_, r, g, b] = (color.unwrap_or(palette[self.0.len() % palette.len()]) as u32).to_be_bytes();
+        let color = color.unwrap_or(palette[self.0.len() % palette.len()]);
+        let [_, r, g, b] = (color as u32).to_be_bytes();
         self.0.push((name, RGBColor(r, g, b)));
         RGBColor(r, g, b)
     }
@@ -70,15 +76,16 @@ impl Legend {
     ) -> io::Result<String> {
         // Lay out the legend's entries from left to right, and start a new line where one does not fit.
         let mut entries = Vec::new();
-        let mut x = 2;
+        let mut x = LEGEND_MARGIN;
         let mut y = LEGEND_LINE / 2;
         for (name, color) in self.0.iter().filter(|(name, _)| !name.is_empty()) {
-            if x > 2 && x + 16 + text_width(name) > width as i32 {
-                x = 2;
+            let entry_width = LEGEND_NAME_OFFSET + text_width(name);
+            if x > LEGEND_MARGIN && x + entry_width > width as i32 {
+                x = LEGEND_MARGIN;
                 y += LEGEND_LINE;
             }
             entries.push((name, color, x, y));
-            x += 28 + text_width(name);
+            x += entry_width + LEGEND_GAP;
         }
         let top = if entries.is_empty() { 0 } else { y + LEGEND_LINE };
 
@@ -86,7 +93,7 @@ impl Legend {
             canvas.fill(&WHITE)?;
             for (name, color, x, y) in entries {
                 canvas.draw(&Rectangle::new([(x, y - 5), (x + 10, y + 5)], color.filled()))?;
-                canvas.draw_text(name, &aligned(HPos::Left), (x + 16, y))?;
+                canvas.draw_text(name, &aligned(HPos::Left), (x + LEGEND_NAME_OFFSET, y))?;
             }
             plot(&canvas.margin(top, 0, 0, 0))?;
             canvas.present()
@@ -111,15 +118,16 @@ pub(super) fn aligned(side: HPos) -> TextStyle<'static> {
 /// Estimates the width of text in [`font`], in pixels. The widths are those of DejaVu Sans, which is the usual fallback
 /// on Linux and is wider than Arial.
 pub(super) fn text_width(text: &str) -> i32 {
-    let tenths = |c| match c {
+    let tenths_of_pixel = |c| match c {
         'i' | 'j' | 'l' | 'I' | 'J' | ' ' | '.' | ',' | '\'' => 39,
         'f' | 'r' | 't' | '-' | '(' | ')' | '/' | ':' | ';' => 50,
         'm' | 'w' | 'M' | 'W' | '@' | '%' | '…' => 120,
         'a'..='z' | '0'..='9' => 77,
         _ if c.is_ascii() => 100,
+        // Any other character takes 0, 1 or 2 columns on a terminal, which gives its approximate width.
         _ => c.width().map_or(0, |columns| [0, 100, 120][columns.min(2)]),
     };
-    text.chars().take(10_000).map(tenths).sum::<i32>() / 10
+    text.chars().take(10_000).map(tenths_of_pixel).sum::<i32>() / 10
 }
 
 /// Truncates text to at most `pixels`.
