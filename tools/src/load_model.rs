@@ -12,8 +12,9 @@ use std::ops::{Add, AddAssign, Sub};
 
 use serde::Serialize;
 
-/// Nanoseconds for each of the first five fields of [`Work`], in order, for Kafka 4.4 on JDK 17 with G1.
-const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
+/// The coefficients for `__transaction_state`, for Kafka 4.4 on JDK 17 with G1. They are the nanoseconds for each of
+/// the first five fields of [`Work`], in order.
+const TRANSACTION_NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
 /// The coefficients for `__consumer_offsets`, for Kafka 3.9 and 4.4. They are the nanoseconds for each record, byte,
 /// batch, transactional record, marker, live key, [scattered update](scattered_updates),
 /// [collection](Work::collections) and [scrubbed collection](scrubbed_collections).
@@ -22,7 +23,8 @@ const NANOSECONDS: [f64; 5] = [1586.8, 0.9, 87.7, 2087.8, 27.1];
 /// `bench-harness/src/scenarios/offsets_fitted.json`.
 const GROUP3_NANOSECONDS: [f64; 9] = [199.5, 3.0, 626.6, 389.2, 0.0, 4220.5, 1413.4, 0.0, 0.0];
 const GROUP4_NANOSECONDS: [f64; 9] = [7.3, 4.7, 0.0, 0.0, 0.0, 1200.2, 2210.2, 905.8, 6127.3];
-/// With a heap of 4 GiB, the cost per collection stopped rising at about this many collections in a partition.
+/// The number of collections (Java maps and sets) in a partition at which the cost per collection stopped rising,
+/// with a heap of 4 GiB.
 const SATURATED_COLLECTIONS: f64 = 3_500_000.0;
 /// With this many live keys, half of the updates count as scattered. It is assumed, not fitted.
 const HALF_SCATTERED_KEYS: f64 = 30_000.0;
@@ -44,7 +46,7 @@ const GROUP3_OFFSET_HEAP_BYTES: u64 = 250;
 const GROUP4_OFFSET_HEAP_BYTES: u64 = 280;
 /// Up to this share of the heap, live data does not slow a load.
 pub(crate) const EASY_OCCUPANCY: f64 = 0.6;
-/// From this share, the collector has no space to work in, and the load fails.
+/// At this share of the heap or above, the garbage collector has no space to work in, and the load fails.
 pub(crate) const FULL_OCCUPANCY: f64 = 0.95;
 /// The slowdown just before the heap is full. It is fitted to the median of six runs, which ranged from 34 to 59 s.
 const FULL_HEAP_SLOWDOWN: f64 = 7.0;
@@ -106,7 +108,7 @@ impl Loader {
         let Work { records, bytes, ids, .. } = work;
         let scattered = scattered_updates(records, work.markers, ids);
         let scrubbed = scrubbed_collections(work.collections);
-        let group = [
+        let group_counts = [
             records,
             bytes,
             work.batches,
@@ -119,11 +121,12 @@ impl Loader {
         ];
 
         let (counts, nanos): (&[u64], &[f64]) = match self {
-            Self::Transaction => {
-                (&[records, bytes, work.topic_partitions, ids, work.live_topic_partitions], &NANOSECONDS)
-            }
-            Self::Group3 => (&group, &GROUP3_NANOSECONDS),
-            Self::Group4 => (&group, &GROUP4_NANOSECONDS),
+            Self::Transaction => (
+                &[records, bytes, work.topic_partitions, ids, work.live_topic_partitions],
+                &TRANSACTION_NANOSECONDS,
+            ),
+            Self::Group3 => (&group_counts, &GROUP3_NANOSECONDS),
+            Self::Group4 => (&group_counts, &GROUP4_NANOSECONDS),
         };
         counts.iter().zip(nanos).map(|(count, nanos)| *count as f64 * nanos).sum::<f64>() / 1e9
     }
@@ -148,6 +151,7 @@ impl Work {
         self.zip(self, |count, _| (count as f64 * factor) as u64)
     }
 
+    /// Combines each count of `self` with the corresponding count of `other`.
     #[inline]
     fn zip(self, other: Self, f: impl Fn(u64, u64) -> u64) -> Self {
         Self {
@@ -209,25 +213,25 @@ pub(crate) struct Model {
 impl Model {
     /// Returns the seconds for each partition, when a newly started broker loads them in this order.
     pub(crate) fn loads(self, partitions: impl Iterator<Item = Work>) -> impl Iterator<Item = f64> {
-        let mut class_loading = CLASS_LOADING_SECONDS;
+        let mut pending_class_loading = CLASS_LOADING_SECONDS;
         partitions.scan(Work::default(), move |loaded, work| {
             let before = *loaded;
             *loaded += work;
-            // Running at half speed doubles the first `WARM_UP_SECONDS` of work. This partition pays for its part of
-            // them.
-            let warmed = |work| self.loader.seconds(work).min(WARM_UP_SECONDS);
-            let warm_up = warmed(*loaded) - warmed(before);
+
+            // Only the first partition waits for classes to be loaded.
+            let class_loading = mem::take(&mut pending_class_loading);
+
+            // The broker's first `WARM_UP_SECONDS` of work run at half speed, so they count twice. `warm_up` is the
+            // part of that work which belongs to this partition.
+            let half_speed_seconds = |work| self.loader.seconds(work).min(WARM_UP_SECONDS);
+            let warm_up = half_speed_seconds(*loaded) - half_speed_seconds(before);
 
             // The heap fills during the load, so average its slowdown over five points.
             let slowdowns = [0.1, 0.3, 0.5, 0.7, 0.9].map(|done| self.slowdown(before + work.scaled(done)));
             let slowdown = slowdowns.iter().sum::<f64>() / slowdowns.len() as f64;
-            Some(
-                self.factor
-                    * (PARTITION_SECONDS
-                        + mem::take(&mut class_loading)
-                        + warm_up
-                        + self.loader.seconds(work) * slowdown),
-            )
+            let record_seconds = self.loader.seconds(work) * slowdown;
+
+            Some(self.factor * (PARTITION_SECONDS + class_loading + warm_up + record_seconds))
         })
     }
 

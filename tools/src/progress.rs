@@ -24,8 +24,11 @@ pub(crate) struct Bar {
 
 #[derive(Debug, Default)]
 struct BarState {
+    /// The figures to show. Its `elapsed` is the time of the last drawing.
     progress: Progress,
+    /// How much of the log was in the page cache, if a load has reported that.
     cache: Option<&'static str>,
+    /// The bar on the terminal. It is created by the first drawing.
     drawn: Option<ProgressBar>,
 }
 
@@ -52,19 +55,22 @@ impl Bar {
         });
     }
 
-    /// Applies a change, and redraws the bar if that is due. `progress.elapsed` keeps the time of the last drawing.
+    /// Applies a change, and redraws the bar unless the last drawing was less than `INTERVAL` ago.
     fn update(&self, change: impl FnOnce(&mut BarState)) {
         let Some(mut state) = self.state.as_ref().map(Mutex::lock) else { return };
         let last_drawn = state.progress.elapsed;
         let elapsed = self.started.elapsed();
         change(&mut state);
+
         let BarState { progress, cache, drawn } = &mut *state;
         if elapsed < last_drawn + INTERVAL {
+            // `change` may have overwritten the time of the last drawing.
             progress.elapsed = last_drawn;
             return;
         }
         progress.elapsed = elapsed;
 
+        // Measure in bytes if their total is known, and in partitions if it is not.
         let (done, total) = match progress.bytes_total {
             0 => (progress.partitions as u64, progress.partitions_total as u64),
             total => (progress.bytes, total),

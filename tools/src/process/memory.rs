@@ -44,10 +44,12 @@ static BOUND: OnceLock<Bound> = OnceLock::new();
 ///
 /// `aftermath` is added to the advice that is printed when memory runs out.
 pub(crate) fn enforce(option: Option<u64>, has_default: bool, aftermath: &str) -> Result<(), Failure> {
-    let Some((bytes, advice)) = option.map(of_option).or_else(|| has_default.then(of_container).flatten())
-    else {
-        return Ok(());
+    let chosen = match option {
+        Some(limit) => Some(bound_from_option(limit)),
+        None if has_default => bound_from_container(),
+        None => None,
     };
+    let Some((bytes, advice)) = chosen else { return Ok(()) };
 
     let advice = advice + aftermath;
     let refusal = format!("redrive: out of memory; any output is incomplete: {advice}\n");
@@ -56,22 +58,25 @@ pub(crate) fn enforce(option: Option<u64>, has_default: bool, aftermath: &str) -
         .map_err(|error| Failure::Input(format!("cannot limit the memory of this process: {error}")))?;
 
     // Some libraries panic when an allocation fails. Report that as a lack of memory.
-    let report = panic::take_hook();
+    let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         if memory_headroom().is_some_and(|headroom| headroom < EXHAUSTED_BYTES) {
+            // This ends the process through `refuse`.
             refuse_if_bounded();
         }
-        report(panic);
+        previous_hook(panic);
     }));
     Ok(())
 }
 
-fn of_option(limit: u64) -> (u64, String) {
+/// Returns the bound in bytes for a value of `--memory`, and the advice to print if it is exceeded.
+fn bound_from_option(limit: u64) -> (u64, String) {
     let advice = format!("--memory is {}; raise it, or select fewer partitions", size(limit));
     (limit.saturating_add(ALLOWANCE), advice)
 }
 
-fn of_container() -> Option<(u64, String)> {
+/// Like `bound_from_option`, for the container's free memory. Returns `None` outside a container.
+fn bound_from_container() -> Option<(u64, String)> {
     let free = free_container_memory()?;
     let limit = memory_limit()?;
     let advice = format!(
@@ -82,12 +87,13 @@ fn of_container() -> Option<(u64, String)> {
     Some((container_bound(limit, free), advice))
 }
 
-/// Adds the allowance to `limit`. In an almost full container, the allowance would take the whole reserve, so an eighth
-/// of the free memory is always left.
+/// Adds the allowance to `limit`, which is the container's `free` memory minus a reserve for a broker. In an almost
+/// full container, the allowance would take that whole reserve, so an eighth of the free memory is always left.
 fn container_bound(limit: u64, free: u64) -> u64 {
     limit.saturating_add(ALLOWANCE).min(free - free / 8)
 }
 
+/// Ends the process when an allocation would exceed the bound.
 fn refuse() -> ! {
     exit_now(Status::Unreadable.code(), BOUND.get().map_or("", |bound| &bound.refusal))
 }

@@ -37,10 +37,13 @@ pub(crate) enum ForcedExit {
 struct SignalState {
     /// `None` until a command has begun its work.
     forced_exit: Option<ForcedExit>,
+    /// The flags that a signal sets.
     cancels: Vec<Cancel>,
+    /// Whether a signal has arrived.
     has_signal: bool,
     /// Whether a whole command line is running, and not a function that another program has called.
     is_command_line: bool,
+    /// The handle of the thread that receives the signals, once it has started.
     listener: Option<Handle>,
 }
 
@@ -52,8 +55,8 @@ static STATE: Mutex<SignalState> = Mutex::new(SignalState {
     listener: None,
 });
 
-/// Handles all three signals, from the start of a command line. Without a handler, a container's first process would
-/// not receive them.
+/// Starts handling all three signals. It is called at the start of a command line, because the first process of a
+/// container does not receive a signal for which it has no handler.
 pub(crate) fn handle_all() -> Result<(), Failure> {
     let mut state = STATE.lock();
     state.forced_exit = None;
@@ -102,10 +105,16 @@ impl SignalState {
 fn respond(signal: i32) {
     let status = Failure::Interrupted.code();
     let mut state = STATE.lock();
-    // The command has not begun its work, and cannot begin it while the lock is held.
+    // Without `forced_exit`, the command has not begun its work, and cannot begin it while the lock is held. So it is
+    // safe to exit at once.
     let Some(forced_exit) = state.forced_exit else { exit_now(status, "redrive: interrupted\n") };
     let is_second_interrupt = signal == SIGINT && state.has_signal;
-    if forced_exit == ForcedExit::AtOnce || is_second_interrupt && forced_exit != ForcedExit::Never {
+    let exits_now = match forced_exit {
+        ForcedExit::AtOnce => true,
+        ForcedExit::IfBlocked | ForcedExit::OnSecondInterrupt => is_second_interrupt,
+        ForcedExit::Never => false,
+    };
+    if exits_now {
         exit_now(status, "");
     }
 
