@@ -2,6 +2,9 @@
 //!
 //! Every broker with a replica is asked, because the replicas can differ. Each broker has its own defaults, cleaner and
 //! retention timer, and loads its own copy when it becomes the coordinator.
+//!
+//! The facts are asked for by subject: the topic's settings, the broker's settings, the replicas' sizes, and their log
+//! start offsets. A subject that a broker does not answer is recorded as unchecked, with the reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,6 +42,7 @@ impl Facts {
         let (_, topology) = Bootstrap::connect(client, &[of], console)?;
         let mut facts = Self::default();
         for (number, (leader, replicas)) in (0..).zip(topology.leaders.iter().zip(&topology.replicas)) {
+            // Metadata has -1 for a partition without a leader.
             let leader = Some(leader.id).filter(|id| *id >= 0);
             let partition =
                 PartitionFacts { leader, replicas: replicas.clone(), ..PartitionFacts::default() };
@@ -63,19 +67,20 @@ impl Facts {
             }
         }
         for (subject, failures) in failures {
-            let (_, first) = &failures[0];
+            let (_, first_reason) = &failures[0];
             // If all brokers fail for the same reason, such as a missing ACL, do not name them.
-            if failures.len() == hosts.len() && failures.iter().all(|(_, reason)| reason == first) {
-                facts.lacks(subject, first);
+            if failures.len() == hosts.len() && failures.iter().all(|(_, reason)| reason == first_reason) {
+                facts.mark_unchecked(subject, first_reason);
             } else {
                 let brokers = broker_names(&failures.iter().map(|(id, _)| *id).cold_collect());
-                facts.lacks(subject, format!("on {brokers}: {first}"));
+                facts.mark_unchecked(subject, format!("on {brokers}: {first_reason}"));
             }
         }
         if client.cancel.is_cancelled() { Err(Failure::Interrupted) } else { Ok(facts) }
     }
 
-    /// Adds the leaders' log start offsets from a fresh mirror, which has them even if ListOffsets has just failed.
+    /// Adds the leaders' log start offsets from a fresh mirror, which is a local copy of the leaders' logs. The mirror
+    /// has those offsets even if ListOffsets has just failed.
     pub(crate) fn add_mirror(&mut self, mirror: &Path, of: Coordinator) -> Result<(), Failure> {
         let dir = LogDir::open(Arc::new(FileSystem), mirror)?;
         for (number, copied) in Directories::new(vec![dir]).facts(of, of.topic()).partitions {
@@ -118,6 +123,7 @@ impl<'a> Host<'a> {
         Ok(())
     }
 
+    /// The numbers of the partitions that have a replica on this broker.
     fn partitions(&self, facts: &Facts) -> Vec<i32> {
         let hosted =
             facts.partitions.iter().filter(|(_, partition)| partition.hosts().any(|id| id == self.id));
@@ -130,12 +136,16 @@ impl<'a> Host<'a> {
         record(facts, &hosted, &sizes, |partition, bytes| _ = partition.replica_bytes.insert(self.id, bytes))
     }
 
+    /// Reads the log start offset of each replica on this broker. The offsets that were read are stored even if the
+    /// result is an error.
     fn read_log_starts(&mut self, facts: &mut Facts) -> Result<(), ClusterError> {
         let mut hosted = self.partitions(facts);
         let mut starts = BTreeMap::new();
+        // Whether the latest attempt ended with a partition that the broker should have, but disowns.
         let mut is_disowned = false;
         let mut result = self.client.retry_briefly(|| {
             is_disowned = false;
+            // Kafka answers the debugging replica id for its followers too, and not only for the partitions it leads.
             let disowned =
                 self.broker.read_log_starts(ReplicaId::Debugging, self.of.topic(), &hosted, &mut starts)?;
             if disowned.is_empty() {
@@ -150,8 +160,8 @@ impl<'a> Host<'a> {
             if is_disowned { Err(ClusterError::Retriable(DISOWNED.to_owned())) } else { Ok(()) }
         });
         if is_disowned {
-            // The retries are over. Make the error fatal, because `probe --wait-for` waits for a broker with a
-            // transient error, and this broker may never answer as a follower.
+            // The broker still disowns a partition after all retries, and may never answer as a follower. The error is
+            // made fatal, because `probe --wait-for` would keep waiting for a broker with a transient error.
             result = Err(ClusterError::Fatal(DISOWNED.to_owned()));
         }
 
@@ -160,10 +170,13 @@ impl<'a> Host<'a> {
             // about the partitions that this broker leads, so the error is cleared only if it leads all that it hosts.
             let mut led = hosted.clone();
             led.retain(|number| facts.partitions[number].leader == Some(self.id));
-            let mut ask =
-                || self.broker.read_log_starts(ReplicaId::Consumer, self.of.topic(), &led, &mut starts);
-            if !led.is_empty() && ask().is_ok_and(|disowned| disowned.is_empty()) && led == hosted {
-                result = Ok(());
+            if !led.is_empty() {
+                let answer =
+                    self.broker.read_log_starts(ReplicaId::Consumer, self.of.topic(), &led, &mut starts);
+                let has_answered_for_led = answer.is_ok_and(|disowned| disowned.is_empty());
+                if has_answered_for_led && led == hosted {
+                    result = Ok(());
+                }
             }
         }
 

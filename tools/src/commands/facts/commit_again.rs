@@ -4,6 +4,7 @@ use crate::commands::find_hanging::Step;
 
 pub(super) const ALL_GROUPS: &str = "--all-groups";
 const RESET: &str = "--reset-offsets --all-topics --to-current --execute";
+/// The end of a step that begins with "stop the groups' consumers, " or "stop the Streams applications, ".
 const COMMIT_AGAIN: &str = "because Kafka skips a group with members, and commit the offsets again. That drops their leader \
                             epochs and metadata, such as the partition time of Kafka Streams, so prefer a commit by the \
                             application itself";
@@ -25,8 +26,9 @@ pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: 
     }
 
     if let Some(groups) = streams_groups {
-        // kafka-consumer-groups.sh does not list streams groups, but it resets one that is named. So the names come
-        // from kafka-streams-groups.sh. That tool cannot do the reset itself, because it resets only input topics.
+        // kafka-consumer-groups.sh can reset a streams group that is named, but its `--all-groups` leaves such groups
+        // out. So kafka-streams-groups.sh lists their names. That tool cannot do the reset itself, because it resets
+        // only input topics.
         let command = match groups {
             ALL_GROUPS => format!(
                 r"kafka-streams-groups.sh {kafka} --list | sed 's/^/--group=/' | tr '\n' '\0' | xargs -0 -r {tool} {RESET}"

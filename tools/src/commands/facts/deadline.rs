@@ -36,8 +36,10 @@ impl Deadline {
             .then(|| self.start_ms.saturating_add(self.timeout_ms.into()))
     }
 
-    /// Whether a working coordinator would have ended the transaction by `now_ms`. Once the outcome is decided, the
-    /// markers are due however long the timeout is. So for a decided transaction, `decided_ms_max` caps the timeout.
+    /// Whether a working coordinator would have ended the transaction by `now_ms`.
+    ///
+    /// Once the outcome is decided, the coordinator should write the markers without waiting for the timeout. So the
+    /// timeout of a decided transaction counts as at most `decided_ms_max`.
     pub(crate) fn is_missed(self, now_ms: i64, decided_ms_max: i64) -> bool {
         let Some(mut at_ms) = self.at_ms() else { return false };
         if self.is_decided {
@@ -46,12 +48,14 @@ impl Deadline {
         now_ms > at_ms.saturating_add(LATE_TRANSACTION_BUFFER_MS)
     }
 
-    /// A clause about an Ongoing transaction, such as "its timeout of 1 d ends at 2026-12-02 08:30:00.000 UTC, in 21 h".
+    /// A clause about an Ongoing transaction, such as "its timeout of 1 d ends at 2026-12-02 08:30:00.000 UTC, in
+    /// 21 h".
     pub(crate) fn describe(self, now_ms: i64) -> String {
         let Some(at_ms) = self.at_ms() else {
             return "it is a two-phase commit, which never times out".to_owned();
         };
         let timeout = duration(Duration::from_millis(self.timeout_ms.try_into().unwrap_or(0)));
+        // This is the time from now until the deadline, or `None` if the deadline has passed.
         match age(now_ms, at_ms) {
             Some(left) => {
                 format!("its timeout of {timeout} ends at {} UTC, in {}", utc(at_ms), duration(left))

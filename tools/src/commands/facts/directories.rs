@@ -1,4 +1,7 @@
 //! Gathers the facts about a topic from log directories, using the cluster metadata and the settings that they contain.
+//!
+//! The facts are the topic's settings, and each replica's size and log start offset. A directory belongs to a Kafka
+//! broker, to a redrive store, or to a mirror, which is a copy that was fetched from a cluster.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +37,7 @@ pub(crate) struct Directories {
     pub(crate) dirs: Vec<LogDir>,
     /// The cluster metadata of each directory that has a metadata log, with that directory's node id.
     metadata: Vec<(Option<i32>, Assignments)>,
-    /// The topics of a store.
+    /// The configuration of each topic that a redrive store has saved in the directories.
     stored: BTreeMap<String, TopicConfig>,
 }
 
@@ -49,57 +52,64 @@ impl Directories {
         Self { metadata: metadata.collect(), stored: stored.collect(), dirs }
     }
 
-    /// The facts about a coordinator's log in the topic of this name.
+    /// The facts about the log of the coordinator `of`, which is stored in `topic`.
     pub(crate) fn facts(&self, of: Coordinator, topic: &str) -> Facts {
-        self.gather(of, topic, true)
+        let finds_losses = true;
+        self.gather(of, topic, finds_losses)
     }
 
-    /// Like [`Self::facts`], for a caller that finds lost files itself. A log that has lost its first files then seems
-    /// to start late, and the caller must not mistake that for retention.
+    /// Like [`Self::facts`], but does not look for lost files, because the caller does that itself. A log whose first
+    /// files are lost then has a log start offset above 0. The caller must not mistake that for retention.
     pub(crate) fn facts_without_losses(&self, of: Coordinator) -> Facts {
-        self.gather(of, of.topic(), false)
+        let finds_losses = false;
+        self.gather(of, of.topic(), finds_losses)
     }
 
     fn gather(&self, of: Coordinator, topic: &str, finds_losses: bool) -> Facts {
         let mut facts = Facts { settings: self.settings(topic), ..Facts::default() };
         let mut evidence = Evidence::default();
+        // Only a mirror records which broker led each partition.
         let leaders = self.dirs.iter().find_map(|dir| mirror::leaders(dir.root(), of)).unwrap_or_default();
         let mut has_every_replica = true;
 
         for dir in &self.dirs {
             for partition in dir.partitions().iter().filter(|one| one.topic_partition.topic == topic) {
                 let name = &partition.topic_partition;
-                let known = facts.partitions.entry(name.partition).or_default();
-                known.leader = leaders.get(&name.partition).copied();
+                let partition_facts = facts.partitions.entry(name.partition).or_default();
+                partition_facts.leader = leaders.get(&name.partition).copied();
                 has_every_replica &= self.has_every_replica(dir, partition);
 
                 // The load reports a partition that cannot be listed.
                 let Ok((log, _)) = dir.listing(partition) else { continue };
-                known.replica_bytes.extend(node_id(dir).map(|id| (id, log.bytes())));
+                if let Some(id) = node_id(dir) {
+                    partition_facts.replica_bytes.insert(id, log.bytes());
+                }
                 let Some(mut start) = evidence.known_log_start(name, &partition.path, log.log_start_offset())
                 else {
-                    facts.lacks(Subject::LogStart, "the input has only a part of a partition");
+                    facts.mark_unchecked(Subject::LogStart, "the input has only a part of a partition");
                     continue;
                 };
 
-                // A log that has lost its first files only seems to start late.
+                // If the first files are lost, the log seems to start later than it does. The start is moved back to
+                // the first lost offset, so that the loss is not mistaken for retention.
                 let losses = if finds_losses { file_losses(dir, partition, start) } else { Vec::new() };
-                for MissingRecords { offsets, evidence, .. } in losses {
+                for MissingRecords { offsets, evidence: file, .. } in losses {
                     start = start.min(offsets.start);
-                    known.file_losses.push(FileLoss::missing(dir, partition, offsets.start, &evidence));
+                    partition_facts.file_losses.push(FileLoss::missing(dir, partition, offsets.start, &file));
                 }
-                known.add_log_start(node_id(dir), start.0);
+                partition_facts.add_log_start(node_id(dir), start.0);
             }
         }
 
         if !has_every_replica {
-            facts.lacks(Subject::LogStart, "the input does not show that it has every replica");
-            facts.lacks(Subject::ReplicaSizes, "the input does not show that it has every replica");
+            let reason = "the input does not show that it has every replica";
+            facts.mark_unchecked(Subject::LogStart, reason);
+            facts.mark_unchecked(Subject::ReplicaSizes, reason);
         }
         if !self.stored.contains_key(topic) && !self.has_metadata_of(topic) {
-            facts.lacks(Subject::TopicSettings, "the input has no metadata log");
+            facts.mark_unchecked(Subject::TopicSettings, "the input has no metadata log");
         }
-        facts.lacks(Subject::BrokerSettings, "only a live cluster shows them");
+        facts.mark_unchecked(Subject::BrokerSettings, "only a live cluster shows them");
         facts
     }
 
@@ -107,25 +117,29 @@ impl Directories {
     pub(crate) fn settings(&self, topic: &str) -> Settings {
         let mut settings = Settings::default();
         if let Some(config) = self.stored.get(topic) {
-            // A store's own defaults.
+            // A store has its own defaults, which the saved properties override.
             let policy = if Coordinator::of_topic(topic).is_some() { "compact" } else { "delete" };
             let mut configs = Configs::new();
             configs.insert("cleanup.policy".to_owned(), policy.to_owned());
             configs.insert("retention.ms".to_owned(), "-1".to_owned());
             configs.extend(config.properties().clone());
-            settings.add_topic(None, configs);
+            let broker = None;
+            settings.add_topic(broker, configs);
             return settings;
         }
         for (broker, metadata) in &self.metadata {
             let of_broker = |name| metadata.cleaner_setting((*broker)?, name);
             let mut configs = Configs::new();
-            for (name, default) in TOPIC_SETTINGS {
-                let value = metadata.topic_setting(topic, name).or_else(|| of_broker(default));
-                configs.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+            for (name, broker_name) in TOPIC_SETTINGS {
+                if let Some(value) = metadata.topic_setting(topic, name).or_else(|| of_broker(broker_name)) {
+                    configs.insert(name.to_owned(), value.to_owned());
+                }
             }
             settings.add_topic(*broker, configs);
             settings.add_cleaner_rate(of_broker(CLEANER_RATE));
         }
+        // If the metadata has the topic but no policy for it, `server.properties` decides. The coordinators' topics are
+        // left out, because Kafka creates them with a policy of their own.
         settings.has_default_policy = settings.policies().next().is_none()
             && self.has_metadata_of(topic)
             && Coordinator::of_topic(topic).is_none();
@@ -168,7 +182,8 @@ impl Directories {
 /// The records that are missing from the files of a broker's partition. For a running broker, it returns every loss.
 /// For a stopped one, it returns only the losses before `log_start`, because the load reports the others.
 fn file_losses(dir: &LogDir, partition: &PartitionDir, log_start: Offset) -> Vec<MissingRecords> {
-    if !dir.is_held() && log_start.0 == 0 || Origin::of(dir) != Origin::Broker {
+    let is_stopped_and_starts_at_zero = !dir.is_held() && log_start.0 == 0;
+    if is_stopped_and_starts_at_zero || Origin::of(dir) != Origin::Broker {
         return Vec::new();
     }
     let mut losses = dir.all_missing_records(partition).unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Advice for a coordinator's log whose segment files were deleted or shortened by hand, usually to free a disk.
 //!
-//! A running broker keeps its files open, and a coordinator answers from memory. So every check through the cluster passes
-//! until the broker stops, and then the state is gone. The advice therefore has steps that save the state before the
-//! broker stops, and steps that restore it afterwards.
+//! A running broker keeps its files open, and a coordinator answers from memory. So every check through the cluster
+//! passes until the broker stops, and then the state is gone. The advice therefore has steps that save the state before
+//! the broker stops, and steps that restore it afterwards.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -34,17 +34,20 @@ pub(crate) struct FileLoss {
     partition: i32,
     /// The log directory.
     root: PathBuf,
+    /// Whether a broker is running on that directory.
     is_running: bool,
     /// The file that shows the loss.
     evidence: PathBuf,
-    /// Whether the records were in files that no longer exist. A running broker can still read those, but not a file that
-    /// was shortened or overwritten.
+    /// Whether the records were in files that no longer exist. A running broker can still read those, but not a file
+    /// that was shortened or overwritten.
     pub(crate) is_deleted: bool,
 }
 
 impl FileLoss {
     /// A loss of records, starting at offset `start`. The file `evidence` shows that they existed.
     pub(crate) fn missing(dir: &LogDir, partition: &PartitionDir, start: Offset, evidence: &Path) -> Self {
+        // No file was deleted if the segment still exists. That is so if the evidence is an index whose log file is
+        // there, or if there is a log file whose base offset is `start`.
         let is_index = evidence.extension().is_some_and(|suffix| suffix == "index" || suffix == "timeindex");
         let is_shortened = is_index && evidence.with_extension("log").exists();
         let is_emptied = segment_path(&partition.path, start, SegmentFileKind::Log).exists();
@@ -94,6 +97,7 @@ impl LostFiles {
     /// The evidence and its consequence, as sentences.
     pub(super) fn describe(&self) -> String {
         let topic = self.of.topic();
+        // For example: "__consumer_offsets-3, as FILE shows", or "partitions 3-5 of __consumer_offsets, as FILE shows".
         let mut place = match self.partitions.len() {
             1 => format!("{topic}-{}", ranges(&self.partitions)),
             _ => format!("partitions {} of {topic}", cut(&ranges(&self.partitions), 80)),
@@ -114,8 +118,8 @@ impl LostFiles {
         format!("Segment files are missing or too short in {place}. {consequence}")
     }
 
-    /// The steps of the advice. Unless a running broker has lost only whole files, they end by referring the user to
-    /// the remedy that `redrive verify` prints.
+    /// The steps of the advice. If a running broker has lost only whole files, they save and restore the state. In all
+    /// other cases, they end by referring the user to the remedy that `redrive verify` prints.
     pub(crate) fn steps(&self, connection: &Connection) -> Vec<Step> {
         let verify = CommandLine::new("verify").paths(&self.roots);
         if !self.is_running {
@@ -148,9 +152,11 @@ impl LostFiles {
                      PrepareAbort: a transaction whose id is lost hangs, and can only be aborted",
                 ),
             ],
-            // The log cannot be read, so only the coordinators' memory has the offsets.
+            // A shortened or overwritten file cannot be read, so only the coordinators' memory has the offsets.
             Coordinator::Group if !self.is_only_deleted => {
-                commit_again::steps(connection.kafka(), Some(ALL_GROUPS), Some(ALL_GROUPS))
+                let consumer_groups = Some(ALL_GROUPS);
+                let streams_groups = Some(ALL_GROUPS);
+                commit_again::steps(connection.kafka(), consumer_groups, streams_groups)
             }
             Coordinator::Group => {
                 let export = connection.redrive("offsets");
@@ -173,7 +179,7 @@ impl LostFiles {
 
     /// The steps after the restart, which bring back what [`Self::save_steps`] have saved.
     fn restore_steps(&self, connection: &Connection) -> Vec<Step> {
-        let gate = connection
+        let wait_for_load = connection
             .redrive("probe")
             .option("--coordinator", self.of.name())
             .option("--wait-for", "serving");
@@ -181,7 +187,7 @@ impl LostFiles {
             Coordinator::Transaction => vec![
                 Step::run(
                     "wait for the load, then start the producers, which registers their ids again",
-                    gate,
+                    wait_for_load,
                 ),
                 Step::run("check that no transaction was left open", connection.redrive("find-hanging")),
             ],
@@ -189,7 +195,7 @@ impl LostFiles {
                 Step::run(
                     "wait for the load, and commit the saved offsets again; that drops their leader epochs and metadata",
                     format!(
-                        "{gate} && {EACH_GROUP} kafka-consumer-groups.sh {} --reset-offsets --from-file offsets.csv --execute",
+                        "{wait_for_load} && {EACH_GROUP} kafka-consumer-groups.sh {} --reset-offsets --from-file offsets.csv --execute",
                         connection.kafka()
                     ),
                 ),

@@ -1,8 +1,10 @@
 //! Finds out whether a coordinator's log has lost its first records, what that endangers, and how to save the state.
 //!
-//! Compaction never moves the log start offset, so one above 0 means that retention has run. Retention deletes live records
-//! too. A coordinator goes on serving them from memory, and loses them at its next load. Each broker runs retention on its own
-//! timer, and a leader never learns that a follower has deleted more.
+//! Compaction never moves the log start offset, so one above 0 means that retention has run. Retention deletes live
+//! records too. A coordinator goes on serving them from memory, and loses them at its next load. Each broker runs
+//! retention on its own timer, and a leader never learns that a follower has deleted more.
+//!
+//! A committed offset or a transactional id is unsaved if a coordinator holds it, but a replica of the log lacks it.
 //!
 //! Files that were [deleted by hand](LostFiles) put the state at the same risk, but need other steps.
 
@@ -46,8 +48,8 @@ pub(crate) struct LossFlags {
 #[derive(Debug)]
 pub(crate) struct LostStart {
     of: Coordinator,
-    /// The highest log start offset of each partition from which retention has deleted records on any replica. It is empty only
-    /// if there are lost `files`.
+    /// The partitions from which retention has deleted records on any replica, each with the highest log start offset
+    /// of its replicas. It is empty only if there are lost `files`.
     starts: BTreeMap<i32, i64>,
     /// The segment files that were deleted or shortened by hand. Only log directories show these.
     files: Option<LostFiles>,
@@ -83,9 +85,10 @@ impl LostStart {
         let mut shorter_on = BTreeSet::new();
         for (number, partition) in facts.partitions.iter().filter(|(_, one)| one.highest_log_start() > 0) {
             starts.insert(*number, partition.highest_log_start());
-            let lowest = partition.log_starts.values().min();
-            let shorter = partition.log_starts.iter().filter(|(_, start)| Some(*start) > lowest);
-            shorter_on.extend(shorter.filter_map(|(broker, _)| *broker));
+            if let Some(lowest) = partition.log_starts.values().min() {
+                let shorter = partition.log_starts.iter().filter(|(_, start)| *start > lowest);
+                shorter_on.extend(shorter.filter_map(|(broker, _)| *broker));
+            }
         }
         let losses: Vec<_> =
             facts.partitions.values().flat_map(|partition| &partition.file_losses).cloned().collect();
@@ -104,8 +107,10 @@ impl LostStart {
         })
     }
 
-    /// Compares the coordinators' memory with their log, which it copies to the temporary mirror in `mirror`. If there are
-    /// `groups`, only they are compared, and only their partitions may be among the facts.
+    /// Compares the coordinators' memory with their log, which it copies to the temporary directory `mirror`.
+    ///
+    /// An empty `groups` compares everything. Otherwise only those groups are compared, and the caller must have passed
+    /// only their partitions to `find`.
     pub(crate) fn compare(
         &mut self,
         client: &Client,
@@ -131,14 +136,17 @@ impl LostStart {
         let Memory::Unsaved(keys) = &mut self.memory else { return };
         let has_prefix = |id: &str| flags.accept_lost_ids.iter().any(|prefix| id.starts_with(prefix));
         let before = keys.len();
-        keys.retain(|key, kind| *kind != Kind::IdleId || !has_prefix(&key.name));
+        keys.retain(|key, kind| {
+            let is_accepted = *kind == Kind::IdleId && has_prefix(&key.name);
+            !is_accepted
+        });
         self.accepted_ids = (before - keys.len()) as u64;
         if keys.is_empty() {
             self.memory = Memory::Saved;
         }
     }
 
-    /// Whether a replica of this partition has lost records.
+    /// Whether retention has deleted records from a replica of this partition.
     pub(crate) fn has(&self, partition: i32) -> bool {
         self.starts.contains_key(&partition)
     }
@@ -190,6 +198,8 @@ impl LostStart {
         }
     }
 
+    /// For example: "Retention has deleted the start of __consumer_offsets-3, which begins at offset 90. The next load
+    /// loses what exists only in a coordinator's memory: 5 offsets of 2 groups (billing, search)."
     fn describe_retention(&self) -> String {
         let first = *self.starts.keys().next().expect("retention has deleted records");
         let topic = self.of.topic();
@@ -295,6 +305,7 @@ impl LostStart {
         let Memory::Unsaved(keys) = &self.memory else { return Some(ALL_GROUPS.to_owned()) };
         let names: BTreeSet<_> =
             keys.iter().filter(|(_, kind)| **kind == wanted).map(|(key, _)| &key.name).cold_collect();
+        // A name with control or invisible characters cannot be printed in a command, so all groups are selected then.
         if names.len() > NAMED_GROUPS_MAX || names.iter().any(|name| name.contains(is_hostile)) {
             return Some(ALL_GROUPS.to_owned());
         }

@@ -1,7 +1,7 @@
 //! Finds the offsets and transactional ids that a live coordinator holds, but that a replica of its log no longer has.
 //!
-//! Only the leader's log is copied. Offsets are the same on every replica, so a follower has a key if the key's latest record
-//! is at or after that follower's log start offset.
+//! Only the leader's log is copied, to a temporary directory called the mirror. A record has the same log offset on
+//! every replica. So a follower has a key if the key's latest record is at or after that follower's log start offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -37,7 +37,7 @@ const GROUPS_PER_REQUEST: usize = 100;
 pub(super) struct Key {
     /// The group or the transactional id.
     pub(super) name: String,
-    /// The partition that a group has consumed.
+    /// The partition that a group has committed an offset for. `None` for a transactional id.
     consumed: Option<TopicPartition>,
 }
 
@@ -81,9 +81,10 @@ impl Comparison<'_> {
         Ok(keys)
     }
 
+    /// Returns the keys that the coordinators hold for the partitions in `starts`.
     fn ask_coordinators(&self) -> Result<Keys, ClusterError> {
         let topology = Bootstrap::new(self.client, &[self.of]).topology()?;
-        let count = NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN);
+        let partition_count = NonZero::new(topology.leaders.len() as u32).unwrap_or(NonZero::<u32>::MIN);
         let leader_of = |partition: i32| topology.leaders.get(partition as usize).map(|leader| leader.id);
         let leaders: BTreeSet<_> = self.starts.keys().map(|partition| leader_of(*partition)).cold_collect();
 
@@ -97,8 +98,9 @@ impl Comparison<'_> {
             };
 
             let broker = &mut self.client.broker(address);
+            // A broker lists the groups or ids of every partition that it leads, but only some partitions are compared.
             let is_wanted = |name: &str| {
-                let partition = partition_for(name.as_bytes(), count);
+                let partition = partition_for(name.as_bytes(), partition_count);
                 self.starts.contains_key(&partition) && leader_of(partition) == leader
             };
             match self.of {
@@ -134,7 +136,11 @@ impl Comparison<'_> {
                 Coordinator::Transaction => {
                     for outcome in &replay.run()?.partitions {
                         let (map, _) = outcome.result.as_ref().map_err(refused)?;
-                        keys.retain(|key, _| !matches!(map.get(&key.name), Ok(Some(entry)) if entry.offset().0 >= start));
+                        keys.retain(|key, _| {
+                            let is_logged =
+                                matches!(map.get(&key.name), Ok(Some(entry)) if entry.offset().0 >= start);
+                            !is_logged
+                        });
                     }
                 }
                 Coordinator::Group => {
@@ -143,7 +149,8 @@ impl Comparison<'_> {
                         keys.retain(|Key { name, consumed }, _| {
                             let commit =
                                 consumed.as_ref().and_then(|of| map.get(name, &of.topic, of.partition));
-                            commit.is_none_or(|commit| commit.log_offset.0 < start)
+                            let is_logged = commit.is_some_and(|commit| commit.log_offset.0 >= start);
+                            !is_logged
                         });
                     }
                 }
@@ -153,16 +160,18 @@ impl Comparison<'_> {
     }
 }
 
-fn hidden(noun: &str) -> ClusterError {
+/// The error for a user whose ACLs may hide some of the groups, topics or transactional ids.
+fn describe_denied(noun: &str) -> ClusterError {
     ClusterError::Fatal(format!("the user may not describe every {noun}"))
 }
 
 fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<(String, Kind)>, ClusterError> {
+    // First test that the ACLs hide no id, as `UNUSED_NAME` explains. The ranges are the versions of a request.
     let unused = vec![TransactionalId(UNUSED_NAME.into())];
     let test = broker.call(&DescribeTransactionsRequest::default().with_transactional_ids(unused), 0..=0)?;
     let denied = ResponseError::TransactionalIdAuthorizationFailed.code();
     if test.transaction_states.iter().any(|state| state.error_code == denied) {
-        return Err(hidden("transactional id"));
+        return Err(describe_denied("transactional id"));
     }
 
     let listed = broker.call(&ListTransactionsRequest::default(), 0..=0)?;
@@ -178,11 +187,12 @@ fn list_transactional_ids(broker: &mut Broker<'_>) -> Result<Vec<(String, Kind)>
 
 /// Returns all groups, and those with the Streams protocol.
 fn list_groups(broker: &mut Broker<'_>) -> Result<(Vec<String>, BTreeSet<String>), ClusterError> {
+    // First test that the ACLs hide no group.
     let unused = OffsetFetchRequestGroup::default().with_group_id(GroupId(UNUSED_NAME.into()));
     let request = OffsetFetchRequest::default().with_groups(vec![unused.with_topics(Some(Vec::new()))]);
     let denied = ResponseError::GroupAuthorizationFailed.code();
     if broker.call(&request, 8..=9)?.groups.iter().any(|group| group.error_code == denied) {
-        return Err(hidden("group"));
+        return Err(describe_denied("group"));
     }
 
     let listed = broker.call(&ListGroupsRequest::default(), 0..=4)?;
@@ -193,13 +203,15 @@ fn list_groups(broker: &mut Broker<'_>) -> Result<(Vec<String>, BTreeSet<String>
     Ok((all.collect(), streams.map(|group| group.group_id.to_string()).cold_collect()))
 }
 
+/// Returns a key for each offset that the groups have committed.
 fn fetch_offsets(broker: &mut Broker<'_>, groups: &[String]) -> Result<Vec<Key>, ClusterError> {
+    // First test that the ACLs hide no topic, because Kafka would leave its offsets out.
     let unused = MetadataRequestTopic::default().with_name(Some(topic_name(UNUSED_NAME)));
     let request =
         MetadataRequest::default().with_topics(Some(vec![unused])).with_allow_auto_topic_creation(false);
     let denied = ResponseError::TopicAuthorizationFailed.code();
     if broker.call(&request, 9..=12)?.topics.iter().any(|topic| topic.error_code == denied) {
-        return Err(hidden("topic"));
+        return Err(describe_denied("topic"));
     }
 
     let mut keys = Vec::new();
@@ -217,7 +229,7 @@ fn fetch_offsets(broker: &mut Broker<'_>, groups: &[String]) -> Result<Vec<Key>,
             match ResponseError::try_from_code(group.error_code) {
                 // A share group has no offsets here.
                 Some(ResponseError::GroupIdNotFound) => {}
-                Some(ResponseError::GroupAuthorizationFailed) => return Err(hidden("group")),
+                Some(ResponseError::GroupAuthorizationFailed) => return Err(describe_denied("group")),
                 _ => ClusterError::check(group.error_code)?,
             }
             for topic in &group.topics {

@@ -5,8 +5,8 @@
 //! [`LostStart`] decides whether a coordinator's state survives its next load. [`Deadline`] computes when a coordinator
 //! ends a transaction.
 //!
-//! Read `topic` and `settings` for what is gathered, `cluster` and `directories` for how, and then `lost_start`, which uses
-//! `memory`, `lost_files` and `commit_again`.
+//! Read `topic` and `settings` for what is gathered, `cluster` and `directories` for how, and then `lost_start`, which
+//! uses `memory`, `lost_files` and `commit_again`.
 
 mod cluster;
 mod commit_again;

@@ -19,7 +19,8 @@ const VALUE_CHARS_MAX: usize = 80;
 
 /// The effective configuration, as far as the ACLs or a log directory show it.
 ///
-/// A topic takes its defaults from each broker, so its replicas can differ. Every query says which of their values it returns.
+/// A topic takes its defaults from each broker, so the settings of its replicas can differ. Each method says which
+/// replica's value it returns.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     /// The topic's settings on each broker, by node id if that is known.
@@ -43,8 +44,11 @@ impl Settings {
     }
 
     pub(super) fn add_cleaner_rate(&mut self, rate: Option<&str>) {
-        let rate = rate.and_then(|rate| rate.parse().ok());
-        self.cleaner_rate = self.cleaner_rate.into_iter().chain(rate).reduce(f64::min);
+        let rate: Option<f64> = rate.and_then(|rate| rate.parse().ok());
+        if let Some(rate) = rate {
+            let lowest = self.cleaner_rate.map_or(rate, |lowest| lowest.min(rate));
+            self.cleaner_rate = Some(lowest);
+        }
     }
 
     /// The topic's `cleanup.policy` on each broker where it is known.
@@ -80,6 +84,7 @@ impl Settings {
     /// The factor by which a broker's settings let its replica outgrow a compacted one. It is at least 2. It is
     /// infinite if the broker does not compact the topic, or waits longer to do so than another broker.
     pub(super) fn growth_on(&self, broker: Option<i32>) -> f64 {
+        // A setting that is unknown on this broker is assumed not to delay compaction.
         let is_compacted =
             self.topic.get(&broker).and_then(policy).is_none_or(|policy| policy.contains("compact"));
         let waits_longer =
@@ -89,6 +94,7 @@ impl Settings {
         }
 
         // The cleaner waits until the share `ratio` of the log is new, so the compacted part is the share `1 - ratio`.
+        // For example, with a ratio of 0.75 the log grows to 4 times its compacted size.
         let ratio = self
             .topic_on(broker, "min.cleanable.dirty.ratio")
             .or(self.topic_max("min.cleanable.dirty.ratio"));
@@ -97,6 +103,7 @@ impl Settings {
 
     /// The settings under which a coordinator would behave differently after a leader change, as sentences.
     pub(crate) fn differences(&self, of: Coordinator) -> Vec<String> {
+        // Each entry is a broker setting, and the words that complete "so a leader change can".
         let of_brokers: &[(&str, &str)] = match of {
             Coordinator::Transaction => &[
                 ("transactional.id.expiration.ms", "expire ids"),
@@ -214,7 +221,8 @@ impl Settings {
         let message = self.topic_max("max.message.bytes").map(|bytes| (bytes as u64, "max.message.bytes"));
         let fetch =
             self.broker_max("replica.fetch.max.bytes").map(|bytes| (bytes, "replica.fetch.max.bytes"));
-        message.max(fetch).filter(|(bytes, _)| *bytes > segment).map(|(bytes, name)| (segment, bytes, name))
+        let (append, setting) = message.max(fetch)?;
+        (append > segment).then_some((segment, append, setting))
     }
 }
 
@@ -226,9 +234,11 @@ fn policy(configs: &Configs) -> Option<&str> {
     configs.get("cleanup.policy").map(|policy| policy.trim())
 }
 
+/// Whether one replica's settings allow retention by time. A setting that is unknown is taken to allow it.
 fn may_expire_by_time(configs: &Configs) -> bool {
-    policy(configs).is_none_or(|policy| policy.contains("delete"))
-        && number(configs, "retention.ms").is_none_or(|ms| ms >= 0.0)
+    let may_delete = policy(configs).is_none_or(|policy| policy.contains("delete"));
+    let may_have_time_limit = number(configs, "retention.ms").is_none_or(|ms| ms >= 0.0);
+    may_delete && may_have_time_limit
 }
 
 /// Names the brokers with the lowest and the highest value of a setting, unless those are equal.

@@ -1,4 +1,4 @@
-//! The facts about one topic, whatever their source.
+//! The facts about one topic that its records do not show, whether they come from a live cluster or from directories.
 //!
 //! Any replica can take over, so each size, offset and setting is stored under the broker that it belongs to.
 
@@ -66,8 +66,8 @@ impl fmt::Display for Subject {
 }
 
 impl Facts {
-    /// Records that a fact is unknown. The first reason counts.
-    pub(super) fn lacks(&mut self, subject: Subject, reason: impl ToString) {
+    /// Records that a fact is unknown. If that is already recorded, the earlier reason is kept.
+    pub(super) fn mark_unchecked(&mut self, subject: Subject, reason: impl ToString) {
         if self.unchecked.iter().all(|unchecked| unchecked.subject != subject) {
             self.unchecked.push(Unchecked { subject, reason: reason.to_string() });
         }
