@@ -3,6 +3,9 @@
 //! A record is live if it is the latest of its key, and otherwise superseded. The pass counts both kinds as `Work`,
 //! which is what Kafka's load must process. It also finds what keeps the cleaner from removing the superseded records,
 //! and which groups write them.
+//!
+//! A consumer group without members is idle after five minutes without a commit, and abandoned after a day. The live
+//! records of abandoned groups are totalled by the pattern of their ids, such as `console-consumer-*`.
 
 use std::hash::BuildHasher;
 use std::iter::Peekable;
@@ -45,7 +48,9 @@ const KAFKA_4_COMMIT_VERSION: u8 = 4;
 /// The statistics of one group.
 #[derive(Default)]
 struct Activity {
+    /// Its offset records in the log, including the superseded ones.
     commits: u64,
+    /// The partitions for which it has a committed offset.
     offsets: u64,
     /// If the group is abandoned, the index of its id's name pattern in `latest.groups`.
     pattern: Option<u16>,
@@ -59,7 +64,7 @@ struct Activity {
 
 /// A key with superseded commits.
 struct SupersededKey {
-    /// The hash of the key, encoded as record type 1.
+    /// The hash of the key in its usual encoding, which is record type 1.
     hash: u64,
     /// The index of its group in `activities`.
     activity: usize,
@@ -86,10 +91,17 @@ enum Zone {
     Active,
 }
 
+/// What the loaded map says about the groups. Each field becomes the field of the same name in `CommitPass`.
+struct LoadedGroups {
+    live: Vec<Offset>,
+    groups: HashMap<Box<[u8]>, usize>,
+    activities: Vec<Activity>,
+}
+
 struct CommitPass<'a> {
     scan: &'a mut Scan,
     cursor: Cursor<'a>,
-    /// The log offsets of the committed and pending offsets that are still to come.
+    /// The positions in the log of the live commits, committed or pending, that the pass has not reached yet. Sorted.
     live: Peekable<vec::IntoIter<Offset>>,
     /// The index of each group in `activities`.
     groups: HashMap<Box<[u8]>, usize>,
@@ -101,12 +113,13 @@ struct CommitPass<'a> {
     /// Whether `extend_run` may be used. It does not validate records, and so relies on a load that has validated all.
     takes_runs: bool,
     run: CommitRun,
-    /// The latest record of each key that describes a group.
+    /// The latest record so far of each key that describes a group, its members or their assignments.
     metadata: HashMap<Box<[u8]>, (Work, Zone)>,
     /// The number of live records outside the cleanable zone.
     uncleanable_keys: u64,
     /// The last offset of the last batch that was counted.
     counted_batch: Option<Offset>,
+    /// Tests whether Kafka 4.x can load each record.
     load_check: LoadCheck,
     collections: Collections,
 }
@@ -118,11 +131,13 @@ struct CommitRun {
     /// The first offset that is live or in another batch; `None` without a run.
     end: Option<Offset>,
     zone: Zone,
+    /// The index of the group in `activities`.
     activity: usize,
     /// The work of the first record, whose size and kind the others share.
     first: Work,
     /// The number of records after the first.
     records: u64,
+    /// The Java collections that Kafka creates for those records.
     collections: u64,
 }
 
@@ -134,13 +149,13 @@ struct Collections {
     batch: Option<Offset>,
     /// A number for each topic.
     topics: HashMap<Box<[u8]>, usize>,
-    /// By that number, the last batch that had the topic.
+    /// For each topic's number, the base offset of the last batch that had the topic.
     last_batches: Vec<Option<Offset>>,
 }
 
 impl Collections {
-    /// One collection for the producer's pending offsets, one for the group in those, and one for the group in the index of
-    /// open transactions.
+    /// One collection for the producer's pending offsets, one for the group in those, and one for the group in the
+    /// index of open transactions.
     const PER_BATCH: u64 = 3;
     /// Each topic gets one collection inside each of the group's two collections.
     const PER_TOPIC: u64 = 2;
@@ -160,16 +175,18 @@ impl Collections {
     /// Returns the number of collections for a record of `batch`. Each batch counts as one transaction, because
     /// clients send a transaction's offsets together.
     fn count(&mut self, batch: Offset, topic: &[u8]) -> u64 {
-        let is_new = self.batch.replace(batch) != Some(batch);
+        let previous_batch = self.batch.replace(batch);
+        let for_batch = if previous_batch == Some(batch) { 0 } else { Self::PER_BATCH };
         let topic = self.number(topic);
-        u64::from(is_new) * Self::PER_BATCH + self.count_further(topic)
+        for_batch + self.count_further(topic)
     }
 
     /// Counts the collections for a further record of the current batch.
     #[inline(always)]
     fn count_further(&mut self, topic: usize) -> u64 {
-        let is_new = std::mem::replace(&mut self.last_batches[topic], self.batch) != self.batch;
-        Self::PER_RECORD + u64::from(is_new) * Self::PER_TOPIC
+        let topics_last_batch = std::mem::replace(&mut self.last_batches[topic], self.batch);
+        let is_new_in_batch = topics_last_batch != self.batch;
+        Self::PER_RECORD + u64::from(is_new_in_batch) * Self::PER_TOPIC
     }
 }
 
@@ -183,50 +200,10 @@ pub(crate) fn read(
     is_validated: bool,
 ) -> Result<(), Error> {
     find_open(scan, map, layout, context);
+    let LoadedGroups { live, groups, activities } = read_groups(scan, map, context);
 
-    // The map gives each group's live records, and says whether the group is idle.
-    let mut live = Vec::new();
-    let mut groups = HashMap::new();
-    let mut activities = Vec::new();
-    for group in map.groups() {
-        let pending = group.pending.iter().map(|pending| &pending.offset);
-        live.extend(group.offsets.iter().chain(pending).map(|offset| offset.log_offset));
-        let offsets = group.offsets.len() as u64;
-        scan.commits.offsets += offsets;
-        scan.commits.pending += group.pending.len() as u64;
-        scan.latest.work.groups += u64::from(group.group_type.is_some());
-
-        let idle = idle_since(&group).and_then(|ms| age(ms, context.now_ms));
-        let pattern = idle.filter(|idle| *idle >= ABANDONED_AFTER).map(|_| {
-            let index = scan.latest.groups.index(group.id.as_bytes());
-            scan.latest.groups.all[usize::from(index)].ids += 1;
-            scan.latest.expired.groups += 1;
-            index
-        });
-
-        let is_idle = idle >= Some(IDLE_AFTER);
-        if is_idle {
-            let bytes =
-                group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
-            scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
-        }
-
-        let recently_idle =
-            (is_idle && pattern.is_none()).then(|| Box::new(Work { groups: 1, ..Work::default() }));
-        groups.insert(group.id.into_bytes().into(), activities.len());
-        activities.push(Activity {
-            commits: group.commits,
-            offsets,
-            pattern,
-            recently_idle,
-            ..Activity::default()
-        });
-    }
-    scan.latest.groups.finish();
-    live.sort_unstable();
-
-    let cursor;
-    (cursor, scan.history) = Cursor::new(layout);
+    let (cursor, history) = Cursor::new(layout);
+    scan.history = history;
     let mut pass = CommitPass {
         scan,
         cursor,
@@ -250,7 +227,8 @@ pub(crate) fn read(
         #[inline(always)]
         |batch, record, _, position| {
             pass.cursor.advance(record.offset, record.timestamp, position, &mut pass.scan.history);
-            if pass.extend_run(record).is_none() {
+            let has_extended_run = pass.extend_run(record).is_some();
+            if !has_extended_run {
                 pass.add(batch, record);
             }
             Ok::<_, Error>(())
@@ -260,27 +238,70 @@ pub(crate) fn read(
     Ok(())
 }
 
+/// Takes each group's live commits from the map, and counts the group in `scan` according to how long it has been idle.
+fn read_groups(scan: &mut Scan, map: &OffsetMap, context: &Context<'_>) -> LoadedGroups {
+    let mut live = Vec::new();
+    let mut groups = HashMap::new();
+    let mut activities = Vec::new();
+    for group in map.groups() {
+        let pending = group.pending.iter().map(|pending| &pending.offset);
+        live.extend(group.offsets.iter().chain(pending).map(|offset| offset.log_offset));
+        let offsets = group.offsets.len() as u64;
+        scan.commits.offsets += offsets;
+        scan.commits.pending += group.pending.len() as u64;
+        scan.latest.work.groups += u64::from(group.group_type.is_some());
+
+        let idle_time = idle_since(&group).and_then(|ms| age(ms, context.now_ms));
+        let is_idle = idle_time.is_some_and(|time| time >= IDLE_AFTER);
+        let is_abandoned = idle_time.is_some_and(|time| time >= ABANDONED_AFTER);
+        if is_idle {
+            let bytes =
+                group.offsets.iter().map(|offset| group.id.len() + offset.topic.len() + TOMBSTONE_BYTES);
+            scan.commits.deletion_bytes_max = scan.commits.deletion_bytes_max.max(bytes.sum());
+        }
+
+        let mut activity = Activity { commits: group.commits, offsets, ..Activity::default() };
+        if is_abandoned {
+            // `latest.groups` has an entry for each pattern of ids, and not for each consumer group.
+            let pattern = scan.latest.groups.index(group.id.as_bytes());
+            scan.latest.groups.all[usize::from(pattern)].ids += 1;
+            scan.latest.expired.groups += 1;
+            activity.pattern = Some(pattern);
+        } else if is_idle {
+            activity.recently_idle = Some(Box::new(Work { groups: 1, ..Work::default() }));
+        }
+        groups.insert(group.id.into_bytes().into(), activities.len());
+        activities.push(activity);
+    }
+    scan.latest.groups.finish();
+    live.sort_unstable();
+    LoadedGroups { live, groups, activities }
+}
+
 /// Lists the oldest open transactions in `scan`, and finds the segment at which one of them stops the cleaner.
 fn find_open(scan: &mut Scan, map: &OffsetMap, layout: &Layout<'_>, context: &Context<'_>) {
     let open = map.open_transactions().iter().take(IDS_MAX).map(|open| {
         let age = age(open.first_timestamp_ms, context.now_ms).unwrap_or_default();
+        // The owner is the producer's entry in the transaction log, which has the transaction's own timeout.
         let owner = context.owners.get(&open.producer_id.0);
+        let no_timeout_cap = i64::MAX;
         let overdue = match owner {
-            Some(owner) => owner.deadline.is_missed(context.now_ms, i64::MAX),
+            Some(owner) => owner.deadline.is_missed(context.now_ms, no_timeout_cap),
             None => age > context.transaction_timeout_max,
         };
+        let is_long_but_allowed = owner.is_some() && age > BLOCKING_AFTER;
         OpenCommit {
             partition: scan.partition,
             producer_id: open.producer_id.0,
             first_offset: open.first_offset.0,
             age_ms: age.as_millis() as u64,
             overdue,
-            blocks_cleaner: overdue || owner.is_some() && age > BLOCKING_AFTER,
+            blocks_cleaner: overdue || is_long_but_allowed,
         }
     });
     scan.commits.open = open.collect();
 
-    // The cleaner works on whole segments.
+    // The cleaner works on whole segments, so it stops at the segment that has the transaction's first record.
     scan.commits.blocked_segment = scan.commits.open.iter().find(|open| open.blocks_cleaner).map(|open| {
         layout
             .segments
@@ -297,6 +318,7 @@ impl CommitPass<'_> {
     #[inline(always)]
     fn extend_run(&mut self, record: &Record<'_>) -> Option<()> {
         let run = &mut self.run;
+        // Without a run, `run.end` is `None`, which compares as less than any offset.
         let value = record.value.filter(|_| Some(record.offset) < run.end)?;
         let hash = self.hasher.hash_one(record.key?);
         let key =
@@ -344,20 +366,12 @@ impl CommitPass<'_> {
     #[inline(never)]
     fn add(&mut self, batch: &BatchFrame<'_>, record: &Record<'_>) {
         self.end_run();
-        let zone = match self.scan.commits.blocked_segment {
-            _ if self.cursor.is_in_active => Zone::Active,
-            Some(blocked) if self.cursor.segment >= blocked => Zone::Blocked,
-            _ => Zone::Cleanable,
-        };
+        let zone = self.zone();
 
-        // A running broker's cleaner may have removed records since the load.
+        // A running broker's cleaner may have removed records since the load, so their offsets are skipped.
         while self.live.next_if(|offset| *offset < record.offset).is_some() {}
         let is_live = self.live.next_if_eq(&record.offset).is_some();
-        // Each batch is counted once. The cleaner keeps a batch as long as it keeps any of its records, so a batch with
-        // a live record is counted with the first such record, and not with a superseded one before it.
-        let last = batch.last_offset();
-        let has_live_later = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
-        let counts_batch = !has_live_later && self.counted_batch.replace(last) != Some(last);
+        let counts_batch = self.count_batch_once(batch, is_live);
 
         let key = record.key.unwrap_or_default();
         let parsed = Key::parse(key).ok().filter(|_| !batch.is_control());
@@ -379,30 +393,12 @@ impl CommitPass<'_> {
         };
         let live_work = Work { ids: 1, id_bytes: key.len() as u64, ..work };
 
-        // Only the first record that Kafka cannot load is reported.
-        if !batch.is_control()
-            && self.scan.commits.load_failure.is_none()
-            && let Err(failure) = self.load_check.apply(record.key, record.value)
-        {
-            self.scan.commits.load_failure =
-                Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
+        if !batch.is_control() {
+            self.check_load(record);
         }
-
-        // The loaded map does not have the records that describe groups. The pass therefore keeps the latest such
-        // record of each key, and counts the previous one as superseded.
         if let Some(Key::Group { record_type, group, .. }) = parsed {
             self.scan.commits.is_kafka4 |= GroupType::of_record(record_type) != Some(GroupType::Classic);
-            let previous = match record.value {
-                Some(_) => self.metadata.insert(key.into(), (live_work, zone)),
-                None => self.metadata.remove(key),
-            };
-            if let Some((work, zone)) = previous {
-                let work = Work { ids: 0, id_bytes: 0, ..work };
-                *superseded(self.scan, zone) += work;
-                if let Some(index) = self.groups.get(group) {
-                    **self.activities[*index].rebalances.get_or_insert_default() += work;
-                }
-            }
+            self.replace_metadata(record, group, live_work, zone);
         }
 
         match (parsed, record.value) {
@@ -415,18 +411,80 @@ impl CommitPass<'_> {
                 }
                 *superseded(self.scan, zone) += work;
                 let Some(activity) = activity else { return };
+                let after_batch = batch.last_offset().next();
                 self.add_to_series(names, activity, record.timestamp);
-                let end = self.live.peek().map_or(last.next(), |live| last.next().min(*live));
-                let end = self.takes_runs.then_some(end);
+                // The run ends with the batch, or before the next live record.
+                let run_end = self.live.peek().map_or(after_batch, |live| after_batch.min(*live));
+                let end = self.takes_runs.then_some(run_end);
                 self.run = CommitRun { end, zone, activity, first: work, records: 0, collections: 0 };
             }
+            // `replace_metadata` has taken this record.
             (Some(Key::Group { .. }), Some(_)) => {}
+            // A tombstone or a transaction marker.
             (_, value) if value.is_none() || batch.is_control() => self.scan.history.tombstones += work,
             // A load skips a record of an unknown type, and the cleaner may keep it.
             _ => self.scan.latest.work += work,
         }
     }
 
+    /// The zone of the record that the cursor is at.
+    #[inline(always)]
+    fn zone(&self) -> Zone {
+        if self.cursor.is_in_active {
+            Zone::Active
+        } else if self.scan.commits.blocked_segment.is_some_and(|blocked| self.cursor.segment >= blocked) {
+            Zone::Blocked
+        } else {
+            Zone::Cleanable
+        }
+    }
+
+    /// Returns whether the cost of `batch` is counted with the current record. That is so for one record of each batch.
+    ///
+    /// The cleaner keeps a batch as long as it keeps any of its records. A batch with a live record is therefore
+    /// counted with the first such record, and not with a superseded one before it.
+    #[inline(always)]
+    fn count_batch_once(&mut self, batch: &BatchFrame<'_>, is_live: bool) -> bool {
+        let last = batch.last_offset();
+        let waits_for_live_record = !is_live && self.live.peek().is_some_and(|offset| *offset <= last);
+        if waits_for_live_record {
+            return false;
+        }
+        let previously_counted = self.counted_batch.replace(last);
+        previously_counted != Some(last)
+    }
+
+    /// Tests whether Kafka can load a record. Only the first failure is reported.
+    #[inline(always)]
+    fn check_load(&mut self, record: &Record<'_>) {
+        if self.scan.commits.load_failure.is_some() {
+            return;
+        }
+        if let Err(failure) = self.load_check.apply(record.key, record.value) {
+            self.scan.commits.load_failure =
+                Some(sanitize(&format!("at offset {}, {failure}", record.offset)));
+        }
+    }
+
+    /// Takes a record that describes `group` as the latest of its key, and counts the previous one as superseded. The
+    /// loaded map does not have these records, so only the end of the pass shows which of them are live.
+    #[inline(always)]
+    fn replace_metadata(&mut self, record: &Record<'_>, group: &[u8], live_work: Work, zone: Zone) {
+        let key = record.key.unwrap_or_default();
+        let previous = match record.value {
+            Some(_) => self.metadata.insert(key.into(), (live_work, zone)),
+            None => self.metadata.remove(key),
+        };
+        let Some((previous_work, previous_zone)) = previous else { return };
+
+        let superseded_work = Work { ids: 0, id_bytes: 0, ..previous_work };
+        *superseded(self.scan, previous_zone) += superseded_work;
+        if let Some(index) = self.groups.get(group) {
+            **self.activities[*index].rebalances.get_or_insert_default() += superseded_work;
+        }
+    }
+
+    /// Adds the totals that are known only after the last record, and ranks the groups.
     fn finish(mut self) {
         self.end_run();
         let Self { scan, groups, mut activities, superseded_keys, metadata, mut uncleanable_keys, .. } = self;
@@ -437,6 +495,7 @@ impl CommitPass<'_> {
             uncleanable_keys += u64::from(zone != Zone::Cleanable);
             add_live(scan, work, groups.get(group).map(|index| &mut activities[*index]));
         }
+        // For each live record that the cleaner cannot reach, it keeps one superseded record of the same key.
         scan.history.keep_cleanable(uncleanable_keys);
 
         for SupersededKey { activity, series, .. } in superseded_keys {
@@ -457,6 +516,7 @@ impl CommitPass<'_> {
             if let Some(work) = &activity.recently_idle {
                 scan.commits.recently_idle.add(&group, **work);
             }
+            // More commits rank first, and then the lower group id. That is why the ids are on opposite sides.
             let stays_ahead = |other: &BusyGroup| (other.commits, &*group) > (commits, &other.group);
             let busy = || BusyGroup { partition, group: group.to_string(), commits, offsets, interval_ms };
             rank(&mut scan.commits.busiest, stays_ahead, busy);
@@ -501,11 +561,13 @@ fn add_rebalances(commits: &mut Commits, id: &[u8], activity: &Activity) {
     };
     commits.rebalances += work;
     let group = String::from_utf8_lossy(id);
+    // More bytes rank first, and then the lower group id. That is why the ids are on opposite sides.
     let stays_ahead = |other: &RebalancingGroup| (other.bytes, &*group) > (work.bytes, &other.group);
     let new = || RebalancingGroup { group: group.to_string(), records: work.records, bytes: work.bytes };
     rank(&mut commits.rebalancing, stays_ahead, new);
 }
 
+/// Counts a live record in the scan. If its group is idle or abandoned, the record also counts towards those totals.
 fn add_live(scan: &mut Scan, work: Work, activity: Option<&mut Activity>) {
     scan.latest.work += work;
     let Some(activity) = activity else { return };

@@ -9,8 +9,8 @@ use crate::load_model::Work;
 
 /// A group without members is abandoned after this time without a commit.
 pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(86_400);
-/// A group without members is idle after this time without a commit. It is the default of `max.poll.interval.ms`,
-/// within which a running consumer commits even if it uses assign() and so is no member.
+/// A group without members is idle after this time without a commit, which is the default of `max.poll.interval.ms`.
+/// A consumer that uses assign() is no member of its group, but it commits within this time while it runs.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// A group commits too often if it commits a partition again in less than this time.
 pub(crate) const FREQUENT_MS: f64 = 1000.0;
@@ -18,9 +18,11 @@ pub(crate) const FREQUENT_MS: f64 = 1000.0;
 /// The statistics that only `__consumer_offsets` has.
 #[derive(Debug, Default)]
 pub(crate) struct Commits {
+    /// The number of committed offsets, one for each group and partition.
     pub(crate) offsets: u64,
+    /// The number of offsets in transactions that have no marker yet.
     pub(crate) pending: u64,
-    /// [`Work::collections`] of the whole log.
+    /// The number of Java maps and sets that Kafka 4.x creates while it loads all the transactional commits.
     pub(crate) collections: u64,
     pub(crate) busiest: Vec<BusyGroup>,
     /// The superseded commits that groups would not have written at the usual interval.
@@ -77,7 +79,8 @@ pub(crate) struct OpenCommit {
     pub(crate) age_ms: u64,
     /// Whether it is older than its own timeout. If that timeout is unknown, `transaction.max.timeout.ms` is used.
     pub(crate) overdue: bool,
-    /// Whether it is overdue, or has a known longer timeout and has been open for over 15 minutes.
+    /// Whether it holds up the cleaner. That is so if it is overdue. It is also so if its own timeout is known and has
+    /// not passed, but it has been open for over 15 minutes.
     #[serde(skip)]
     pub(crate) blocks_cleaner: bool,
 }

@@ -15,13 +15,13 @@ const FILTER_WORDS: usize = 1 << 11;
 
 /// A Misra-Gries sketch: exact while all ids fit, then approximate with a known error.
 ///
-/// When it is full, the median is subtracted from every count and counts that reach zero are removed, which
-/// frees at least half. A count is never too high, and too low by at most the sum of the medians. Uses up to
-/// about 150 MiB.
+/// When it is full, the median is subtracted from every count, and the counters that reach zero are removed. That
+/// frees at least half of them. A count is never too high, and is too low by at most the sum of the medians. The
+/// sketch uses up to about 150 MiB.
 ///
-/// A counter is found by a 64-bit hash of its id, and does not store the id. When the caller reaches an id's live
-/// (latest) record, it takes the counter out and has the id's text from that record. Only an id that may have no live
-/// record therefore needs its text stored, as a [name](Self::name).
+/// A counter is found by a 64-bit hash of its id, and does not store the id. Usually that is enough: when the caller
+/// reaches the id's live (latest) record, it takes the counter out, and reads the id from that record. An id that was
+/// deleted has no live record, so the caller stores its text as the counter's [name](Self::name).
 #[derive(Debug)]
 pub(crate) struct Counters {
     counts: HashTable<Counter>,
@@ -30,9 +30,10 @@ pub(crate) struct Counters {
     filter: Box<[u64; FILTER_WORDS]>,
     /// By hash, for the counters that have a name.
     names: HashMap<u64, Box<[u8]>>,
+    /// The total length of `names`.
     id_bytes: usize,
     /// The sum of the subtracted medians.
-    taken: u64,
+    subtracted: u64,
     ids_max: usize,
     id_bytes_max: usize,
 }
@@ -57,7 +58,7 @@ impl Counters {
             filter: Box::new([0; FILTER_WORDS]),
             names: HashMap::new(),
             id_bytes: 0,
-            taken: 0,
+            subtracted: 0,
             ids_max,
             id_bytes_max,
         }
@@ -78,7 +79,7 @@ impl Counters {
         self.filter[word] |= bit;
         self.counts.insert_unique(hash, Counter { hash, count: 1 }, |counter| counter.hash);
         if self.counts.len() > self.ids_max {
-            self.make_room();
+            self.shrink();
         }
     }
 
@@ -89,7 +90,7 @@ impl Counters {
             self.id_bytes += id.len();
         }
         while self.id_bytes > self.id_bytes_max {
-            self.make_room();
+            self.shrink();
         }
     }
 
@@ -106,7 +107,8 @@ impl Counters {
         }
         let Ok(entry) = self.counts.find_entry(hash, |counter| counter.hash == hash) else { return 0 };
         self.id_bytes -= self.names.remove(&hash).map_or(0, |id| id.len());
-        entry.remove().0.count
+        let (counter, _) = entry.remove();
+        counter.count
     }
 
     /// The number of counters.
@@ -115,7 +117,7 @@ impl Counters {
     }
 
     /// Subtracts the median from every count, and removes the counters that reach zero.
-    fn make_room(&mut self) {
+    fn shrink(&mut self) {
         let mut counts: Vec<u64> = self.counts.iter().map(|counter| counter.count).collect();
         let middle = counts.len() / 2;
         let (_, median, _) = counts.select_nth_unstable(middle);
@@ -127,20 +129,22 @@ impl Counters {
             }
             *count > 0
         });
-        self.taken += median;
+        self.subtracted += median;
     }
 
     /// The maximum undercount, which also bounds the records of an id without a counter. 0 if all counts are
     /// exact.
     pub(crate) fn error(&self) -> u64 {
-        self.taken
+        self.subtracted
     }
 
     /// Up to `most` of the named ids with their counts, sorted by descending count and then by id.
     pub(crate) fn top(mut self, most: usize) -> Vec<(Box<[u8]>, u64)> {
         let names = std::mem::take(&mut self.names);
         let mut counts: Vec<_> = names.into_iter().map(|(hash, id)| (id, self.get(hash))).collect();
-        let order = |a: &(Box<[u8]>, u64), b: &(Box<[u8]>, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
+        let order = |(id, count): &(Box<[u8]>, u64), (other_id, other_count): &(Box<[u8]>, u64)| {
+            other_count.cmp(count).then_with(|| id.cmp(other_id))
+        };
         if counts.len() > most && most > 0 {
             counts.select_nth_unstable_by(most - 1, order);
         }

@@ -29,8 +29,9 @@ pub(crate) struct Family {
 pub(crate) struct Families(BTreeMap<String, Family>);
 
 impl Families {
-    /// Adds a group with its live records.
+    /// Adds a group. `work` counts the group itself and its live records.
     pub(crate) fn add(&mut self, id: &str, work: Work) {
+        // Only the start of a very long id is used.
         let id = &id[..id.char_indices().nth(ID_BYTES_MAX).map_or(id.len(), |(at, _)| at)];
         let fits = |stem: &&str| self.0.len() < STEMS_MAX || self.0.contains_key(*stem);
         let stem = with_shorter(stem_of(id)).find(fits).unwrap_or_default();
@@ -57,7 +58,8 @@ impl Families {
         large
     }
 
-    /// The work of the groups that count towards one of the `large` families.
+    /// Sums the work of this partition's groups that belong to one of the `large` families. A group belongs to a family
+    /// if its stem, with any number of last words dropped, is the family's stem.
     pub(crate) fn work_in(&self, large: &Self) -> Work {
         let members =
             self.0.iter().filter(|(stem, _)| with_shorter(stem).any(|stem| large.0.contains_key(stem)));
@@ -73,7 +75,7 @@ impl Families {
 
     fn merge(&mut self, stem: &str, example: &str, work: Work) {
         let family = self.0.entry(stem.to_owned()).or_default();
-        // The lowest id, so that the report does not depend on the order of a hash table.
+        // The lowest id is the example, so that the report does not depend on the order of a hash table.
         if family.example.is_empty() || example < family.example.as_str() {
             example.clone_into(&mut family.example);
         }
@@ -83,6 +85,7 @@ impl Families {
 
 /// The text before an id's first number or UUID, or else before its last word.
 fn stem_of(id: &str) -> &str {
+    // A variable is a part of the id that `write_pattern` would replace with `*`. The pattern itself is not needed.
     let mut first_variable = None;
     write_pattern(id.as_bytes(), &mut Vec::new(), |variable| {
         _ = first_variable.get_or_insert(variable.range.start)

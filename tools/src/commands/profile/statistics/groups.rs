@@ -25,14 +25,15 @@ pub(crate) struct Group {
     /// Whether a record of the example lists a topic.
     #[serde(skip)]
     pub(crate) example_has_topics: bool,
-    /// The first id whose superseded records list a topic. It is the example if no live record does.
+    /// The fallback for `example`, if no live record lists a topic. It is the first id whose transaction has completed,
+    /// and whose superseded records therefore list one.
     #[serde(skip)]
     pub(crate) completed_example: Option<Box<[u8]>>,
     pub(crate) ids: u64,
     /// All records of these ids.
     pub(crate) records: u64,
     pub(crate) live_bytes: u64,
-    /// The latest records of the ids without an open transaction.
+    /// The cost for Kafka of loading the latest records of the ids that have no open transaction.
     #[serde(skip)]
     pub(crate) idle: Work,
 }
@@ -60,8 +61,11 @@ impl Group {
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     pub(crate) all: Vec<Group>,
+    /// The index in `all` of each pattern.
     indexes: HashMap<Box<[u8]>, u16>,
+    /// A cache of the indexes. A template matches the ids that differ from an earlier id only in their variable digits.
     templates: Templates,
+    /// A buffer for the pattern of the current id.
     pattern: Vec<u8>,
 }
 
@@ -94,15 +98,16 @@ impl Groups {
 
     fn index_by_pattern(&mut self, id: &[u8]) -> u16 {
         write_pattern(id, &mut self.pattern, |_| {});
-        let fallback = if self.all.len() < GROUPS_MAX { &self.pattern[..] } else { OTHER };
-        if let Some(index) = self.indexes.get(&self.pattern[..]).or_else(|| self.indexes.get(fallback)) {
+        // A pattern that has no group yet gets its own, or joins `OTHER` once there are too many.
+        let new_pattern = if self.all.len() < GROUPS_MAX { &self.pattern[..] } else { OTHER };
+        if let Some(index) = self.indexes.get(&self.pattern[..]).or_else(|| self.indexes.get(new_pattern)) {
             return *index;
         }
 
-        let [pattern, example] = [fallback, &id[..id.len().min(ID_BYTES_MAX)]]
-            .map(|text| String::from_utf8_lossy(text).into_owned());
+        let pattern = String::from_utf8_lossy(new_pattern).into_owned();
+        let example = String::from_utf8_lossy(&id[..id.len().min(ID_BYTES_MAX)]).into_owned();
         let index = self.all.len() as u16;
-        self.indexes.insert(fallback.into(), index);
+        self.indexes.insert(new_pattern.into(), index);
         self.all.push(Group { pattern, example, ..Group::default() });
         index
     }

@@ -1,8 +1,10 @@
 //! Statistics of the superseded records, and whether Kafka's cleaner could remove them. A record is live if it is the
 //! latest of its key, and otherwise superseded.
 //!
-//! To find the busiest ids, the pass counts each id's records. An id needs a counter only between its first record and
-//! its live one, so a compacted log needs almost no counters.
+//! To find the busiest transactional ids, a pass over the log counts each id's records. An id needs a counter only
+//! between its first record and its live one, so a compacted log needs almost no counters.
+//!
+//! Amounts of records are given as `Work`: the counts that determine how long Kafka takes to load them.
 
 use std::borrow::Cow;
 use std::hint::select_unpredictable;
@@ -40,7 +42,7 @@ pub(crate) struct History {
     pub(crate) active: Work,
     /// The tombstones and transaction markers, which stay for `delete.retention.ms` after their first compaction pass.
     pub(crate) tombstones: Work,
-    /// The time of the first record that is in the active segment and after the last gap.
+    /// The time of the first record that is both in the active segment and at or after `last_gap`.
     pub(crate) active_since_ms: Option<i64>,
     /// The offset after the last gap in the offsets. Only compaction leaves gaps, so the cleaner has reached this
     /// offset.
@@ -49,6 +51,7 @@ pub(crate) struct History {
     pub(crate) first_ms: Vec<Option<i64>>,
     /// The timestamp of one record in every [`SAMPLE_RECORDS`].
     pub(crate) sampled_ms: Vec<i64>,
+    /// The superseded records that list very many partitions.
     pub(crate) wide: Wide,
     pub(crate) busiest: Vec<BusiestId>,
 }
@@ -62,10 +65,12 @@ impl History {
 
     /// Moves about `keys` records from `cleanable` to `active`.
     ///
-    /// `keys` is the number of keys that have a later record in the active segment. The cleaner does not read that
-    /// segment, so it takes each such key's last record in the closed segments for the latest, and keeps it.
+    /// `keys` is the number of keys that have records in the closed segments, but whose live record is in the active
+    /// segment. The cleaner does not read the active segment. It therefore takes each such key's last record in the
+    /// closed segments for the live one, and keeps it.
     pub(crate) fn keep_cleanable(&mut self, keys: u64) {
-        let kept = self.cleanable.scaled((keys as f64 / self.cleanable.records.max(1) as f64).min(1.0));
+        let kept_share = (keys as f64 / self.cleanable.records.max(1) as f64).min(1.0);
+        let kept = self.cleanable.scaled(kept_share);
         self.active += kept;
         self.cleanable = self.cleanable - kept;
     }
@@ -87,9 +92,11 @@ pub(crate) struct Cursor<'a> {
     pub(crate) segment: usize,
     /// The size of the segments before `segment`.
     bytes_before: u64,
-    /// The lowest offset at which to look for the segment again.
+    /// The base offset of the next segment. It starts at the minimum, so that the first record enters a segment too.
     segment_end: Offset,
+    /// The offset of the next record if there is no gap.
     next_offset: Offset,
+    /// The number of records so far.
     records: u64,
     pub(crate) is_in_active: bool,
 }
@@ -109,7 +116,8 @@ impl<'a> Cursor<'a> {
         (cursor, history)
     }
 
-    /// Moves to a record, whose batch is at `position` in its segment. Returns whether it is the first of the active segment.
+    /// Moves to a record, whose batch is at `position` in its segment. Returns whether it is the first record of the
+    /// active segment.
     #[inline(always)]
     pub(crate) fn advance(
         &mut self,
@@ -129,7 +137,8 @@ impl<'a> Cursor<'a> {
         }
 
         // In a compacted log, gaps come at random, so a branch on `is_gap` would often be mispredicted.
-        let is_gap = mem::replace(&mut self.next_offset, offset.next()) != offset;
+        let expected_offset = mem::replace(&mut self.next_offset, offset.next());
+        let is_gap = expected_offset != offset;
         history.last_gap = select_unpredictable(is_gap, offset.0, history.last_gap);
 
         let was_in_active = self.is_in_active;
@@ -158,15 +167,18 @@ impl<'a> HistoryPass<'a> {
         Self { partition, cursor, history, counters, names_all_ids: false }
     }
 
-    /// Adds the next record, with the hash of its id. For a live record, `group` is its id's group, which is credited with
-    /// the id's superseded records.
+    /// Adds the next record, with the hash of its id. `group` is `None` for a superseded record. For a live record, it
+    /// is the set of ids with the same name pattern, and the id's superseded records are added to it.
     #[inline(always)]
     pub(crate) fn add(&mut self, record: &WalkedRecord<'_>, hash: u64, group: Option<&mut Group>) {
-        if self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history) {
-            // This is the first record of the active segment. An id that still has a counter either has its live record
-            // from here on, or has been deleted by a tombstone.
-            self.history
-                .keep_cleanable((self.counters.len() as u64).saturating_sub(self.history.tombstones.records));
+        let enters_active_segment =
+            self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history);
+        if enters_active_segment {
+            // An id that still has a counter has had no live record yet. Either a tombstone has deleted it, or its live
+            // record is in the active segment.
+            let ids_live_in_active =
+                (self.counters.len() as u64).saturating_sub(self.history.tombstones.records);
+            self.history.keep_cleanable(ids_live_in_active);
         }
 
         let Some(id) = record.id else { return };
@@ -175,6 +187,8 @@ impl<'a> HistoryPass<'a> {
         let id = canonical(id);
         let superseded = self.counters.take(hash);
         group.records += superseded;
+        // A completed transaction lists no topics, but the record before it does. So this id can serve as the group's
+        // example, which should lead to a topic.
         if superseded > 0 && !group.example_has_topics && record.value.is_some_and(is_completed) {
             group.offer_completed(&id);
         }
@@ -187,7 +201,8 @@ impl<'a> HistoryPass<'a> {
         let history = &mut self.history;
         let outline = value.and_then(ValueOutline::of);
         if outline.is_none() || self.names_all_ids {
-            // An id may have no live record after a tombstone or a value of an unknown version, so its text is kept now.
+            // There is no outline for a tombstone or a value of an unknown version. After either, the id may have no
+            // live record to read its text from, so the text is kept now.
             self.counters.name(hash, &canonical(id));
         }
 
@@ -198,18 +213,20 @@ impl<'a> HistoryPass<'a> {
         }
 
         let topic_partitions = outline.map_or(0, |value| value.partitions);
-        history.wide.measure(id, topic_partitions, false);
+        let is_live = false;
+        history.wide.measure(id, topic_partitions, is_live);
         // Coordinators write each value in its own batch.
         let bytes = (HEADER_LEN + size) as u64;
         let total = if self.cursor.is_in_active { &mut history.active } else { &mut history.cleanable };
         *total += Work { records: 1, bytes, topic_partitions, ..Work::default() };
     }
 
+    /// Offers an id to the ranking of the busiest. More records rank first, and then the lower id.
     #[inline(always)]
     fn rank(&mut self, id: &[u8], records: u64) {
         let stays_ahead = move |other: &BusiestId| {
             other.records > records
-                || other.records == records && is_after(id, other.transactional_id.as_bytes())
+                || (other.records == records && is_after(id, other.transactional_id.as_bytes()))
         };
         let partition = self.partition;
         let busy = move || BusiestId {
@@ -243,23 +260,23 @@ fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// [`slice::is_ascii`] with one branch on the content, and an overlapping last word instead of a loop over bytes.
+/// A faster [`slice::is_ascii`]. It combines the id's 16-byte words with OR, and tests the high bits once. The last 16
+/// bytes are read as a further word, which may overlap the one before, so that no loop over single bytes is needed.
 #[inline(always)]
 fn is_ascii(id: &[u8]) -> bool {
     const HIGH_BITS: u128 = u128::from_be_bytes([0x80; 16]);
     let Some(last) = id.last_chunk() else { return id.is_ascii() };
-    let all = id
-        .as_chunks()
-        .0
-        .iter()
-        .fold(u128::from_be_bytes(*last), |all, part| all | u128::from_be_bytes(*part));
+    let (words, _) = id.as_chunks::<16>();
+    let all = words.iter().fold(u128::from_be_bytes(*last), |all, word| all | u128::from_be_bytes(*word));
     all & HIGH_BITS == 0
 }
 
 /// Computes `id > other`. It compares 16 bytes at a time, which avoids a call to `memcmp` if the ids differ early.
 #[inline(always)]
 fn is_after(id: &[u8], other: &[u8]) -> bool {
-    for (part, other_part) in id.as_chunks().0.iter().zip(other.as_chunks().0) {
+    let (parts, _) = id.as_chunks::<16>();
+    let (other_parts, _) = other.as_chunks::<16>();
+    for (part, other_part) in parts.iter().zip(other_parts) {
         if part != other_part {
             return u128::from_be_bytes(*part) > u128::from_be_bytes(*other_part);
         }

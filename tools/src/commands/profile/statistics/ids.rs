@@ -59,7 +59,9 @@ pub(crate) fn owned_id(entry: EntryRef<'_>) -> Id<'static> {
 /// before the new one. `item` builds the new item, and is called only if it is inserted.
 #[inline(always)]
 pub(crate) fn rank<T>(ranking: &mut Vec<T>, stays_ahead: impl Fn(&T) -> bool, item: impl FnOnce() -> T) {
-    if !ranking.get(IDS_MAX - 1).is_some_and(&stays_ahead) {
+    // The new item is left out if the ranking is full, and even its last item stays ahead.
+    let is_left_out = ranking.get(IDS_MAX - 1).is_some_and(&stays_ahead);
+    if !is_left_out {
         insert(ranking, stays_ahead, item);
     }
 }

@@ -31,7 +31,8 @@ static CLASSES: [u8; 256] = {
     classes
 };
 
-/// A part of an id that the pattern leaves out. Other digits in place of its digits give the same pattern.
+/// A variable part of an id, which the pattern replaces with `*`. An id that has other digits in place of this part's
+/// digits has the same pattern.
 pub(crate) struct Variable {
     pub(crate) range: Range<usize>,
     /// Whether any hexadecimal digits in its place give the same pattern too.
@@ -44,45 +45,51 @@ pub(crate) fn write_pattern(id: &[u8], pattern: &mut Vec<u8>, mut visit: impl Fn
     let used = &id[..id.len().min(ID_BYTES_MAX)];
     let mut rest = used;
     // Whether the previous word ended in a variable part.
-    let mut in_run = false;
+    let mut follows_variable = false;
     while !rest.is_empty() {
         // Each round takes the separators up to `start`, and the word from there to `end`.
         let class = |byte: &u8| CLASSES[usize::from(*byte)];
         let start = rest.iter().take_while(|byte| class(byte) == 0).count();
         let classes = rest[start..].iter().map(class).take_while(|class| *class != 0);
         let (end, flags) = classes.fold((start, 0), |(end, flags), class| (end + 1, flags | class));
-        let kept = fixed_len(&rest[start..end], flags, in_run);
+        // The first `kept` bytes of the word are fixed, and the others are variable.
+        let kept = fixed_len(&rest[start..end], flags, follows_variable);
 
         // Adjacent variable words share one `*`, without the separators between them.
         let is_variable = start + kept < end;
-        if !(in_run && is_variable && kept == 0) {
+        let shares_previous_star = follows_variable && is_variable && kept == 0;
+        if !shares_previous_star {
             pattern.extend_from_slice(&rest[..start + kept]);
-            pattern.extend(is_variable.then_some(b'*'));
+            if is_variable {
+                pattern.push(b'*');
+            }
         }
 
         if is_variable {
             let at = used.len() - rest.len();
-            let is_any_hex = flags & NOT_HEX == 0 && is_long_for_hex(end - start, in_run);
+            let is_any_hex = flags & NOT_HEX == 0 && is_long_for_hex(end - start, follows_variable);
             visit(Variable { range: at + start + kept..at + end, is_any_hex });
         }
         rest = &rest[end..];
-        in_run = is_variable;
+        follows_variable = is_variable;
     }
 
-    if id.len() > ID_BYTES_MAX && !in_run {
+    // The part of a long id that was not used counts as variable.
+    if id.len() > ID_BYTES_MAX && !follows_variable {
         pattern.push(b'*');
     }
 }
 
 /// Whether a word of hexadecimal digits is too long to be a name, even if all of them are letters.
 fn is_long_for_hex(len: usize, follows_variable: bool) -> bool {
-    len >= 8 || follows_variable && len >= 4
+    len >= 8 || (follows_variable && len >= 4)
 }
 
 /// Returns the length of the prefix of a word that is probably the same in all ids of an application.
 fn fixed_len(word: &[u8], flags: u8, follows_variable: bool) -> usize {
     let has = |flag: u8| flags & flag != 0;
     let len = word.len();
+    // A decimal or hexadecimal number, or a part of a UUID, is variable as a whole.
     if !has(NOT_HEX) && (has(DIGIT) || is_long_for_hex(len, follows_variable)) {
         return 0;
     }
@@ -97,10 +104,13 @@ fn fixed_len(word: &[u8], flags: u8, follows_variable: bool) -> usize {
     // A name followed by a number, such as "producer42", keeps the name. Another mix of letters and digits is a name if
     // it is as short as "k8s", and random if it is longer.
     let letters = word.iter().take_while(|byte| !byte.is_ascii_digit()).count();
-    match word[letters..].iter().all(u8::is_ascii_digit) {
-        true => letters,
-        false if len <= 4 => len,
-        false => 0,
+    let ends_in_number = word[letters..].iter().all(u8::is_ascii_digit);
+    if ends_in_number {
+        letters
+    } else if len <= 4 {
+        len
+    } else {
+        0
     }
 }
 

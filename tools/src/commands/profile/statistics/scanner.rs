@@ -1,4 +1,7 @@
 //! Reads the loaded partitions again, in parallel, for the statistics that a load does not keep.
+//!
+//! A record is live if it is the latest of its key, and otherwise superseded. A scan has the statistics of the live
+//! records in `latest`, and those of the superseded ones in `history`. A `PinnedLog` lists the segments of a partition.
 
 use std::num::NonZero;
 use std::time::Instant;
@@ -35,7 +38,7 @@ pub(crate) struct Scanner<'a> {
     /// The memory for the counters of one thread.
     pub(crate) counter_bytes: u64,
     pub(crate) limits: Limits,
-    /// For a mirror, the size of the brokers' segments.
+    /// The size of the brokers' segments, if the log is a mirror: a copy that was fetched from a cluster.
     pub(crate) mirrored_segment_bytes: Option<u64>,
 }
 
@@ -81,14 +84,14 @@ impl Scanner<'_> {
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
 
-        // A running broker may truncate a segment, and reading a mapping beyond the new end would crash the process.
+        // `is_moving` says that a broker is running. It may truncate a segment, and reading a mapping beyond the new
+        // end would crash the process.
         let io = if load.loaded.is_moving { IoUsed::Pread } else { load.loaded.io };
         let walk = LogWalk::new(map, io, self.context.cancel);
-        let read = if !stats.skipped.any() && self.read_in_one_pass(&mut scan, &walk, log, stats) {
-            Ok(())
-        } else {
-            self.read_in_two_passes(&mut scan, load, map, log, stats)
-        };
+        // One pass is not possible if a lenient load has skipped corrupt data.
+        let has_skipped_data = stats.skipped.any();
+        let is_read = !has_skipped_data && self.read_in_one_pass(&mut scan, &walk, log, stats);
+        let read = if is_read { Ok(()) } else { self.read_in_two_passes(&mut scan, load, map, log, stats) };
 
         scan.error = read.err().map(|error| format!("{name}: {error}"));
         scan.decode = started.elapsed();
@@ -106,7 +109,8 @@ impl Scanner<'_> {
         log: Option<&PinnedLog>,
         stats: &PartitionStats,
     ) -> bool {
-        if !log.is_some_and(|log| walk.is_start_of(&log.snapshot)) {
+        let starts_with_loaded_files = log.is_some_and(|log| walk.is_start_of(&log.snapshot));
+        if !starts_with_loaded_files {
             return false;
         }
         let read = self.read_history(scan, log, stats, |scan, _, layout| {
@@ -131,7 +135,10 @@ impl Scanner<'_> {
         let partition = scan.partition;
         let read =
             load.read_map((partition, map), |map| transactions::read_latest(partition, map, &self.context));
-        let (latest, live) = read.inspect_err(|error| scan.live_bytes = Some(Err(error.to_string())))?;
+        if let Err(error) = &read {
+            scan.live_bytes = Some(Err(error.to_string()));
+        }
+        let (latest, live) = read?;
         scan.live_bytes = Some(Ok(latest.work.bytes));
         scan.latest = latest;
         self.read_history(scan, log, stats, |scan, records, layout| {
@@ -147,11 +154,15 @@ impl Scanner<'_> {
         let started = Instant::now();
         let mut scan = Scan { partition: outcome.topic_partition.partition, ..Scan::default() };
 
+        let is_validated = !stats.skipped.any();
         let read = self.read_history(&mut scan, log, stats, |scan, records, layout| {
-            Ok(commit_pass::read(scan, map, records, layout, &self.context, !stats.skipped.any())?)
+            Ok(commit_pass::read(scan, map, records, layout, &self.context, is_validated)?)
         });
         scan.error = read.err().map(|error| format!("{}: {error}", outcome.topic_partition));
-        scan.live_bytes = Some(scan.error.clone().map_or(Ok(scan.latest.work.bytes), Err));
+        scan.live_bytes = match &scan.error {
+            Some(error) => Some(Err(error.clone())),
+            None => Some(Ok(scan.latest.work.bytes)),
+        };
         scan.decode = started.elapsed();
 
         scan.work = Work {
@@ -175,19 +186,20 @@ impl Scanner<'_> {
         pass: impl FnOnce(&mut Scan, &IdHistory<'_>, &Layout<'_>) -> ReadResult,
     ) -> ReadResult {
         let PinnedLog { snapshot, storage, .. } = log.ok_or("its segments can no longer be listed")?;
-        scan.active_bytes = self
-            .mirrored_segment_bytes
-            .is_none()
-            .then(|| snapshot.segments.last().map_or(0, |last| last.len));
-        let closed_bytes =
-            snapshot.bytes().saturating_sub(scan.active_bytes.or(self.mirrored_segment_bytes).unwrap_or(0));
+        // A mirror has its own segment boundaries, so the broker's active segment is unknown, and is taken to be full.
+        let is_mirror = self.mirrored_segment_bytes.is_some();
+        let last_segment_bytes = snapshot.segments.last().map_or(0, |last| last.len);
+        scan.active_bytes = if is_mirror { None } else { Some(last_segment_bytes) };
+        let active_bytes = self.mirrored_segment_bytes.unwrap_or(last_segment_bytes);
+        let closed_bytes = snapshot.bytes().saturating_sub(active_bytes);
         let layout = Layout { segments: &snapshot.segments, closed_bytes, end: stats.log_end_offset };
 
         let records =
             IdHistory::new(&**storage, snapshot).until_tail(stats.tail.as_ref()).limits(self.limits.clone());
         pass(scan, &records.cancel(self.context.cancel.clone()), &layout)?;
 
-        if scan.active_bytes.is_some() && scan.history.cleanable.records > 0 {
+        // The time at which compaction became due depends on the broker's segment rolls, which a mirror does not show.
+        if !is_mirror && scan.history.cleanable.records > 0 {
             let overdue = due_since(snapshot, scan).and_then(|ms| age(ms, self.context.now_ms));
             scan.stalled = overdue.filter(|overdue| *overdue >= STALLED_AFTER);
         }
@@ -202,10 +214,12 @@ fn due_since(log: &LogListing, Scan { history, commits, .. }: &Scan) -> Option<i
     let checkpoint = read_small(&FileSystem, &checkpoint, CHECKPOINT_BYTES_MAX).ok();
     let cleaned =
         checkpoint.and_then(|bytes| OffsetCheckpoint::parse(&bytes).ok()?.get(&log.topic_partition));
+    // The cleaner has reached the offset in its checkpoint, and also the last gap, because only compaction leaves gaps.
     let first_dirty = history.last_gap.max(cleaned.map_or(0, |offset| offset.0));
 
     let mut clean = 0;
     let mut dirty = 0;
+    // A hanging transaction keeps the cleaner from the segments that start at `blocked_segment`.
     let cleanable = log.segments.iter().take(commits.blocked_segment.unwrap_or(usize::MAX));
     // A segment was rolled at the time of the next segment's first record.
     for (segment, rolled_ms) in cleanable.zip(history.first_ms.iter().skip(1)) {

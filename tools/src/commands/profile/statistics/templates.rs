@@ -31,14 +31,15 @@ const REPEATS_MIN: usize = 8;
 pub(crate) struct Templates {
     all: Vec<Template>,
     by_hash: HashTable<Bucket>,
-    /// The number of the template that matched last, and how often it has matched again since another did.
+    /// The index in `all` of the template that matched last.
     latest: usize,
+    /// How many more times in a row that template has matched.
     repeats: usize,
     /// The number of ids that got no template, because the cache or their bucket was full.
     misses: usize,
 }
 
-/// The numbers of the templates with one hash.
+/// The templates with one hash. The first `len` of the `numbers` are their indexes in `Templates::all`.
 #[derive(Debug)]
 struct Bucket {
     hash: u64,
@@ -132,12 +133,14 @@ impl Ends {
     #[inline(always)]
     fn hash(&self, len: usize) -> u64 {
         const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+        // The two ends are added byte by byte, without the digits in which the ids of a template may differ.
         let mut fixed = [0; LANES];
         for (at, byte) in fixed.iter_mut().enumerate() {
             *byte = unless_hex(self.first[at]).wrapping_add(unless_hex(self.last[at]));
         }
         // Without `black_box`, the compiler assembles the words byte by byte.
         let fixed = u128::from_be_bytes(black_box(fixed));
+        // Multiplying the two halves and folding the product mixes the bits, and the length with them.
         let product = u128::from(fixed as u64 ^ SPREAD)
             * u128::from((fixed >> 64) as u64 ^ SPREAD.wrapping_mul(len as u64));
         (product ^ product >> 64) as u64
@@ -154,6 +157,7 @@ fn unless_hex(byte: u8) -> u8 {
 impl Template {
     #[inline(always)]
     fn matches(&self, id: &[u8], ends: &Ends) -> bool {
+        // `excess` gets a nonzero byte for each byte of the id that the template does not allow.
         let mut excess = self.first.excess(&ends.first, [0; LANES]);
         excess = self.last.excess(&ends.last, excess);
         for (part, bytes) in self.middle.iter().zip(id.get(LANES..).unwrap_or_default().as_chunks().0) {
@@ -163,6 +167,7 @@ impl Template {
     }
 
     fn new(id: &[u8], group: u16) -> Self {
+        // At first, each position allows only the id's own byte. The variable digits then get a wider range.
         let mut lowest = id.to_vec();
         let mut span = vec![0; id.len()];
         let mut no_letters = vec![0xff; id.len()];
@@ -195,7 +200,7 @@ impl Part {
     fn excess(&self, bytes: &[u8; LANES], mut excess: [u8; LANES]) -> [u8; LANES] {
         for at in 0..LANES {
             let above_range = bytes[at].wrapping_sub(self.lowest[at]).saturating_sub(self.span[at]);
-            // This bit turns a capital letter into a small one.
+            // Setting the bit 0x20 turns a capital letter into a small one.
             let above_letters = (bytes[at] | 0x20).wrapping_sub(b'a').saturating_sub(b'f' - b'a');
             // Each distance is 0 for an allowed byte, so the minimum is 0 if the byte is allowed in either way.
             excess[at] |= above_range.min(above_letters | self.no_letters[at]);

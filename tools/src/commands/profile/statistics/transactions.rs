@@ -3,6 +3,9 @@
 //! One pass is enough while the files are as they were loaded. That is not so if a broker's cleaner has replaced a
 //! file, or if a lenient load has skipped corruption. Two passes are then used: the first reads the live (latest)
 //! records through the loaded map, and the second reads the superseded records from the files.
+//!
+//! `Latest` has the statistics of the live records, and `History` those of the superseded ones. A group here is the set
+//! of transactional ids that have one name pattern, such as `kafka-sink-*`.
 
 use std::hash::BuildHasher;
 use std::ops::ControlFlow;
@@ -19,7 +22,7 @@ use super::counters::Counters;
 use super::history::{History, HistoryPass, Layout};
 use super::latest::{Context, Latest, LatestPass};
 
-/// The offset and group of each live record, in log order.
+/// The offset of each live record and the index of its id's group, in log order.
 pub(crate) struct LiveOffsets {
     offsets: Vec<Offset>,
     groups: Vec<u16>,
@@ -33,43 +36,44 @@ pub(crate) fn read_all(
     counters: Counters,
     context: &Context<'_>,
 ) -> Result<(Latest, History), Error> {
-    let mut live = LatestPass::new(partition, context);
-    let mut history = HistoryPass::new(partition, layout, counters);
-    let mut groups = Vec::new();
-    let mut live_numbers = Vec::new();
+    let mut latest_pass = LatestPass::new(partition, context);
+    let mut history_pass = HistoryPass::new(partition, layout, counters);
+    // These two buffers describe the live records among the `records` of one call.
+    let mut group_indexes = Vec::new();
+    let mut live_indexes = Vec::new();
 
     log.for_each_hashed(&mut |records, hashes| {
         // Collects the indexes of the live records. They come at random, so a branch would be mispredicted. Instead,
         // every index is written, and `count` moves past it only if the record is live.
-        live_numbers.resize(records.len(), 0);
+        live_indexes.resize(records.len(), 0);
         let mut count = 0;
-        for (number, record) in records.iter().enumerate() {
-            live_numbers[count] = number;
+        for (index, record) in records.iter().enumerate() {
+            live_indexes[count] = index;
             count += usize::from(record.live.is_some());
         }
-        let live_records = live_numbers[..count].iter().map(|number| &records[*number]);
-        groups.clear();
-        groups.extend(
-            live_records.clone().map(|record| live.latest.groups.index(record.id.unwrap_or_default())),
+        let live_records = live_indexes[..count].iter().map(|index| &records[*index]);
+        group_indexes.clear();
+        group_indexes.extend(
+            live_records.clone().map(|record| latest_pass.latest.groups.index(record.id.unwrap_or_default())),
         );
 
-        for (record, group) in live_records.zip(&groups) {
+        for (record, group) in live_records.zip(&group_indexes) {
             if let Some(entry) = record.entry() {
-                live.add(entry, *group);
+                latest_pass.add(entry, *group);
             }
         }
 
-        // The history takes every record in order, and each live one with its group.
-        let mut groups = groups.iter();
+        // The history takes every record in order. Each live one comes with its group, which is the next in the buffer.
+        let mut remaining_groups = group_indexes.iter();
         for (record, hash) in records.iter().zip(hashes) {
-            let index = record.live.and_then(|_| groups.next());
-            let group = index.map(|index| &mut live.latest.groups.all[usize::from(*index)]);
-            history.add(record, *hash, group);
+            let index = if record.live.is_some() { remaining_groups.next() } else { None };
+            let group = index.map(|index| &mut latest_pass.latest.groups.all[usize::from(*index)]);
+            history_pass.add(record, *hash, group);
         }
     })?;
 
-    live.latest.groups.finish();
-    Ok((live.latest, history.finish()))
+    latest_pass.latest.groups.finish();
+    Ok((latest_pass.latest, history_pass.finish()))
 }
 
 /// The first of two passes, which reads the live records through the map.
@@ -91,8 +95,8 @@ pub(crate) fn read_latest(
     Ok((pass.latest, live))
 }
 
-/// The second of two passes, which reads the files and adds the superseded records to the groups of `latest`. It fails on a
-/// corrupt batch even after a lenient load, since the counts would be wrong.
+/// The second of two passes, which reads the files and adds the superseded records to the groups of `latest`. It fails
+/// on a corrupt batch even after a lenient load, since the counts would be wrong.
 pub(crate) fn read_history(
     partition: i32,
     log: &IdHistory<'_>,
@@ -103,8 +107,9 @@ pub(crate) fn read_history(
 ) -> Result<History, Error> {
     let mut live = live.offsets.into_iter().zip(live.groups).peekable();
     let mut pass = HistoryPass::new(partition, layout, counters);
-    // If the first pass had to load the map again, an id's live record can be after `layout.end`. This pass never
-    // reaches that record, so it must take the id's text from an earlier one.
+    // If a file had been replaced, the first pass has loaded the map again, and so may have seen newer records. An id's
+    // live record can then be after `layout.end`. This pass stops there, so it must keep the id's text from an earlier
+    // record.
     pass.names_all_ids = true;
     let hasher = DefaultHashBuilder::default();
 
@@ -118,9 +123,9 @@ pub(crate) fn read_history(
             _ => None,
         };
 
-        // A running broker's cleaner may have removed records since the first pass.
-        while live.next_if(|(live, _)| *live < offset).is_some() {}
-        let group = live.next_if(|(live, _)| *live == offset);
+        // A running broker's cleaner may have removed records since the first pass, so their offsets are skipped.
+        while live.next_if(|(live_offset, _)| *live_offset < offset).is_some() {}
+        let live_entry = live.next_if(|(live_offset, _)| *live_offset == offset);
 
         let walked = WalkedRecord {
             position,
@@ -132,7 +137,8 @@ pub(crate) fn read_history(
             live: None,
         };
         let hash = hasher.hash_one(id.map(decode_utf8));
-        pass.add(&walked, hash, group.map(|(_, index)| &mut latest.groups.all[usize::from(index)]));
+        let group = live_entry.map(|(_, index)| &mut latest.groups.all[usize::from(index)]);
+        pass.add(&walked, hash, group);
         Ok(())
     });
 
