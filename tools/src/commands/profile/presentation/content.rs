@@ -1,4 +1,7 @@
 //! The parts of a profile's report that differ between the transaction log and `__consumer_offsets`.
+//!
+//! They are merged from the scans, each of which has the statistics of one partition. A pattern is an id with `*` in
+//! place of its numbers and random parts, such as `kafka-sink-*`.
 
 use std::time::Duration;
 
@@ -34,11 +37,14 @@ pub(crate) struct Transactions {
     /// The additional time of the scans, which count the live bytes.
     #[serde(rename = "decodeSeconds", serialize_with = "seconds")]
     decoding: Duration,
+    /// The number of ids in each transaction state.
     #[serde(serialize_with = "by_state")]
     pub(crate) by_state: Vec<(&'static str, u64)>,
+    /// The number of transactions that are decided, and wait for their markers.
     pub(crate) pending_completion: u64,
     pub(crate) largest_ids: Vec<LargestId>,
     pub(crate) busiest_ids: Vec<BusiestId>,
+    /// The sets of ids that share a pattern.
     pub(crate) id_groups: Vec<Group>,
     pub(crate) open_by_age: Vec<AgeClass>,
     pub(crate) oldest_open: Vec<OpenTransaction>,
@@ -64,7 +70,8 @@ pub(crate) struct Offsets {
     pub(crate) oldest_open: Vec<OpenCommit>,
 }
 
-/// The abandoned groups whose ids share a pattern.
+/// The abandoned consumer groups whose ids share a pattern. A group is abandoned if it has no members, and has not
+/// committed for a day.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct AbandonedGroups {
@@ -83,9 +90,12 @@ fn patterns(scans: &[Scan]) -> impl Iterator<Item = Group> {
 impl LogContent {
     pub(crate) fn transactions(loaded: &Loaded, scans: &[Scan], decoding: Duration) -> Self {
         let totals = Totals::of(loaded);
-        let class = |class: usize| AgeClass {
-            age: AGES[class].0,
-            transactions: scans.iter().map(|scan| scan.latest.open_by_age[class]).sum(),
+        let age_class = |index: usize| {
+            let (label, _) = AGES[index];
+            AgeClass {
+                age: label,
+                transactions: scans.iter().map(|scan| scan.latest.open_by_age[index]).sum(),
+            }
         };
         Self::Transactions(Transactions {
             identity: loaded.identity.name(),
@@ -96,12 +106,14 @@ impl LogContent {
             largest_ids: top(scans.iter().flat_map(|scan| &scan.latest.largest), |id| id.bytes.into()),
             busiest_ids: top(scans.iter().flat_map(|scan| &scan.history.busiest), |id| id.records),
             id_groups: patterns(scans).collect(),
-            open_by_age: (0..AGES.len()).map(class).collect(),
+            open_by_age: (0..AGES.len()).map(age_class).collect(),
             oldest_open: top(scans.iter().flat_map(|scan| &scan.latest.oldest), |open| open.age_ms),
         })
     }
 
     pub(crate) fn offsets(loader: Loader, scans: &[Scan]) -> Self {
+        // In a scan of `__consumer_offsets`, only abandoned groups are counted by pattern. There, `ids` is the number
+        // of consumer groups, and `idle` counts their live records.
         let abandoned = |Group { pattern, example, ids, idle, .. }| AbandonedGroups {
             pattern,
             example,

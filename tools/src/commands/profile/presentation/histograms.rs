@@ -1,7 +1,8 @@
 //! `load.hlog`: partition wait and load times as an HdrHistogram interval log.
 //!
 //! Each load has two intervals, tagged `wait` and `load`, with one value per partition in microseconds and three
-//! significant digits. For `__consumer_offsets` the tags start with `offsets-`. The format is version 1.3 of Java's HistogramLogWriter.
+//! significant digits. For `__consumer_offsets` the tags start with `offsets-`. The format is version 1.3 of Java's
+//! HistogramLogWriter.
 
 use std::io::{self, Write};
 

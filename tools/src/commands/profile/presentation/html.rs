@@ -1,5 +1,8 @@
 //! Renders a profile as `report.html`: the verdict, and then each coordinator's causes, timelines and statistics.
 //!
+//! A window is the time that a broker needs to load a coordinator's partitions. It is either estimated from the
+//! coordinator's log, or observed in a broker log such as `server.log`.
+//!
 //! In the column titles of a table, a leading `>` aligns the column to the right, and a leading backtick sets it as
 //! code.
 
@@ -24,19 +27,16 @@ use crate::output::text::{count, counted, cut, percent, short, size};
 /// The maximum number of partitions in a chart.
 const PARTITIONS_MAX: usize = 200;
 const ID_CHARS_MAX: usize = 120;
+const LABEL_CHARS_MAX: usize = 60;
+/// The series of a chart that has only one, and so needs no name for it.
+const UNNAMED_SERIES: &str = "";
 const QUEUED: &str = "Kafka, queued";
 const LOADING: &str = "Kafka, loading";
 const REDRIVE: &str = "redrive";
 
 pub(crate) fn render(profile: &Profile) -> io::Result<String> {
     let Profile { verdict, situation, sections, .. } = profile;
-    let reports: Vec<_> = sections.iter().flat_map(|section| &section.report).collect();
-    let subtitle = reports.first().map_or("From the broker log".to_owned(), |first| {
-        let size =
-            |of: &&Report| format!("{} · {}", of.topic, counted(of.partitions_loaded as u64, "partition"));
-        let parts = first.cluster().into_iter().chain(reports.iter().map(size));
-        format!("{} · as of {}", parts.collect::<Vec<_>>().join(" · "), first.analysis.clock)
-    });
+    let subtitle = subtitle(sections);
     let title = match &sections[..] {
         [only] => {
             only.coordinator.choose("Transaction coordinator load profile", "Group coordinator load profile")
@@ -51,9 +51,12 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
         page.text(&caveat);
     }
 
-    // A coordinator with a bad verdict comes first, and then the one with the longer window. False sorts before true.
+    // A coordinator with a bad verdict comes first, and then the one with the longer window.
     let mut sections: Vec<_> = sections.iter().collect();
-    sections.cold_sort_by_key(|of| (!of.verdict.is_bad(), verdict.longer_window != Some(of.coordinator)));
+    sections.cold_sort_by_key(|of| {
+        let has_longer_window = verdict.longer_window == Some(of.coordinator);
+        Reverse((of.verdict.is_bad(), has_longer_window))
+    });
     for &of in &sections {
         if sections.len() > 1 {
             page.part(&format!("{}: the {} coordinator", of.coordinator.topic(), of.coordinator.name()))
@@ -62,6 +65,17 @@ pub(crate) fn render(profile: &Profile) -> io::Result<String> {
         section(&mut page, of);
     }
     page.render()
+}
+
+/// The cluster, each profiled topic with its number of partitions, and the time, separated by dots.
+fn subtitle(sections: &[Section]) -> String {
+    let reports: Vec<_> = sections.iter().flat_map(|section| &section.report).collect();
+    let Some(first) = reports.first() else { return "From the broker log".to_owned() };
+    let mut parts = Vec::from_iter(first.cluster());
+    for report in &reports {
+        parts.push(format!("{} · {}", report.topic, counted(report.partitions_loaded as u64, "partition")));
+    }
+    format!("{} · as of {}", parts.join(" · "), first.analysis.clock)
 }
 
 fn section(page: &mut Page, Section { report, log, .. }: &Section) {
@@ -121,6 +135,7 @@ fn causes(page: &mut Page, analysis: &Analysis) {
 
     for (finding, rank) in findings.iter().zip(1..) {
         let effect = effect(finding);
+        // Each row is a label and a text. An empty label continues the row above, and `$` marks a command.
         let mut rows = vec![("Evidence", &*finding.evidence), ("Takes effect", &effect)];
         for step in &finding.action.steps {
             rows.push(("Action", &step.text));
@@ -134,7 +149,7 @@ fn causes(page: &mut Page, analysis: &Analysis) {
     }
 }
 
-fn timeline() -> Bars {
+fn empty_timeline() -> Bars {
     let mut bars = Bars::new(Axis::new(Unit::Seconds).title("time since the election, by partition"));
     bars.series(QUEUED, Color::PaleOrange).series(LOADING, Color::Orange);
     bars
@@ -172,17 +187,18 @@ fn timelines(page: &mut Page, report: &Report) {
     }
 }
 
+/// Draws Kafka's estimated wait and load time for each partition of a broker, beside redrive's measured time.
 fn estimated_timeline(broker: &BrokerEstimate, report: &Report) -> Bars {
-    let mut bars = timeline();
+    let mut bars = empty_timeline();
     bars.series(REDRIVE, Color::Blue);
     for kafka in broker.partitions.iter().take(PARTITIONS_MAX) {
-        let own = report.partitions.iter().find(|own| own.partition == kafka.partition);
-        let own = own.map_or(0.0, |own| own.end().as_secs_f64());
+        let measured = report.partitions.iter().find(|loaded| loaded.partition == kafka.partition);
+        let redrive_end = measured.map_or(0.0, |loaded| loaded.end().as_secs_f64());
         let start = kafka.wait_seconds;
         let end = start + kafka.load.seconds;
         let spans = [(QUEUED, 0.0, start), (LOADING, start, end)];
-        let note = format!("{} vs {}", Unit::Seconds.format(end), Unit::Seconds.format(own));
-        bars.spans(&kafka.partition.to_string(), spans, &note).beside(REDRIVE, own);
+        let note = format!("{} vs {}", Unit::Seconds.format(end), Unit::Seconds.format(redrive_end));
+        bars.spans(&kafka.partition.to_string(), spans, &note).beside(REDRIVE, redrive_end);
     }
     bars
 }
@@ -198,7 +214,7 @@ fn note_omitted(page: &mut Page, partitions: usize) {
 fn observed(page: &mut Page, windows: &[Window]) {
     let shown = longest(windows, ROWS_MAX);
     let Some(first) = shown.first() else { return };
-    let mut bars = timeline();
+    let mut bars = empty_timeline();
     for load in first.partitions.iter().take(PARTITIONS_MAX) {
         let start = load.start_seconds + load.wait_seconds;
         let spans = [(QUEUED, load.start_seconds, start), (LOADING, start, start + load.seconds)];
@@ -248,7 +264,7 @@ fn ids(page: &mut Page, report: &Report, content: &Transactions) {
     let groups = content.id_groups.iter().take(ROWS_MAX);
     let mut bars = Bars::new(Axis::new(Unit::Count).title("ids"));
     for group in groups.clone() {
-        bars.bar(&cut(&group.pattern, 60), "", group.ids as f64, None);
+        bars.bar(&cut(&group.pattern, LABEL_CHARS_MAX), UNNAMED_SERIES, group.ids as f64, None);
     }
     page.heading("Id groups");
     if report.ids == 0 {
@@ -278,10 +294,11 @@ fn open_transactions(page: &mut Page, content: &Transactions) {
     }
     let mut bars = Bars::new(Axis::new(Unit::Count).title("transactions"));
     for class in &content.open_by_age {
-        bars.bar(class.age, "", class.transactions as f64, None);
+        bars.bar(class.age, UNNAMED_SERIES, class.transactions as f64, None);
     }
     let rows = content.oldest_open.iter().map(|open| {
-        let [age, timeout] = [open.age_ms as f64, open.timeout_ms.into()].map(|ms| time(ms / 1e3));
+        let age = time(open.age_ms as f64 / 1e3);
+        let timeout = time(f64::from(open.timeout_ms) / 1e3);
         [cut(&open.id.transactional_id, ID_CHARS_MAX), age, timeout, open.transaction_status.to_owned()]
     });
     page.text("These transactions cannot end during a load, and read_committed consumers wait for them.")
@@ -293,7 +310,7 @@ fn groups(page: &mut Page, content: &Offsets) {
     if !content.busiest_groups.is_empty() {
         let mut bars = Bars::new(Axis::new(Unit::Count).title("commits in the log"));
         for busy in &content.busiest_groups {
-            bars.bar(&cut(&busy.group, 60), "", busy.commits as f64, None);
+            bars.bar(&cut(&busy.group, LABEL_CHARS_MAX), UNNAMED_SERIES, busy.commits as f64, None);
         }
         page.heading("Busiest groups")
             .text("Each commit of a partition is one record. The interval is the mean time between two of them, for the group's busiest partition.")

@@ -20,6 +20,7 @@ pub(crate) struct Out {
     /// The path as given, for messages.
     shown: PathBuf,
     directory: PathBuf,
+    /// Whether the directory was created here, and must be removed unless the files are written.
     is_new: bool,
     /// The files to remove unless all are written.
     created: Vec<&'static str>,
@@ -60,6 +61,7 @@ impl Out {
         if !runs.is_empty() {
             self.file(HISTOGRAMS, |out| histograms::write(out, &runs))?;
         }
+        // All files are written. Clearing `is_new` and `created` keeps `drop` from removing anything.
         self.is_new = false;
         Ok(self.created.drain(..).map(|name| self.shown.join(name)).collect())
     }
@@ -89,6 +91,7 @@ impl Drop for Out {
     }
 }
 
+/// Returns a function that turns an I/O error into a failure to write `path`.
 fn failed(path: &Path) -> impl Fn(io::Error) -> Failure + use<> {
     let to = path.display().to_string();
     move |source| Failure::Output { to: to.clone(), source }

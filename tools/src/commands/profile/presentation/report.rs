@@ -1,4 +1,7 @@
 //! The profile of one coordinator's log, in its JSON form. The text and HTML outputs are made from it too.
+//!
+//! A load builds a map of the keys of each partition, and publishes that map once it is ready for lookups. A partition
+//! that the load fails on is refused. A scan then reads each loaded partition again for statistics.
 
 use std::time::Duration;
 
@@ -93,6 +96,7 @@ impl Report {
             loaded.partitions.iter().filter_map(|outcome| outcome.result.err().map(ToString::to_string));
         let errors: Vec<_> = refusals.chain(scans.iter().filter_map(|scan| scan.error.clone())).collect();
 
+        // Any error counts as damage, unless redrive's own memory limit has caused it.
         let is_damaged = |outcome: &PartitionView<'_>| match outcome.result {
             Ok(stats) => stats.skipped.any(),
             Err(Error::Memory { .. }) => false,
@@ -107,9 +111,9 @@ impl Report {
         let partitions: Vec<_> = loaded.stats().zip(scans).map(partition).collect();
         // The coverage lists the reasons why the input may not show every record. Only these three make the estimate
         // incomplete, because the others hardly change the time of a load.
-        let mut hidden = loaded.coverage().iter().flat_map(Coverage::hidden);
+        let mut reasons = loaded.coverage().iter().flat_map(Coverage::hidden);
         let lacks_records =
-            hidden.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));
+            reasons.any(|reason| matches!(reason, Reason::Lost | Reason::Unreadable | Reason::Remote));
         Self {
             coordinator,
             topic: loaded.topic.to_owned(),
@@ -154,7 +158,8 @@ impl Report {
 
     /// Whether a partition is damaged, or Kafka cannot load it.
     pub(crate) fn has_fault(&self) -> bool {
-        self.load_failure.is_some() || !self.is_complete && !self.lacks_memory
+        let is_damaged = !self.is_complete && !self.lacks_memory;
+        self.load_failure.is_some() || is_damaged
     }
 
     /// The noun for the things that `ids` counts.
@@ -166,7 +171,10 @@ impl Report {
     pub(crate) fn cluster(&self) -> Option<String> {
         let id = self.cluster_id.as_deref().map(|id| format!("cluster {}", sanitize(id)));
         let address = self.bootstrap_server.as_deref().map(|address| format!("at {}", sanitize(address)));
-        id.into_iter().chain(address).reduce(|id, address| format!("{id} {address}"))
+        match (id, address) {
+            (Some(id), Some(address)) => Some(format!("{id} {address}")),
+            (id, address) => id.or(address),
+        }
     }
 
     /// Adds the timings of all loads, including the first.

@@ -1,5 +1,9 @@
 //! The default output of `redrive profile`, on one screen: any load in progress, the verdict, the first cause, and the
 //! cause with the quickest fix.
+//!
+//! A cause, or finding, is a reason why Kafka's load is slow or may lose state. It has evidence, and the steps of a
+//! fix. A profile has a section for each coordinator. The screen shows the causes of only the main section, which is
+//! the one in the worst state.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -26,6 +30,19 @@ struct CauseLines {
     steps: Vec<String>,
 }
 
+/// The lines of the screen, in the order in which they are printed.
+struct ScreenLines {
+    /// The loads in progress, and what to do about them.
+    situation: Vec<String>,
+    headline: Vec<String>,
+    /// The sentences of the verdict after its headline.
+    detail: Vec<String>,
+    first_cause: CauseLines,
+    /// The title and steps of a later cause whose fix takes effect sooner than that of the first.
+    quicker_cause: Vec<String>,
+    footer: Vec<String>,
+}
+
 /// Writes at most [`ROWS`] rows, unless the commands or their preconditions alone need more.
 pub(crate) fn write(
     out: &mut dyn Write,
@@ -35,66 +52,99 @@ pub(crate) fn write(
     wrap: Wrap,
 ) -> io::Result<()> {
     let wrap = wrap.at_most(COLUMNS);
-    let paragraph = |text: &str| wrap.lines("  ", 2, text);
-    let main = profile.main_section();
-    // If the load fails, advice that shortens it is of no use. The causes are then shown only if state is at risk.
-    let loadable = main.report.as_ref().filter(|_| !main.has_fault || main.is_state_at_risk);
-    let findings = loadable.map_or(&[][..], |report| &report.analysis.findings);
-    let quicker_index = loadable.and_then(|report| report.analysis.quicker_fix());
+    let mut lines = ScreenLines::new(profile, files, paint, wrap);
+    lines.shorten(profile, wrap);
 
-    let situation = profile.situation.lines(paint, wrap);
-    let headline = paragraph(&paint.style(profile.verdict.style(), &profile.verdict.headline));
-    let detail = detail(profile, main, !findings.is_empty());
-    let mut detail = if detail.is_empty() { Vec::new() } else { paragraph(&detail) };
-    let mut first = match findings.first() {
-        Some(finding) => cause(finding, 1, "the fix", paint, wrap),
-        None if main.has_fault => fault(main, paint, wrap),
-        None => CauseLines::default(),
-    };
-    if !first.title.is_empty() {
-        first.title.insert(0, String::new());
-    }
-    let quicker =
-        quicker_index.map(|index| cause(&findings[index], index + 1, "the quickest fix", paint, wrap));
-    let causes_shown = findings.len().min(1) + usize::from(quicker.is_some());
-    let quicker = quicker.map(|lines| [lines.title, lines.steps].concat()).unwrap_or_default();
-    let mut footer = vec![String::new()];
-    footer.extend(profile.verdict.caveat().iter().flat_map(|text| paragraph(text)));
-    footer.extend(paragraph(&paint.style(Style::Dim, what_details_adds(profile, causes_shown, files))));
-
-    // If the lines do not fit, some are dropped. The first cause's step goes first if a quicker fix is shown, because
-    // one next step is enough. Then its evidence goes, and then the end of the verdict's detail. A step is never
-    // shortened, because its command must not appear without its preconditions.
-    let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
-    let fixed = rows(&situation) + rows(&headline) + rows(&first.title) + rows(&quicker) + rows(&footer);
-    let explanations = rows(&detail) + rows(&first.evidence);
-    if !quicker.is_empty() && fixed + explanations + rows(&first.steps) > ROWS {
-        first.steps.clear();
-    }
-    let free = ROWS.saturating_sub(fixed + rows(&first.steps));
-    // During a load, the evidence names the application to look at, and the detail of a passing verdict can wait.
-    let prefers_evidence = !profile.situation.loads().is_empty() && !profile.verdict.is_bad();
-    let needed = if prefers_evidence { rows(&first.evidence) } else { explanations };
-    if needed > free {
-        first.evidence.clear();
-    }
-    let free = free - rows(&first.evidence);
-    // If a coordinator answered before it had loaded, the detail stays whole. Nothing else on the screen says which
-    // groups may have skipped records as a result.
-    let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
-    if rows(&detail) > free && !has_early_answers {
-        while !detail.is_empty() && rows(&detail) + 1 > free {
-            detail.pop();
-        }
-        if !detail.is_empty() {
-            detail.push("  …".to_owned());
-        }
-    }
-
-    [situation, headline, detail, first.title, first.evidence, first.steps, quicker, footer]
+    let ScreenLines { situation, headline, detail, first_cause, quicker_cause, footer } = lines;
+    let CauseLines { title, evidence, steps } = first_cause;
+    [situation, headline, detail, title, evidence, steps, quicker_cause, footer]
         .concat()
         .iter()
         .try_for_each(|line| writeln!(out, "{line}"))
+}
+
+impl ScreenLines {
+    fn new(profile: &Profile, files: &[PathBuf], paint: Paint, wrap: Wrap) -> Self {
+        let paragraph = |text: &str| wrap.lines("  ", 2, text);
+        let main = profile.main_section();
+        // If the load fails, advice that shortens it is of no use. The causes are then shown only if state is at risk.
+        let shows_causes = !main.has_fault || main.is_state_at_risk;
+        let report = if shows_causes { main.report.as_ref() } else { None };
+        let findings = report.map_or(&[][..], |report| &report.analysis.findings);
+        let shows_first_cause = !findings.is_empty();
+
+        let situation = profile.situation.lines(paint, wrap);
+        let headline = paragraph(&paint.style(profile.verdict.style(), &profile.verdict.headline));
+        let detail_text = detail(profile, main, shows_first_cause);
+        let detail = if detail_text.is_empty() { Vec::new() } else { paragraph(&detail_text) };
+
+        let mut causes_shown = 0;
+        let mut first_cause = CauseLines::default();
+        if let Some(finding) = findings.first() {
+            let rank = 1;
+            first_cause = cause(finding, rank, "the fix", paint, wrap);
+            causes_shown += 1;
+        } else if main.has_fault {
+            first_cause = fault(main, paint, wrap);
+        }
+        if !first_cause.title.is_empty() {
+            // An empty line separates the causes from the verdict.
+            first_cause.title.insert(0, String::new());
+        }
+
+        let mut quicker_cause = Vec::new();
+        if let Some(index) = report.and_then(|report| report.analysis.quicker_fix()) {
+            let lines = cause(&findings[index], index + 1, "the quickest fix", paint, wrap);
+            quicker_cause = [lines.title, lines.steps].concat();
+            causes_shown += 1;
+        }
+
+        let mut footer = vec![String::new()];
+        footer.extend(profile.verdict.caveat().iter().flat_map(|text| paragraph(text)));
+        footer.extend(paragraph(&paint.style(Style::Dim, details_hint(profile, causes_shown, files))));
+        Self { situation, headline, detail, first_cause, quicker_cause, footer }
+    }
+
+    /// Drops lines until the screen has at most `ROWS` rows, or nothing more may be dropped. A step is never shortened,
+    /// because its command must not appear without its preconditions.
+    fn shorten(&mut self, profile: &Profile, wrap: Wrap) {
+        let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
+        let first = &mut self.first_cause;
+        let fixed_rows = rows(&self.situation)
+            + rows(&self.headline)
+            + rows(&first.title)
+            + rows(&self.quicker_cause)
+            + rows(&self.footer);
+        let detail_and_evidence_rows = rows(&self.detail) + rows(&first.evidence);
+
+        // First, drop the steps of the first cause if a quicker fix is shown, because one next step is enough.
+        let all_rows = fixed_rows + detail_and_evidence_rows + rows(&first.steps);
+        if !self.quicker_cause.is_empty() && all_rows > ROWS {
+            first.steps.clear();
+        }
+        let mut free_rows = ROWS.saturating_sub(fixed_rows + rows(&first.steps));
+
+        // Second, drop the evidence if it does not fit beside the detail. During a load with a passing verdict, the
+        // evidence matters more, because it names the application to look at. It then stays if it fits alone.
+        let prefers_evidence = !profile.situation.loads().is_empty() && !profile.verdict.is_bad();
+        let needed_rows = if prefers_evidence { rows(&first.evidence) } else { detail_and_evidence_rows };
+        if needed_rows > free_rows {
+            first.evidence.clear();
+        }
+        free_rows -= rows(&first.evidence);
+
+        // Third, replace the end of the detail with a row that has an ellipsis. If a coordinator answered before it had
+        // loaded, the detail stays whole, because only it says which groups may have skipped records as a result.
+        let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
+        if rows(&self.detail) > free_rows && !has_early_answers {
+            while !self.detail.is_empty() && rows(&self.detail) + 1 > free_rows {
+                self.detail.pop();
+            }
+            if !self.detail.is_empty() {
+                self.detail.push("  …".to_owned());
+            }
+        }
+    }
 }
 
 /// Joins the details of all verdicts, starting with `main`. Omits what other lines of the screen already say.
@@ -102,7 +152,11 @@ fn detail(profile: &Profile, main: &Section, shows_first_cause: bool) -> String 
     let others = profile.sections.iter().filter(|section| section.coordinator != main.coordinator);
     let mut sentences = Vec::from_iter(profile.comparison.clone());
     for section in [main].into_iter().chain(others) {
-        let text = section.screen_detail(shows_first_cause && section.coordinator == main.coordinator);
+        let text = if shows_first_cause && section.coordinator == main.coordinator {
+            section.detail_without_load_and_cause()
+        } else {
+            section.detail_without_load()
+        };
         if profile.sections.len() > 1 && !text.is_empty() {
             sentences.push(format!("{}:", section.coordinator.topic()));
         }
@@ -113,11 +167,13 @@ fn detail(profile: &Profile, main: &Section, shows_first_cause: bool) -> String 
     sentences.join(" ")
 }
 
-/// A cause with its first step, or with all of them if they must be taken before the next restart.
+/// A cause with its first step, or with all of them if they must be taken before the next restart. `rank` is the
+/// cause's number, and `fix` has the words by which the title refers to its fix.
 fn cause(finding: &Finding, rank: usize, fix: &str, paint: Paint, wrap: Wrap) -> CauseLines {
     let indented = |text: &str| wrap.lines(INDENT, INDENT.len(), text);
     let name = paint.style(Style::Bold, finding.title);
     let delay = finding.action.delay;
+    // For example: "NAME (the fix saves about 40 s, which leaves 5 s, and takes effect DELAY)".
     let title = match finding.prevents_loss() {
         true => format!("{name} ({fix} takes effect {delay})"),
         false => format!(
@@ -162,7 +218,8 @@ fn fault(section: &Section, paint: Paint, wrap: Wrap) -> CauseLines {
     }
 }
 
-fn what_details_adds(profile: &Profile, causes_shown: usize, files: &[PathBuf]) -> String {
+/// The last line, which says what `--details` would add, and names the first of the written `files`.
+fn details_hint(profile: &Profile, causes_shown: usize, files: &[PathBuf]) -> String {
     let reports = profile.sections.iter().flat_map(|section| &section.report);
     let causes: usize = reports.map(|report| report.analysis.findings.len()).sum();
     let more = match causes - causes_shown {

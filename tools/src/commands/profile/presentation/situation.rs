@@ -1,4 +1,7 @@
 //! The first lines of a profile: which coordinators are loading now, for how much longer, and what to do.
+//!
+//! Two sources can show a load in progress. A survey asks the brokers of a live cluster. A broker log, such as
+//! `server.log`, shows one if it ends before that load has finished.
 
 use std::io::{self, Write};
 
@@ -23,7 +26,7 @@ pub(crate) struct Evidence<'a> {
     /// The answers of a live cluster.
     pub(crate) survey: Option<&'a SurveyResult>,
     pub(crate) has_recent_broker_log: bool,
-    /// The loads of both coordinators that the broker logs end in.
+    /// The loads of both coordinators that are still in progress at the end of the broker logs.
     pub(crate) logged: Vec<&'a LoggedLoad>,
     /// The Unix time in ms at which the broker logs were read, and the present one.
     pub(crate) read_ms: i64,
@@ -47,13 +50,15 @@ pub(crate) struct Situation {
 }
 
 impl Evidence<'_> {
-    /// The loads in progress. The cluster's answers are preferred to a broker log, which can be out of date. The log
-    /// alone is used if there is no cluster, or if the cluster showed no load and could not be asked fully.
+    /// The loads in progress. The cluster's answers are preferred to a broker log, which can be out of date.
     fn open_loads(&self) -> Vec<OpenLoad> {
-        let Some(survey) = self.survey.filter(|survey| !survey.loads.is_empty() || survey.obstacle.is_none())
-        else {
+        // A survey that saw no load proves nothing if an obstacle kept it from asking every coordinator.
+        let is_conclusive = |survey: &&SurveyResult| !survey.loads.is_empty() || survey.obstacle.is_none();
+        let Some(survey) = self.survey.filter(is_conclusive) else {
             return self.logged.iter().map(|logged| logged.at(self.read_ms)).collect();
         };
+
+        // The broker log adds what the cluster does not tell, such as the time at which a load started.
         let mut loads = survey.loads.clone();
         for load in &mut loads {
             self.logged.iter().for_each(|logged| logged.complete(load, self.now_ms));
@@ -61,12 +66,14 @@ impl Evidence<'_> {
         loads
     }
 
-    /// Gives a load the sizes of its partitions, from its broker's own replicas if those were read.
+    /// Gives a load the size and the modelled load time of each partition. The figures of the loading broker's own
+    /// replicas are used if those were read, and otherwise those of another broker.
     fn add_sizes(&self, load: &mut OpenLoad) {
         let Some(report) = self.reports.iter().find(|report| report.coordinator == load.coordinator) else {
             return;
         };
         let estimate = &report.analysis.kafka;
+        // The estimate may be scaled to the loads in a broker log. Dividing by this factor gives the unscaled times.
         let factor = estimate.calibration.as_ref().and_then(|found| found.factor).unwrap_or(1.0);
         let mut brokers: Vec<_> = estimate.brokers.iter().collect();
         // The loading broker sorts first, and `or_insert` keeps the first size of each partition.
@@ -80,17 +87,20 @@ impl Evidence<'_> {
     /// The sentences for an operator who has found `loads` in progress.
     fn advice(&self, loads: &[LoadProgress]) -> Vec<String> {
         let mut sentences = Vec::new();
-        let is_live = self.survey.is_some_and(|survey| !survey.loads.is_empty());
-        if let Some(logged) = self.logged.iter().find(|logged| logged.recent_ms.is_none() && !is_live) {
+        let is_from_broker_log = self.survey.is_none_or(|survey| survey.loads.is_empty());
+        // `recent_ms` is `None` if the last line of the broker log is not recent.
+        if is_from_broker_log
+            && let Some(logged) = self.logged.iter().find(|logged| logged.recent_ms.is_none())
+        {
             let last_line = utc(logged.last_line_ms);
             sentences.push(format!("This is as of {last_line}, when the broker log ends."));
         }
         let delay_ms = self.now_ms.saturating_sub(self.read_ms);
-        if !is_live && delay_ms >= STALE_MS {
+        if is_from_broker_log && delay_ms >= STALE_MS {
             sentences
                 .push(format!("That was {} ago, when the broker log was read.", time(delay_ms as f64 / 1e3)));
         }
-        if !is_live && self.logged.iter().any(|logged| logged.load.has_unknown_queue) {
+        if is_from_broker_log && self.logged.iter().any(|logged| logged.load.has_unknown_queue) {
             sentences.push("More partitions may be queued: add the log file with the elections.".to_owned());
         }
 
@@ -120,27 +130,35 @@ impl Situation {
         }
         loads.cold_sort_by(|a, b| b.seconds_left().total_cmp(&a.seconds_left()));
 
-        let command = Some(evidence.probe_command.to_owned());
-        if !loads.is_empty() {
-            return Self { advice: evidence.advice(&loads), loads: Some(loads), command };
+        if loads.is_empty() {
+            return Self::without_loads(evidence);
         }
-        let (loads, sentence, command) = match evidence.survey {
-            Some(SurveyResult { obstacle: Some(obstacle), .. }) => {
+        let command = Some(evidence.probe_command.to_owned());
+        Self { advice: evidence.advice(&loads), loads: Some(loads), command }
+    }
+
+    /// The situation if no load was found. `loads` becomes an empty list if the evidence rules a load out, and stays
+    /// `None` if it does not.
+    fn without_loads(evidence: &Evidence<'_>) -> Self {
+        let mut situation = Self { loads: None, advice: Vec::new(), command: None };
+        if let Some(survey) = evidence.survey {
+            if let Some(obstacle) = &survey.obstacle {
                 let reason = sanitize(&cut(obstacle, 200));
-                (None, Some(format!("An open load window could not be ruled out: {reason}.")), None)
+                situation.advice.push(format!("An open load window could not be ruled out: {reason}."));
+            } else {
+                situation.loads = Some(Vec::new());
+                if survey.has_seen_load || !evidence.logged.is_empty() {
+                    situation.advice.push("The load has ended.".to_owned());
+                }
             }
-            Some(survey) if survey.has_seen_load || !evidence.logged.is_empty() => {
-                (Some(loads), Some("The load has ended.".to_owned()), None)
-            }
-            Some(_) => (Some(loads), None, None),
-            None if evidence.has_recent_broker_log => (Some(loads), None, None),
-            None if evidence.has_running_broker => {
-                let sentence = "A running broker's directory does not show an open load window. This does:";
-                (None, Some(sentence.to_owned()), command)
-            }
-            None => (None, None, None),
-        };
-        Self { loads, advice: Vec::from_iter(sentence), command }
+        } else if evidence.has_recent_broker_log {
+            situation.loads = Some(Vec::new());
+        } else if evidence.has_running_broker {
+            let sentence = "A running broker's directory does not show an open load window. This does:";
+            situation.advice.push(sentence.to_owned());
+            situation.command = Some(evidence.probe_command.to_owned());
+        }
+        situation
     }
 
     pub(crate) fn loads(&self) -> &[LoadProgress] {
@@ -174,10 +192,13 @@ impl Situation {
     /// The text of `lines` as messages for standard error. They are used if standard output has JSON, or if the report
     /// must wait for a long read.
     pub(crate) fn messages(&self) -> Vec<String> {
-        let loads = self.loads().iter().map(|load| format!("{}. {}", load.headline(), figures(load)));
-        let advice =
-            self.advice.iter().chain(&self.command).map(String::as_str).collect::<Vec<_>>().join(" ");
-        loads.chain((!advice.is_empty()).then_some(advice)).collect()
+        let mut messages: Vec<_> =
+            self.loads().iter().map(|load| format!("{}. {}", load.headline(), figures(load))).collect();
+        let advice = [self.advice.as_slice(), self.command.as_slice()].concat().join(" ");
+        if !advice.is_empty() {
+            messages.push(advice);
+        }
+        messages
     }
 
     /// Starts the HTML report.
@@ -200,7 +221,8 @@ impl Situation {
     }
 }
 
-/// The sentence about how far a load has come, and its time left.
+/// The sentence about how far a load has come, such as "3 of 50 partitions (1 GB of 9 GB) ready after 20 s", and then
+/// its time left.
 fn figures(load: &LoadProgress) -> String {
     format!(
         "{} of {}{} ready after {}; {}.",

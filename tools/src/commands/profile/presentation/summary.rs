@@ -1,7 +1,8 @@
 //! The whole result of `redrive profile`. It has a section for each coordinator, and one verdict that combines theirs.
 //!
 //! A verdict is a headline with some sentences of detail. It is mainly about the window, which is the time that a
-//! broker needs to load a coordinator's partitions.
+//! broker needs to load a coordinator's partitions. A window is open-ended if it may be any amount longer than its
+//! figure, for example because a load fails.
 
 use serde::{Serialize, Serializer};
 
@@ -76,14 +77,14 @@ impl Profile {
     /// because those outputs print each section's own verdict further down.
     pub(crate) fn lead(&self) -> String {
         let own = match &self.sections[..] {
-            [only] => Some(only.screen_detail(false)),
+            [only] => Some(only.detail_without_load()),
             _ => self.comparison.clone(),
         };
         [own.as_slice(), self.uncovered.as_slice()].concat().join(" ")
     }
 
-    /// The section whose causes the default screen shows. State that can be lost counts most, then a failing load, a bad
-    /// verdict, having a cause, and the longer window.
+    /// The section whose causes the default screen shows. The criteria are, from the most important: state that may be
+    /// lost, a load that fails, a bad verdict, having a cause, and the longer window.
     pub(crate) fn main_section(&self) -> &Section {
         let rank = |section: &Section| {
             let has_cause =
@@ -108,26 +109,34 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
         window(shorter),
         shorter.coordinator.topic()
     );
-    let level = match () {
-        () if sections.iter().any(|section| section.verdict.is_bad()) => Tone::Bad,
-        () if sections.iter().all(|section| section.verdict.level == Tone::Good) => Tone::Good,
-        () => Tone::Warning,
+    let level = if sections.iter().any(|section| section.verdict.is_bad()) {
+        Tone::Bad
+    } else if sections.iter().all(|section| section.verdict.level == Tone::Good) {
+        Tone::Good
+    } else {
+        Tone::Warning
     };
 
-    // A failure takes the headline from the comparison. The first that applies wins: state at risk, a partition that
-    // cannot be loaded, any other bad verdict, and a window without a known end.
-    let at_risk = [longer, shorter].into_iter().find(|section| section.is_state_at_risk);
-    let faulty = at_risk.or([longer, shorter].into_iter().find(|section| section.has_fault));
-    let exceeded = faulty.or([longer, shorter].into_iter().find(|section| section.verdict.is_bad()));
-    let (headline, comparison) = match exceeded.or(sections.into_iter().find(|section| section.is_open_ended))
-    {
-        Some(_) if first.is_state_at_risk && second.is_state_at_risk => {
-            (format!("{} and {}", first.verdict.headline, second.coordinator.state_noun()), None)
-        }
-        Some(bad) => {
-            (bad.verdict.headline.clone(), (!shorter.is_open_ended).then(|| format!("{comparison}.")))
-        }
-        None => (comparison, None),
+    // The headline is about the worst failure, if there is one. From the worst, the failures are: state at risk, a
+    // partition that cannot be loaded, any other bad verdict, and an open-ended window.
+    let longer_first = [longer, shorter];
+    let at_risk = longer_first.into_iter().find(|section| section.is_state_at_risk);
+    let faulty = longer_first.into_iter().find(|section| section.has_fault);
+    let bad = longer_first.into_iter().find(|section| section.verdict.is_bad());
+    let open_ended = sections.into_iter().find(|section| section.is_open_ended);
+    let worst_failure = at_risk.or(faulty).or(bad).or(open_ended);
+
+    // If the shorter window is open-ended, it may in fact be the longer one.
+    let can_compare = !shorter.is_open_ended;
+    let mut comparison_sentence = None;
+    let headline = if first.is_state_at_risk && second.is_state_at_risk {
+        // The first headline ends with the state that a restart can lose, so the second one's state can follow it.
+        format!("{} and {}", first.verdict.headline, second.coordinator.state_noun())
+    } else if let Some(failed) = worst_failure {
+        comparison_sentence = can_compare.then(|| format!("{comparison}."));
+        failed.verdict.headline.clone()
+    } else {
+        comparison
     };
 
     let details =
@@ -140,21 +149,27 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
         not_checked,
         level,
         headline,
-        detail: [comparison.as_slice(), &details].concat().join(" "),
+        detail: [comparison_sentence.as_slice(), &details].concat().join(" "),
         max_window_exceeded: sections.iter().any(|section| section.verdict.max_window_exceeded),
-        longer_window: (!shorter.is_open_ended).then_some(longer.coordinator),
+        longer_window: can_compare.then_some(longer.coordinator),
         ..first.verdict.clone()
     };
-    (verdict, comparison)
+    (verdict, comparison_sentence)
 }
 
 /// Describes the length of a section's window, for the comparison.
 fn window(section: &Section) -> String {
-    match (&section.report, longest(&section.log.windows, 1).pop()) {
-        (Some(_), _) if section.seconds.is_infinite() => "a load that runs out of heap".to_owned(),
-        (Some(report), _) if !report.is_complete => format!("over {}", time(section.seconds)),
-        (Some(report), _) => about(report.analysis.kafka.window),
-        (None, Some(window)) => format!("{} observed", length(window)),
-        (None, None) => "no known load".to_owned(),
+    let Some(report) = &section.report else {
+        return match longest(&section.log.windows, 1).pop() {
+            Some(window) => format!("{} observed", length(window)),
+            None => "no known load".to_owned(),
+        };
+    };
+    if section.seconds.is_infinite() {
+        "a load that runs out of heap".to_owned()
+    } else if report.is_complete {
+        about(report.analysis.kafka.window)
+    } else {
+        format!("over {}", time(section.seconds))
     }
 }

@@ -1,7 +1,8 @@
 //! The output of `redrive profile --details`.
 //!
 //! For each coordinator it prints the causes and the estimate of Kafka's load, then the loads observed in a broker log,
-//! and then the figures of redrive's own loads.
+//! and then the figures of redrive's own loads. A window is the time that a broker needs to load a coordinator's
+//! partitions.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -25,8 +26,8 @@ use crate::output::console::{Paint, Style};
 use crate::output::text::{aligned, count, counted, cut, duration, percent, sanitize, size};
 use crate::output::wrap::Wrap;
 
-/// Width of the column of names.
-const NAME: usize = 20;
+/// The width of the labels before a figure.
+const LABEL_CHARS: usize = 20;
 /// The maximum number of partitions shown. The JSON output has all of them.
 const PARTITIONS_MAX: usize = 10;
 /// Longest id in characters.
@@ -70,12 +71,15 @@ pub(crate) fn write(
         section(out, of, paint, wrap)?;
     }
 
-    for (i, path) in files.iter().enumerate() {
-        let (gap, name) = if i == 0 { ("\n", "written") } else { ("", "") };
+    if !files.is_empty() {
+        writeln!(out)?;
+    }
+    for (index, path) in files.iter().enumerate() {
+        let label = if index == 0 { "written" } else { "" };
         writeln!(
             out,
-            "{gap}  {}{}",
-            paint.style(Style::Bold, format_args!("{name:<NAME$}")),
+            "  {}{}",
+            paint.style(Style::Bold, format_args!("{label:<LABEL_CHARS$}")),
             shown_path(path)
         )?;
     }
@@ -93,7 +97,7 @@ fn section(
     wrap: Wrap,
 ) -> io::Result<()> {
     if let Some(report) = report {
-        kafka(out, report, paint, wrap)?;
+        causes_and_estimate(out, report, paint, wrap)?;
     }
     if !log.windows.is_empty() {
         writeln!(out)?;
@@ -112,13 +116,13 @@ fn section(
     }
     if let Some(report) = report {
         writeln!(out)?;
-        Text { report, paint, wrap }.write(out)?;
+        MeasurementText { report, paint, wrap }.write(out)?;
     }
     Ok(())
 }
 
 /// Writes the causes and the estimate of each broker.
-fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
+fn causes_and_estimate(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::Result<()> {
     let analysis = &report.analysis;
     for (finding, rank) in analysis.findings.iter().zip(1..) {
         writeln!(out)?;
@@ -150,18 +154,19 @@ fn kafka(out: &mut dyn Write, report: &Report, paint: Paint, wrap: Wrap) -> io::
 }
 
 /// Writes the figures of redrive's own loads of one log.
-struct Text<'a> {
+struct MeasurementText<'a> {
     report: &'a Report,
     paint: Paint,
     wrap: Wrap,
 }
 
-impl Text<'_> {
+impl MeasurementText<'_> {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         self.head(out)?;
-        self.last(out)?;
+        self.last_partition(out)?;
         self.content(out)?;
         self.loads(out)?;
+        self.comparisons(out)?;
         self.partitions(out)?;
         match &self.report.content {
             LogContent::Transactions(content) => ids(out, content),
@@ -169,10 +174,11 @@ impl Text<'_> {
         }
     }
 
-    fn named(&self, out: &mut dyn Write, name: &str, text: impl Display) -> io::Result<()> {
-        // The name is padded before it is painted, because the colour codes have no width.
-        let name = self.paint.style(Style::Bold, format_args!("{name:<NAME$}"));
-        self.wrap.write(out, &format!("  {name}"), NAME + 2, &text.to_string())
+    /// Writes a text after its label. An empty label continues the previous entry.
+    fn labelled(&self, out: &mut dyn Write, label: &str, text: impl Display) -> io::Result<()> {
+        // The label is padded before it is painted, because the colour codes have no width.
+        let label = self.paint.style(Style::Bold, format_args!("{label:<LABEL_CHARS$}"));
+        self.wrap.write(out, &format!("  {label}"), LABEL_CHARS + 2, &text.to_string())
     }
 
     fn head(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -196,6 +202,7 @@ impl Text<'_> {
             count(report.partitions_loaded as u64),
             count(partitions as u64)
         );
+        // For example: "redrive loaded 50 of 50 partitions in 2 s    ids 900    records 4,000".
         writeln!(
             out,
             "\n  {} {} in {}    {}s {}    records {}\n",
@@ -208,12 +215,13 @@ impl Text<'_> {
         )
     }
 
-    fn last(&self, out: &mut dyn Write) -> io::Result<()> {
-        let Some(last) = &self.report.last else { return self.named(out, "last partition", "none") };
+    /// Writes which partition was ready last, and why.
+    fn last_partition(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Some(last) = &self.report.last else { return self.labelled(out, "last partition", "none") };
         let lead = last.lead.map(|lead| format!(", {} after the previous one", duration(lead)));
         let text = format!("{} after {}{}", last.partition, duration(last.end), lead.unwrap_or_default());
-        self.named(out, "last partition", text)?;
-        self.named(out, "", &last.why)
+        self.labelled(out, "last partition", text)?;
+        self.labelled(out, "", &last.why)
     }
 
     fn content(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -229,35 +237,35 @@ impl Text<'_> {
             }
             _ => format!("{}, live bytes could not be counted", size(report.bytes)),
         };
-        self.named(out, "bytes", text)?;
+        self.labelled(out, "bytes", text)?;
 
         let number = |n| if n == 0 { "none".to_owned() } else { count(n) };
         match &report.content {
             LogContent::Transactions(content) => {
                 let states = content.by_state.iter().filter(|(_, ids)| *ids > 0);
                 let states: Vec<_> = states.map(|(name, ids)| format!("{name} {}", count(*ids))).collect();
-                self.named(
+                self.labelled(
                     out,
                     "states",
                     if states.is_empty() { "no ids".to_owned() } else { states.join(" · ") },
                 )?;
-                self.named(out, "pending completion", number(content.pending_completion))?;
+                self.labelled(out, "pending completion", number(content.pending_completion))?;
             }
             LogContent::Offsets(content) => {
-                self.named(out, "groups", number(content.groups))?;
-                self.named(out, "committed offsets", number(content.offsets))?;
-                self.named(out, "pending commits", number(content.pending_offsets))?;
+                self.labelled(out, "groups", number(content.groups))?;
+                self.labelled(out, "committed offsets", number(content.offsets))?;
+                self.labelled(out, "pending commits", number(content.pending_offsets))?;
             }
         }
 
-        let of = match report.ids {
+        let per_id = match report.ids {
             0 => String::new(),
             ids => format!(", {:.1} bytes per {}", report.peak_map_bytes as f64 / ids as f64, report.noun()),
         };
-        self.named(out, "maps", format!("{} at the peak{of}", size(report.peak_map_bytes)))
+        self.labelled(out, "maps", format!("{} at the peak{per_id}", size(report.peak_map_bytes)))
     }
 
-    /// Writes the load times, and the effect of threads and of the page cache.
+    /// Writes the load times. Each row is a spread: the loads that have one page cache state and one number of threads.
     fn loads(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(out)?;
         let spreads = &self.report.spreads;
@@ -275,35 +283,32 @@ impl Text<'_> {
                 fine(spread.max),
             ]
         });
-        table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "MIN", "MAX"], rows)?;
+        table(out, &["LOADS", "THREADS", "RUNS", "MEDIAN", "MIN", "MAX"], rows)
+    }
 
-        // Finds the timings of one kind of load: with one thread if `is_one` is true, and with several if not.
-        let find = |kind, is_one: bool| {
-            let fits = |spread: &&Spread| spread.kind == kind && (spread.threads == 1) == is_one;
-            spreads.iter().find(fits)
-        };
-        let many = find(RunKind::Warm, false);
-        if let (Some(many), Some(one)) = (many, find(RunKind::Warm, true)) {
+    /// Writes the effect of threads and of the page cache on the load time, such as "2.1 times as long as warm".
+    fn comparisons(&self, out: &mut dyn Write) -> io::Result<()> {
+        let spreads = &self.report.spreads;
+        let is_warm = |spread: &Spread| spread.kind == RunKind::Warm;
+        let warm_parallel = spreads.iter().find(|spread| is_warm(spread) && spread.threads != 1);
+        let warm_single = spreads.iter().find(|spread| is_warm(spread) && spread.threads == 1);
+        if let (Some(parallel), Some(single)) = (warm_parallel, warm_single) {
             let text = format!(
                 "{}as long as {}, warm",
-                times(one.median, many.median),
-                counted(many.threads as u64, "thread")
+                times(single.median, parallel.median),
+                counted(parallel.threads as u64, "thread")
             );
-            self.named(out, "one thread", text)?;
+            self.labelled(out, "one thread", text)?;
         }
-        if let Some(warm) = many.or(find(RunKind::Warm, true)) {
+        if let Some(warm) = warm_parallel.or(warm_single) {
             for kind in [RunKind::AsFound, RunKind::Cold] {
                 let Some(other) = spreads.iter().find(|spread| spread.kind == kind) else { continue };
-                let found = if kind == RunKind::AsFound {
-                    format!(" ({})", self.report.cache)
+                let label = if kind == RunKind::AsFound {
+                    format!("{} ({})", kind.name(), self.report.cache)
                 } else {
-                    String::new()
+                    kind.name().to_owned()
                 };
-                self.named(
-                    out,
-                    &format!("{}{found}", kind.name()),
-                    format!("{}as long as warm", times(other.median, warm.median)),
-                )?;
+                self.labelled(out, &label, format!("{}as long as warm", times(other.median, warm.median)))?;
             }
         }
 
@@ -314,7 +319,7 @@ impl Text<'_> {
                 spread.runs,
                 spread.kind.name()
             );
-            self.named(out, "not valid", self.paint.style(Style::Warning, text))?;
+            self.labelled(out, "not valid", self.paint.style(Style::Warning, text))?;
         }
         Ok(())
     }
@@ -363,7 +368,7 @@ impl Text<'_> {
 
         match partitions.len().saturating_sub(PARTITIONS_MAX) {
             0 => Ok(()),
-            more => self.named(
+            more => self.labelled(
                 out,
                 "",
                 format_args!("and {} before them: --format json lists them", count(more as u64)),

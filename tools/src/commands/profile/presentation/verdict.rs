@@ -2,7 +2,10 @@
 //!
 //! A verdict is a level (good, warning or bad), a headline and some sentences of detail. It is mainly about the window,
 //! which is the time that a broker needs to load the coordinator's partitions. The window is estimated from the
-//! coordinator's log if that was read, and is otherwise the longest one observed in a broker log.
+//! coordinator's log if that was read, and is otherwise the longest one observed in a broker log (`server.log`).
+//!
+//! A cause, or finding, is a reason why the load is slow or may lose state. A lockout is the period from a failed load
+//! of a group coordinator's partition until the next load that succeeds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,14 +45,14 @@ pub(crate) struct Section {
     /// The estimated window, or else the longest observed one.
     #[serde(skip)]
     pub(crate) seconds: f64,
-    /// Whether the window may be longer than `seconds` by any amount. That is so if a load fails, or if part of its log
-    /// or its end is missing.
+    /// Whether the window may be longer than `seconds` by any amount. That is so if a load fails, if part of the
+    /// coordinator's log is missing, or if the broker log does not show the end of a load.
     #[serde(skip)]
     pub(crate) is_open_ended: bool,
     /// Whether the window is open-ended only because of redrive's own memory limit.
     #[serde(skip)]
     pub(crate) is_inconclusive: bool,
-    /// Whether a partition is damaged or cannot be loaded, or the broker log ends with a group coordinator's failed load.
+    /// Whether a partition is damaged or cannot be loaded, or the broker log ends during a lockout.
     #[serde(skip)]
     pub(crate) has_fault: bool,
     /// Whether the next load may lose offsets or ids that are only in the coordinator's memory.
@@ -78,7 +81,7 @@ pub(crate) struct Verdict {
     /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) longer_window: Option<Coordinator>,
-    /// Whether it is unknown if `--max-window` is met, because a load is in progress or the broker log has gaps.
+    /// Whether it is unknown if `--max-window` is met, because a load is in progress or has no known end.
     #[serde(skip)]
     pub(crate) is_undecided: bool,
     /// The sentences of `detail` about faults in the broker log.
@@ -115,12 +118,24 @@ struct Assessment {
 
 /// What the broker log says about loads that failed or have no known end.
 struct LogFaults {
-    /// The sentences about missing evidence or a failed load, either of which leaves a window without a known end.
-    gaps: Vec<String>,
-    /// The sentence about a failure that does not make the window too long.
-    failure: Option<String>,
-    /// A failed load of the group coordinator that no later one has repaired.
+    /// The sentences about faults that leave a window without a known end: a lockout that lasts too long, loads that
+    /// never finished, and lines that could not be parsed.
+    unknown_ends: Vec<String>,
+    /// The sentence about a failed load that only deserves a warning.
+    minor_failure: Option<String>,
+    /// A lockout that has not ended by the end of the broker log.
     lasting_lockout: Option<Lockout>,
+}
+
+/// The sentences that can turn a good verdict into a warning, but never make it bad.
+struct Remarks {
+    /// The longest window that has ended in the broker log, to compare with the estimate.
+    longest_observed: Option<String>,
+    /// Whether that window was long enough to be worth shortening.
+    was_long: bool,
+    dead_cleaner: Option<String>,
+    no_loads: Option<String>,
+    replica_warnings: Vec<String>,
 }
 
 impl Verdict {
@@ -147,25 +162,67 @@ impl Verdict {
 impl LogFaults {
     /// Finds the faults. `closed` has the windows of `log` that are no longer in progress.
     fn find(of: Coordinator, log: &BrokerLog, closed: &[&Window], max_window: Option<Duration>) -> Self {
-        let mut gaps = Vec::new();
-        let mut failure = of.choose(failed(&log.windows), None);
-        let lockout = of.choose(None, Lockout::longest(&log.windows));
-        if let Some(lockout) = lockout {
-            // After a failed load, the partition is unavailable until a later load succeeds. That period is a lockout.
-            // It counts as a gap if it has no end or exceeds `--max-window`.
-            if lockout.seconds.is_none_or(|seconds| is_over(seconds, max_window)) {
-                gaps.push(lockout.describe());
-            } else {
-                failure = Some(lockout.describe());
+        let mut unknown_ends = Vec::new();
+        let mut minor_failure = None;
+        let mut lasting_lockout = None;
+        if of == Coordinator::Transaction {
+            minor_failure = failed_loads(&log.windows);
+        } else if let Some(lockout) = Lockout::longest(&log.windows) {
+            match lockout.seconds {
+                Some(seconds) if is_over(seconds, max_window) => unknown_ends.push(lockout.describe()),
+                Some(_) => minor_failure = Some(lockout.describe()),
+                None => {
+                    unknown_ends.push(lockout.describe());
+                    lasting_lockout = Some(lockout);
+                }
             }
         }
-        gaps.extend(unfinished(closed));
-        gaps.extend(unparsed(log));
-        Self { gaps, failure, lasting_lockout: lockout.filter(|lockout| lockout.seconds.is_none()) }
+        unknown_ends.extend(unfinished(closed));
+        unknown_ends.extend(unparsed(log));
+        Self { unknown_ends, minor_failure, lasting_lockout }
+    }
+}
+
+impl Remarks {
+    /// Finds the remarks. `analysis` is `None` if only broker logs were given. `closed` has the windows of `log` that
+    /// are no longer in progress.
+    fn find(
+        analysis: Option<&Analysis>,
+        log: &BrokerLog,
+        closed: &[&Window],
+        max_window: Option<Duration>,
+    ) -> Self {
+        // Without an analysis, the headline already has the longest observed window.
+        let longest_window = match analysis {
+            Some(_) => closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)),
+            None => None,
+        };
+        // With an analysis, a dead cleaner is already among the causes.
+        let mentions_dead_cleaner = analysis.is_none() && log.cleaner.is_dead;
+        let lacks_loads = log.is_given && log.windows.is_empty();
+        Self {
+            longest_observed: longest_window
+                .map(|window| format!("The longest window in the broker log was {}.", length(window))),
+            was_long: longest_window.is_some_and(|window| is_long(window.seconds, max_window)),
+            dead_cleaner: mentions_dead_cleaner.then(|| {
+                "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
+            }),
+            no_loads: lacks_loads.then(|| "The broker log shows no load.".to_owned()),
+            replica_warnings: analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn has_warning(&self) -> bool {
+        self.was_long
+            || self.dead_cleaner.is_some()
+            || self.no_loads.is_some()
+            || !self.replica_warnings.is_empty()
     }
 }
 
 impl Section {
+    /// Builds the verdict. It starts from the assessment of the window alone. What the broker log shows, and then
+    /// `--max-window`, can make the level worse and add sentences.
     pub(crate) fn new(
         coordinator: Coordinator,
         report: Option<Report>,
@@ -181,38 +238,34 @@ impl Section {
 
         let closed = log.windows.iter().enumerate().filter(|(index, _)| !open.windows.contains(index));
         let closed: Vec<_> = closed.map(|(_, window)| window).collect();
-        let LogFaults { gaps, failure, lasting_lockout } =
-            LogFaults::find(coordinator, &log, &closed, max_window);
-        if let Some(Lockout { partition, broker, .. }) = lasting_lockout.filter(|_| level != Tone::Bad) {
+        let faults = LogFaults::find(coordinator, &log, &closed, max_window);
+        let remarks = Remarks::find(analysis, &log, &closed, max_window);
+        if level != Tone::Bad
+            && let Some(Lockout { partition, broker, .. }) = faults.lasting_lockout
+        {
             let topic = coordinator.topic();
             headline = format!("Partition {partition} of {topic} failed to load on {}", broker_name(broker));
         }
-        // A load also fails when the heap runs out, and then the cure is a smaller log.
-        let lacks_heap = analysis.is_some_and(|analysis| analysis.kafka.is_heap_exceeded());
-        let has_fault =
-            report.as_ref().is_some_and(Report::has_fault) || lasting_lockout.is_some() && !lacks_heap;
-        let lacks_an_end = !gaps.is_empty() || !open.windows.is_empty();
-        // An estimate has a range for the rest of a load in progress, but an observed window is only a lower bound.
-        let is_open_ended = level == Tone::Bad || !gaps.is_empty() || lacks_an_end && report.is_none();
-        let is_inconclusive = !lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
 
-        let past = closed.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds)).filter(|_| report.is_some());
-        let was_long = past.is_some_and(|window| is_long(window.seconds, max_window));
-        let past = past.map(|window| format!("The longest window in the broker log was {}.", length(window)));
-        // With a report, a dead cleaner is already among its causes.
-        let dead_cleaner = (report.is_none() && log.cleaner.is_dead).then(|| {
-            "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
-        });
-        let no_loads =
-            (log.is_given && log.windows.is_empty()).then(|| "The broker log shows no load.".to_owned());
-        let replica_warnings = analysis.map(|analysis| analysis.replica_warnings.clone()).unwrap_or_default();
-        let has_remark =
-            failure.is_some() || dead_cleaner.is_some() || no_loads.is_some() || !replica_warnings.is_empty();
-        if level == Tone::Good && (has_remark || was_long || lacks_an_end || open.current.is_some()) {
+        // A load also fails when the heap runs out. Such a lockout is not a fault of the partition, because its cure is
+        // a smaller log and not a repair.
+        let lacks_heap = analysis.is_some_and(|analysis| analysis.kafka.is_heap_exceeded());
+        let has_lockout_fault = faults.lasting_lockout.is_some() && !lacks_heap;
+        let has_fault = report.as_ref().is_some_and(Report::has_fault) || has_lockout_fault;
+
+        // An estimate covers the rest of a load in progress. Without one, the window so far is only a lower bound.
+        let is_lower_bound = !open.windows.is_empty() && report.is_none();
+        let is_open_ended = level == Tone::Bad || !faults.unknown_ends.is_empty() || is_lower_bound;
+        let log_lacks_an_end = !faults.unknown_ends.is_empty() || !open.windows.is_empty();
+        let is_inconclusive = !log_lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
+
+        let has_unended_load = log_lacks_an_end || open.current.is_some();
+        let has_warning = has_unended_load || faults.minor_failure.is_some() || remarks.has_warning();
+        if level == Tone::Good && has_warning {
             level = Tone::Warning;
         }
 
-        // A coordinator that answered before it had loaded takes the headline, unless the verdict is already bad.
+        // If a coordinator answered before it had loaded, that becomes the headline, unless the verdict is already bad.
         let early_answers = early_answers(&log.early_answers);
         let mut before_cause = Vec::from_iter(early_answers.clone());
         if early_answers.is_some() && level != Tone::Bad {
@@ -222,33 +275,48 @@ impl Section {
         }
 
         let max_window_exceeded = is_over(seconds, max_window);
-        let is_undecided = max_window.is_some() && (lacks_an_end || open.current.is_some());
-        before_cause.extend(max_window.map(duration).and_then(|max| match () {
-            () if max_window_exceeded => Some(format!("This exceeds --max-window ({max}).")),
-            () if is_undecided => Some(format!("--max-window ({max}) cannot be confirmed.")),
-            () => (level != Tone::Bad).then(|| format!("This is within --max-window ({max}).")),
-        }));
+        let is_undecided = max_window.is_some() && has_unended_load;
+        if let Some(max) = max_window.map(duration) {
+            if max_window_exceeded {
+                before_cause.push(format!("This exceeds --max-window ({max})."));
+            } else if is_undecided {
+                before_cause.push(format!("--max-window ({max}) cannot be confirmed."));
+            } else if level != Tone::Bad {
+                before_cause.push(format!("This is within --max-window ({max})."));
+            }
+        }
         if max_window_exceeded || is_undecided {
             level = Tone::Bad;
         }
 
-        let log_warnings = early_answers.iter().chain(&gaps).chain(&failure).cloned().collect();
-        let healthy = (level == Tone::Good && report.is_some()).then(|| "The log is healthy.".to_owned());
-        let takeover = analysis.and_then(|analysis| slow_takeover(&analysis.kafka));
-        let harmless_loss = analysis.and_then(|analysis| analysis.harmless_loss.clone());
-        before_cause.extend(
-            gaps.into_iter().chain(replica_warnings).chain(healthy).chain(dead_cleaner).chain(detail),
-        );
+        let log_warnings =
+            early_answers.iter().chain(&faults.unknown_ends).chain(&faults.minor_failure).cloned().collect();
+        let is_healthy = level == Tone::Good && report.is_some();
+        before_cause.extend(faults.unknown_ends);
+        before_cause.extend(remarks.replica_warnings);
+        if is_healthy {
+            before_cause.push("The log is healthy.".to_owned());
+        }
+        before_cause.extend(remarks.dead_cleaner);
+        before_cause.extend(detail);
+        let after_cause = [
+            analysis.and_then(|analysis| slow_takeover(&analysis.kafka)),
+            analysis.and_then(|analysis| analysis.harmless_loss.clone()),
+            remarks.longest_observed,
+            faults.minor_failure,
+            remarks.no_loads,
+        ];
         let sentences = Sentences {
             load_in_progress: open.current.map(|load| format!("{}: {}.", load.headline(), load.time_left())),
             before_cause,
             first_cause,
-            after_cause: [takeover, harmless_loss, past, failure, no_loads].into_iter().flatten().collect(),
+            after_cause: after_cause.into_iter().flatten().collect(),
         };
+
         let verdict = Verdict {
             level,
             headline,
-            detail: sentences.join(true, true),
+            detail: sentences.join_all(),
             max_window_exceeded,
             not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
             longer_window: None,
@@ -271,21 +339,29 @@ impl Section {
     }
 
     /// The verdict's detail for an output that has already shown any load in progress.
-    pub(crate) fn screen_detail(&self, shows_first_cause: bool) -> String {
-        self.sentences.join(false, !shows_first_cause)
+    pub(crate) fn detail_without_load(&self) -> String {
+        let Sentences { before_cause, first_cause, after_cause, .. } = &self.sentences;
+        [before_cause.as_slice(), first_cause.as_slice(), after_cause.as_slice()].concat().join(" ")
+    }
+
+    /// The verdict's detail for an output that shows both the load in progress and the first cause elsewhere.
+    pub(crate) fn detail_without_load_and_cause(&self) -> String {
+        let Sentences { before_cause, after_cause, .. } = &self.sentences;
+        [before_cause.as_slice(), after_cause.as_slice()].concat().join(" ")
     }
 }
 
 impl Sentences {
-    fn join(&self, with_load: bool, with_cause: bool) -> String {
-        let load = self.load_in_progress.iter().filter(|_| with_load);
-        let cause = self.first_cause.iter().filter(|_| with_cause);
-        let all = load.chain(&self.before_cause).chain(cause).chain(&self.after_cause);
-        all.map(String::as_str).collect::<Vec<_>>().join(" ")
+    fn join_all(&self) -> String {
+        let Self { load_in_progress, before_cause, first_cause, after_cause } = self;
+        [load_in_progress.as_slice(), before_cause.as_slice(), first_cause.as_slice(), after_cause.as_slice()]
+            .concat()
+            .join(" ")
     }
 }
 
-/// Describes the facts that were not checked. Consecutive subjects with the same reason share one entry.
+/// Describes the facts that were not checked. Consecutive subjects with the same reason share one entry, in the form
+/// "A, B and C (reason)".
 fn not_checked(unchecked: &[Unchecked]) -> Vec<String> {
     let describe = |same: &[Unchecked]| {
         let mut subjects = same[0].subject.to_string();
@@ -318,7 +394,7 @@ fn is_over(seconds: f64, max_window: Option<Duration>) -> bool {
 }
 
 /// A sentence that counts the failed loads of the transaction coordinator, if there are any.
-fn failed(windows: &[Window]) -> Option<String> {
+fn failed_loads(windows: &[Window]) -> Option<String> {
     let failed =
         windows.iter().flat_map(|window| &window.partitions).filter(|load| load.failed).count() as u64;
     (failed > 0).then(|| {
@@ -330,13 +406,14 @@ fn failed(windows: &[Window]) -> Option<String> {
 fn early_answers(periods: &[EarlyAnswers]) -> Option<String> {
     // `None` is the smallest value, so one unknown start makes the first start unknown.
     let start = periods.iter().map(|period| period.start.as_deref()).min()?;
+    // Likewise, one unknown end makes the last end unknown.
     let ends: Option<Vec<_>> = periods.iter().map(|period| period.end.as_deref()).collect();
     let end = ends.and_then(|ends| ends.into_iter().max());
-    let longest = periods
-        .iter()
-        .filter_map(|period| period.seconds)
-        .reduce(f64::max)
-        .filter(|_| start.and(end).is_some());
+    let longest = if start.is_some() && end.is_some() {
+        periods.iter().filter_map(|period| period.seconds).reduce(f64::max)
+    } else {
+        None
+    };
     let brokers: BTreeSet<_> = periods.iter().filter_map(|period| period.broker).cold_collect();
     let partitions: BTreeSet<_> = periods.iter().map(|period| period.partition).cold_collect();
     Some(format!(
@@ -404,7 +481,7 @@ pub(crate) fn length(window: &Window) -> String {
 
 /// Assesses the window that was estimated from the coordinator's log.
 fn estimated(report: &Report) -> Assessment {
-    if let Some(failure) = failure(report) {
+    if let Some(failure) = assess_failure(report) {
         return failure;
     }
 
@@ -434,7 +511,7 @@ fn estimated(report: &Report) -> Assessment {
 }
 
 /// The assessment of a log whose load loses state or fails, or could not be estimated.
-fn failure(report: &Report) -> Option<Assessment> {
+fn assess_failure(report: &Report) -> Option<Assessment> {
     let analysis = &report.analysis;
     let of = report.coordinator;
     let log = of.choose("this log", of.topic());
@@ -511,9 +588,12 @@ pub(crate) fn assumptions(report: &Report) -> Vec<String> {
         )),
         LogContent::Transactions(_) => None,
     };
-    let sentences =
-        [leaders, hardware].into_iter().chain(estimate.broker_heap_bytes.is_none().then_some(heap));
-    sentences.map(str::to_owned).chain(version).collect()
+    let mut sentences = vec![leaders.to_owned(), hardware.to_owned()];
+    if estimate.broker_heap_bytes.is_none() {
+        sentences.push(heap.to_owned());
+    }
+    sentences.extend(version);
+    sentences
 }
 
 pub(crate) fn time(seconds: f64) -> String {
@@ -529,6 +609,7 @@ pub(crate) fn about(estimate: TimeRange) -> String {
     format!("about {} ({})", time(estimate.seconds), range(estimate))
 }
 
+/// The words after "the fix", such as "saves about 40 s" or "prevents a loss".
 pub(crate) fn saving(finding: &Finding) -> String {
     if finding.prevents_loss() {
         return "prevents a loss".to_owned();
