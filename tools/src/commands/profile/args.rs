@@ -142,7 +142,8 @@ fn parse_version(text: &str) -> Result<Loader, &'static str> {
     }
 }
 
-/// Checks `--metrics-file` before the logs are read. The extension also keeps a mistyped path from replacing other data.
+/// Checks `--metrics-file` before the logs are read. Requiring the extension also keeps a mistyped path from replacing
+/// other data.
 fn parse_metrics_path(text: &str) -> Result<PathBuf, &'static str> {
     let path = path::absolute(text).ok().filter(|path| path.extension().is_some_and(|found| found == "prom"));
     let path = path.ok_or("the name must end in .prom, or node_exporter ignores the file")?;

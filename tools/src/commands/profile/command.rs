@@ -3,6 +3,9 @@
 //!
 //! A broker log is Kafka's application log, such as `server.log`. A window is a period in which a broker is loading a
 //! coordinator's partitions. A verdict says how long that takes, and whether it exceeds `--max-window`.
+//!
+//! The input is either log directories or a live cluster. For a live cluster, the coordinators' logs are copied to a
+//! temporary directory, the mirror. A survey repeatedly asks the brokers which partitions they are still loading.
 
 use std::cell::{Cell, OnceCell};
 use std::path::PathBuf;
@@ -28,21 +31,25 @@ use crate::output::console::{Console, Style};
 use crate::output::json::write_line;
 use crate::output::text::now_ms;
 
-/// A value for each of [`Coordinator::ALL`].
+/// One value for each coordinator, indexed by `coordinator as usize`.
 type ByCoordinator<T> = [T; 2];
+
+/// The reports before any log has been profiled.
+const NO_REPORTS: ByCoordinator<Option<Report>> = [None, None];
 
 /// One run of the command, once its options are checked and its broker logs are read.
 struct Profiler<'a> {
     args: &'a ProfileArgs,
     flags: &'a ProfileFlags,
-    /// The coordinators that the user has named.
+    /// The coordinators that the user has named. `None` stands for all that the input has.
     selected: Option<&'static [Coordinator]>,
+    /// What the broker logs say about each coordinator.
     logs: ByCoordinator<BrokerLog>,
     /// The time at which `logs` were read, or `--now`.
     read_ms: i64,
-    /// The loads in progress that `logs` end in.
+    /// The loads that are still in progress at the end of the broker logs.
     logged_loads: ByCoordinator<Vec<LoggedLoad>>,
-    /// The node ids of the running brokers that hold the directories.
+    /// The node ids of the running brokers that hold the directories. `None` is a broker whose id is unknown.
     running_brokers: Vec<Option<i32>>,
 }
 
@@ -60,16 +67,21 @@ pub(crate) fn run_with(
     console: &mut Console,
 ) -> Result<Status, Failure> {
     let selected = selection(args, flags)?;
-    let out = args.out.as_ref().map(|dir| Out::prepare(dir, &args.directories)).transpose()?;
+    let out = match &args.out {
+        Some(dir) => Some(Out::prepare(dir, &args.directories)?),
+        None => None,
+    };
     let logs = broker_log::read(&flags.broker_log)?;
     let is_live = flags.cluster.bootstrap_server.is_some();
-    let has_input = is_live || !args.directories.is_empty() || flags.broker_log.is_empty();
-    if flags.metrics_file.is_some() && !has_input {
+    let has_only_broker_logs = !is_live && args.directories.is_empty() && !flags.broker_log.is_empty();
+    if flags.metrics_file.is_some() && has_only_broker_logs {
         return Err(Failure::Usage("--metrics-file needs a log directory or --bootstrap-server".to_owned()));
     }
 
-    let shows_details = flags.details || args.cold || !flags.has_default_runs && args.runs > 0;
-    // The default screen shows no load times, so for it the loads that only measure those times are skipped.
+    let asks_for_runs = !flags.has_default_runs && args.runs > 0;
+    let shows_details = flags.details || args.cold || asks_for_runs;
+    // A run is a repeated load that only measures redrive's load time. The default screen does not show that time, so
+    // the runs are skipped if that screen is the only output.
     let shows_runs = shows_details || args.format != Format::Text || out.is_some();
     let args = &ProfileArgs { runs: if shows_runs { args.runs } else { 0 }, ..args.clone() };
     let mut profiler = Profiler {
@@ -82,7 +94,7 @@ pub(crate) fn run_with(
         running_brokers: measure::running_brokers(&args.directories),
     };
 
-    let mut reports = [None, None];
+    let mut reports = NO_REPORTS;
     let mut survey = None;
     if is_live {
         let (measured, answers) = profiler.measure_cluster(console)?;
@@ -90,9 +102,10 @@ pub(crate) fn run_with(
         survey = Some(answers);
     } else {
         profiler.find_logged_loads(&profiler.running_brokers.clone());
-        if has_input {
+        if !has_only_broker_logs {
             profiler.announce_logged_loads(console);
-            reports = profiler.measure(&args.directories, None, console)?;
+            let client = None;
+            reports = profiler.measure(&args.directories, client, console)?;
         }
     }
 
@@ -107,11 +120,11 @@ impl Profiler<'_> {
     /// Finds the loads in progress in the broker logs, given the node ids of the brokers that are known to run.
     fn find_logged_loads(&mut self, running: &[Option<i32>]) {
         // An unknown node id, on either side, matches every broker.
-        let is_running = |broker: Option<i32>| {
-            running.iter().any(|id| id.zip(broker).is_none_or(|(id, broker)| id == broker))
-        };
+        let is_running =
+            |broker: Option<i32>| running.iter().any(|&id| id.is_none() || broker.is_none() || id == broker);
 
-        // A process that was killed during a load leaves recent lines too.
+        // A broker that was killed during a load also leaves a log that ends in recent lines about that load. So a load
+        // is dropped if the directories show that its broker has stopped.
         let stopped = measure::stopped_brokers(&self.args.directories);
         let is_stopped =
             |broker: Option<i32>| broker.is_some_and(|id| stopped.contains(&id)) && !is_running(broker);
@@ -142,10 +155,11 @@ impl Profiler<'_> {
             groups: &[],
         };
 
-        Survey::connect(&client, self.selected, console)?.during(|first| {
-            self.find_logged_loads(&Vec::from_iter(first.loads.iter().map(|load| load.broker)));
-            if !first.loads.is_empty() {
-                self.announce(&self.situation(Some(&first), &[None, None]), console)?;
+        Survey::connect(&client, self.selected, console)?.during(|first_answers| {
+            let loading_brokers = Vec::from_iter(first_answers.loads.iter().map(|load| load.broker));
+            self.find_logged_loads(&loading_brokers);
+            if !first_answers.loads.is_empty() {
+                self.announce(&self.situation(Some(&first_answers), &NO_REPORTS), console)?;
             }
             mirror::copy(&client, &place.path(), scope, console)?;
             self.measure(&[place.path()], Some(&client), console)
@@ -168,9 +182,11 @@ impl Profiler<'_> {
         Ok(())
     }
 
-    /// Mentions the broker logs' loads in progress before the directories are read, which takes long on a busy machine.
+    /// Warns of the loads in progress that the broker logs show. It is called before the directories are read, because
+    /// that takes long on a busy machine.
     fn announce_logged_loads(&self, console: &mut Console) {
-        let situation = self.situation(None, &[None, None]);
+        let survey = None;
+        let situation = self.situation(survey, &NO_REPORTS);
         if !situation.loads().is_empty() {
             situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
             console.say(
@@ -195,8 +211,12 @@ impl Profiler<'_> {
             has_warned_about_broker: Cell::new(false),
             owners: OnceCell::new(),
         };
-        let mut reports = [None, None];
-        for of in self.selected.map_or_else(|| or_transaction(input.coordinators()), <[_]>::to_vec) {
+        let coordinators = match self.selected {
+            Some(selected) => selected.to_vec(),
+            None => or_transaction(input.coordinators()),
+        };
+        let mut reports = NO_REPORTS;
+        for of in coordinators {
             let log = &self.logs[of as usize];
             reports[of as usize] = Some(input.measure(of, log, &self.open_windows(of), console)?);
         }
@@ -205,7 +225,7 @@ impl Profiler<'_> {
 
     /// Describes the loads in progress, from the evidence that has been gathered so far.
     fn situation(&self, survey: Option<&SurveyResult>, reports: &ByCoordinator<Option<Report>>) -> Situation {
-        let (connection, _) = measure::arguments(self.args, &self.flags.cluster);
+        let connection = measure::arguments(self.args, &self.flags.cluster).connection;
         let token = self.flags.cluster.token_placeholder();
         Situation::new(&Evidence {
             survey,
@@ -227,27 +247,9 @@ impl Profiler<'_> {
         console: &mut Console,
     ) -> Result<Profile, Failure> {
         let max_window = self.flags.max_window;
-        let is_found = |of: &Coordinator| {
-            let log = &self.logs[*of as usize];
-            reports[*of as usize].is_some() || !log.windows.is_empty() || log.unparsed_lines > 0
-        };
-        let found = Coordinator::ALL.into_iter().filter(is_found).collect();
-        let covered = self.selected.map_or_else(|| or_transaction(found), <[_]>::to_vec);
-
-        // A broker log without loads is an error if the verdict or the limit has nothing else to rest on.
+        let covered = self.covered_coordinators(&reports);
         let has_report = reports.iter().any(Option::is_some);
-        let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
-        for &of in &covered {
-            let log = &self.logs[of as usize];
-            if !log.is_given || !log.windows.is_empty() {
-                continue;
-            }
-            let message = no_loads(of, log);
-            if !has_report && (max_window.is_some() || !has_loads) {
-                return Err(Failure::Input(message));
-            }
-            console.say(Style::Warning, message);
-        }
+        self.check_logs_have_loads(&covered, has_report, console)?;
 
         let situation = self.situation(survey, &reports);
         let open_windows = Coordinator::ALL.map(|of| self.open_windows(of));
@@ -264,6 +266,43 @@ impl Profiler<'_> {
         let names_other_log = self.selected.is_none() && max_window.is_some();
         Ok(Profile::new(situation, sections, names_other_log))
     }
+
+    /// The coordinators that get a verdict: those that the user has named, or else those that the input has.
+    fn covered_coordinators(&self, reports: &ByCoordinator<Option<Report>>) -> Vec<Coordinator> {
+        if let Some(selected) = self.selected {
+            return selected.to_vec();
+        }
+        let is_found = |of: &Coordinator| {
+            let log = &self.logs[*of as usize];
+            reports[*of as usize].is_some() || !log.windows.is_empty() || log.unparsed_lines > 0
+        };
+        or_transaction(Coordinator::ALL.into_iter().filter(is_found).collect())
+    }
+
+    /// Warns of each covered coordinator for which the given broker logs show no load.
+    ///
+    /// Without a report, the broker logs are the only evidence. A missing load is then an error in two cases: if
+    /// `--max-window` must be checked, and if no other covered coordinator has a load either.
+    fn check_logs_have_loads(
+        &self,
+        covered: &[Coordinator],
+        has_report: bool,
+        console: &mut Console,
+    ) -> Result<(), Failure> {
+        let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
+        let is_error = !has_report && (self.flags.max_window.is_some() || !has_loads);
+        for &of in covered {
+            let log = &self.logs[of as usize];
+            if log.is_given && log.windows.is_empty() {
+                let message = no_loads(of, log);
+                if is_error {
+                    return Err(Failure::Input(message));
+                }
+                console.say(Style::Warning, message);
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns `found`, or the transaction coordinator if `found` is empty. The attempt to read its log then fails with a
@@ -274,7 +313,8 @@ fn or_transaction(found: Vec<Coordinator>) -> Vec<Coordinator> {
 
 /// The coordinators that `--coordinator` or `--topic` names.
 fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static [Coordinator]>, Failure> {
-    // The transaction log is the default topic, so it selects nothing. An unknown topic is read as a transaction log.
+    // The transaction log is the default of `--topic`, so that value does not show a choice by the user. A topic that
+    // belongs to neither coordinator is read as a transaction log.
     let by_topic = match Coordinator::ALL.into_iter().find(|of| of.topic() == args.load.topic) {
         Some(Coordinator::Transaction) => None,
         Some(Coordinator::Group) => Some(Coordinators::Group),
@@ -301,12 +341,15 @@ fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
 /// Writes the files of `--out`, prints the profile, and returns the exit status that its verdict calls for.
 fn print(
     profile: &Profile,
-    files: Option<Out>,
+    out_directory: Option<Out>,
     format: Format,
     shows_details: bool,
     console: &mut Console,
 ) -> Result<Status, Failure> {
-    let files = files.map(|files| files.write(profile)).transpose()?.unwrap_or_default();
+    let files = match out_directory {
+        Some(directory) => directory.write(profile)?,
+        None => Vec::new(),
+    };
     let paint = console.paint_out;
     let wrap = console.wrap();
     let out = &mut *console.out;
@@ -322,6 +365,7 @@ fn print(
     let status =
         console.finish(written, if profile.verdict.is_bad() { Status::FoundWrong } else { Status::Fine })?;
 
+    // The rows of NDJSON have no place for these warnings, so they go to standard error.
     if format == Format::Ndjson {
         profile.situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
     }
@@ -332,9 +376,11 @@ fn print(
         if verdict.max_window_exceeded {
             console.say(Style::Bad, format!("--max-window is exceeded: {}", verdict.headline));
         } else if verdict.is_undecided {
-            let reason = match profile.situation.loads().iter().any(|load| load.coordinator == *coordinator) {
-                true => "a load is in progress",
-                false => "the broker log has failed or unfinished loads, or unparsed lines",
+            let is_loading = profile.situation.loads().iter().any(|load| load.coordinator == *coordinator);
+            let reason = if is_loading {
+                "a load is in progress"
+            } else {
+                "the broker log has failed or unfinished loads, or unparsed lines"
             };
             console.say(Style::Bad, format!("--max-window cannot be confirmed: {reason}"));
         }

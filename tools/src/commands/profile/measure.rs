@@ -1,5 +1,10 @@
 //! Profiles one coordinator's log: loads it, scans its records for statistics, estimates Kafka's load time from those,
 //! and then times further loads by redrive.
+//!
+//! The log is read from log directories. Those may be a mirror, which is a copy that redrive has fetched from a live
+//! cluster. Facts are what the records do not show, such as the topic's settings and replicas. A `LostStart` says that
+//! the log has lost its first records, so that Kafka's next load may lose state. A window is a period in which a broker
+//! is loading the coordinator's partitions.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZero;
@@ -10,7 +15,7 @@ use std::time::{Duration, Instant};
 use redrive::inspect::Assignments;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
-use redrive::replay::Checkpoints;
+use redrive::replay::{Cancel, Checkpoints};
 
 use super::args::{ProfileArgs, ProfileFlags};
 use super::explanation::advice::{Advisor, SEGMENT_MS};
@@ -31,10 +36,10 @@ use crate::commands::mirror;
 use crate::failure::Failure;
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
-use crate::input::load::{LoadArgs, RUNNING_BROKER, warn_about_partitions};
+use crate::input::load::{LoadArgs, Loader, RUNNING_BROKER, warn_about_partitions};
 use crate::input::manifest::Manifest;
 use crate::input::view::LoadView;
-use crate::load_model::Loader;
+use crate::load_model::Loader as KafkaLoader;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::{counted, now_ms};
@@ -66,6 +71,22 @@ pub(crate) struct Input<'a> {
     pub(crate) owners: OnceCell<Owners>,
 }
 
+/// The results of the first load of a log, and of the scans of its records.
+struct FirstLoad {
+    report: Report,
+    timing: TimedLoad,
+    /// The segments of each partition, or `None` if they could not be listed.
+    logs: Vec<Option<PinnedLog>>,
+}
+
+/// The arguments for the commands that a profile suggests, as shell text.
+pub(super) struct AdviceArguments {
+    /// The arguments that name the cluster to Kafka's tools.
+    pub(super) connection: String,
+    /// The arguments that name the profiled input to redrive: the cluster, or else the directories.
+    input: String,
+}
+
 impl Input<'_> {
     /// The coordinators whose topics have a partition here.
     pub(crate) fn coordinators(&self) -> Vec<Coordinator> {
@@ -76,7 +97,8 @@ impl Input<'_> {
         Coordinator::ALL.into_iter().filter(has).collect()
     }
 
-    /// Profiles one coordinator's log. `open_windows` has the indexes of the windows in `log` that are still open.
+    /// Profiles one coordinator's log. `log` has what the broker logs (`server.log`) say about that coordinator, and
+    /// `open_windows` has the indexes of its windows that have not ended.
     pub(crate) fn measure(
         &self,
         of: Coordinator,
@@ -89,16 +111,21 @@ impl Input<'_> {
         let topic = of.choose(&*args.load.topic, of.topic());
         let load_args = LoadArgs { topic: topic.to_owned(), ..args.load.clone() };
 
-        // `ask_cluster` can update the mirror when it compares it with the coordinators, so it must precede the load.
-        let live = self.client.map(|client| self.ask_cluster(client, of, console)).transpose()?;
+        // `ask_cluster` may update the mirror, so it must run before the mirror is loaded.
+        let live_facts = match self.client {
+            Some(client) => Some(self.ask_cluster(client, of, console)?),
+            None => None,
+        };
         let mut loader = load_args.open(self.directories, &flags.load, console)?;
-        loader.cancel = self.client.map_or(loader.cancel, |client| client.cancel.clone());
-        // The first load must read every record, as Kafka does. Only the timed loads may start from a checkpoint.
-        let replay = loader.replay.clone();
+        if let Some(client) = self.client {
+            loader.cancel = client.cancel.clone();
+        }
+        // The first load must read every record, as Kafka does. Only the repeated loads may start from a checkpoint.
+        let replay_with_checkpoints = loader.replay.clone();
         loader.replay = loader.replay.checkpoints(Checkpoints::Off);
 
-        let dirs = replay.directories()?;
-        let (facts, lost_start) = live.unwrap_or_else(|| {
+        let dirs = replay_with_checkpoints.directories()?;
+        let (facts, lost_start) = live_facts.unwrap_or_else(|| {
             let facts = self.selected(Directories::new(dirs.clone()).facts(of, topic));
             let lost_start = LostStart::find(of, &facts);
             (facts, lost_start)
@@ -110,7 +137,8 @@ impl Input<'_> {
         let owners = self.owners.get().unwrap_or(&no_owners);
         let tools =
             self.client.map_or_else(Connection::unknown, |client| Connection::new(client, &flags.cluster));
-        let (connection, input) = arguments(args, &flags.cluster);
+        let AdviceArguments { connection, input } = arguments(args, &flags.cluster);
+        let longest_segment_ms = SEGMENT_MS[0];
         let advisor = Advisor {
             coordinator: of,
             settings,
@@ -119,7 +147,7 @@ impl Input<'_> {
             input: &input,
             has_directories: !is_mirror,
             topic,
-            segment_ms: SEGMENT_MS[0],
+            segment_ms: longest_segment_ms,
         };
         let cluster = Cluster {
             advisor,
@@ -138,53 +166,8 @@ impl Input<'_> {
             },
         };
 
-        let timeout_ms =
-            settings.broker_max("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
-        let scanner = |threads| Scanner {
-            context: Context {
-                now_ms: cluster.clock.now_ms,
-                id_expiration: cluster.id_expiration,
-                transaction_timeout_max: Duration::from_millis(timeout_ms),
-                owners,
-                cancel: &loader.cancel,
-            },
-            threads,
-            counter_bytes: memory::share(threads) / 2,
-            limits: flags.load.limit.limits(),
-            mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
-        };
-        let report = |view: &LoadView<'_>, scans: Vec<Scan>, model, content| {
-            let report = Report::new(of, view, Analysis::new(&scans, model, &cluster), content, scans);
-            (report, vec![TimedLoad::new(RunKind::AsFound, begun_ms, view)])
-        };
-
-        // Each branch frees its maps before the next load.
-        let (logs, (mut report, mut runs)) = match of {
-            Coordinator::Transaction => {
-                // The scans count the live bytes, so the load need not.
-                let load = loader.run(false, console)?;
-                let mut view = LoadView::from(&load.loaded);
-                let logs =
-                    self.prepare_scan(&mut view, lost_start.as_ref(), &replay.directories()?, console)?;
-                let scanning = Instant::now();
-                let scans = scanner(scan_threads(&view)).transactions(&load, &logs)?;
-                let content = LogContent::transactions(&load.loaded, &scans, scanning.elapsed());
-                self.owners.get_or_init(|| owners::find(&load.loaded));
-                (logs, report(&view, scans, Loader::Transaction, content))
-            }
-            Coordinator::Group => {
-                let loaded = loader.run_offsets(console)?;
-                let mut view = LoadView::from(&loaded);
-                let logs =
-                    self.prepare_scan(&mut view, lost_start.as_ref(), &replay.directories()?, console)?;
-                let scans = scanner(scan_threads(&view)).offsets(&loaded, &logs)?;
-                let known = flags.kafka_version.or(log.loader).or(settings.group_loader());
-                let model = known.unwrap_or_else(|| infer_group_loader(&scans, &dirs));
-                let content = LogContent::offsets(model, &scans);
-                (logs, report(&view, scans, model, content))
-            }
-        };
-
+        let FirstLoad { mut report, timing, logs } =
+            self.load_and_scan(&loader, &cluster, log, &dirs, begun_ms, console)?;
         warn_about_scans(&report, console);
         // A repair applies to the broker's own files and not to a mirror, so for a mirror the command has a
         // placeholder.
@@ -192,12 +175,86 @@ impl Input<'_> {
         report.bootstrap_server.clone_from(&flags.cluster.bootstrap_server);
         report.cluster_id = dirs.iter().find_map(|dir| cluster_id(dir, of));
 
-        let is_brief = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
-        let args = ProfileArgs { runs: if is_brief { args.runs.min(1) } else { args.runs }, ..args.clone() };
-        loader.replay = replay;
-        more_runs(&mut runs, (of, &loader), &args, report.threads > 1 && !is_brief, &logs, console)?;
+        // Unless the user has set `--runs`, a large log is loaded again at most once, and not with a single thread.
+        let limits_runs = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
+        let args =
+            ProfileArgs { runs: if limits_runs { args.runs.min(1) } else { args.runs }, ..args.clone() };
+        let compares_threads = report.threads > 1 && !limits_runs;
+        loader.replay = replay_with_checkpoints;
+        let mut runs = vec![timing];
+        more_runs(&mut runs, of, &loader, &args, compares_threads, &logs, console)?;
         report.set_runs(runs);
         Ok(report)
+    }
+
+    /// Loads the log for the first time, scans its records, and builds the report. The loaded maps are freed on return,
+    /// so that the repeated loads have their memory.
+    fn load_and_scan(
+        &self,
+        loader: &Loader<'_>,
+        cluster: &Cluster<'_>,
+        log: &BrokerLog,
+        dirs: &[LogDir],
+        begun_ms: i64,
+        console: &mut Console,
+    ) -> Result<FirstLoad, Failure> {
+        let of = cluster.advisor.coordinator;
+        let lost_start = cluster.lost_start;
+        let finish = |view: &LoadView<'_>, logs, scans: Vec<Scan>, model, content| FirstLoad {
+            report: Report::new(of, view, Analysis::new(&scans, model, cluster), content, scans),
+            timing: TimedLoad::new(RunKind::AsFound, begun_ms, view),
+            logs,
+        };
+
+        match of {
+            Coordinator::Transaction => {
+                // The scans count the live bytes, so the load need not.
+                let counts_live_bytes = false;
+                let load = loader.run(counts_live_bytes, console)?;
+                let mut view = LoadView::from(&load.loaded);
+                let logs =
+                    self.prepare_scan(&mut view, lost_start, &loader.replay.directories()?, console)?;
+                let scanning = Instant::now();
+                let scans = self.scanner(cluster, &loader.cancel, &view).transactions(&load, &logs)?;
+                let content = LogContent::transactions(&load.loaded, &scans, scanning.elapsed());
+                self.owners.get_or_init(|| owners::find(&load.loaded));
+                Ok(finish(&view, logs, scans, KafkaLoader::Transaction, content))
+            }
+            Coordinator::Group => {
+                let loaded = loader.run_offsets(console)?;
+                let mut view = LoadView::from(&loaded);
+                let logs =
+                    self.prepare_scan(&mut view, lost_start, &loader.replay.directories()?, console)?;
+                let scans = self.scanner(cluster, &loader.cancel, &view).offsets(&loaded, &logs)?;
+                // Kafka 3.x and 4.x load groups at different speeds, so the estimate needs the brokers' version.
+                let known = self.flags.kafka_version.or(log.loader).or(cluster.facts.settings.group_loader());
+                let model = known.unwrap_or_else(|| infer_group_loader(&scans, dirs));
+                let content = LogContent::offsets(model, &scans);
+                Ok(finish(&view, logs, scans, model, content))
+            }
+        }
+    }
+
+    /// Configures the scans of the load in `view`.
+    fn scanner<'a>(&self, cluster: &Cluster<'a>, cancel: &'a Cancel, view: &LoadView<'_>) -> Scanner<'a> {
+        let settings = &cluster.facts.settings;
+        let is_mirror = !cluster.advisor.has_directories;
+        let threads = scan_threads(view);
+        let timeout_ms =
+            settings.broker_max("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
+        Scanner {
+            context: Context {
+                now_ms: cluster.clock.now_ms,
+                id_expiration: cluster.id_expiration,
+                transaction_timeout_max: Duration::from_millis(timeout_ms),
+                owners: cluster.owners,
+                cancel,
+            },
+            threads,
+            counter_bytes: memory::share(threads) / 2,
+            limits: self.flags.load.limit.limits(),
+            mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
+        }
     }
 
     /// Gathers the facts of a live cluster, and warns about those that affect the advice.
@@ -224,7 +281,8 @@ impl Input<'_> {
             console.say(Style::Warning, text);
         }
 
-        // The leader's own value decides whether it accepts a write.
+        // `min.insync.replicas` can differ between brokers, and the value on the leader decides whether a write is
+        // accepted. The iterator has that value for each partition whose ISR is below it.
         let unmet_min_isr = facts.partitions.values().filter_map(|partition| {
             let min_isr = facts.settings.topic_on(partition.leader, "min.insync.replicas")? as usize;
             partition.replicas.is_below(min_isr).then_some(min_isr)
@@ -241,6 +299,7 @@ impl Input<'_> {
         let facts = self.selected(facts);
         let mut lost_start = LostStart::find(of, &facts);
         if let Some(lost) = &mut lost_start {
+            // An empty list of groups compares all of them.
             lost.compare(client, mirror, &[], console)?;
             lost.accept(&self.flags.losses);
         }
@@ -262,17 +321,19 @@ impl Input<'_> {
         dirs: &[LogDir],
         console: &mut Console,
     ) -> Result<Vec<Option<PinnedLog>>, Failure> {
-        if self.args.cold && view.is_moving {
+        let has_running_broker = view.is_moving;
+        if self.args.cold && has_running_broker {
             return Err(Failure::Usage(
                 "--cold would evict a running broker's page cache; profile a copy, or omit the option"
                     .to_owned(),
             ));
         }
+        // If the coordinators need none of the records that retention has deleted, that deletion needs no warning.
         if lost_start.is_some_and(LostStart::is_saved) {
             view.confirm_state();
         }
         warn_about_partitions(view, console);
-        if view.is_moving && !self.has_warned_about_broker.get() {
+        if has_running_broker && !self.has_warned_about_broker.get() {
             console.say(Style::Warning, RUNNING_BROKER);
             self.has_warned_about_broker.set(true);
         }
@@ -310,42 +371,48 @@ pub(super) fn stopped_brokers(directories: &[PathBuf]) -> Vec<i32> {
     unheld.filter_map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
 }
 
-/// A scan needs up to twice the memory of its partition's map.
+/// The number of scans that fit in memory at once. A scan needs up to twice the memory of its partition's map.
 fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
     view.threads_holding(|stats| 2 * stats.map_bytes)
 }
 
 /// Chooses the model for a group coordinator of unknown version. Kafka 4.0 has the new loader, but writes the same
 /// commits as 3.9, so the records do not always tell.
-fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> Loader {
+fn infer_group_loader(scans: &[Scan], dirs: &[LogDir]) -> KafkaLoader {
+    if scans.iter().any(|scan| scan.commits.is_kafka4) {
+        return KafkaLoader::Group4;
+    }
     let metadata_version =
-        || dirs.iter().filter_map(|dir| Assignments::read(dir).ok()??.metadata_version()).max();
-    if scans.iter().any(|scan| scan.commits.is_kafka4) || metadata_version() >= Some(KAFKA_4_METADATA_VERSION)
-    {
-        return Loader::Group4;
+        dirs.iter().filter_map(|dir| Assignments::read(dir).ok()??.metadata_version()).max();
+    if metadata_version.is_some_and(|version| version >= KAFKA_4_METADATA_VERSION) {
+        return KafkaLoader::Group4;
     }
 
-    // Both versions are possible. The slower is assumed, so that `--max-window` does not pass by a lucky guess.
-    let seconds = |loader: Loader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
-    if seconds(Loader::Group4) - seconds(Loader::Group3) > CLEARLY_SLOWER_SECONDS {
-        Loader::Group4
+    // Both versions are possible. Kafka 4 is assumed if it is clearly slower, so that `--max-window` does not pass by a
+    // lucky guess.
+    let seconds = |loader: KafkaLoader| scans.iter().map(|scan| loader.seconds(scan.work)).sum::<f64>();
+    if seconds(KafkaLoader::Group4) - seconds(KafkaLoader::Group3) > CLEARLY_SLOWER_SECONDS {
+        KafkaLoader::Group4
     } else {
-        Loader::Group3
+        KafkaLoader::Group3
     }
 }
 
-/// Returns the arguments that name the cluster to Kafka's tools, and those that name the same log to redrive.
-pub(super) fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> (String, String) {
+/// Builds the arguments that name this run's input in a suggested command.
+pub(super) fn arguments(args: &ProfileArgs, cluster: &ClusterFlags) -> AdviceArguments {
+    // A `CommandLine` quotes the arguments for a shell. It always starts with the program's name, which is removed.
+    let without_program =
+        |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();
+
     let address = cluster.bootstrap_server.as_deref();
-    let empty = CommandLine::new("");
-    let connection = empty.clone().option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
-    let connection =
-        cluster.command_config.iter().fold(connection, |line, path| line.option("--command-config", path));
-    let words = |line: CommandLine| line.to_string().trim_start_matches("redrive").trim_start().to_owned();
-    let connection = words(connection);
+    let mut line = CommandLine::new("").option("--bootstrap-server", address.unwrap_or("HOST:PORT"));
+    if let Some(path) = &cluster.command_config {
+        line = line.option("--command-config", path);
+    }
+    let connection = without_program(line);
     let input = match address {
         Some(_) => format!("{connection}{}", cluster.token_placeholder()),
-        None => words(empty.paths(&args.directories)),
+        None => without_program(CommandLine::new("").paths(&args.directories)),
     };
-    (connection, input)
+    AdviceArguments { connection, input }
 }

@@ -1,4 +1,6 @@
-//! Explains which partition finished loading last.
+//! Explains which partition finished last when redrive loaded a log, and why.
+//!
+//! A partition has finished once its map of keys is published, that is, ready for lookups.
 
 use std::time::Duration;
 
@@ -48,7 +50,7 @@ pub(crate) enum Cause {
 impl Last {
     /// `None` if nothing was loaded.
     pub(crate) fn of(partitions: &[Partition], threads: usize) -> Option<Self> {
-        // A tie goes to the lowest number.
+        // `max_by_key` returns the last of equal items, so `rev` gives a tie to the lowest partition number.
         let last = partitions.iter().rev().max_by_key(|partition| partition.end())?;
         let others = partitions.iter().filter(|other| other.partition != last.partition);
         let before = others.map(Partition::end).max();
@@ -97,7 +99,7 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
 
     let bytes: u64 = all.iter().map(|partition| partition.bytes).sum();
     if is_large(last.bytes, bytes, all.len()) {
-        let live: Option<u64> = all.iter().map(|partition| partition.live_bytes).sum();
+        let all_live_bytes: Option<u64> = all.iter().map(|partition| partition.live_bytes).sum();
         let head = format!(
             "it is {} of {} ({}), {} per partition on average",
             size(last.bytes),
@@ -105,8 +107,9 @@ fn why(last: &Partition, all: &[Partition], threads: usize) -> (Cause, String) {
             percent(last.bytes, bytes),
             size(bytes / all.len() as u64),
         );
-        return match (last.live_bytes, live) {
-            (Some(own), Some(live)) if !is_large(own, live, all.len()) => {
+        // If the partition is large but its live records are not, the superseded records make the difference.
+        return match (last.live_bytes, all_live_bytes) {
+            (Some(own), Some(total)) if !is_large(own, total, all.len()) => {
                 let text = format!(
                     "{head}; but only {} of it are live, no more than elsewhere: the rest is superseded, which \
                      compaction would remove",

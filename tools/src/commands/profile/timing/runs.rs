@@ -1,4 +1,4 @@
-//! The repeated loads of a profile, and their timings.
+//! Repeats redrive's load of a profiled log, with a warm or a cold page cache, and sums up the timings.
 
 use std::fs::File;
 use std::io;
@@ -90,36 +90,42 @@ impl TimedLoad {
     }
 }
 
-/// Runs the loads after the first, and appends their timings to `runs`. `all` is the loader with all threads.
+/// Runs the loads after the first, and appends their timings to `runs`.
 ///
 /// With `compares_threads`, each warm load is followed by one with a single thread. They alternate so that a change in
 /// the machine's speed affects both kinds equally.
 pub(crate) fn more_runs(
     runs: &mut Vec<TimedLoad>,
-    (coordinator, all): (Coordinator, &Loader<'_>),
+    coordinator: Coordinator,
+    all_threads: &Loader<'_>,
     args: &ProfileArgs,
     compares_threads: bool,
     logs: &[Option<PinnedLog>],
     console: &Console,
 ) -> Result<(), Failure> {
-    let mut one = all.clone();
-    one.replay = one.replay.threads(NonZero::<usize>::MIN);
+    let mut one_thread = all_threads.clone();
+    one_thread.replay = one_thread.replay.threads(NonZero::<usize>::MIN);
 
     let mut run = |kind: RunKind, loader: &Loader<'_>| -> Result<(), Failure> {
         let begun_ms = now_ms();
         runs.push(match coordinator {
             Coordinator::Transaction => {
-                TimedLoad::new(kind, begun_ms, &(&loader.run(false, console)?.loaded).into())
+                let counts_live_bytes = false;
+                let load = loader.run(counts_live_bytes, console)?;
+                TimedLoad::new(kind, begun_ms, &LoadView::from(&load.loaded))
             }
-            Coordinator::Group => TimedLoad::new(kind, begun_ms, &(&loader.run_offsets(console)?).into()),
+            Coordinator::Group => {
+                let loaded = loader.run_offsets(console)?;
+                TimedLoad::new(kind, begun_ms, &LoadView::from(&loaded))
+            }
         });
         Ok(())
     };
 
     for _ in 0..args.runs {
-        run(RunKind::Warm, all)?;
+        run(RunKind::Warm, all_threads)?;
         if compares_threads {
-            run(RunKind::Warm, &one)?;
+            run(RunKind::Warm, &one_thread)?;
         }
     }
 
@@ -127,7 +133,7 @@ pub(crate) fn more_runs(
     if args.cold {
         for _ in 0..args.runs {
             evict(logs)?;
-            run(RunKind::Cold, all)?;
+            run(RunKind::Cold, all_threads)?;
         }
     }
     Ok(())
@@ -142,6 +148,7 @@ fn evict(logs: &[Option<PinnedLog>]) -> Result<(), Failure> {
         let file = File::open(&segment.path).map_err(failed)?;
         // Dirty pages cannot be evicted.
         file.sync_data().map_err(failed)?;
+        // An offset and a length of 0 mean the whole file.
         posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
             .map_err(|errno| failed(errno.into()))?;
     }
