@@ -1,4 +1,7 @@
-//! Partition log operations, compared with the underlying system calls.
+//! Times the appends, reads and recovery of a partition log. Appends and recovery are compared with plain writes and
+//! reads of the same bytes, to show the log's overhead.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::hint::black_box;
 use std::iter::repeat_n;
@@ -8,6 +11,7 @@ use redrive::internals::CoordinatorBatches;
 use redrive::log::ReadUpTo;
 use redrive::types::Offset;
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD, RECORD};
 use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
@@ -17,7 +21,11 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Appends, reads and segment recovery",
     "One partition in the page cache, with 16 KiB batches or 200-byte coordinator records. The 16 KiB read runs first \
      and pays the mapping's page faults.",
-    |b| measure(b, b.size(1, 128, 256) << 20, b.size(1, 256, 512) << 20),
+    |b| {
+        let append_bytes = b.size(1, 128, 256) << 20;
+        let recovery_bytes = b.size(1, 256, 512) << 20;
+        measure(b, append_bytes, recovery_bytes)
+    },
 );
 
 const BATCH_BYTES: usize = 16 << 10;
@@ -26,7 +34,9 @@ const BATCH_BYTES: usize = 16 << 10;
 pub(crate) fn measure(b: &mut Bench, append_bytes: u64, recovery_bytes: u64) -> Outcome {
     for _ in b.rounds() {
         follower(b, append_bytes)?;
-        [64, 256, 1024].into_iter().try_for_each(|count| coordinator(b, append_bytes, count))?;
+        for records_per_append in [64, 256, 1024] {
+            coordinator(b, append_bytes, records_per_append)?;
+        }
         reads_and_recovery(b, recovery_bytes)?;
     }
     Ok(())
@@ -53,7 +63,7 @@ fn follower(b: &mut Bench, bytes: u64) -> Outcome {
     let count = bytes / batch.len() as u64;
     let plain = pwrite(b, &batch, count)?;
 
-    let log = logs::open(dir.path(), "follower-0", true);
+    let log = logs::open(dir.path(), "follower-0", CLEAN_SHUTDOWN);
     let ((), own) = timed(|| (0..count as i64).for_each(|offset| logs::append_at(&log, &mut batch, offset)));
     assert_eq!(log.log_end_offset(), Offset(count as i64));
     b.pair(
@@ -74,7 +84,7 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     let appends = bytes / batches.bytes().len() as u64;
     let plain = pwrite(b, batches.bytes(), appends)?;
 
-    let log = logs::open(dir.path(), "coordinator-0", true);
+    let log = logs::open(dir.path(), "coordinator-0", CLEAN_SHUTDOWN);
     let append = |_| log.append_coordinator_records(repeat_n(RECORD, count), 0, NOW_MS).map(drop);
     let (appended, own) = timed(|| (0..appends).try_for_each(append));
     appended?;
@@ -85,21 +95,23 @@ fn coordinator(b: &mut Bench, bytes: u64, count: usize) -> Outcome {
     Ok(())
 }
 
+/// Fills a log with about `bytes`, and times reads of three sizes. Then compares its crash recovery with a plain read.
 fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
     let dir = b.temp_dir()?;
     let mut batch = logs::batch(BATCH_BYTES)?;
-    // At most one segment.
+    // The log gets at most 1 GiB, so that it has one segment.
     let count = (bytes.min(1 << 30) / batch.len() as u64) as i64;
-    let log = logs::open(dir.path(), "recovered-0", true);
+    let log = logs::open(dir.path(), "recovered-0", CLEAN_SHUTDOWN);
     (0..count).for_each(|offset| logs::append_at(&log, &mut batch, offset));
 
     let reads = b.size(100_u64, 20_000, 20_000);
+    let at_least_one = true;
     for kib in [16, 128, 1024] {
         let ((), seconds) = timed(|| {
             for number in 0..reads {
                 // The offsets are scattered, so that no prefetcher can follow them.
                 let offset = Offset((number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) as i64 % count);
-                black_box(log.read(offset, kib << 10, ReadUpTo::LogEnd, true).expect("a read"));
+                black_box(log.read(offset, kib << 10, ReadUpTo::LogEnd, at_least_one).expect("a read"));
             }
         });
         b.record(format!("zero-copy read of {kib} KiB"), Unit::Seconds, seconds / reads as f64);
@@ -109,13 +121,14 @@ fn reads_and_recovery(b: &mut Bench, bytes: u64) -> Outcome {
     log.flush(log.log_end_offset())?;
     drop(log);
 
-    let limit = read::first(&logs::files(dir.path(), "log")?, ONE_THREAD)?;
-    let (log, own) = timed(|| logs::open(dir.path(), "recovered-0", false));
+    let plain = read::first(&logs::files(dir.path(), "log")?, ONE_THREAD)?;
+    let clean_shutdown = false;
+    let (log, own) = timed(|| logs::open(dir.path(), "recovered-0", clean_shutdown));
     assert_eq!(log.log_end_offset(), Offset(count));
     b.pair(
         ["crash recovery, per batch", "first read, per batch"],
         Unit::Seconds,
-        [own, limit].map(|all| all / count as f64),
+        [own, plain].map(|all| all / count as f64),
     );
     Ok(())
 }

@@ -2,6 +2,8 @@
 //!
 //! Both run as separate executables. The CLI built into `bench` has another allocator, so it cannot stand in for
 //! either.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -26,6 +28,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      `replay` and `offsets --pending`.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 8], [3, 10]);
 
 /// The time budget for the rounds on one log.
@@ -44,8 +47,11 @@ enum Coordinator {
 struct BinaryWorkload<'a> {
     name: String,
     coordinator: Coordinator,
+    /// The log directory.
     root: &'a Path,
+    /// The value of `--io`.
     io: &'static str,
+    /// The number of ids that a load must report. In an offsets log, these are the keys.
     ids: u64,
     records: u64,
 }
@@ -64,7 +70,8 @@ fn run(b: &mut Bench) -> Outcome {
     note_versions(b, programs)?;
 
     let compacted = b.standard_dataset()?;
-    let update_heavy = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), 4)?;
+    let partitions = 4;
+    let update_heavy = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), partitions)?;
     for (name, data) in [("compacted", compacted), ("update-heavy", update_heavy)] {
         b.note(format!("For \"{name}\": {data}"));
         for io in ["mmap", "pread"] {
@@ -121,6 +128,7 @@ fn identify(program: &Path) -> Outcome<String> {
     Ok(format!("{}, with SHA-256 {:.12}", version.trim(), hex(&Sha256::digest(bytes))))
 }
 
+/// Times the loads of one workload, with the two executables taking turns.
 fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &BinaryWorkload<'_>) -> Outcome {
     // This also brings both executables into the page cache.
     compare_listings(b, programs, workload)?;
@@ -147,6 +155,7 @@ fn take_turns(b: &mut Bench, programs: [&Path; 2], workload: &BinaryWorkload<'_>
     Ok(())
 }
 
+/// Returns a command for a `redrive` executable, whose log output does not depend on the environment.
 pub(super) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     // These would filter or colour the log line that has a load's time.

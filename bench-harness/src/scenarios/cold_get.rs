@@ -2,6 +2,8 @@
 //!
 //! Each step runs in a child process: `fill` creates the table, `start` opens it and gets one key, and `gets` looks up
 //! random keys.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::path::PathBuf;
 use std::thread;
@@ -26,16 +28,19 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      and requests those of the whole device. redrive also runs with commits of 1 MB instead of 100 kB.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([5, 5], [1, 1])
 .child(child);
 
 const LARGE_COMMITS: &str = "redrive, commits of 1 MB";
 
+/// The settings that a child process gets.
 #[derive(Serialize, Deserialize)]
 struct ColdCase {
     dir: PathBuf,
     engine: EngineName,
     workload: Workload,
+    /// The number of random keys that the step `gets` looks up.
     gets: u64,
     /// An engine has stopped reading once it has read nothing for this long.
     quiet: Duration,
@@ -91,10 +96,12 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
+/// Runs the steps `start` and `gets` once, and records their samples.
 fn measure(b: &mut Bench, name: &str, case: &ColdCase) -> Outcome {
     let (started, not_cold): (Started, _) = run_cold(b, case, "start")?;
     started.to_first_get.record(b, name, "until the first get", &not_cold);
     started.until_quiet.record(b, name, "until quiet", &not_cold);
+    // Recording a sample clears `b.invalid`, so it is set again before each one.
     b.invalid = not_cold;
     b.record(format!("{name}, open and first get"), Unit::Seconds, started.seconds_to_first_get);
 
@@ -111,7 +118,8 @@ fn measure(b: &mut Bench, name: &str, case: &ColdCase) -> Outcome {
 
 /// Evicts the files and runs a step. Also returns why its samples are invalid, if some pages stayed in the cache.
 fn run_cold<T: DeserializeOwned>(b: &Bench, case: &ColdCase, step: &str) -> Outcome<(T, Option<String>)> {
-    let not_cold = page_cache::bring_and_check(&page_cache::files_below(&case.dir)?, Cache::Cold)?.err();
+    let eviction = page_cache::bring_and_check(&page_cache::files_below(&case.dir)?, Cache::Cold)?;
+    let not_cold = eviction.err();
     Ok((b.in_child(&[&serde_json::to_string(case)?, step])?, not_cold))
 }
 
@@ -160,7 +168,7 @@ impl ColdCase {
     }
 
     fn get_random_keys(&self, engine: &dyn Engine) -> Outcome<Gets> {
-        // The first get may load an index, and the other step measures that.
+        // The first get may load an index. The step `start` measures that cost, so this get is not timed.
         expect_record(engine, &self.workload.record(0, 0))?;
         let read_before = StorageReads::now(&self.dir)?;
         let mut latencies = Vec::new();

@@ -1,7 +1,6 @@
 //! Times full scans of a topic that is not in the page cache, against a plain read of its files.
 //!
-//! `gib` gives the disk space and then the memory needed, each at the default and the full size. `b.size` picks a value
-//! for a smoke, default or full run.
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::hint::black_box;
 use std::num::NonZero;
@@ -27,6 +26,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      first include opening the store. Requests are those of the whole device.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 2], [2, 2]);
 
 /// The iteration with gets looks up one random key after every this many records.
@@ -39,9 +39,16 @@ type Scan = fn(&Topic, Workload) -> Outcome<u64>;
 
 const SCANS: [(&str, Scan); 3] = [
     ("read_committed", read_topic),
-    ("iteration", |topic, workload| iterate(topic, workload, false)),
-    ("iteration with gets", |topic, workload| iterate(topic, workload, true)),
+    ("iteration", |topic, workload| iterate(topic, workload, RandomGets::Without)),
+    ("iteration with gets", |topic, workload| iterate(topic, workload, RandomGets::With)),
 ];
+
+/// Whether an iteration also looks up random keys.
+#[derive(Clone, Copy)]
+enum RandomGets {
+    With,
+    Without,
+}
 
 fn run(b: &mut Bench) -> Outcome {
     if storage_read_bytes().is_none() {
@@ -76,12 +83,15 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Evicts the files and runs a case. Dropping its result is not measured.
 fn measure<T>(b: &mut Bench, name: &str, dir: &Path, case: impl FnOnce() -> Outcome<T>) -> Outcome {
+    let eviction = page_cache::bring_and_check(&page_cache::files_below(dir)?, Cache::Cold)?;
     // `not_cold` is the reason to exclude the samples, if some pages stayed in the cache.
-    let not_cold = page_cache::bring_and_check(&page_cache::files_below(dir)?, Cache::Cold)?.err();
+    let not_cold = eviction.err();
+
     let before = StorageReads::now(dir)?;
     let started = Instant::now();
     let _result = case()?;
     let seconds = started.elapsed().as_secs_f64();
+
     StorageReads::now(dir)?.since(before).record(b, name, "in all", &not_cold);
     b.invalid = not_cold;
     b.record(name, Unit::Seconds, seconds);
@@ -112,7 +122,8 @@ fn read_topic(topic: &Topic, _: Workload) -> Outcome<u64> {
     Ok(records)
 }
 
-fn iterate(topic: &Topic, workload: Workload, has_gets: bool) -> Outcome<u64> {
+fn iterate(topic: &Topic, workload: Workload, gets: RandomGets) -> Outcome<u64> {
+    let has_gets = matches!(gets, RandomGets::With);
     let table = topic.table()?;
     let mut records = 0;
     for record in table.iter()? {

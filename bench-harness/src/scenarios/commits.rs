@@ -1,4 +1,8 @@
-//! Durable commits through `Store`, against redb, fjall and raft-engine.
+//! Times durable commits through `Store`, against redb, fjall and raft-engine. Those three are the *peers*, which only
+//! a build with the `peers` feature has.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::path::Path;
 use std::thread;
@@ -20,6 +24,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      records back.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([3, 5], [2, 2]);
 
 const VALUE: [u8; 100] = [7; 100];
@@ -29,19 +34,20 @@ const VALUE: [u8; 100] = [7; 100];
 struct CommitShape {
     producers: usize,
     partitions: usize,
-    /// Per partition.
+    /// The number of records that a commit adds to each partition.
     records: u64,
 }
 
 /// A storage engine under test. It has one partition, table or keyspace for each partition of the `CommitShape`.
 trait Subject: Sized + Sync {
-    fn open(dir: &Path, load: CommitShape) -> Outcome<Self>;
+    fn open(dir: &Path, shape: CommitShape) -> Outcome<Self>;
     /// Durably and atomically adds the keys to every partition.
     fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome;
     /// Counts the records of all partitions.
     fn count(&self) -> Outcome<u64>;
 }
 
+/// Returns one engine's seconds per commit.
 type Measure = fn(&Bench, CommitShape) -> Outcome<f64>;
 
 #[cfg(feature = "peers")]
@@ -59,8 +65,8 @@ fn run(b: &mut Bench) -> Outcome {
         b.skip("redb, fjall and raft-engine", "build with --features peers");
     }
     let one = |records| CommitShape { producers: 1, partitions: 1, records };
-    // The required ratio and the goal, against each of `PEERS` in order.
-    for (name, load, targets) in [
+    // Each pair is the required ratio and the goal against one of `PEERS`, in order. The last peers have no targets.
+    for (name, shape, targets) in [
         ("1 record", one(1), &[(1.0, 0.3), (2.0, 0.9), (1.2, 0.9)][..]),
         ("100 records", one(100), &[(1.0, 0.3), (2.0, 0.7), (1.3, 0.9)][..]),
         ("10,000 records", one(10_000), &[(0.38, 0.2), (0.47, 0.3), (1.6, 0.9)][..]),
@@ -82,7 +88,7 @@ fn run(b: &mut Bench) -> Outcome {
 
         for round in b.rounds_within(0) {
             for (case, measure) in alternating(round, &cases) {
-                let seconds = measure(b, load)?;
+                let seconds = measure(b, shape)?;
                 b.record(case, Unit::Seconds, seconds);
             }
         }
@@ -99,28 +105,35 @@ fn run(b: &mut Bench) -> Outcome {
 }
 
 /// Returns the seconds per commit. A shorter run comes first, so that creating files is not counted.
-fn measure<S: Subject>(b: &Bench, load: CommitShape) -> Outcome<f64> {
+fn measure<S: Subject>(b: &Bench, shape: CommitShape) -> Outcome<f64> {
+    const WARM_UP_PHASE: u128 = 0;
+    const MEASURED_PHASE: u128 = 1;
+
     let dir = b.temp_dir()?;
     let time = Duration::from_millis(b.size(5, 250, 1500));
-    let subject = S::open(dir.path(), load)?;
-    let warm_up = commit_for(&subject, load, 0, time / 10)?;
+    let subject = S::open(dir.path(), shape)?;
+    let warm_up = commit_for(&subject, shape, WARM_UP_PHASE, time / 10)?;
+
     let started = Instant::now();
-    let commits = commit_for(&subject, load, 1, time)?;
+    let commits = commit_for(&subject, shape, MEASURED_PHASE, time)?;
     let seconds = started.elapsed().as_secs_f64() / commits as f64;
-    let expected = (warm_up + commits) * load.records * load.partitions as u64;
+
+    let expected = (warm_up + commits) * shape.records * shape.partitions as u64;
     b.same_answer("the number of records", subject.count()?, expected)?;
     Ok(seconds)
 }
 
-/// Lets every producer commit for `time`, and returns the number of commits. Keys start with `phase`, so that those of
-/// the warm-up and of the measurement differ.
-fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Duration) -> Outcome<u64> {
+/// Lets every producer commit for `time`, and returns the number of commits.
+///
+/// A key consists of `phase` (4 bytes), the record's number (8 bytes) and the producer (4 bytes). The phase keeps the
+/// keys of the warm-up apart from those of the measurement.
+fn commit_for(subject: &impl Subject, shape: CommitShape, phase: u128, time: Duration) -> Outcome<u64> {
     let started = Instant::now();
     let produce = |producer: usize| -> Outcome<u64> {
         let mut commits = 0;
         let mut keys = Vec::new();
         while commits == 0 || started.elapsed() < time {
-            let numbers = commits * load.records..(commits + 1) * load.records;
+            let numbers = commits * shape.records..(commits + 1) * shape.records;
             keys.clear();
             keys.extend(
                 numbers.map(|n| (phase << 96 | u128::from(n) << 32 | producer as u128).to_be_bytes()),
@@ -131,34 +144,40 @@ fn commit_for(subject: &impl Subject, load: CommitShape, phase: u128, time: Dura
         Ok(commits)
     };
     thread::scope(|scope| {
-        let threads = Vec::from_iter((0..load.producers).map(|number| scope.spawn(move || produce(number))));
+        let threads = Vec::from_iter((0..shape.producers).map(|number| scope.spawn(move || produce(number))));
         threads.into_iter().map(|thread| thread.join().map_err(|_| "a producer panicked")?).sum()
     })
 }
 
-/// The topic, and a producer for each thread.
-struct RedriveCommitter(Topic, Vec<Producer>);
+struct RedriveCommitter {
+    topic: Topic,
+    /// One producer for each thread.
+    producers: Vec<Producer>,
+}
 
 impl Subject for RedriveCommitter {
-    fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
+    fn open(dir: &Path, shape: CommitShape) -> Outcome<Self> {
         let store = Store::open(dir)?;
-        let producers = (0..load.producers).map(|number| store.producer(&format!("p-{number}")));
-        let topic = store.topic("orders", TopicConfig::partitions(load.partitions.try_into()?))?;
-        Ok(Self(topic, producers.collect::<Result<_, _>>()?))
+        let producers = (0..shape.producers).map(|number| store.producer(&format!("p-{number}")));
+        let topic = store.topic("orders", TopicConfig::partitions(shape.partitions.try_into()?))?;
+        Ok(Self { topic, producers: producers.collect::<Result<_, _>>()? })
     }
 
     fn commit(&self, producer: usize, keys: &[[u8; 16]]) -> Outcome {
-        let mut txn = self.1[producer].begin()?;
-        for partition in 0..self.0.partition_count() {
-            keys.iter().try_for_each(|key| txn.send(&self.0, partition, key, VALUE))?;
+        let mut txn = self.producers[producer].begin()?;
+        for partition in 0..self.topic.partition_count() {
+            keys.iter().try_for_each(|key| txn.send(&self.topic, partition, key, VALUE))?;
         }
         Ok(txn.commit()?)
     }
 
     fn count(&self) -> Outcome<u64> {
         let mut count = 0;
-        for partition in 0..self.0.partition_count() {
-            self.0.read_committed(partition, ..)?.try_for_each(|record| record.map(|_| count += 1))?;
+        for partition in 0..self.topic.partition_count() {
+            for record in self.topic.read_committed(partition, ..)? {
+                record?;
+                count += 1;
+            }
         }
         Ok(count)
     }
@@ -178,24 +197,30 @@ mod peers {
     use super::{CommitShape, Outcome, Subject, VALUE};
     use crate::scenarios::raft_engine_peer::{self, Entries, FILE_SIZE};
 
-    pub(super) struct Redb(redb::Database, Vec<String>);
+    pub(super) struct Redb {
+        database: redb::Database,
+        table_names: Vec<String>,
+    }
 
     fn table(name: &str) -> TableDefinition<'_, &'static [u8; 16], &'static [u8]> {
         TableDefinition::new(name)
     }
 
-    fn names(load: CommitShape) -> impl Iterator<Item = String> {
-        (0..load.partitions).map(|number| format!("orders-{number}"))
+    fn names(shape: CommitShape) -> impl Iterator<Item = String> {
+        (0..shape.partitions).map(|number| format!("orders-{number}"))
     }
 
     impl Subject for Redb {
-        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
-            Ok(Self(redb::Database::create(dir.join("redb"))?, names(load).collect()))
+        fn open(dir: &Path, shape: CommitShape) -> Outcome<Self> {
+            Ok(Self {
+                database: redb::Database::create(dir.join("redb"))?,
+                table_names: names(shape).collect(),
+            })
         }
 
         fn commit(&self, _: usize, keys: &[[u8; 16]]) -> Outcome {
-            let txn = self.0.begin_write()?;
-            for name in &self.1 {
+            let txn = self.database.begin_write()?;
+            for name in &self.table_names {
                 let mut table = txn.open_table(table(name))?;
                 keys.iter().try_for_each(|key| table.insert(key, &VALUE[..]).map(drop))?;
             }
@@ -203,30 +228,33 @@ mod peers {
         }
 
         fn count(&self) -> Outcome<u64> {
-            let txn = self.0.begin_read()?;
-            self.1.iter().map(|name| Ok(txn.open_table(table(name))?.len()?)).sum()
+            let txn = self.database.begin_read()?;
+            self.table_names.iter().map(|name| Ok(txn.open_table(table(name))?.len()?)).sum()
         }
     }
 
-    pub(super) struct Fjall(Vec<Keyspace>, fjall::Database);
+    pub(super) struct Fjall {
+        keyspaces: Vec<Keyspace>,
+        database: fjall::Database,
+    }
 
     impl Subject for Fjall {
-        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
+        fn open(dir: &Path, shape: CommitShape) -> Outcome<Self> {
             let database = fjall::Database::builder(dir).open()?;
-            let keyspaces = names(load).map(|name| database.keyspace(&name, KeyspaceCreateOptions::default));
-            Ok(Self(keyspaces.collect::<Result<_, _>>()?, database))
+            let keyspaces = names(shape).map(|name| database.keyspace(&name, KeyspaceCreateOptions::default));
+            Ok(Self { keyspaces: keyspaces.collect::<Result<_, _>>()?, database })
         }
 
         fn commit(&self, _: usize, keys: &[[u8; 16]]) -> Outcome {
-            let mut batch = self.1.batch().durability(Some(PersistMode::SyncData));
-            for keyspace in &self.0 {
+            let mut batch = self.database.batch().durability(Some(PersistMode::SyncData));
+            for keyspace in &self.keyspaces {
                 keys.iter().for_each(|key| batch.insert(keyspace, &key[..], &VALUE[..]));
             }
             Ok(batch.commit()?)
         }
 
         fn count(&self) -> Outcome<u64> {
-            self.0.iter().map(|keyspace| Ok(keyspace.len()? as u64)).sum()
+            self.keyspaces.iter().map(|keyspace| Ok(keyspace.len()? as u64)).sum()
         }
     }
 
@@ -245,11 +273,13 @@ mod peers {
 
     /// The group that fills the first file. No producer has it.
     const FILLER_GROUP: u64 = 0;
+    /// Makes `Engine::write` sync the batch.
+    const SYNC: bool = true;
 
     impl<const COMPRESSES: bool> Subject for RaftEngine<COMPRESSES> {
         /// A long-running raft-engine overwrites recycled files, whose syncs are cheaper than those of new ones. This
         /// puts a new engine in that state.
-        fn open(dir: &Path, load: CommitShape) -> Outcome<Self> {
+        fn open(dir: &Path, shape: CommitShape) -> Outcome<Self> {
             let mut config = raft_engine_peer::config(dir)?;
             if !COMPRESSES {
                 config.batch_compression_threshold = ReadableSize(0);
@@ -259,18 +289,19 @@ mod peers {
                 prefill_limit: Some(ReadableSize(4 * FILE_SIZE.0)),
                 ..config
             })?;
-            // The first file is never a recycled one.
+
+            // The first file is never a recycled one. Fill it, so that the commits go to the files after it.
             let mut filler = LogBatch::default();
             filler.put(FILLER_GROUP, b"filler".to_vec(), vec![0; FILE_SIZE.0.try_into()?])?;
-            engine.write(&mut filler, true)?;
+            engine.write(&mut filler, SYNC)?;
             for file in crate::data::files_below(dir)? {
                 File::open(file)?.sync_all()?;
             }
 
             let mut groups = FILLER_GROUP + 1..;
-            let writers = (0..load.producers).map(|_| {
+            let writers = (0..shape.producers).map(|_| {
                 Mutex::new(Writer {
-                    groups: groups.by_ref().take(load.partitions).collect(),
+                    groups: groups.by_ref().take(shape.partitions).collect(),
                     last_index: 0,
                     entries: Vec::new(),
                     batch: LogBatch::default(),
@@ -290,7 +321,7 @@ mod peers {
             for group in groups {
                 batch.add_entries::<Entries>(*group, entries)?;
             }
-            self.engine.write(batch, true)?;
+            self.engine.write(batch, SYNC)?;
             Ok(())
         }
 
@@ -299,7 +330,9 @@ mod peers {
             for group in self.engine.raft_groups() {
                 for index in 1..=self.engine.last_index(group).unwrap_or(0) {
                     let entry = self.engine.get_entry::<Entries>(group, index)?;
-                    count += u64::from(entry.is_some_and(|entry| Entries::record(&entry).ends_with(&VALUE)));
+                    if entry.is_some_and(|entry| Entries::record(&entry).ends_with(&VALUE)) {
+                        count += 1;
+                    }
                 }
             }
             Ok(count)

@@ -1,5 +1,7 @@
 //! Times three operations on a log of transactions: scanning its batch headers, opening it, and consuming it. The
 //! baselines are memory latency, plain reads of the files, and `read_uncommitted`.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::fs;
 use std::hint::black_box;
@@ -13,6 +15,7 @@ use redrive::producer_state::Isolation;
 use redrive::segment::Frame;
 use redrive::types::{Offset, ProducerId};
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
@@ -22,8 +25,13 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Committed reads",
     "Warm logs of 20 interleaved producers, with 10% of the transactions aborted. Times are per batch of one \
      record. Opening without producer snapshots rebuilds the open transactions from batch headers.",
-    |b| measure(b, b.size(1, 256, 1024) << 20, b.size(1, 256, 512) << 20),
+    |b| {
+        let log_bytes = b.size(1, 256, 1024) << 20;
+        let chase_bytes = b.size(1, 256, 512) << 20;
+        measure(b, log_bytes, chase_bytes)
+    },
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 3], [2, 5]);
 
 /// Producers whose transactions are open at once.
@@ -33,30 +41,32 @@ const TRANSACTION_BATCHES: usize = 10;
 /// Bytes that are appended at once.
 const APPEND_BYTES: usize = 1 << 20;
 
-/// `chase_bytes` is the size of the buffer for memory latency, and should exceed every CPU cache.
+/// Measures one log of large batches and one of small batches, each of `log_bytes`. Memory latency is measured by
+/// chasing pointers through a buffer of `chase_bytes`, which should exceed every CPU cache.
 pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outcome {
     let dir = b.temp_dir()?;
-    let chain = Chain::new(chase_bytes);
+    let chain = PointerChain::new(chase_bytes);
     write(dir.path(), "large-0", 16 << 10, log_bytes);
     write(dir.path(), "small-0", 200, log_bytes);
 
     for (size, name) in b.rounds().flat_map(|_| [("16 KiB", "large-0"), ("200 B", "small-0")]) {
         // Without snapshots, opening must rebuild the open transactions from the batch headers.
         logs::files(&dir.path().join(name), "snapshot")?.iter().try_for_each(fs::remove_file)?;
-        let (log, opened) = timed(|| logs::open(dir.path(), name, true));
+        let (log, open_seconds) = timed(|| logs::open(dir.path(), name, CLEAN_SHUTDOWN));
         assert!(log.last_stable_offset() <= log.log_end_offset() && !log.ongoing_transactions().is_empty());
 
         // Take the fastest of three scans.
-        let (batches, scan_seconds) =
-            (0..3).map(|_| scan_headers(&log)).min_by(|a, b| a.1.total_cmp(&b.1)).unwrap_or_default();
-        let [first, repeated] =
+        let scans = (0..3).map(|_| scan_headers(&log));
+        let HeaderScan { batches, seconds_per_batch } =
+            scans.min_by(|a, b| a.seconds_per_batch.total_cmp(&b.seconds_per_batch)).unwrap_or_default();
+        let [first_read_seconds, reread_seconds] =
             read::first_and_best(&logs::files(&dir.path().join(name), "log")?, ONE_THREAD)?;
 
         let [scan, open, first_read, reread] =
             ["header scan", "open", "first read", "repeated read"].map(|case| format!("{case}, {size}"));
-        b.record(&scan, Unit::Seconds, scan_seconds);
-        b.pair([&open, &reread], Unit::Seconds, [opened / batches, repeated / batches]);
-        b.record(&first_read, Unit::Seconds, first / batches);
+        b.record(&scan, Unit::Seconds, seconds_per_batch);
+        b.pair([&open, &reread], Unit::Seconds, [open_seconds / batches, reread_seconds / batches]);
+        b.record(&first_read, Unit::Seconds, first_read_seconds / batches);
         b.speedup(open, first_read);
 
         // With large batches, each header is a cache miss, so latency limits the scan. With small ones, bandwidth does.
@@ -74,16 +84,20 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
     Ok(())
 }
 
-/// Writes a log in which the producers take turns. A tenth of their transactions are aborted, and the last ones stay open.
+/// Writes a log in which the producers take turns. A tenth of their transactions are aborted, and the last ones stay
+/// open.
 pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
-    let log = logs::open(dir, name, true);
+    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
+    // The batch header, the key and the record's framing take about 75 bytes.
     let value: Vec<u8> = (0..batch_bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
-    let mut data: Vec<Vec<u8>> = (0..PRODUCERS).map(|producer| batch(producer, Some(&value), true)).collect();
-    // Each producer has a COMMIT marker, followed by an ABORT marker.
-    let mut markers: Vec<Vec<u8>> =
-        (0..2 * PRODUCERS).map(|number| batch(number / 2, None, number % 2 == 0)).collect();
+    let batch_per_producer = |content: BatchContent<'_>| -> Vec<Vec<u8>> {
+        (0..PRODUCERS).map(|producer| batch(producer, content)).collect()
+    };
+    let mut data = batch_per_producer(BatchContent::Value(&value));
+    let mut commit_markers = batch_per_producer(BatchContent::Marker { committed: true });
+    let mut abort_markers = batch_per_producer(BatchContent::Marker { committed: false });
 
-    let mut next = 0_i64;
+    let mut next_offset = 0_i64;
     let mut steps = 0_usize;
     let mut bytes = Vec::with_capacity(2 * APPEND_BYTES);
     while log.size() < log_bytes {
@@ -94,14 +108,18 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
             // Adding the producer's number staggers the ends of the transactions.
             let is_marker = (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES;
             let is_committed = !steps.is_multiple_of(10);
-            let batch = match is_marker {
-                true => &mut markers[2 * producer + usize::from(!is_committed)],
-                false => &mut data[producer],
+            let batch = if !is_marker {
+                &mut data[producer]
+            } else if is_committed {
+                &mut commit_markers[producer]
+            } else {
+                &mut abort_markers[producer]
             };
 
-            batch[..8].copy_from_slice(&next.to_be_bytes());
+            // A batch starts with its base offset.
+            batch[..8].copy_from_slice(&next_offset.to_be_bytes());
             bytes.extend_from_slice(batch);
-            next += 1;
+            next_offset += 1;
             steps += 1;
         }
         log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
@@ -109,28 +127,47 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
     log.close().expect("closed");
 }
 
-/// Builds a batch of one record, or a marker if there is no value. The caller sets its base offset.
-fn batch(producer: usize, value: Option<&[u8]>, committed: bool) -> Vec<u8> {
+/// The only record of a batch.
+#[derive(Clone, Copy)]
+enum BatchContent<'a> {
+    Value(&'a [u8]),
+    Marker { committed: bool },
+}
+
+/// Builds a transactional batch of one record. The caller sets its base offset.
+fn batch(producer: usize, content: BatchContent<'_>) -> Vec<u8> {
     let mut builder = BatchBuilder::new(Offset(0));
-    builder.producer(ProducerId(producer as i64), 0, if value.is_some() { 0 } else { -1 }).transactional();
-    match value {
-        Some(_) => builder.push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value, headers: &[] }),
-        None => {
+    let base_sequence = match content {
+        BatchContent::Value(_) => 0,
+        BatchContent::Marker { .. } => -1,
+    };
+    builder.producer(ProducerId(producer as i64), 0, base_sequence).transactional();
+
+    let pushed = match content {
+        BatchContent::Value(value) => {
+            builder.push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(value), headers: &[] })
+        }
+        BatchContent::Marker { committed } => {
             builder.control().push_marker(NOW_MS, EndTransactionMarker { committed, coordinator_epoch: 0 })
         }
-    }
-    .expect("a record")
-    .leader_epoch(0);
+    };
+    pushed.expect("a record").leader_epoch(0);
     builder.build().expect("a batch")
 }
 
-/// Follows the batch headers of the whole log. Returns the number of batches, and the seconds per batch.
-fn scan_headers(log: &Log) -> (f64, f64) {
-    let held = log.view();
+#[derive(Default)]
+struct HeaderScan {
+    batches: f64,
+    seconds_per_batch: f64,
+}
+
+/// Times a scan of the batch headers of the whole log.
+fn scan_headers(log: &Log) -> HeaderScan {
+    let view = log.view();
     let mut batches = 0_u64;
     let mut sum = 0;
     let started = Instant::now();
-    for segment in held.segments() {
+    for segment in view.segments() {
         let visited = segment.visit_from(segment.base_offset(), |found| {
             batches += 1;
             if let Frame::Batch(frame) = &found.frame {
@@ -141,7 +178,10 @@ fn scan_headers(log: &Log) -> (f64, f64) {
         visited.expect("a sound segment");
     }
     black_box(sum);
-    (batches as f64, started.elapsed().as_secs_f64() / batches as f64)
+    HeaderScan {
+        batches: batches as f64,
+        seconds_per_batch: started.elapsed().as_secs_f64() / batches as f64,
+    }
 }
 
 /// Returns seconds per record below the last stable offset, counting filtered records too.
@@ -159,10 +199,13 @@ pub(crate) fn consume(log: &Log, isolation: Isolation) -> f64 {
     seconds / end.0 as f64
 }
 
-/// Cache lines in a random cycle. Each holds the number of the next, so that no load can start before the previous one ends.
-struct Chain(Vec<[u32; 16]>);
+/// Cache lines in a random cycle. Each holds the number of the next, so that no load can start before the previous one
+/// ends.
+struct PointerChain {
+    lines: Vec<[u32; 16]>,
+}
 
-impl Chain {
+impl PointerChain {
     fn new(bytes: usize) -> Self {
         let count = bytes / 64;
         let mut order: Vec<u32> = (0..count as u32).collect();
@@ -172,16 +215,16 @@ impl Chain {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             order.swap(last, (random >> 33) as usize % last);
         }
-        Self(order.into_iter().map(|next| [next; 16]).collect())
+        Self { lines: order.into_iter().map(|next| [next; 16]).collect() }
     }
 
     /// Follows the cycle, and returns the seconds per load from memory.
     fn chase(&self) -> f64 {
-        let loads = self.0.len().min(2_000_000);
+        let loads = self.lines.len().min(2_000_000);
         let mut at = 0_u32;
         let started = Instant::now();
         for _ in 0..loads {
-            at = self.0[at as usize][0];
+            at = self.lines[at as usize][0];
         }
         black_box(at);
         started.elapsed().as_secs_f64() / loads as f64

@@ -1,6 +1,12 @@
 //! Compaction throughput, compared with copying the same files.
 //!
 //! The copy maps each file and writes it with `pwrite` in 1 MiB pieces.
+//!
+//! A pass *by key* reads the log to find the latest record of each key. An *index-driven* pass skips that step, because
+//! a replay of the log has already found the positions of the live records.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -16,6 +22,7 @@ use redrive::log::Log;
 use redrive::transaction_log::{TransactionMetadata, TransactionState, ValueVersion, encode_key};
 use redrive::types::{Offset, ProducerId};
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, timed};
@@ -28,12 +35,14 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      others compact an ordinary topic.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 2], [2, 3]);
 
 /// Records per key in the logs in which 95% of the records are superseded.
 pub(crate) const VERSIONS: usize = 20;
+/// The bytes of each write of the copy.
 const PIECE: usize = 1 << 20;
-/// Directory names of the logs compacted by key and by known position.
+/// The directory name of a partition of an ordinary topic.
 pub(crate) const LOG: &str = "log-0";
 const STATE_LOG: &str = "__transaction_state-0";
 /// Bytes of a transactional id.
@@ -41,22 +50,34 @@ const ID_BYTES: usize = 36;
 /// Records that are appended at once.
 const APPENDED: usize = 4096;
 
+/// A log to write and then compact.
+#[derive(Clone, Copy)]
+struct DirtyLog<'a> {
+    name: &'a str,
+    bytes: u64,
+    /// The approximate number of records per key.
+    versions: usize,
+}
+
 fn run(b: &mut Bench) -> Outcome {
     let mib = b.size(1, 64, 256);
     let memory = b.memory_dir((7 * mib) << 20);
     let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
     b.note(format!("Each log has {mib} MiB and is {medium}."));
     let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
-    measure(b, &dir, mib << 20, memory.is_none())?;
+    let is_disk = memory.is_none();
+    measure(b, &dir, mib << 20, is_disk)?;
+
     for _ in b.rounds_within(0) {
         let pass = |dir: &Path| clean(dir, STATE_LOG, VERSIONS);
-        let log = (STATE_LOG, mib << 20, VERSIONS);
-        against_copy(b, "95% superseded, by key with the self-check", &dir, log, memory.is_none(), pass)?;
+        let log = DirtyLog { name: STATE_LOG, bytes: mib << 20, versions: VERSIONS };
+        against_copy(b, "95% superseded, by key with the self-check", &dir, log, is_disk, pass)?;
     }
     Ok(())
 }
 
-/// Compaction syncs its output, so on a disk it is also compared with a synced copy.
+/// Measures logs of `bytes` each, in directories below `parent`. Compaction syncs its output, so on a disk it is also
+/// compared with a synced copy.
 pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -> Outcome {
     for _ in b.rounds_within(0) {
         for (case, name, versions, required, goal) in [
@@ -64,8 +85,9 @@ pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -
             ("95% superseded", LOG, VERSIONS, 1.1, 2.0),
             ("95% superseded, index-driven", STATE_LOG, VERSIONS, 4.0, 8.0),
         ] {
-            let pass = |dir: &Path| if name == LOG { clean(dir, name, versions) } else { clean_known(dir) };
-            against_copy(b, case, parent, (name, bytes, versions), is_disk, pass)?
+            let pass =
+                |dir: &Path| if name == LOG { clean(dir, name, versions) } else { clean_index_driven(dir) };
+            against_copy(b, case, parent, DirtyLog { name, bytes, versions }, is_disk, pass)?
                 .required(required)
                 .goal(goal);
         }
@@ -76,24 +98,25 @@ pub(crate) fn measure(b: &mut Bench, parent: &Path, bytes: u64, is_disk: bool) -
     Ok(())
 }
 
-/// Writes a log, and records one round of a pass over it and of its copy.
+/// Writes a log, and records one round of a pass over it and of its copy. `pass` gets the log directory, and returns
+/// its seconds and the bytes that the log had before.
 fn against_copy<'b>(
     b: &'b mut Bench,
     case: &str,
     parent: &Path,
-    (name, bytes, versions): (&str, u64, usize),
+    log: DirtyLog<'_>,
     is_disk: bool,
     pass: impl FnOnce(&Path) -> (f64, f64),
 ) -> Outcome<&'b mut Ratio> {
     let dir = tempfile::tempdir_in(parent)?;
     let dir = dir.path();
-    write(dir, name, bytes, versions);
+    write(dir, log.name, log.bytes, log.versions);
 
     // The pass rewrites the log, so the two cannot alternate: the copy always runs first.
     // Copy twice and keep the second time. The first copy touches memory that a hypervisor may not have backed yet,
     // which is a cost that the compaction would not pay.
-    copy(&dir.join(name), dir)?;
-    let [copied, synced] = copy(&dir.join(name), dir)?;
+    copy(&dir.join(log.name), dir)?;
+    let [copied, synced] = copy(&dir.join(log.name), dir)?;
     let (seconds, bytes) = pass(dir);
 
     let baseline = format!("copy, {case}");
@@ -107,9 +130,10 @@ fn against_copy<'b>(
 
 /// Writes a log of single records, as a coordinator does, with about `versions` records for each id.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
-    let log = logs::open(dir, name, true);
+    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
     let mut key = Vec::new();
     let value = completed_value();
+    // The batch header and the framing of the key and the record take about 75 bytes.
     let record_bytes = (ID_BYTES + value.len() + 75) as u64;
     let ids = (bytes / record_bytes / versions as u64).max(1);
 
@@ -119,9 +143,9 @@ pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
         batches.restart(log.log_end_offset(), 0);
         for _ in 0..APPENDED {
             // Pick ids at random, so that live records are spread over the log.
-            let any = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            let any = (any ^ any >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
-            let id = if versions == 1 { number } else { any % ids };
+            let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            let random = (mixed ^ mixed >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
+            let id = if versions == 1 { number } else { random % ids };
             key.clear();
             encode_key(format!("{id:0ID_BYTES$}").as_bytes(), &mut key).expect("an id");
             batches.push(NOW_MS, &key, Some(&value)).expect("a record");
@@ -164,7 +188,7 @@ fn copy(log: &Path, dir: &Path) -> Outcome<[f64; 2]> {
 
 /// Opens a log and its cleaner.
 pub(crate) fn open(dir: &Path, name: &str) -> (Log, Cleaner) {
-    let log = logs::open(dir, name, true);
+    let log = logs::open(dir, name, CLEAN_SHUTDOWN);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let config = CleanerConfig { dedupe_buffer_bytes: 1 << 30, ..CleanerConfig::default() };
     (log, Cleaner::new(&config).expect("a cleaner"))
@@ -176,6 +200,7 @@ fn clean(dir: &Path, name: &str, versions: usize) -> (f64, f64) {
     pass(&log, &mut cleaner, versions)
 }
 
+/// Like `clean`, for a log that is already open.
 pub(crate) fn pass(log: &Log, cleaner: &mut Cleaner, versions: usize) -> (f64, f64) {
     let end = *log.segment_base_offsets().last().expect("a segment");
     let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: end };
@@ -186,7 +211,7 @@ pub(crate) fn pass(log: &Log, cleaner: &mut Cleaner, versions: usize) -> (f64, f
 }
 
 /// Like [`clean`], but takes the live positions from a map that was loaded before.
-fn clean_known(dir: &Path) -> (f64, f64) {
+fn clean_index_driven(dir: &Path) -> (f64, f64) {
     let loaded = redrive::replay(dir).expect("a log directory").run().expect("a load");
     let (log, mut cleaner) = open(dir, STATE_LOG);
     let end = *log.segment_base_offsets().last().expect("a segment");
@@ -225,7 +250,7 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
     load();
     let alone = [load(), load(), load()];
     let is_over = AtomicBool::new(false);
-    let beside = std::thread::scope(|scope| {
+    let during = std::thread::scope(|scope| {
         scope.spawn(|| {
             for name in dirty {
                 clean(dir, name, VERSIONS);
@@ -234,16 +259,16 @@ fn load_during_compaction(dir: &Path, bytes: u64) -> [f64; 2] {
         });
 
         // The load during which the compaction ends is dropped, unless it is the only one.
-        let mut beside = vec![load()];
+        let mut times = vec![load()];
         loop {
             let time = load();
             if is_over.load(Ordering::Acquire) {
-                return beside;
+                return times;
             }
-            beside.push(time);
+            times.push(time);
         }
     });
-    [median(beside), median(alone)]
+    [median(during), median(alone)]
 }
 
 /// The record value of a committed transaction.

@@ -6,6 +6,9 @@
 //! An append returns a *ticket*, which completes when the append is durable. Throughput is measured in a *closed loop*,
 //! which keeps a fixed number of appends in flight. Latency is measured in an *open loop*, whose appends arrive on a
 //! fixed schedule.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -21,6 +24,7 @@ use redrive::internals::CoordinatorBatches;
 use redrive::log::Log;
 use redrive::types::Offset;
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, RECORD};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
@@ -38,30 +42,41 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const OUTSTANDING: usize = 1000;
 const THREADS: usize = 4;
 /// Interval between the arrivals that [`ideal_waits`] simulates.
-const MOMENTS: Duration = Duration::from_micros(10);
+const IDEAL_ARRIVAL_INTERVAL: Duration = Duration::from_micros(10);
 /// Logs appended to concurrently: the default partition count of `__transaction_state`.
 const LOGS: usize = 50;
 /// The most sync threads that 50 logs benefit from. All logs share one syncer.
 const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 
-pub(crate) const SYNC: [&str; 2] = ["pwrite and fdatasync, p50", "pwrite and fdatasync, p99"];
+const SYNC_P50: &str = "pwrite and fdatasync, p50";
+const SYNC_P99: &str = "pwrite and fdatasync, p99";
+/// The baselines, for `bench durable`.
+pub(crate) const SYNC: [&str; 2] = [SYNC_P50, SYNC_P99];
 const COALESCED: &str = "4 threads, 1,000 outstanding, coalesced";
 /// The cost of the disk alone, if every sync covers all outstanding appends.
 const DISK_ONLY: &str = "1,000 records in one pwrite and fdatasync";
 const PLAIN: &str = "the same arrivals on a plain file";
-/// The other cases, in the order of `bench durable`.
+const PIPELINED: &str = "4 threads, 1,000 outstanding";
+const BLOCKING: &str = "1,000 blocking threads";
+const EACH_APPEND: &str = "4 threads, EachAppend";
+const LOGS_AT_ONCE: &str = "one append to each of 50 logs";
+const FILES_IN_TURN: &str = "50 files synced in turn";
+const INTERVAL: &str = "arrival interval";
+const APPEND_P99: &str = "durable append, p99";
+const IDEAL_P99: &str = "ideal, p99";
+/// The cases that `bench durable` prints, in its order.
 pub(crate) const CASES: [&str; 11] = [
-    SYNC[1],
-    "4 threads, 1,000 outstanding",
-    "1,000 blocking threads",
-    "4 threads, EachAppend",
-    "one append to each of 50 logs",
-    "50 files synced in turn",
-    "arrival interval",
+    SYNC_P99,
+    PIPELINED,
+    BLOCKING,
+    EACH_APPEND,
+    LOGS_AT_ONCE,
+    FILES_IN_TURN,
+    INTERVAL,
     "durable append, p50",
-    "durable append, p99",
+    APPEND_P99,
     "ideal, p50",
-    "ideal, p99",
+    IDEAL_P99,
 ];
 
 /// Runs each case for at least `time` per round.
@@ -72,24 +87,25 @@ pub(crate) fn measure(b: &mut Bench, time: Duration) -> Outcome {
         File::open(&b.options.scratch)?.sync_all()?;
         round(b, dir.path(), time)?;
     }
-    let [_, outstanding, blocking, each, at_once, in_turn, _, _, p99, _, ideal_p99] = CASES;
-    b.speedup(COALESCED, SYNC[0]).required(200.0).goal(500.0);
-    b.speedup(DISK_ONLY, SYNC[0]);
-    b.speedup(outstanding, SYNC[0]);
-    b.speedup(blocking, SYNC[0]);
-    b.speedup(each, SYNC[0]);
-    b.speedup(at_once, in_turn);
-    b.cost(p99, ideal_p99);
-    b.cost(p99, format!("{PLAIN}, p99"));
+
+    b.speedup(COALESCED, SYNC_P50).required(200.0).goal(500.0);
+    b.speedup(DISK_ONLY, SYNC_P50);
+    b.speedup(PIPELINED, SYNC_P50);
+    b.speedup(BLOCKING, SYNC_P50);
+    b.speedup(EACH_APPEND, SYNC_P50);
+    b.speedup(LOGS_AT_ONCE, FILES_IN_TURN);
+    b.cost(APPEND_P99, IDEAL_P99);
+    b.cost(APPEND_P99, format!("{PLAIN}, p99"));
     Ok(())
 }
 
+/// Records one sample of every case.
 fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
     let syncer = Syncer::start(SYNC_THREADS)?;
     let open = |name: &str, durability| {
-        let log = logs::open(dir, name, true);
+        let log = logs::open(dir, name, CLEAN_SHUTDOWN);
         log.set_durability(durability, Some(Arc::clone(&syncer))).expect("a mode");
-        // The first append also checkpoints its leader epoch.
+        // The first append also checkpoints its leader epoch, so it is made before the measurement.
         append(&log).wait().expect("durable");
         log
     };
@@ -97,39 +113,50 @@ fn round(b: &mut Bench, dir: &Path, time: Duration) -> Outcome {
 
     // The baseline runs between the other cases, so that it sees the same disk noise.
     let mut syncs = Vec::new();
-    let mut baseline = || syncs_in_turn(dir, 1, time / 4).map(|more| syncs.extend(more));
-    baseline()?;
+    let one_file = 1;
+    let mut sample_baseline = || -> Outcome {
+        syncs.extend(syncs_in_turn(dir, one_file, time / 4)?);
+        Ok(())
+    };
+    sample_baseline()?;
+
     let log = open("coalesced-0", group);
     log.set_write_coalescing(true);
     b.record(COALESCED, Unit::Seconds, closed_loop(&log, THREADS, OUTSTANDING / THREADS, time));
-    let batched = syncs_of(OUTSTANDING, dir, 1, time)?;
+    let batched = syncs_of(OUTSTANDING, dir, one_file, time)?;
     let records = (batched.len() * OUTSTANDING) as f64;
     b.record(DISK_ONLY, Unit::Seconds, batched.iter().sum::<Duration>().as_secs_f64() / records);
 
-    // The arrivals of the latency cases come at half the rate that this case reaches.
     let log = open("group-0", group);
-    let outstanding = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
-    baseline()?;
-    let interval = outstanding * 2.0;
+    let pipelined = closed_loop(&log, THREADS, OUTSTANDING / THREADS, time);
+    sample_baseline()?;
+
+    // The arrivals of the latency cases come at half the rate that the pipelined case has reached.
+    let interval = pipelined * 2.0;
     let latencies = open_loop(&log, Duration::from_secs_f64(interval), time);
     let plain = plain_open_loop(dir, Duration::from_secs_f64(interval), time)?;
-    baseline()?;
+    sample_baseline()?;
 
-    let blocking = closed_loop(&log, OUTSTANDING, 1, time);
-    let each = closed_loop(&open("each-0", Durability::EachAppend), THREADS, 1, time);
+    // In these two cases, each thread waits for one append before it makes the next.
+    let tickets_each = 1;
+    let blocking = closed_loop(&log, OUTSTANDING, tickets_each, time);
+    let each_append = closed_loop(&open("each-0", Durability::EachAppend), THREADS, tickets_each, time);
 
     let logs: Vec<Log> = (0..LOGS).map(|number| open(&format!("log{number}-0"), group)).collect();
     let at_once = repeat_for(time, || {
         let tickets: Vec<Ticket> = logs.iter().map(append).collect();
         Ok(tickets.iter().try_for_each(Ticket::wait)?)
     })?;
-    baseline()?;
+    sample_baseline()?;
     let [at_once, in_turn] = [at_once, syncs_in_turn(dir, LOGS, time)?]
         .map(|times| median(times.iter().map(Duration::as_secs_f64)));
 
-    for (case, seconds) in CASES[1..].iter().zip([outstanding, blocking, each, at_once, in_turn, interval]) {
-        b.record(case, Unit::Seconds, seconds);
-    }
+    b.record(PIPELINED, Unit::Seconds, pipelined);
+    b.record(BLOCKING, Unit::Seconds, blocking);
+    b.record(EACH_APPEND, Unit::Seconds, each_append);
+    b.record(LOGS_AT_ONCE, Unit::Seconds, at_once);
+    b.record(FILES_IN_TURN, Unit::Seconds, in_turn);
+    b.record(INTERVAL, Unit::Seconds, interval);
     b.latencies("durable append", latencies);
     b.latencies(PLAIN, plain);
     b.latencies("ideal", ideal_waits(&syncs));
@@ -157,8 +184,12 @@ fn append(log: &Log) -> Ticket {
 /// in flight. A slow sync counts once per arrival during it, as in [`open_loop`].
 fn ideal_waits(syncs: &[Duration]) -> impl Iterator<Item = Duration> {
     syncs.windows(2).flat_map(|pair| {
-        let arrivals = (0_u32..).map(|number| MOMENTS * number).take_while(|arrival| *arrival < pair[0]);
-        arrivals.map(|arrival| pair[0] - arrival + pair[1])
+        let in_flight = pair[0];
+        let next = pair[1];
+        let arrivals = (0_u32..)
+            .map(|number| IDEAL_ARRIVAL_INTERVAL * number)
+            .take_while(move |arrival| *arrival < in_flight);
+        arrivals.map(move |arrival| in_flight - arrival + next)
     })
 }
 
@@ -220,11 +251,11 @@ fn closed_loop(log: &Log, threads: usize, tickets_each: usize, time: Duration) -
 /// counts against the appends that it has delayed (which avoids coordinated omission).
 fn open_loop(log: &Log, interval: Duration, time: Duration) -> Vec<Duration> {
     let (sender, latencies) = mpsc::channel();
-    for due in arrivals(interval, time) {
+    for scheduled in arrivals(interval, time) {
         let sender = sender.clone();
         append(log).on_done(move |done| {
             done.expect("durable");
-            let _ = sender.send(due.elapsed());
+            let _ = sender.send(scheduled.elapsed());
         });
     }
     drop(sender);
@@ -238,21 +269,23 @@ fn plain_open_loop(parent: &Path, interval: Duration, time: Duration) -> Outcome
     let file = tempfile::NamedTempFile::new_in(parent)?;
     let file = file.as_file();
     thread::scope(|scope| {
+        // This thread writes each record, and then sends its scheduled time to the sync thread.
         let (sender, written) = mpsc::channel::<Instant>();
         let syncing = scope.spawn(move || -> Outcome<Vec<Duration>> {
             let mut latencies = Vec::new();
             while let Ok(first) = written.recv() {
+                // The sync covers every record that was written before it starts.
                 let covered = Vec::from_iter(written.try_iter().chain([first]));
                 file.sync_data()?;
                 let durable = Instant::now();
-                latencies.extend(covered.into_iter().map(|due| durable - due));
+                latencies.extend(covered.into_iter().map(|scheduled| durable - scheduled));
             }
             Ok(latencies)
         });
-        for (due, position) in arrivals(interval, time).zip((0..).step_by(batch.bytes().len())) {
+        for (scheduled, position) in arrivals(interval, time).zip((0..).step_by(batch.bytes().len())) {
             file.write_all_at(batch.bytes(), position)?;
             // A send fails only if the sync thread has ended, and `join` below returns its error.
-            let _ = sender.send(due);
+            let _ = sender.send(scheduled);
         }
         drop(sender);
         syncing.join().map_err(|_| "the sync thread panicked")?
@@ -262,9 +295,9 @@ fn plain_open_loop(parent: &Path, interval: Duration, time: Duration) -> Outcome
 /// Yields each scheduled moment once it has come.
 fn arrivals(interval: Duration, time: Duration) -> impl Iterator<Item = Instant> {
     let started = Instant::now();
-    let moments = std::iter::successors(Some(started), move |due| Some(*due + interval));
-    moments.take_while(move |due| *due <= started + time).inspect(|due| {
-        while Instant::now() < *due {
+    let moments = std::iter::successors(Some(started), move |moment| Some(*moment + interval));
+    moments.take_while(move |moment| *moment <= started + time).inspect(|moment| {
+        while Instant::now() < *moment {
             // Sleeping is too coarse, and spinning would starve the sync thread.
             thread::yield_now();
         }

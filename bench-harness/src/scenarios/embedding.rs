@@ -1,5 +1,8 @@
 //! Measures the overhead of `Store`. It compares transactions through `Store` with the same transactions on logs, a
 //! syncer and a coordinator that are assembled directly from the low-level API ("hand-wired").
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -50,14 +53,14 @@ fn run(b: &mut Bench) -> Outcome {
         ("64 producers, durable", group, 64),
         ("64 producers, page cache", Durability::PageCache, 64),
     ] {
-        let load = Settings { durability, producers, time };
+        let settings = Settings { durability, producers, time };
         let store = format!("Store, {name}");
         let parts = format!("hand-wired, {name}");
         for round in b.rounds_within(0) {
             let (own, other) = alternate(
                 round,
-                || through_store(b.temp_dir()?.path(), load),
-                || hand_wired(b.temp_dir()?.path(), load),
+                || through_store(b.temp_dir()?.path(), settings),
+                || hand_wired(b.temp_dir()?.path(), settings),
             );
             b.record(&store, Unit::PerSecond, own?);
             b.record(&parts, Unit::PerSecond, other?);
@@ -68,19 +71,20 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Repeats each client's transaction on its own thread, checks that `log` has them all, and returns the rate.
+/// Runs the transactions of each client on its own thread, checks that `log` has them all, and returns their rate.
+/// `client` takes a transactional id, and returns a function that runs one transaction.
 fn measure<C: FnMut() -> Outcome + Send>(
-    load: Settings,
+    settings: Settings,
     log: &Log,
     client: impl Fn(String) -> Outcome<C>,
 ) -> Outcome<f64> {
     let clients =
-        (0..load.producers).map(|number| client(format!("p-{number}"))).collect::<Outcome<Vec<_>>>()?;
+        (0..settings.producers).map(|number| client(format!("p-{number}"))).collect::<Outcome<Vec<_>>>()?;
 
     let started = Instant::now();
     let repeat = |mut client: C| -> Outcome<u32> {
         let mut count = 0;
-        while count == 0 || started.elapsed() < load.time {
+        while count == 0 || started.elapsed() < settings.time {
             client()?;
             count += 1;
         }
@@ -94,7 +98,8 @@ fn measure<C: FnMut() -> Outcome + Send>(
             .sum::<Outcome<u32>>()
     })?;
 
-    // The time includes the last markers, for which a hand-wired producer does not wait.
+    // The time includes the last markers, for which a hand-wired producer does not wait. The last stable offset reaches
+    // the end of the log once they are all written.
     while log.last_stable_offset() < log.log_end_offset() && started.elapsed() < Duration::from_secs(60) {
         log.update_high_watermark(log.log_end_offset())?;
         thread::yield_now();
@@ -109,10 +114,10 @@ fn measure<C: FnMut() -> Outcome + Send>(
     if found == count { Ok(rate) } else { Err(format!("{count} commits, but {found} records").into()) }
 }
 
-fn through_store(dir: &Path, load: Settings) -> Outcome<f64> {
-    let store = Store::options().durability(load.durability).open(dir)?;
+fn through_store(dir: &Path, settings: Settings) -> Outcome<f64> {
+    let store = Store::options().durability(settings.durability).open(dir)?;
     let orders = &store.topic("orders", TopicConfig::partitions(2))?;
-    measure(load, orders.partition(0)?.log(), |id| {
+    measure(settings, orders.partition(0)?.log(), |id| {
         let producer = store.producer(&id)?;
         Ok(move || {
             let mut txn = producer.begin()?;
@@ -123,7 +128,7 @@ fn through_store(dir: &Path, load: Settings) -> Outcome<f64> {
 }
 
 /// Builds the logs, the syncer and the coordinator from the low-level API, and returns their rate of transactions.
-fn hand_wired(dir: &Path, load: Settings) -> Outcome<f64> {
+fn hand_wired(dir: &Path, settings: Settings) -> Outcome<f64> {
     let storage = Arc::new(FileSystem);
     let threads = NonZero::try_from(8_usize)?;
     let now_ms = SystemClock.now_ms();
@@ -133,7 +138,7 @@ fn hand_wired(dir: &Path, load: Settings) -> Outcome<f64> {
     let syncer = Syncer::start(threads)?;
     let create = |topic: &str, partition| -> Outcome<Arc<Log>> {
         let log = root.create(&TopicPartition::new(topic, partition), None, LogConfig::default(), now_ms)?;
-        log.set_durability(load.durability, Some(syncer.clone()))?;
+        log.set_durability(settings.durability, Some(syncer.clone()))?;
         log.set_write_coalescing(true);
         Ok(log)
     };
@@ -147,16 +152,13 @@ fn hand_wired(dir: &Path, load: Settings) -> Outcome<f64> {
     let ids = ProducerIdFile::open(storage, &dir.join("producer-ids"), ProducerId(0))?;
     let config = TransactionCoordinatorConfig { partition_count: NonZero::<u32>::MIN, ..Default::default() };
     let coordinator = TransactionCoordinator::new(config, Services::new(Arc::new(markers), Arc::new(ids)));
-    coordinator.become_leader(Election::new(
-        create("__transaction_state", 0)?,
-        0,
-        config.partition_count,
-    )?)?;
+    let state_log = create("__transaction_state", 0)?;
+    coordinator.become_leader(Election::new(state_log, 0, config.partition_count)?)?;
     coordinator.load_next();
 
     thread::scope(|scope| {
         scope.spawn(|| coordinator.serve());
-        let rate = measure(load, &logs[0], |id| client(&coordinator, &logs, id.into_bytes()));
+        let rate = measure(settings, &logs[0], |id| client(&coordinator, &logs, id.into_bytes()));
         coordinator.shut_down();
         rate
     })
@@ -170,10 +172,11 @@ fn client(
 ) -> Outcome<impl FnMut() -> Outcome + Send> {
     let shard: Arc<Shard> = coordinator.shard("", Some(&id))?;
     let partitions = PartitionSet::from_iter([("orders", 0), ("orders", 1)]);
-    let mut producer =
-        ask(|now_ms, reply| shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), now_ms, reply))?;
+    let mut producer = call(|now_ms, reply| {
+        shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), now_ms, reply)
+    })?;
     Ok(move || {
-        ask(|now_ms, reply| shard.add_partitions(&id, producer, &partitions, V2, now_ms, reply))?;
+        call(|now_ms, reply| shard.add_partitions(&id, producer, &partitions, V2, now_ms, reply))?;
 
         let timestamp = SystemClock.now_ms();
         let mut appends = Vec::new();
@@ -185,13 +188,14 @@ fn client(
         }
 
         appends.iter().try_for_each(|appended| appended.ticket.wait())?;
-        producer = ask(|now_ms, reply| shard.end_transaction(&id, producer, true, V2, now_ms, reply))?;
+        let commit = true;
+        producer = call(|now_ms, reply| shard.end_transaction(&id, producer, commit, V2, now_ms, reply))?;
         Ok(())
     })
 }
 
-/// Sends a request, and repeats it while the previous transaction is still completing.
-fn ask(send: impl Fn(i64, Reply)) -> Answer {
+/// Sends a request and waits for its answer. Repeats it while the previous transaction is still completing.
+fn call(send: impl Fn(i64, Reply)) -> Answer {
     let mut backoff = Duration::from_micros(50);
     loop {
         let (reply, answer) = PendingAnswer::new();

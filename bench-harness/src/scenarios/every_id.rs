@@ -1,6 +1,8 @@
 //! Measures the cost of decoding every id after a replay. A broker pays it if it keeps the ids in its own structures.
 //!
 //! The baselines are *floors*: bare loops that check and decode every record of the files.
+//!
+//! `b.rounds_within` takes a time budget in seconds.
 
 use std::hint::black_box;
 use std::ops::ControlFlow;
@@ -20,6 +22,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      loops that check and decode every record of the files. Times are per id.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 3], [1, 4]);
 
 const BORROWED: &str = "for_each with view";
@@ -68,8 +71,8 @@ fn time_floor(b: &Bench, data: &Dataset, case: &str) -> Outcome<f64> {
     Ok(pass.seconds)
 }
 
-/// Loads a log directory on one thread, and keeps every id and its value as owned objects, as Kafka's loader does. Prints the
-/// seconds and the number of ids.
+/// Loads a log directory on one thread, and keeps every id and its value as owned objects, as Kafka's loader does.
+/// Prints the seconds and the number of ids.
 pub(super) fn load_and_decode(arguments: &[String]) -> Outcome {
     let [root] = arguments else { return Err("expected a log directory".into()) };
     let started = Instant::now();

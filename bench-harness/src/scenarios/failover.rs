@@ -1,7 +1,16 @@
 //! Kills the coordinator of a three-node cluster, and times each phase until clients commit again.
 //!
-//! The *outage* runs from the kill to the first new commit. The *window* is the part of it after the election. In the
-//! *re-drive* phase, the new coordinator completes the transaction that the kill has interrupted.
+//! The *outage* runs from the kill to the first new commit. It has five phases:
+//!
+//! 1. *Detection* ends when the cluster notices that the killed node, the *victim*, has failed.
+//! 2. *Election* ends when there is a new coordinator.
+//! 3. *Load* ends when the new coordinator answers.
+//! 4. *Re-drive* ends when it has completed the transaction that the kill has interrupted.
+//! 5. *Next transaction* ends with the first new commit.
+//!
+//! The *window* is the part of the outage after the election.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,24 +35,37 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      answers, until the interrupted transaction is complete, and until a new one is committed.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 5], [6, 10])
 .child(super::server::serve);
 
 const PRODUCERS: usize = 8;
 const PARTITIONS: [i32; 3] = [0, 1, 2];
-const PHASES: [&str; 5] = ["detection", "election", "load", "re-drive", "next transaction"];
+/// Makes a transaction commit instead of abort.
+const COMMIT: bool = true;
 const WINDOW: &str = "election to first commit";
 /// The outage as a client sees it, with the detection of the failure.
 const OUTAGE: &str = "kill to first commit";
+/// The name of a cluster with few ids. It shows whether the window depends on the number of ids.
 const SMALL: &str = "redrive with 1,000 ids";
 /// The node id of Kafka's controller, which follows those of the three brokers.
 const CONTROLLER: i32 = 4;
+/// The node ids of Kafka's brokers and its controller.
+const KAFKA_NODES: [i32; 4] = [1, 2, 3, CONTROLLER];
 /// The most extra attempts that replace invalid samples of Kafka. A sample is invalid if a running broker misses its
 /// heartbeats and so loses its session.
 const KAFKA_REPEATS_MAX: usize = 2;
 
-/// The end of each phase, in seconds after the kill.
+/// The end of each phase, in order and in seconds after the kill.
 type PhaseEnds = [f64; 5];
+
+/// The ends of the phases that one producer sees, in seconds after the kill.
+#[derive(Clone, Copy)]
+struct ClientPhaseEnds {
+    loaded: f64,
+    redriven: f64,
+    committed: f64,
+}
 
 fn run(b: &mut Bench) -> Outcome {
     let ids = b.size(5_000, 1_000_000, 5_000_000);
@@ -59,7 +81,8 @@ fn run(b: &mut Bench) -> Outcome {
         [("redrive", Nodes::start(b, &large, &flags)?), (SMALL, Nodes::start(b, &small, &flags)?)];
 
     // The window is a few syncs long, and noisy. The clusters take turns, with several kills per round at full size.
-    for round in 0..b.rounds().end * b.size(1, 1, 4) {
+    let kills = b.rounds().end * b.size(1, 1, 4);
+    for round in 0..kills {
         for (name, nodes) in alternating(round, &mut clusters) {
             let timeline = measure(b, nodes, round)?;
             record(b, name, timeline, None);
@@ -69,17 +92,7 @@ fn run(b: &mut Bench) -> Outcome {
 
     if let Some(kafka) = b.kafka() {
         let kafka = kafka.with_jvm(Jvm::Production { heap_mib: 3072 });
-        let mut missing = b.kafka_rounds();
-        for _ in 0..missing + KAFKA_REPEATS_MAX {
-            let (timeline, invalid) = measure_kafka(b, &kafka, &large)?;
-            record(b, "Kafka", timeline, invalid);
-            if invalid.is_none() {
-                missing -= 1;
-            }
-            if missing == 0 {
-                break;
-            }
-        }
+        record_kafka_samples(b, &kafka, &large)?;
         b.note(
             "Kafka has a separate controller, 3 GiB heaps, replication factor 3, min.insync.replicas=2 and no fsync. Its \
              session timeout equals redrive's election timeout, and spans four heartbeats. Each kill has a new cluster, and moves a third of the ids.",
@@ -97,6 +110,23 @@ fn run(b: &mut Bench) -> Outcome {
     b.speedup(format!("redrive, {OUTAGE}"), format!("Kafka, {OUTAGE}"));
     b.speedup(window("redrive"), window("Kafka")).required(20.0).goal(200.0);
     b.cost(window("redrive"), window(SMALL)).required(1.5).goal(1.0);
+    Ok(())
+}
+
+/// Measures failovers of Kafka until enough of them are valid, or the extra attempts are used up.
+fn record_kafka_samples(b: &mut Bench, kafka: &Kafka, data: &Path) -> Outcome {
+    let mut missing = b.kafka_rounds();
+    let attempts_max = missing + KAFKA_REPEATS_MAX;
+    for _ in 0..attempts_max {
+        let (timeline, invalid) = measure_kafka(b, kafka, data)?;
+        record(b, "Kafka", timeline, invalid);
+        if invalid.is_none() {
+            missing -= 1;
+        }
+        if missing == 0 {
+            break;
+        }
+    }
     Ok(())
 }
 
@@ -122,22 +152,26 @@ fn generate(b: &Bench, dir: &Path, ids: u64) -> Outcome<PathBuf> {
     Ok(path)
 }
 
-/// Records the phases of one failover. The small cluster is only a baseline for the window.
+/// Records the phases of one failover. The small cluster is only a baseline, so only its window is recorded. `invalid`
+/// is the reason to exclude the samples, if any.
 fn record(b: &mut Bench, name: &str, timeline: PhaseEnds, invalid: Option<&str>) {
     let mut record = |case: &str, seconds: f64| {
         b.invalid = invalid.map(str::to_owned);
         b.record(format!("{name}, {case}"), Unit::Seconds, seconds);
     };
+    let [detected, elected, loaded, redriven, committed] = timeline;
     if name != SMALL {
-        // A phase starts where the previous one ends, and the first starts at 0.
-        for ((phase, end), start) in PHASES.iter().zip(timeline).zip([0.0].into_iter().chain(timeline)) {
-            record(phase, end - start);
-        }
-        record(OUTAGE, timeline[4]);
+        record("detection", detected);
+        record("election", elected - detected);
+        record("load", loaded - elected);
+        record("re-drive", redriven - loaded);
+        record("next transaction", committed - redriven);
+        record(OUTAGE, committed);
     }
-    record(WINDOW, timeline[4] - timeline[1]);
+    record(WINDOW, committed - elected);
 }
 
+/// Measures one failover of redrive, and then restarts the victim.
 fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<PhaseEnds> {
     let trial = Trial::prepare(b, &nodes.addresses, round)?;
     let victim = trial.victim;
@@ -147,7 +181,7 @@ fn measure(b: &Bench, nodes: &mut Nodes, round: u32) -> Outcome<PhaseEnds> {
     Ok(timeline)
 }
 
-/// Also returns the reason to exclude the sample, if any.
+/// Measures one failover of a new Kafka cluster. Also returns the reason to exclude the sample, if any.
 fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, Option<&'static str>)> {
     let dir = b.temp_dir()?;
     let mut settings = Vec::from(QUIET.map(String::from));
@@ -155,15 +189,21 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, O
     settings.push(format!("broker.session.timeout.ms={}", timeout_ms(b)));
     settings.push(format!("broker.heartbeat.interval.ms={}", timeout_ms(b) / 4));
 
-    let mut cluster = Cluster::start(kafka, dir.path(), 3, Controllers::Dedicated, |_| settings.clone())?;
+    let brokers = 3;
+    let mut cluster =
+        Cluster::start(kafka, dir.path(), brokers, Controllers::Dedicated, |_| settings.clone())?;
     cluster.create_transaction_log(Some(data))?;
-    let logs = [1, 2, 3, 4].map(|node| cluster.broker(node).log_file());
+    let logs = KAFKA_NODES.map(|node| cluster.broker(node).log_file());
     until_logged(&logs, "Completed loading transaction metadata", state_partitions(b))?;
-    until_idle(&[1, 2, 3, 4].map(|node| cluster.broker(node).pid()), 100);
+    let quarter_seconds_max = 100;
+    until_idle(&KAFKA_NODES.map(|node| cluster.broker(node).pid()), quarter_seconds_max);
     let addresses = cluster.bootstrap().split(',').map(str::parse).collect::<Result<Vec<_>, _>>()?;
 
-    let trial = Trial::prepare(b, &addresses, 0)?;
+    let round = 0;
+    let trial = Trial::prepare(b, &addresses, round)?;
+    // Kafka's node ids start at 1.
     let victim = trial.victim as i32 + 1;
+
     // A broker that has lost its session has also lost its partitions, so the kill might not move a third of the ids.
     let moved = cluster.leaders()?.iter().filter(|leader| **leader == victim).count();
     let is_balanced = (3 * moved).abs_diff(state_partitions(b)) < 3;
@@ -171,6 +211,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, O
     let kill = || Ok(cluster.broker(victim).signal(nix::sys::signal::SIGKILL)?);
 
     let timeline = trial.run(&logs, ["Fencing broker", KAFKA_ELECTED], kill)?;
+    // The controller must have fenced the victim, and no other broker.
     let is_only_fencing = cluster.broker(CONTROLLER).log()?.matches(FENCING).count() == fencings + 1;
     let is_valid = is_balanced && is_only_fencing;
     Ok((timeline, (!is_valid).then_some("a running broker lost its session")))
@@ -179,6 +220,7 @@ fn measure_kafka(b: &Bench, kafka: &Kafka, data: &Path) -> Outcome<(PhaseEnds, O
 /// Producers that share a coordinator, each with an open transaction.
 struct Trial {
     client: Client,
+    /// The index of the coordinator among the addresses of the nodes.
     victim: usize,
     writers: Vec<FailoverClient>,
 }
@@ -188,8 +230,14 @@ impl Trial {
         finish_writeback(b)?;
         let mut client = Client::new(addresses);
         let topic = format!("orders-{round}");
+        let replication_factor = 3;
         for address in addresses {
-            Client::new(&[*address]).create_topic(&topic, PARTITIONS.len() as i32, 3, &[])?;
+            Client::new(&[*address]).create_topic(
+                &topic,
+                PARTITIONS.len() as i32,
+                replication_factor,
+                &[],
+            )?;
         }
 
         let coordinator = client.find_coordinator("billing-0")?;
@@ -204,10 +252,13 @@ impl Trial {
         b.same_answer("producers", writers.len(), PRODUCERS)?;
 
         // The first round has a longer warm-up. Every fourth transaction aborts.
-        for number in 0..if round == 0 { b.size(2, 20, 20) } else { 2 } {
-            writers.iter_mut().try_for_each(|writer| writer.transaction(number % 4 != 0))?;
+        let warm_up_transactions = if round == 0 { b.size(2, 20, 20) } else { 2 };
+        for number in 0..warm_up_transactions {
+            let commit = number % 4 != 0;
+            writers.iter_mut().try_for_each(|writer| writer.transaction(commit))?;
         }
-        writers.iter_mut().try_for_each(|writer| writer.send(true))?;
+        // These transactions stay open until the failover.
+        writers.iter_mut().try_for_each(|writer| writer.send(COMMIT))?;
 
         // Leadership can move during the warm-up on a busy machine.
         let coordinator = client.find_coordinator(&writers[0].id)?;
@@ -216,25 +267,27 @@ impl Trial {
         Ok(Self { client, victim, writers })
     }
 
-    /// Kills the coordinator at the first acknowledged commit. `events` are the log messages that end detection and election.
+    /// Lets every producer commit, and kills the coordinator as soon as one of them has an answer. `events` are the
+    /// messages in the log files `logs` that end the detection and the election.
     fn run(
         mut self,
         logs: &[PathBuf],
         events: [&str; 2],
         kill: impl FnOnce() -> Outcome,
     ) -> Outcome<PhaseEnds> {
-        let killed = OnceLock::new();
+        let killed_at = OnceLock::new();
         let (answered, first_answer) = mpsc::channel();
         let mut times = thread::scope(|scope| {
             let threads: Vec<_> = self
                 .writers
                 .iter_mut()
-                .map(|writer| scope.spawn(|| writer.fail_over(&answered, &killed)))
+                .map(|writer| scope.spawn(|| writer.fail_over(&answered, &killed_at)))
                 .collect();
 
             first_answer.recv()?;
+            // The producers wait for `killed_at`, so it must be set even if the kill fails.
             let result = kill();
-            killed.get_or_init(now);
+            killed_at.get_or_init(now);
             result?;
             threads
                 .into_iter()
@@ -244,9 +297,9 @@ impl Trial {
 
         self.check()?;
         // Take the producer with the median time to its new commit.
-        times.sort_by(|a, b| a[2].total_cmp(&b[2]));
-        let [loaded, redriven, committed] = times[times.len() / 2];
-        let [detected, elected] = events.map(|event| first_logged(logs, event, *killed.wait(), loaded));
+        times.sort_by(|a, b| a.committed.total_cmp(&b.committed));
+        let ClientPhaseEnds { loaded, redriven, committed } = times[times.len() / 2];
+        let [detected, elected] = events.map(|event| first_logged(logs, event, *killed_at.wait(), loaded));
         Ok([detected?, elected?, loaded, redriven, committed])
     }
 
@@ -277,7 +330,9 @@ impl FailoverClient {
     fn send(&mut self, will_commit: bool) -> Outcome {
         let value = format!("{} {} {will_commit}", self.id, self.committed.len());
         self.producer.send(&self.topic, &PARTITIONS, value.as_bytes())?;
-        self.committed.extend(will_commit.then_some(value));
+        if will_commit {
+            self.committed.push(value);
+        }
         Ok(())
     }
 
@@ -286,22 +341,28 @@ impl FailoverClient {
         Ok(self.producer.end(commit)?)
     }
 
-    /// Commits the open transaction across the kill. Returns the seconds after the kill at which the last three phases
-    /// ended: load, re-drive and next transaction.
-    fn fail_over(&mut self, answered: &mpsc::Sender<()>, killed: &OnceLock<f64>) -> Outcome<[f64; 3]> {
+    /// Commits the open transaction across the kill, and then commits a new one. Signals `answered` after the first
+    /// attempt to commit, and then waits for the time of the kill in `killed_at`.
+    fn fail_over(
+        &mut self,
+        answered: &mpsc::Sender<()>,
+        killed_at: &OnceLock<f64>,
+    ) -> Outcome<ClientPhaseEnds> {
         // The first attempt must not retry, because the kill waits for its answer.
         self.producer.client.retry_timeout = Duration::ZERO;
-        let attempt = self.producer.end(true);
+        let attempt = self.producer.end(COMMIT);
         self.producer.client.retry_timeout = WAIT_LIMIT;
         answered.send(())?;
 
-        let killed = *killed.wait();
-        // The signal is asynchronous, and the victim must not answer the next request.
+        let killed_at = *killed_at.wait();
+        // The signal is asynchronous. Give the victim time to die, so that it cannot answer the next request.
         thread::sleep(Duration::from_millis(100));
         self.producer.client.transaction_state(&self.id)?;
         let loaded = now();
 
-        attempt.or_else(|_| self.producer.end(true))?;
+        if attempt.is_err() {
+            self.producer.end(COMMIT)?;
+        }
         while self.producer.client.transaction_state(&self.id)? != "CompleteCommit" {
             if now() - loaded > WAIT_LIMIT.as_secs_f64() {
                 return Err(format!("the transaction of {} is hanging", self.id).into());
@@ -310,8 +371,13 @@ impl FailoverClient {
         }
 
         let redriven = now();
-        self.transaction(true)?;
-        Ok([loaded, redriven, now()].map(|time| time - killed))
+        self.transaction(COMMIT)?;
+        let committed = now();
+        Ok(ClientPhaseEnds {
+            loaded: loaded - killed_at,
+            redriven: redriven - killed_at,
+            committed: committed - killed_at,
+        })
     }
 }
 

@@ -1,4 +1,6 @@
-//! The cost of an open store that gets no requests.
+//! Measures the cost of an open store that gets no requests: its wake-ups, CPU time, threads, descriptors and heap.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,6 +31,7 @@ struct IdleCase {
     layout: Layout,
     /// The time between the write and the measurement.
     settling: Duration,
+    /// The duration of the measurement.
     length: Duration,
 }
 
@@ -98,13 +101,13 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Takes a [`IdleCase`] as JSON.
+/// Runs in a child process. Takes an [`IdleCase`] as JSON, and prints its `IdleCost`.
 fn child(arguments: &[String]) -> Outcome {
     let [case] = arguments else { return Err("expected a case".into()) };
     let IdleCase { dir, engine, layout, settling, length } = serde_json::from_str(case)?;
     let descriptors = || fs::read_dir("/proc/self/fd").map(|entries| entries.count() as f64);
-    let own_descriptors = descriptors()?;
-    let own_heap = anonymous_bytes()?;
+    let descriptors_before = descriptors()?;
+    let heap_before = anonymous_bytes()?;
     let engine = engines::open(engine, &dir, layout)?;
     write_and_read(&*engine, layout, "value")?;
     thread::sleep(settling);
@@ -114,8 +117,8 @@ fn child(arguments: &[String]) -> Outcome {
     let measured = IdleCost {
         activity: Activity::so_far()?.without(&before),
         threads: thread_count()?,
-        descriptors: descriptors()? - own_descriptors,
-        heap_bytes: (anonymous_bytes()? - own_heap).max(0.0),
+        descriptors: descriptors()? - descriptors_before,
+        heap_bytes: (anonymous_bytes()? - heap_before).max(0.0),
     };
     println!("{}", serde_json::to_string(&measured)?);
     engine.close()

@@ -15,7 +15,9 @@
 //! On a busy machine, wall time favours the broker's many threads, so the CPU time of both processes is reported too.
 //! The broker's CPU time includes opening the transactions, and excludes the CPU time of its clients.
 //!
-//! `MarkerDriver.java` generates the load, and fails unless the logs grow by the markers it counted.
+//! The *driver*, `MarkerDriver.java`, generates the load. It fails unless the logs grow by the markers it counted.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -33,6 +35,7 @@ use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::types::TopicPartition;
 use redrive_kafka::{Broker, Kafka, Process, QUIET};
 
+use super::CLEAN_SHUTDOWN;
 use super::markers::{marker, open_transactions};
 use crate::logs::{self, NOW_MS};
 use crate::suite::{Bench, Benchmark, Outcome, Unit};
@@ -44,23 +47,27 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      WriteTxnMarkers request, while redrive is called in process.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 1], [2, 2]);
 
 const PRODUCERS: usize = 8;
 const PARTITIONS: usize = 50;
 /// Admits a producer as soon as its previous markers are written, instead of 20 ms later.
 const EAGER: [&str; 1] = ["add.partitions.to.txn.retry.backoff.ms=1"];
-/// The driver's commands.
+/// The driver's commands, one for each baseline.
 pub(crate) const WORKS: [&str; 3] = ["transactions", "commits", "requests"];
 
 fn run(b: &mut Bench) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
-    let times = b.size([1, 1], [10, 1], [15, 2]).map(Duration::from_secs);
+    let warm_up = Duration::from_secs(b.size(1, 10, 15));
+    let time = Duration::from_secs(b.size(1, 1, 2));
+    let markers = b.size(1000, 200_000, 200_000);
     // The driver's other workloads include work that the engine does not do here.
-    measure(b, &kafka, &["requests"], b.size(1000, 200_000, 200_000), times)
+    measure(b, &kafka, &["requests"], markers, [warm_up, time])
 }
 
-/// Warms the broker up, and then measures each of `works` on the broker and `markers` markers on the engine in each round.
+/// Warms the broker up with each of `works` for `warm_up`. Then each round runs each of `works` on the broker for
+/// `time`, and after each one lets the engine write about `markers` markers.
 pub(crate) fn measure(
     b: &mut Bench,
     kafka: &Kafka,
@@ -70,16 +77,18 @@ pub(crate) fn measure(
 ) -> Outcome {
     let dir = b.temp_dir()?;
     let mut driven = DrivenBroker::start(kafka, dir.path())?;
-    works.iter().try_for_each(|work| driven.seconds(work, warm_up).map(drop))?;
+    for work in works {
+        driven.seconds(work, warm_up)?;
+    }
 
     for work in b.rounds().flat_map(|_| works) {
-        let other = driven.seconds(work, time)?;
-        let own = engine_seconds(b.temp_dir()?.path(), markers);
-        for (index, clock) in ["wall time", "CPU time"].iter().enumerate() {
+        let [kafka_wall, kafka_cpu] = driven.seconds(work, time)?;
+        let [own_wall, own_cpu] = engine_seconds(b.temp_dir()?.path(), markers);
+        for (clock, seconds) in [("wall time", [own_wall, kafka_wall]), ("CPU time", [own_cpu, kafka_cpu])] {
             b.pair(
                 ["redrive", "Kafka"].map(|side| format!("{side}, {work}, {clock}")),
                 Unit::Seconds,
-                [own[index], other[index]],
+                seconds,
             );
         }
     }
@@ -97,7 +106,7 @@ pub(super) fn processor_time() -> Duration {
 fn engine_seconds(dir: &Path, count: usize) -> [f64; 2] {
     let partitions: Vec<_> =
         (0..PARTITIONS).map(|number| TopicPartition::new(format!("markers{number}"), 0)).collect();
-    let open = |partition: &TopicPartition| Arc::new(logs::open(dir, &partition.to_string(), true));
+    let open = |partition: &TopicPartition| Arc::new(logs::open(dir, &partition.to_string(), CLEAN_SHUTDOWN));
     let logs: HashMap<TopicPartition, Arc<Log>> =
         partitions.iter().map(|partition| (partition.clone(), open(partition))).collect();
     assert!(logs.values().all(|log| log.durability() == Durability::PageCache));
@@ -109,34 +118,36 @@ fn engine_seconds(dir: &Path, count: usize) -> [f64; 2] {
     // The producers start at 1, because `marker` gives producer 0 an ABORT.
     let producers = 1..PRODUCERS + 1;
     let rounds = count.div_ceil(PRODUCERS * PARTITIONS);
-    let mut taken = [Duration::ZERO; 2];
+    let mut wall_time = Duration::ZERO;
+    let mut cpu_time = Duration::ZERO;
     for _ in 0..rounds {
         logs.values().for_each(|log| open_transactions(log, producers.clone()));
 
-        let used = processor_time();
+        let cpu_before = processor_time();
         let started = Instant::now();
-        let ended = |producer| EndedTransaction {
+        let transaction_of = |producer| EndedTransaction {
             marker: marker(producer),
             transaction_version: 0,
             partitions: partitions.clone(),
         };
-        let ended: Vec<_> = producers.clone().map(ended).collect();
+        let ended: Vec<_> = producers.clone().map(transaction_of).collect();
         let results = end_transactions(&ended, NOW_MS, lead, |_, _| {});
         for log in logs.values() {
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
         }
 
-        taken[0] += started.elapsed();
-        taken[1] += processor_time() - used;
+        wall_time += started.elapsed();
+        cpu_time += processor_time() - cpu_before;
         assert!(results.iter().flat_map(|result| &result.partitions).all(Result::is_ok));
     }
 
     for log in logs.values() {
+        // Each transaction has left one record and one marker in each log.
         let entries = (2 * rounds * PRODUCERS) as i64;
         assert_eq!([log.log_end_offset().0, log.last_stable_offset().0], [entries; 2]);
     }
 
-    taken.map(|taken| taken.as_secs_f64() / (rounds * PRODUCERS * PARTITIONS) as f64)
+    [wall_time, cpu_time].map(|time| time.as_secs_f64() / (rounds * PRODUCERS * PARTITIONS) as f64)
 }
 
 /// A broker and the program that makes it write markers; both are killed when they go out of scope.
@@ -166,20 +177,21 @@ impl DrivenBroker {
 
     /// Runs a workload and returns the broker's wall and CPU seconds per marker.
     fn seconds(&mut self, work: &str, time: Duration) -> Outcome<[f64; 2]> {
-        let used = self.broker.cpu_time()?;
+        let cpu_before = self.broker.cpu_time()?;
         let mut answer = String::new();
-        let asked =
+        let sent =
             writeln!(self.driver.0.stdin.as_ref().expect("it is piped"), "{work} {}", time.as_millis());
-        let heard = asked.and_then(|()| self.answers.read_line(&mut answer));
+        // An I/O error leaves the answer empty or incomplete. It is reported below, with the driver's output.
+        let received = sent.and_then(|()| self.answers.read_line(&mut answer));
 
         let (markers, nanos) = parse(&answer).ok_or_else(|| {
             let log_file = fs::read(&self.log_file).unwrap_or_default();
             let log_file = String::from_utf8_lossy(&log_file);
-            format!("unexpected driver reply {answer:?} to {work} ({heard:?}); its output:\n{log_file}")
+            format!("unexpected driver reply {answer:?} to {work} ({received:?}); its output:\n{log_file}")
         })?;
 
-        let used = self.broker.cpu_time()? - used;
-        Ok([nanos, used.as_nanos() as f64].map(|nanos| nanos / 1e9 / markers))
+        let cpu_time = self.broker.cpu_time()? - cpu_before;
+        Ok([nanos, cpu_time.as_nanos() as f64].map(|nanos| nanos / 1e9 / markers))
     }
 }
 

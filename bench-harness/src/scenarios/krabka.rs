@@ -1,5 +1,7 @@
 //! Compares replay, appends and reads with the krabka-log crate. Its half of each measurement runs in a separate
 //! executable, the *peer*, which is built from `bench-harness/krabka`.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 #[path = "../../krabka/src/workload.rs"]
 mod workload;
@@ -11,6 +13,7 @@ use std::{fs, io};
 use redrive::log::{Log, ReadUpTo};
 use redrive::types::Offset;
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, ONE_THREAD};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, Writer, stdout_of};
 
@@ -22,25 +25,37 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      its replay feeds its borrowing decoder into a HashMap, without parsing values or counting the time to open logs.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 2], [2, 2]);
 
-/// A log, and the batch that is appended to it again and again.
-struct RedriveLog(Log, Vec<u8>);
+struct RedriveLog {
+    log: Log,
+    /// The batch that is appended again and again.
+    batch: Vec<u8>,
+}
 
 impl workload::Subject for RedriveLog {
     fn append(&mut self, offset: i64) {
-        logs::append_at(&self.0, &mut self.1, offset);
+        logs::append_at(&self.log, &mut self.batch, offset);
     }
 
     fn read(&self, offset: i64, bytes: u32) -> u64 {
-        workload::digest(&self.0.read(Offset(offset), bytes, ReadUpTo::LogEnd, true).expect("a read").bytes)
+        let at_least_one = true;
+        workload::digest(
+            &self.log.read(Offset(offset), bytes, ReadUpTo::LogEnd, at_least_one).expect("a read").bytes,
+        )
     }
 }
 
 fn run(b: &mut Bench) -> Outcome {
-    let Ok(peer) = peer(&b.options.cache).map_err(|reason| b.skip("krabka-log", reason)) else {
-        return Ok(());
+    let peer = match peer(&b.options.cache) {
+        Ok(peer) => peer,
+        Err(reason) => {
+            b.skip("krabka-log", reason);
+            return Ok(());
+        }
     };
+
     replay(b, &peer)?;
     b.note("For appends and reads, a round takes each side's best of three alternating runs.");
     for _ in b.rounds() {
@@ -65,14 +80,16 @@ fn peer(cache: &Path) -> Outcome<PathBuf> {
         .map_err(|_| "add --features krabka to the cargo command")?)
 }
 
+/// Records a sample of redrive and one of the peer, in that order.
 fn record(b: &mut Bench, case: &str, seconds: [f64; 2]) {
     b.pair([case, &format!("krabka-log, {case}")], Unit::Seconds, seconds).required(1.0).goal(3.0);
 }
 
 fn replay(b: &mut Bench, peer: &Path) -> Outcome {
-    let data = b.dataset(Writer::Distinct, b.size(1000, 1_000_000, 1_000_000), 50)?;
+    let partition_count = 50;
+    let data = b.dataset(Writer::Distinct, b.size(1000, 1_000_000, 1_000_000), partition_count)?;
     b.note(&data);
-    // krabka-log writes to the directories that it opens.
+    // krabka-log writes to the directories that it opens, so it gets a copy.
     let copy = b.temp_dir()?;
     data.copy_to(&copy)?;
 
@@ -110,11 +127,13 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
     };
 
     // A virtual machine returns free pages to its host every few seconds, which doubles the next run's append time. So
-    // keep the best of three runs. `best` has redrive's and the peer's time for each of the three phases.
-    let mut best = [[f64::MAX; 2]; 3];
+    // keep the best of three runs. Each array has one time for each phase: append, scan and random read.
+    let mut own_best = [f64::MAX; 3];
+    let mut peer_best = [f64::MAX; 3];
     for _ in 0..3 {
-        let log = logs::open(dir.path(), "log-0", true);
-        let (own, digest) = workload::run(&mut RedriveLog(log, batch.clone()), batch.len() as u32, count);
+        let log = logs::open(dir.path(), "log-0", CLEAN_SHUTDOWN);
+        let (own, digest) =
+            workload::run(&mut RedriveLog { log, batch: batch.clone() }, batch.len() as u32, count);
         let expected = (digest, take_checksum()?);
 
         let output =
@@ -122,13 +141,19 @@ fn log(b: &mut Bench, peer: &Path, size: &str, batch: Vec<u8>, count: i64) -> Ou
         let (other, digest): ([f64; 3], u64) = serde_json::from_slice(&output)?;
         b.same_answer("the bytes read and written", expected, (digest, take_checksum()?))?;
 
-        for ((best, own), other) in best.iter_mut().zip(own).zip(other) {
-            *best = [best[0].min(own), best[1].min(other)];
-        }
+        keep_best(&mut own_best, own);
+        keep_best(&mut peer_best, other);
     }
 
-    for (phase, best) in ["append", "scan", "random read"].iter().zip(best) {
-        record(b, &format!("{phase}, per {size} batch"), best.map(|seconds| seconds / count as f64));
+    for (index, phase) in ["append", "scan", "random read"].iter().enumerate() {
+        let per_batch = [own_best[index], peer_best[index]].map(|seconds| seconds / count as f64);
+        record(b, &format!("{phase}, per {size} batch"), per_batch);
     }
     Ok(())
+}
+
+fn keep_best(best: &mut [f64; 3], times: [f64; 3]) {
+    for (best, time) in best.iter_mut().zip(times) {
+        *best = best.min(time);
+    }
 }

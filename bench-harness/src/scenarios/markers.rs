@@ -1,4 +1,8 @@
-//! The cost of encoding, validating, appending and syncing transaction markers.
+//! Measures the cost of encoding, validating, appending and syncing transaction markers. The baselines write or sync
+//! each marker by itself, to show the gain from writing many at once.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -16,6 +20,7 @@ use redrive::log::{Log, MarkerRequest};
 use redrive::log_dir::{EndedTransaction, LedLog, MarkerError, end_transactions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS};
 use crate::statistics::median;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, alternate, alternating, timed};
@@ -37,17 +42,17 @@ const SYNC_THREADS: NonZero<usize> = NonZero::new(8).unwrap();
 /// One measurement of a round.
 #[derive(Clone, Copy)]
 enum MarkerStep {
+    /// Encoding alone, without I/O.
     Encode,
+    /// The baselines: one write for each marker, without and with a sync.
     OneByOne,
-    /// Appends of `group` markers per call. If `ends` is set, each marker ends an open transaction.
-    AtOnce {
-        case: &'static str,
-        group: usize,
-        ends: bool,
-    },
+    /// Appends of `group` markers per call. If `ends_transactions` is set, each marker ends an open transaction.
+    AtOnce { case: &'static str, group: usize, ends_transactions: bool },
+    /// Markers that are synced by group commit.
     Durable,
 }
 
+/// Runs every step in each round, with about `markers` markers.
 pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
     const EACH: &str = "one pwrite each";
     const DURABLE: &str = "durable, 1,000 transactions × 10 logs outstanding";
@@ -56,9 +61,9 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
     let steps = [
         MarkerStep::Encode,
         MarkerStep::OneByOne,
-        MarkerStep::AtOnce { case: "64 at once", group: 64, ends: true },
-        MarkerStep::AtOnce { case: "1,024 at once", group: 1024, ends: true },
-        MarkerStep::AtOnce { case: "1,024 at once that end nothing", group: 1024, ends: false },
+        MarkerStep::AtOnce { case: "64 at once", group: 64, ends_transactions: true },
+        MarkerStep::AtOnce { case: "1,024 at once", group: 1024, ends_transactions: true },
+        MarkerStep::AtOnce { case: "1,024 at once that end nothing", group: 1024, ends_transactions: false },
         MarkerStep::Durable,
     ];
     for round in b.rounds_within(0) {
@@ -66,22 +71,21 @@ pub(crate) fn measure(b: &mut Bench, markers: usize) -> Outcome {
         for step in alternating(round, steps) {
             match step {
                 MarkerStep::Encode => {
-                    _ = b.pair(
-                        ["encoding", "the general batch builder"],
-                        Unit::Seconds,
-                        encode(round, markers),
-                    )
+                    let seconds = encode(round, markers);
+                    b.pair(["encoding", "the general batch builder"], Unit::Seconds, seconds);
                 }
                 MarkerStep::OneByOne => {
                     let (written, synced) = one_by_one(dir.path(), markers)?;
                     b.record(EACH, Unit::Seconds, written);
                     b.record(SYNCED, Unit::Seconds, synced);
                 }
-                MarkerStep::AtOnce { case, group, ends } => {
-                    b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends));
+                MarkerStep::AtOnce { case, group, ends_transactions } => {
+                    b.record(case, Unit::Seconds, at_once(dir.path(), group, markers, ends_transactions));
                     b.speedup(case, EACH);
                 }
-                MarkerStep::Durable => _ = b.record(DURABLE, Unit::Seconds, durable(dir.path(), markers)),
+                MarkerStep::Durable => {
+                    b.record(DURABLE, Unit::Seconds, durable(dir.path(), markers));
+                }
             }
         }
     }
@@ -176,9 +180,10 @@ pub(crate) fn open_transactions(log: &Log, producers: std::ops::Range<usize>) {
 }
 
 /// Returns the seconds per marker, appending `group` markers per call to several logs in turn.
-fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
-    let name = |number: usize| format!("group{group}{ends}{number}-0");
-    let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), true)).collect();
+fn at_once(dir: &Path, group: usize, count: usize, ends_transactions: bool) -> f64 {
+    // The steps of a round share `dir`, so the names of the logs include the step's settings.
+    let name = |number: usize| format!("group{group}{ends_transactions}{number}-0");
+    let logs: Vec<Log> = (0..LOGS).map(|number| logs::open(dir, &name(number), CLEAN_SHUTDOWN)).collect();
     let markers: Vec<_> = (0..group)
         .map(|producer| MarkerRequest { marker: marker(producer), transaction_version: 0 })
         .collect();
@@ -187,7 +192,7 @@ fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     let mut taken = 0.0;
     while written < count {
         for log in &logs {
-            if ends {
+            if ends_transactions {
                 open_transactions(log, 0..group);
             }
             let (appended, seconds) = timed(|| log.append_markers(&markers, 0, NOW_MS).expect("an append"));
@@ -200,8 +205,8 @@ fn at_once(dir: &Path, group: usize, count: usize, ends: bool) -> f64 {
     taken / written as f64
 }
 
-/// Returns the seconds per durable marker. Each transaction spans all logs, and a new one starts whenever one has ended, so that
-/// [`TRANSACTIONS`] are outstanding.
+/// Returns the seconds per durable marker. Each transaction spans all logs, and a new one starts whenever one has
+/// ended, so that [`TRANSACTIONS`] are outstanding.
 fn durable(dir: &Path, count: usize) -> f64 {
     let syncer = Syncer::start(SYNC_THREADS).expect("threads");
     let partitions: Vec<_> =
@@ -209,7 +214,7 @@ fn durable(dir: &Path, count: usize) -> f64 {
     let logs: Vec<Arc<Log>> = partitions
         .iter()
         .map(|partition| {
-            let log = logs::open(dir, &partition.to_string(), true);
+            let log = logs::open(dir, &partition.to_string(), CLEAN_SHUTDOWN);
             open_transactions(&log, 0..TRANSACTIONS);
             log.set_durability(Durability::Group(GroupCommit::default()), Some(Arc::clone(&syncer)))
                 .expect("a mode");
@@ -229,12 +234,14 @@ fn durable(dir: &Path, count: usize) -> f64 {
     };
 
     let transactions = (count / LOGS).max(2 * TRANSACTIONS);
+    // This holds a ticket for each outstanding transaction, which completes when its markers are durable.
     let mut outstanding = VecDeque::new();
     let mut begun = 0;
     let mut done = 0;
     let started = Instant::now();
     while done < transactions {
-        let batch: Vec<_> = (begun..transactions.min(done + TRANSACTIONS)).map(ended).collect();
+        let refill_end = transactions.min(done + TRANSACTIONS);
+        let batch: Vec<_> = (begun..refill_end).map(ended).collect();
         begun += batch.len();
         let results = end_transactions(&batch, NOW_MS, lead, |_, _| {});
         outstanding.extend(results.into_iter().map(|result| result.ticket));

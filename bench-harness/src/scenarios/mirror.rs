@@ -1,4 +1,7 @@
-//! `redrive mirror` against `kafka-consumer-perf-test.sh`.
+//! Times `redrive mirror`, which copies the transaction log from a live broker, against reading the same log with
+//! `kafka-consumer-perf-test.sh`.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::time::Duration;
 
@@ -15,6 +18,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      fetch time excludes JVM startup and joining the group.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 4], [4, 6]);
 
 const PARTITIONS: u32 = 50;
@@ -30,7 +34,8 @@ fn run(b: &mut Bench) -> Outcome {
 
     let settings =
         |_| QUIET.iter().chain(&["group.initial.rebalance.delay.ms=0"]).map(ToString::to_string).collect();
-    let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, settings)?;
+    let brokers = 1;
+    let mut cluster = Cluster::start(&kafka, dir.path(), brokers, Controllers::First, settings)?;
     cluster.create_transaction_log(Some(&data.root))?;
     let is_loaded = |log: &str| {
         (log.matches("Completed loading transaction").count() >= PARTITIONS as usize).then_some(())
@@ -43,7 +48,9 @@ fn run(b: &mut Bench) -> Outcome {
     let mut previous = None;
     let records = wait_for("a quiet log", LOAD_LIMIT, || {
         let (records, _) = mirror(b, &bootstrap, data.ids).map_err(std::io::Error::other)?;
-        Ok(previous.replace(records).filter(|previous| *previous == records))
+        let is_unchanged = previous == Some(records);
+        previous = Some(records);
+        Ok(is_unchanged.then_some(records))
     })?;
 
     for _ in b.rounds_up_to(3) {
@@ -83,10 +90,13 @@ fn consume(kafka: &Kafka, bootstrap: &str, records: u64) -> Outcome<(u64, f64)> 
     );
     let text = kafka.tool("ConsumerPerformance", &args.split(' ').collect::<Vec<_>>())?;
 
-    // The tool prints a line of column names, and then a line of values.
+    // The tool prints a line of column names, and then a line of values. Both have more than five commas, which tells
+    // them from its other output.
     let column = |name: &str| {
         let mut rows = text.lines().filter(|line| line.matches(',').count() > 5).map(|line| line.split(", "));
-        let (_, value) = rows.next()?.zip(rows.next()?).find(|(header, _)| *header == name)?;
+        let headers = rows.next()?;
+        let values = rows.next()?;
+        let (_, value) = headers.zip(values).find(|(header, _)| *header == name)?;
         value.parse::<u64>().ok()
     };
     let found = column("data.consumed.in.nMsg").zip(column("fetch.time.ms"));

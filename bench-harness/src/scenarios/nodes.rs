@@ -1,5 +1,7 @@
 //! Runs a cluster of three `redrive-server` processes for failover scenarios, and finds the times of events in the logs
 //! that servers and brokers print.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -10,18 +12,21 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use redrive_kafka::{Process, free_port, output, wait_for};
 
-use super::server::cpu_time;
-use crate::suite::{Bench, Outcome};
+use super::server::{ALL_THREADS, cpu_time};
+use crate::suite::{Bench, Outcome, Size};
 
 pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(300);
+/// The message that a server logs when it has a new leader.
 pub(super) const ELECTED: &str = "leader elected";
 pub(super) const KAFKA_ELECTED: &str = "Elected as the txn coordinator";
+/// The message that a server logs once it has the transaction state in memory, ready to take over as the coordinator.
 const WARM: &str = "the standby is warm";
 
 /// Three servers. Each replicates on the port after its client port.
 pub(super) struct Nodes {
     processes: Vec<Process>,
     pub(super) addresses: [SocketAddr; 3],
+    /// The files that receive the servers' log messages.
     pub(super) logs: [PathBuf; 3],
     dir: tempfile::TempDir,
     flags: Vec<String>,
@@ -40,7 +45,8 @@ impl Nodes {
             output(Command::new("cp").arg("-R").arg(data).arg(nodes.log_dir(node)))?;
             nodes.processes.push(nodes.spawn(b, node)?);
         }
-        nodes.settle(b, 100)?;
+        let steps_max = 100;
+        nodes.settle(b, steps_max)?;
         Ok(nodes)
     }
 
@@ -58,7 +64,8 @@ impl Nodes {
     pub(super) fn restart(&mut self, b: &Bench, node: usize) -> Outcome {
         self.wait_for_exit(node)?;
         self.processes[node] = self.spawn(b, node)?;
-        self.settle(b, 10)
+        let steps_max = 10;
+        self.settle(b, steps_max)
     }
 
     /// Waits until the standbys are warm, and then for up to `steps` quarters of a second until the nodes are idle.
@@ -67,10 +74,8 @@ impl Nodes {
     /// work would slow the next failover.
     fn settle(&self, b: &Bench, steps: u32) -> Outcome {
         until_logged(&self.logs, WARM, 3)?;
-        until_idle(
-            &self.processes.iter().map(|process| process.0.id()).collect::<Vec<_>>(),
-            b.size(0, steps, steps),
-        );
+        let pids: Vec<_> = self.processes.iter().map(|process| process.0.id()).collect();
+        until_idle(&pids, b.size(0, steps, steps));
         Ok(())
     }
 
@@ -90,7 +95,7 @@ impl Nodes {
 /// Syncs the measured disk, except in a smoke run. Pending writeback of copied or replayed logs would slow the syncs
 /// that are measured next.
 pub(super) fn finish_writeback(b: &Bench) -> Outcome {
-    if b.size(false, true, true) {
+    if b.options.size != Size::Smoke {
         output(Command::new("sync").arg("-f").arg(b.temp_dir()?.path()))?;
     }
     Ok(())
@@ -113,7 +118,9 @@ pub(super) fn now() -> f64 {
 /// The seconds from a Unix time to a line's ISO 8601 timestamp, modulo 15 minutes. Every time zone's offset is a
 /// multiple of 15 minutes, so the line's zone does not matter, and only its minutes and seconds are parsed.
 fn delay(line: &str, since: f64) -> Option<f64> {
-    let (minutes, seconds) = line.split([' ', 'Z']).next()?.get(14..)?.split_once(':')?;
+    // In `2024-05-06T07:08:09.123Z`, the minutes start at byte 14. Kafka writes a comma instead of the decimal point.
+    let timestamp = line.split([' ', 'Z']).next()?;
+    let (minutes, seconds) = timestamp.get(14..)?.split_once(':')?;
     let time = minutes.parse::<f64>().ok()? * 60.0 + seconds.replace(',', ".").parse::<f64>().ok()?;
     Some((time - since).rem_euclid(900.0))
 }
@@ -125,7 +132,7 @@ fn read_logs(logs: &[PathBuf]) -> std::io::Result<String> {
 /// Waits up to `steps` quarters of a second for the processes to use less than a fifth of a core.
 pub(super) fn until_idle(pids: &[u32], steps: u32) {
     const STEP: Duration = Duration::from_millis(250);
-    let used = || pids.iter().map(|pid| cpu_time(*pid, "")).sum::<Duration>();
+    let used = || pids.iter().map(|pid| cpu_time(*pid, ALL_THREADS)).sum::<Duration>();
     for _ in 0..steps {
         let before = used();
         thread::sleep(STEP);

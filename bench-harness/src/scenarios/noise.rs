@@ -1,4 +1,6 @@
 //! A trial of the benchmark's own method on this machine: does it invent a difference, and does it find a real one?
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
 use crate::job::{IdentityName, IoName, Job, Work};
 use crate::logs::ONE_THREAD;
@@ -17,13 +19,16 @@ const PLANTED_LOADS: u32 = 11;
 const SECONDS_PER_RUN: u64 = 10;
 
 fn run(b: &mut Bench) -> Outcome {
-    let data = b.dataset(Writer::Distinct, b.size(100, 2000, 2000), 1)?;
+    let partitions = 1;
+    let data = b.dataset(Writer::Distinct, b.size(100, 2000, 2000), partitions)?;
 
     let runs = b.size(2, 20, 20);
     let mut differed = 0;
     for number in 1..=runs {
         let finding = compare(b, &data, &format!("run {number}"), "again", LOADS)?;
-        differed += u32::from(finding != Finding::NoClearDifference);
+        if finding != Finding::NoClearDifference {
+            differed += 1;
+        }
     }
     b.note(format!(
         "The same work differed from itself in {differed} of {runs} runs. At most 2 of 20 are expected."
@@ -33,7 +38,9 @@ fn run(b: &mut Bench) -> Outcome {
     let mut found = 0;
     for number in 1..=runs {
         let finding = compare(b, &data, &format!("planted run {number}"), "10% more work", PLANTED_LOADS)?;
-        found += u32::from(finding == Finding::Slower);
+        if finding == Finding::Slower {
+            found += 1;
+        }
     }
     b.note(format!(
         "A planted 10% was found in {found} of {runs} runs. At least 9 of 10 are expected on an idle machine."
@@ -49,7 +56,8 @@ enum Finding {
     Slower,
 }
 
-/// Measures one run, in which the case `RUN, NAME` makes `loads` loads and its baseline `RUN` the usual number.
+/// Measures one run. Its baseline, named `run`, makes `LOADS` loads. Its case, named `{run}, {name}`, makes `loads`
+/// loads.
 fn compare(b: &mut Bench, data: &Dataset, run: &str, name: &str, loads: u32) -> Outcome<Finding> {
     let case = format!("{run}, {name}");
     for round in b.rounds_within(SECONDS_PER_RUN) {
@@ -61,11 +69,13 @@ fn compare(b: &mut Bench, data: &Dataset, run: &str, name: &str, loads: u32) -> 
 
     let ratio = b.cost(&case, run).clone();
     let cost = b.median_ratio(&ratio).ok_or("no round has a valid sample")?;
-    Ok(match cost.median {
-        _ if cost.is_unclear() => Finding::NoClearDifference,
-        1.0.. => Finding::Slower,
-        _ => Finding::Faster,
-    })
+    if cost.is_unclear() {
+        Ok(Finding::NoClearDifference)
+    } else if cost.median >= 1.0 {
+        Ok(Finding::Slower)
+    } else {
+        Ok(Finding::Faster)
+    }
 }
 
 /// Returns the seconds of `loads` equal loads in a fresh process.

@@ -1,4 +1,8 @@
-//! Replay of `__consumer_offsets`, compared with Kafka.
+//! Times a replay of `__consumer_offsets`, compared with Kafka, on three shapes of log: uncompacted, compacted, and
+//! with large batches.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -9,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::offsets_logs::{generate, kafka_load};
 use super::replay::{KAFKA, SINGLE, other_cpu_paths};
 use crate::job::resident_bytes_peak;
+use crate::logs::ONE_THREAD;
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating, count, quantity};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
@@ -19,9 +24,11 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      commits of one random group.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([5, 5], [8, 8])
 .child(child);
 
+/// The options of `redrive generate` for the uncompacted log, which has 100 commits of each key.
 const COMMITS: &str = "update-heavy --transactions=100";
 
 const MEMORY_CASES: [&str; 2] = ["peak map size", "peak resident set"];
@@ -81,7 +88,7 @@ fn uncompacted(b: &mut Bench) -> Outcome {
         for variant in alternating(round, &variants) {
             match *variant {
                 Variant::Usual => {
-                    let own = load(b, plain.path(), 1, CpuPath::Auto)?;
+                    let own = load(b, plain.path(), ONE_THREAD, CpuPath::Auto)?;
                     b.same_answer("offsets and records", (own.offsets, own.records), (keys, 100 * keys))?;
                     b.record(SINGLE, Unit::Seconds, own.seconds);
                     b.record(PLAIN, Unit::BytesPerSecond, own.rate());
@@ -95,21 +102,21 @@ fn uncompacted(b: &mut Bench) -> Outcome {
                     ));
                 }
                 Variant::Transactional => {
-                    let other = load(b, transactional.path(), 1, CpuPath::Auto)?;
+                    let other = load(b, transactional.path(), ONE_THREAD, CpuPath::Auto)?;
                     b.same_answer("offsets in transactions", other.offsets, keys)?;
                     b.record(TRANSACTIONAL, Unit::BytesPerSecond, other.rate());
                 }
                 Variant::Short => {
-                    let other = load(b, short.path(), 1, CpuPath::Auto)?;
+                    let other = load(b, short.path(), ONE_THREAD, CpuPath::Auto)?;
                     record_memory(b, &other, SHORT);
                 }
                 Variant::AllThreads => {
-                    let other = load(b, plain.path(), b.threads().get(), CpuPath::Auto)?;
+                    let other = load(b, plain.path(), b.threads(), CpuPath::Auto)?;
                     b.record(ALL_THREADS, Unit::Seconds, other.seconds);
                 }
                 Variant::OnCpu(cpu) => {
                     let case = format!("{SINGLE}, {cpu}");
-                    let other = load(b, plain.path(), 1, cpu)?;
+                    let other = load(b, plain.path(), ONE_THREAD, cpu)?;
                     b.record(&case, Unit::Seconds, other.seconds);
                     b.speedup(case, SINGLE);
                 }
@@ -136,14 +143,14 @@ fn record_memory(b: &mut Bench, load: &OffsetsLoad, suffix: &str) {
     }
 }
 
-/// One commit of each key, as the cleaner leaves them.
+/// Measures a log with one commit of each key, as the cleaner leaves it.
 fn compacted(b: &mut Bench) -> Outcome {
     const OWN: &str = "compacted, redrive, 1 thread";
     const OTHER: &str = "compacted, Kafka, first load";
     let keys = b.size(2000, 3_000_000, 3_000_000);
     let logs = generate(b, keys, "distinct")?;
     for _ in b.rounds_within(0) {
-        let own = load(b, logs.path(), 1, CpuPath::Auto)?;
+        let own = load(b, logs.path(), ONE_THREAD, CpuPath::Auto)?;
         b.same_answer("offsets and records when compacted", (own.offsets, own.records), (keys, keys))?;
         b.record(OWN, Unit::Seconds, own.seconds);
         b.record("keys of a compacted log, 1 thread", Unit::PerSecond, keys as f64 / own.seconds);
@@ -158,7 +165,8 @@ fn compacted(b: &mut Bench) -> Outcome {
     record_kafka(b, OTHER, logs.path(), b.kafka_rounds())
 }
 
-/// The shape of Kafka's own benchmark of its loader: in each batch, one group commits partition 0 of the same 2,048 topics.
+/// The shape of Kafka's own benchmark of its loader: in each batch, one group commits partition 0 of the same 2,048
+/// topics.
 fn large_batches(b: &mut Bench) -> Outcome {
     const OWN: &str = "batches of 2,048, redrive, 1 thread";
     const OTHER: &str = "batches of 2,048, Kafka, first load";
@@ -166,7 +174,7 @@ fn large_batches(b: &mut Bench) -> Outcome {
     let shape = format!("--batch-records={LARGE_BATCH} --group-keys={LARGE_BATCH} --topic-partitions=1");
     let logs = generate(b, LARGE_BATCH, &format!("update-heavy --transactions={batches} {shape}"))?;
     for _ in b.rounds() {
-        let own = load(b, logs.path(), 1, CpuPath::Auto)?;
+        let own = load(b, logs.path(), ONE_THREAD, CpuPath::Auto)?;
         let expected = (LARGE_BATCH, batches * LARGE_BATCH);
         b.same_answer("offsets and records in large batches", (own.offsets, own.records), expected)?;
         b.record(OWN, Unit::Seconds, own.seconds);
@@ -194,12 +202,14 @@ fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outco
     Ok(())
 }
 
-fn load(b: &mut Bench, logs: &Path, threads: usize, cpu: CpuPath) -> Outcome<OffsetsLoad> {
+/// Warms the page cache, and loads the log directory in a child process.
+fn load(b: &mut Bench, logs: &Path, threads: NonZero<usize>, cpu: CpuPath) -> Outcome<OffsetsLoad> {
     b.cache(logs, Cache::Warm)?;
     let path = logs.to_str().ok_or("the data directory's path is not UTF-8")?;
     b.in_child(&[path, &threads.to_string(), cpu.name()])
 }
 
+/// Takes a log directory, a number of threads and a CPU path. Prints an `OffsetsLoad` as JSON.
 fn child(arguments: &[String]) -> Outcome {
     let [path, threads, cpu] = arguments else { return Err("expected three arguments".into()) };
     let threads: NonZero<usize> = threads.parse()?;

@@ -17,13 +17,13 @@ const GROUPS_CHECKED: usize = 1000;
 /// Writes a log with `redrive generate`. `options` start with the workload. The default is one partition.
 pub(super) fn generate(b: &Bench, keys: u64, options: &str) -> Outcome<TempDir> {
     let dir = b.temp_dir()?;
-    let default = (!options.contains("--partitions")).then_some("--partitions=1");
+    let default_partitions = if options.contains("--partitions") { None } else { Some("--partitions=1") };
     let common = ["--coordinator=group", &format!("--ids={keys}"), "--out"];
     stdout_of(
         b.redrive()
             .arg("generate")
             .args(options.split_whitespace())
-            .args(default)
+            .args(default_partitions)
             .args(common)
             .arg(dir.path()),
     )?;
@@ -40,7 +40,8 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
     let count = format!("offsets.topic.num.partitions={partitions}");
     let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
     let settings = |_| settings.iter().map(ToString::to_string).collect();
-    let mut cluster = Cluster::start(kafka, dir.path(), 1, Controllers::First, settings)?;
+    let brokers = 1;
+    let mut cluster = Cluster::start(kafka, dir.path(), brokers, Controllers::First, settings)?;
     cluster.create_offsets_log(Some(logs))?;
 
     let seconds = cluster.broker(1).wait_for("the load", LOAD_LIMIT, |log| {
@@ -50,14 +51,16 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
 
     // The broker's offsets must equal redrive's for a sample of the groups.
     let groups = Vec::from_iter(loaded.maps().flat_map(|map| map.groups()).take(GROUPS_CHECKED));
-    let ask = |id: &String| {
+    // Without a list of topics, the broker returns all offsets of the group.
+    let all_offsets_of = |id: &String| {
         OffsetFetchRequestGroup::default().with_group_id(GroupId(id.clone().into())).with_topics(None)
     };
-    let request =
-        OffsetFetchRequest::default().with_groups(groups.iter().map(|group| ask(&group.id)).collect());
+    let request = OffsetFetchRequest::default()
+        .with_groups(groups.iter().map(|group| all_offsets_of(&group.id)).collect());
     let answers = wait_for("OffsetFetch", LOAD_LIMIT, || {
-        Ok(Some(cluster.call(&request)?.groups)
-            .filter(|groups| groups.iter().all(|group| group.error_code == 0)))
+        let answers = cluster.call(&request)?.groups;
+        let are_all_served = answers.iter().all(|group| group.error_code == 0);
+        Ok(are_all_served.then_some(answers))
     })?;
 
     b.same_answer("the number of groups", answers.len(), groups.len())?;
@@ -77,13 +80,17 @@ pub(super) fn kafka_load(b: &Bench, kafka: &Kafka, logs: &Path) -> Outcome<f64> 
 
 /// Parses the line that ends a load, of Kafka 3.9 or 4.x.
 fn load_seconds(line: &str) -> Option<f64> {
-    let (_, rest) = line.split_once("Finished loading")?.1.split_once(" from __consumer_offsets-")?;
+    let (_, message) = line.split_once("Finished loading")?;
+    let (_, rest) = message.split_once(" from __consumer_offsets-")?;
     let number_after = |word| {
-        let digits = rest.split_once(word)?.1.split(|c: char| !c.is_ascii_digit()).next()?;
+        let (_, after) = rest.split_once(word)?;
+        let digits = after.split(|c: char| !c.is_ascii_digit()).next()?;
         digits.parse::<f64>().ok()
     };
     // The total time follows " in ". The wait follows " where " in 4.x, and " of which " in 3.9.
-    Some((number_after(" in ")? - number_after(" where ").or_else(|| number_after(" of which "))?) / 1e3)
+    let total_ms = number_after(" in ")?;
+    let wait_ms = number_after(" where ").or_else(|| number_after(" of which "))?;
+    Some((total_ms - wait_ms) / 1e3)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Checks `redrive profile`'s model of the group coordinator's load time against Kafka 4.x and 3.9. These two
 //! *generations* have different coordinators. A run at the full size also fits the model's coefficients again.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::path::Path;
 
@@ -9,7 +11,7 @@ use serde_json::Value;
 use super::kafka_model::{compare, fit};
 use super::offsets_logs::{generate, kafka_load};
 use crate::broker;
-use crate::suite::{Bench, Benchmark, Outcome, Unit, stdout_of};
+use crate::suite::{Bench, Benchmark, Outcome, Size, Unit, stdout_of};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "offsets-model",
@@ -18,6 +20,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      shapes. Of these, only the Streams log on 4.x was used to fit the model.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 2], [6, 6]);
 
 const HEAP_MIB: u64 = 4096;
@@ -36,16 +39,28 @@ const TERMS: [&str; 9] = [
     "collections",
     SCRUBBED,
 ];
+/// The superseded commits, weighted by the size of the map, because an update of a large map misses the CPU's caches.
 const SCATTERED: &str = "scattered updates";
+/// The maps and sets that Kafka 4.x creates for transactions, weighted by the cost of removing them from its registry.
 const SCRUBBED: &str = "scrubbed collections";
 
-/// A name, the number of keys, and the options of `redrive generate`.
-type Shape = (&'static str, u64, &'static str);
+/// A log to generate.
+#[derive(Clone, Copy)]
+struct OffsetsShape {
+    name: &'static str,
+    keys: u64,
+    /// The options of `redrive generate`.
+    options: &'static str,
+}
 
-const FOR_VALIDATION: [Shape; 3] = [
-    ("Streams", 20_000, "streams --transactions=50 --batch-records=4 --group-keys=40 --window=16"),
-    ("large groups", 200_000, "flink --transactions=20 --group-keys=1000 --metadata-bytes=40"),
-    (
+const fn shape(name: &'static str, keys: u64, options: &'static str) -> OffsetsShape {
+    OffsetsShape { name, keys, options }
+}
+
+const FOR_VALIDATION: [OffsetsShape; 3] = [
+    shape("Streams", 20_000, "streams --transactions=50 --batch-records=4 --group-keys=40 --window=16"),
+    shape("large groups", 200_000, "flink --transactions=20 --group-keys=1000 --metadata-bytes=40"),
+    shape(
         "mixed",
         500_000,
         "update-heavy --transactions=4 --batch-records=3 --transactional=0.3 --tombstones=0.1",
@@ -53,20 +68,20 @@ const FOR_VALIDATION: [Shape; 3] = [
 ];
 
 /// Each shape stresses one or two terms of the model.
-const FOR_FITTING: [Shape; 13] = [
-    ("short", 10_000, "update-heavy --transactions=30"),
-    ("batches of 10", 100_000, "update-heavy --transactions=50"),
-    ("batches of 100", 1000, "flink --transactions=4000"),
-    ("batches of 1", 10_000, "update-heavy --transactions=300 --batch-records=1"),
-    ("long metadata", 10_000, "update-heavy --transactions=100 --metadata-bytes=600"),
-    ("compacted", 2_000_000, "distinct"),
-    ("transactions of 1", 10_000, "streams --transactions=30 --batch-records=1"),
-    ("transactions of 30", 100_000, "streams --transactions=10 --batch-records=30"),
-    ("transactions on one topic", 10_000, "streams --transactions=25 --batch-records=4 --group-keys=10"),
-    ("transactions of 10", 10_000, "streams --transactions=100 --batch-records=10 --group-keys=10"),
-    ("transactions of 3", 50_000, "streams --transactions=16 --batch-records=3"),
-    ("many transactions of 1", 10_000, "streams --transactions=110 --batch-records=1"),
-    (
+const FOR_FITTING: [OffsetsShape; 13] = [
+    shape("short", 10_000, "update-heavy --transactions=30"),
+    shape("batches of 10", 100_000, "update-heavy --transactions=50"),
+    shape("batches of 100", 1000, "flink --transactions=4000"),
+    shape("batches of 1", 10_000, "update-heavy --transactions=300 --batch-records=1"),
+    shape("long metadata", 10_000, "update-heavy --transactions=100 --metadata-bytes=600"),
+    shape("compacted", 2_000_000, "distinct"),
+    shape("transactions of 1", 10_000, "streams --transactions=30 --batch-records=1"),
+    shape("transactions of 30", 100_000, "streams --transactions=10 --batch-records=30"),
+    shape("transactions on one topic", 10_000, "streams --transactions=25 --batch-records=4 --group-keys=10"),
+    shape("transactions of 10", 10_000, "streams --transactions=100 --batch-records=10 --group-keys=10"),
+    shape("transactions of 3", 50_000, "streams --transactions=16 --batch-records=3"),
+    shape("many transactions of 1", 10_000, "streams --transactions=110 --batch-records=1"),
+    shape(
         "Streams in 25 partitions",
         20_000,
         "streams --transactions=50 --batch-records=4 --group-keys=40 --window=16 --partitions=25",
@@ -75,14 +90,18 @@ const FOR_FITTING: [Shape; 13] = [
 
 fn run(b: &mut Bench) -> Outcome {
     let new = b.kafka();
-    let old = new.as_ref().and_then(|_| {
-        broker::fetch(OLD_VERSION, &b.options.cache).map_err(|reason| b.skip("Kafka 3.9", reason)).ok()
-    });
+    let mut old = None;
+    if new.is_some() {
+        match broker::fetch(OLD_VERSION, &b.options.cache) {
+            Ok(kafka) => old = Some(kafka),
+            Err(reason) => b.skip("Kafka 3.9", reason),
+        }
+    }
 
     for (generation, kafka) in [("4", new), ("3", old)] {
         let kafka = kafka.map(|kafka| kafka.with_jvm(Jvm::Production { heap_mib: HEAP_MIB }));
         for shape in FOR_VALIDATION {
-            let name = format!("{}, {generation}.x", shape.0);
+            let name = format!("{}, {generation}.x", shape.name);
             let (estimate, times) = measure(b, shape, generation, kafka.as_ref(), b.kafka_rounds())?;
             let estimate = estimate["seconds"].as_f64().ok_or("profile gave no estimate")?;
             b.record(format!("{name}, estimate"), Unit::Seconds, estimate);
@@ -90,7 +109,9 @@ fn run(b: &mut Bench) -> Outcome {
                 compare(b, &name, estimate, times);
             }
         }
-        if let Some(kafka) = kafka.filter(|_| b.size(false, false, true)) {
+        if b.options.size == Size::Full
+            && let Some(kafka) = kafka
+        {
             refit(b, generation, &kafka)?;
         }
     }
@@ -99,16 +120,19 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Returns the broker's entry in the output of `redrive profile`, and the times of `loads` new brokers, if there is a Kafka.
+/// Generates a log, and returns the broker's entry in the output of `redrive profile`. Also returns the load times of
+/// `loads` new brokers, or no times if `kafka` is `None`.
 fn measure(
     b: &Bench,
-    (_, keys, options): Shape,
+    shape: OffsetsShape,
     generation: &str,
     kafka: Option<&Kafka>,
     loads: usize,
 ) -> Outcome<(Value, Vec<f64>)> {
-    let options = format!("{options} {}", if generation == "3" { "--no-topic-ids" } else { "" });
-    let logs = generate(b, keys.div_ceil(b.size(1000, 1, 1)), &options)?;
+    let options = format!("{} {}", shape.options, if generation == "3" { "--no-topic-ids" } else { "" });
+    // A smoke run has a thousandth of the keys.
+    let keys = shape.keys.div_ceil(b.size(1000, 1, 1));
+    let logs = generate(b, keys, &options)?;
     let estimate = estimate(b, logs.path(), generation)?;
     let Some(kafka) = kafka else { return Ok((estimate, Vec::new())) };
     let times: Outcome<_> = (0..loads).map(|_| kafka_load(b, kafka, logs.path())).collect();
@@ -127,11 +151,13 @@ fn estimate(b: &Bench, logs: &Path, generation: &str) -> Outcome<Value> {
 fn refit(b: &mut Bench, generation: &str, kafka: &Kafka) -> Outcome {
     let mut samples = Vec::new();
     for shape in FOR_FITTING {
-        let (estimate, times) = measure(b, shape, generation, Some(kafka), 1)?;
+        let loads = 1;
+        let (estimate, times) = measure(b, shape, generation, Some(kafka), loads)?;
         let &[seconds] = &times[..] else { continue };
-        b.record(format!("fitting: {}, {generation}.x", shape.0), Unit::Seconds, seconds);
+        b.record(format!("fitting: {}, {generation}.x", shape.name), Unit::Seconds, seconds);
 
-        // The last term is the JVM's warm-up.
+        // The terms are summed over the partitions, in billions, so that their coefficients come out in nanoseconds.
+        // One more term is always 1. Its coefficient is the JVM's warm-up, in seconds.
         let mut terms = [0.0; TERMS.len() + 1];
         terms[TERMS.len()] = 1.0;
         for partition in estimate["partitions"].as_array().ok_or("profile gave no partitions")? {

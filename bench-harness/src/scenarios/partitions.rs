@@ -1,4 +1,6 @@
-//! Many partitions in a process with few file descriptors.
+//! Measures opening, appending to and reading many partitions in a process with few file descriptors.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::fs;
 use std::num::NonZero;
@@ -10,6 +12,7 @@ use redrive::io::{FileCache, FileSystem};
 use redrive::log::{Log, ReadUpTo};
 use redrive::log_dir::{LogManager, OpenOptions};
 
+use super::CLEAN_SHUTDOWN;
 use crate::logs::{self, NOW_MS, RECORD};
 use crate::suite::{Bench, Benchmark, Outcome, Unit, timed};
 
@@ -20,6 +23,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      nearly every access reopens a file. Times are per partition.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 2], [1, 3]);
 
 const SEGMENTS: usize = 3;
@@ -52,8 +56,9 @@ fn run(b: &mut Bench) -> Outcome {
 
 /// Writes one partition and copies it, which needs no sync per segment.
 fn create(dir: &Path, count: usize) -> Outcome {
-    logs::root(dir).close(-1)?;
-    let log = logs::open(dir, "many-0", true);
+    let no_broker_epoch = -1;
+    logs::root(dir).close(no_broker_epoch)?;
+    let log = logs::open(dir, "many-0", CLEAN_SHUTDOWN);
     for _ in 0..SEGMENTS {
         log.roll(NOW_MS)?;
         append(&log)?;
@@ -73,9 +78,13 @@ fn append(log: &Log) -> Outcome {
     Ok(log.sync()?)
 }
 
+/// Reads from the start of each segment, and checks the base offset of the first batch.
 fn read(log: &Log) -> Outcome {
+    let at_least_one = true;
     for base in log.segment_base_offsets() {
-        assert!(log.read(base, 4096, ReadUpTo::LogEnd, true)?.bytes.starts_with(&base.0.to_be_bytes()));
+        assert!(
+            log.read(base, 4096, ReadUpTo::LogEnd, at_least_one)?.bytes.starts_with(&base.0.to_be_bytes())
+        );
     }
     Ok(())
 }

@@ -1,4 +1,6 @@
 //! Times `redrive profile`, as a multiple of the time of `redrive replay` on the same log.
+//!
+//! `b.rounds_within` takes a time budget in seconds.
 
 use serde_json::Value;
 
@@ -11,6 +13,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      log. With `--out`, the profile also times a second load.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 2], [1, 3]);
 
 fn run(b: &mut Bench) -> Outcome {
@@ -24,6 +27,7 @@ fn run(b: &mut Bench) -> Outcome {
             stdout?;
             b.record(name, Unit::Seconds, seconds);
         }
+
         let out = b.temp_dir()?;
         let mut command = b.redrive();
         command.args(["profile", "--format", "json", "--out"]).arg(out.path()).arg(&data.root);
@@ -32,6 +36,7 @@ fn run(b: &mut Bench) -> Outcome {
         b.same_answer("the ids of the only group", profile["idGroups"][0]["ids"].as_u64(), Some(data.ids))?;
         b.record("profile --out", Unit::Seconds, seconds);
     }
+
     b.note(format!("{} ids, {} threads, warm cache.", redrive_tools::text::count(data.ids), b.threads()));
     b.cost("profile", "replay").required(3.0).goal(1.5);
     b.cost("profile --out", "replay");

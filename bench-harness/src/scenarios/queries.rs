@@ -1,4 +1,6 @@
 //! Whole-process times of `redrive list` and `redrive verify`, compared with `redrive replay`.
+//!
+//! `b.rounds_within` takes a time budget in seconds.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,19 +13,26 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "Whole redrive processes on a warm, compacted log, with their output discarded.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 3], [1, 4]);
 
-const COMMANDS: [&str; 4] = ["replay", "list --state Ongoing", "list --format ndjson", "verify"];
+const REPLAY: &str = "replay";
+const LIST_ONGOING: &str = "list --state Ongoing";
+const LIST_ALL: &str = "list --format ndjson";
+const VERIFY: &str = "verify";
+/// The arguments of each command, which are also the name of its case.
+const COMMANDS: [&str; 4] = [REPLAY, LIST_ONGOING, LIST_ALL, VERIFY];
 
 fn run(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     b.note(&data);
-    for (command, (required, goal)) in COMMANDS[1..].iter().zip([(2.0, 1.1), (10.0, 4.0), (3.0, 1.5)]) {
-        b.cost(command, "replay").required(required).goal(goal);
-    }
+    b.cost(LIST_ONGOING, REPLAY).required(2.0).goal(1.1);
+    b.cost(LIST_ALL, REPLAY).required(10.0).goal(4.0);
+    b.cost(VERIFY, REPLAY).required(3.0).goal(1.5);
     measure(b, &data.root, Bench::redrive)
 }
 
+/// Times each command on the log directory `root`. `redrive` returns a command for the executable to measure.
 pub(crate) fn measure(b: &mut Bench, root: &Path, redrive: impl Fn(&Bench) -> Command) -> Outcome {
     for round in b.rounds_within(10) {
         for name in alternating(round, COMMANDS) {

@@ -2,6 +2,8 @@
 //!
 //! A process commits the records and exits without closing its engine. Opening changes a directory, so each round
 //! opens a new copy of what that process left.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::fs::File;
 use std::ops::Range;
@@ -23,6 +25,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      durable commits of 100 by a process that did not close its engine. The `Store` has default options.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 4], [2, 5])
 .child(child);
 
@@ -95,7 +98,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Copies a directory and syncs every file. Otherwise a recovery that syncs these files would also pay for writing the copy.
+/// Copies a directory and syncs every file. Otherwise a recovery that syncs these files would also pay for writing the
+/// copy.
 fn copy_durably(from: &Path, to: &Path) -> Outcome {
     data::copy(&data::files_below(from)?, from, to)?;
     for file in data::files_below(to)? {
@@ -104,6 +108,7 @@ fn copy_durably(from: &Path, to: &Path) -> Outcome {
     Ok(())
 }
 
+/// Runs the step `write` or `reopen` of one subject. Takes the step, the case, a directory and the number of records.
 fn child(arguments: &[String]) -> Outcome {
     let [step, case, dir, records] = arguments else { return Err("expected four arguments".into()) };
     let subject = SUBJECTS.iter().find(|subject| subject.case == case).ok_or("unknown case")?;
@@ -127,7 +132,9 @@ fn write(dir: &Path, records: u64) -> Outcome {
     let topic = table_logs::create_topic(&store)?;
     let producer = store.producer("writer")?;
     for numbers in commits(records) {
-        table_logs::commit(&producer, &topic, numbers, records)?;
+        // With as many keys as records, each record has a new key.
+        let keys = records;
+        table_logs::commit(&producer, &topic, numbers, keys)?;
     }
     std::mem::forget((store, topic, producer));
     Ok(())
@@ -137,7 +144,7 @@ fn by_offset(dir: &Path, _: u64) -> Outcome<Reopened> {
     let started = Instant::now();
     let store = Store::open(dir)?;
     let topic = table_logs::topic(&store)?;
-    // The last offset is that of the commit marker.
+    // The end offset is exclusive, and the commit marker is just below it. The last record comes before the marker.
     let offset = topic.offsets(0)?.end - 2;
     let record = topic.read_committed(0, offset..)?.next().ok_or("the last record is missing")??;
     let seconds = started.elapsed().as_secs_f64();
@@ -169,9 +176,10 @@ mod peer {
     fn write(dir: &Path, records: u64, mut add: impl FnMut(&mut LogBatch, Range<u64>) -> Outcome) -> Outcome {
         let engine = Engine::open(config(dir)?)?;
         let mut batch = LogBatch::default();
+        let sync = true;
         for numbers in commits(records) {
             add(&mut batch, numbers)?;
-            engine.write(&mut batch, true)?;
+            engine.write(&mut batch, sync)?;
         }
         std::mem::forget(engine);
         Ok(())
@@ -217,7 +225,9 @@ mod peer {
         let seconds = started.elapsed().as_secs_f64();
 
         let mut count = 0;
-        engine.scan_raw_messages(GROUP, None, None, false, |_, _| {
+        // The scan has no start or end key, and continues as long as the callback returns true.
+        let reverse = false;
+        engine.scan_raw_messages(GROUP, None, None, reverse, |_, _| {
             count += 1;
             true
         })?;

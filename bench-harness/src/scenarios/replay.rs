@@ -1,5 +1,10 @@
 //! Times a full replay of `__transaction_state`. The baselines are Kafka, a plain `HashMap` loader, and reads of the
 //! files. The scenario also compares thread counts, CPU paths and I/O modes.
+//!
+//! A *CPU path* is the set of SIMD instructions that a load uses. A case is *warm* if the log is in the page cache, and
+//! *cold* if it is not.
+//!
+//! `b.rounds_within(0)` gives just enough rounds for a confidence interval.
 
 use std::num::NonZero;
 use std::path::PathBuf;
@@ -23,6 +28,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      The page cache is warm unless stated. Kafka and the HashMap loader use one thread.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 5], [4, 14])
 .child(every_id::load_and_decode);
 
@@ -51,9 +57,9 @@ pub(super) struct WarmCase {
 enum WarmWork {
     /// A load in a fresh process.
     Load(Work, CpuPath),
-    /// [`read::first`].
+    /// A plain read of the files through a fresh mapping, on this many threads. No load can be faster.
     FirstRead(NonZero<usize>),
-    /// [`read::checked`].
+    /// A read that also follows the batches and checks their CRCs, on this many threads.
     CheckedRead(NonZero<usize>),
 }
 
@@ -71,6 +77,7 @@ fn run(b: &mut Bench) -> Outcome {
     io_modes(b, &data)
 }
 
+/// Times loads that also decode every id into objects, as Kafka's loader does.
 fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
     let root = data.root.to_str().ok_or("the path of --data is not UTF-8")?;
     for _ in b.rounds_within(0) {
@@ -83,12 +90,12 @@ fn decoded_loads(b: &mut Bench, data: &Dataset) -> Outcome {
     Ok(())
 }
 
-/// Describes one load that compares ids exactly.
+/// Describes one load that tells ids apart by their bytes, and not only by their hashes.
 fn load(threads: NonZero<usize>, io: IoName) -> Work {
     Work::Redrive { threads, identity: IdentityName::Exact, io, loads: 1 }
 }
 
-/// Counts the contents of the user's log directory.
+/// Loads the user's log directory once, to count its ids, records and bytes.
 fn survey(root: PathBuf) -> Outcome<Dataset> {
     let job = Job { root, work: load(ONE_THREAD, IoName::Auto), answer: false };
     let Once { ids, records, bytes, .. } = job.run()?.times.remove(0);
@@ -147,7 +154,8 @@ pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
     cases
 }
 
-/// Returns the loads on one thread that differ from [`SINGLE`] in one option, or in none. Declares their ratios.
+/// Returns the loads on one thread that differ from [`SINGLE`] in one option, and [`SINGLE_AGAIN`]. Declares their
+/// ratios.
 fn variants(b: &mut Bench) -> Outcome<Vec<WarmCase>> {
     let variant = |name, work, cpu| WarmCase { name, work: WarmWork::Load(work, cpu), point: None };
     let usual = load(ONE_THREAD, IoName::Auto);
@@ -182,7 +190,8 @@ pub(super) fn other_cpu_paths() -> Outcome<Vec<CpuPath>> {
 pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], seconds: u64) -> Outcome {
     let files = data::segments(&data.root)?;
     for round in b.rounds_within(seconds) {
-        if !cores::is_enough(cores::ratio(b.threads()), b.threads()) {
+        let parallel_speedup = cores::ratio(b.threads());
+        if !cores::is_enough(parallel_speedup, b.threads()) {
             b.note("In at least one round, the processors did not each have a core of their own.");
         }
 
@@ -203,9 +212,10 @@ pub(super) fn measure_warm(b: &mut Bench, data: &Dataset, cases: &[WarmCase], se
 
 /// Times the plain `HashMap` loader once, and checks that its map equals redrive's.
 fn plain_load(b: &mut Bench, data: &Dataset) -> Outcome {
-    let job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
-    let own = job(load(b.threads(), IoName::Auto))?;
-    match job(Work::Naive) {
+    // `answer` makes the job return a digest of its map.
+    let run_job = |work| Job { root: data.root.clone(), work, answer: true }.run_in(&b.options.program);
+    let own = run_job(load(b.threads(), IoName::Auto))?;
+    match run_job(Work::Naive) {
         Ok(plain) => {
             b.same_answer("the maps of redrive and the HashMap loader", own.answer, plain.answer)?;
             b.record(PLAIN, Unit::Seconds, plain.times[0].seconds);
@@ -237,16 +247,26 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
                     b.note(format!("With a cold cache, redrive chooses {}.", once.io));
                     record_memory(b, data, "cold", &once);
                 }
-                COLD_PREAD => _ = cold_load(b, data, COLD_PREAD, IoName::Pread)?,
-                _ => match read::cold_into(&data::segments(&data.root)?, Pages::Huge) {
-                    Ok(read) => _ = b.record(DIRECT_HUGE, Unit::Seconds, read.best.as_secs_f64()),
-                    Err(error) => b.skip(DIRECT_HUGE, error),
-                },
+                COLD_PREAD => {
+                    cold_load(b, data, COLD_PREAD, IoName::Pread)?;
+                }
+                _ => direct_read(b, data)?,
             }
         }
     }
     b.cost(COLD, DIRECT_HUGE);
     b.speedup(COLD, COLD_PREAD);
+    Ok(())
+}
+
+/// Records the time of reading the segments with direct I/O, or skips the case if that read fails.
+fn direct_read(b: &mut Bench, data: &Dataset) -> Outcome {
+    match read::cold_into(&data::segments(&data.root)?, Pages::Huge) {
+        Ok(read) => {
+            b.record(DIRECT_HUGE, Unit::Seconds, read.best.as_secs_f64());
+        }
+        Err(error) => b.skip(DIRECT_HUGE, error),
+    }
     Ok(())
 }
 
@@ -262,7 +282,8 @@ fn cold_load(b: &mut Bench, data: &Dataset, case: &str, io: IoName) -> Outcome<O
     let before = requests_so_far();
     let once = b.sample(data, load(b.threads(), io), CpuPath::Auto, Cache::Cold)?;
 
-    // Recording a sample consumes the reason why it is invalid, which applies to both samples.
+    // `b.invalid` is set if the cache or the I/O mode was not as asked. Recording a sample clears it, so restore it for
+    // the second sample.
     let invalid = b.invalid.clone();
     b.record(case, Unit::Seconds, once.seconds);
     if let Some((before, after)) = before.zip(requests_so_far()) {

@@ -1,4 +1,6 @@
-//! From `Store::open` to the first commit, after SIGKILL.
+//! Measures the time from `Store::open` to the first commit, after the previous process was killed with SIGKILL.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -16,6 +18,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      Partitions under 1 MiB get no checkpoints, so the small log is read in full and can take longer than the large one.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 6], [2, 4])
 .child(child);
 
@@ -33,13 +36,15 @@ fn run(b: &mut Bench) -> Outcome {
         Store::open(&path)?.close()?;
         let path = path.to_str().ok_or("the data directory's path is not UTF-8")?;
 
-        let mut committed = live_and_die(b, path, "true", 0)?.1;
+        // The first run is not recorded. It leaves a killed store for the runs that are.
+        let mut commits = run_and_kill(b, path, "true", 0)?.commits;
+        // `checkpoints` is the value of `redrive.checkpoint.enable`.
         for (suffix, checkpoints) in [("", "true"), (", no checkpoints", "false")] {
             for _ in b.rounds_up_to(3) {
                 b.cache(path, Cache::Warm)?;
-                let seconds;
-                (seconds, committed) = live_and_die(b, path, checkpoints, committed)?;
-                b.record(format!("{size}{suffix}"), Unit::Seconds, seconds);
+                let killed = run_and_kill(b, path, checkpoints, commits)?;
+                commits = killed.commits;
+                b.record(format!("{size}{suffix}"), Unit::Seconds, killed.seconds_to_first_commit);
             }
         }
     }
@@ -54,18 +59,32 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Runs [`child`] and kills it once it has replied. Returns its time to the first commit, and the number of commits acknowledged so far.
-fn live_and_die(b: &Bench, path: &str, checkpoints: &str, committed: usize) -> Outcome<(f64, usize)> {
-    let mut child = b.child(&[path, checkpoints, &committed.to_string()]).stdout(Stdio::piped()).spawn()?;
+/// The reply of a process that was then killed.
+struct KilledRun {
+    seconds_to_first_commit: f64,
+    /// The number of commits that the store had at the time of the reply, including those of earlier runs.
+    commits: usize,
+}
+
+/// Runs [`child`] and kills it once it has replied. `earlier_commits` is the count from the previous run's reply.
+fn run_and_kill(b: &Bench, path: &str, checkpoints: &str, earlier_commits: usize) -> Outcome<KilledRun> {
+    let mut child =
+        b.child(&[path, checkpoints, &earlier_commits.to_string()]).stdout(Stdio::piped()).spawn()?;
     let line = child.stdout.take().and_then(|pipe| BufReader::new(pipe).lines().next());
     child.kill()?;
     child.wait()?;
-    Ok(serde_json::from_str(&line.ok_or("the store failed to restart")??)?)
+
+    let line = line.ok_or("the store failed to restart")??;
+    let (seconds_to_first_commit, commits) = serde_json::from_str(&line)?;
+    Ok(KilledRun { seconds_to_first_commit, commits })
 }
 
-/// Opens the store and commits once. Then checks that no earlier commit was lost, and replies while other threads keep committing.
+/// Opens the store and commits once. Then checks that no earlier commit was lost, and replies while other threads keep
+/// committing.
 fn child(arguments: &[String]) -> Outcome {
-    let [path, checkpoints, committed] = arguments else { return Err("expected three arguments".into()) };
+    let [path, checkpoints, earlier_commits] = arguments else {
+        return Err("expected three arguments".into());
+    };
     let started = Instant::now();
     let store = Store::options().set("redrive.checkpoint.enable", checkpoints).open(path)?;
     let topic = store.topic("restarts", TopicConfig::partitions(1))?;
@@ -78,8 +97,10 @@ fn child(arguments: &[String]) -> Outcome {
 
     commit(0)?;
     let seconds = started.elapsed().as_secs_f64();
+
+    // Each commit has one record. The topic must have those of the earlier commits, and one more from this process.
     let found = topic.read_committed(0, ..)?.count();
-    if found <= committed.parse()? {
+    if found <= earlier_commits.parse()? {
         return Err("acknowledged commits were lost".into());
     }
 

@@ -1,4 +1,7 @@
-//! Durable commits a second through `redrive-server` and through Kafka, with the same client.
+//! Measures the rate of durable commits through `redrive-server` and through Kafka, with the same client.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -19,6 +22,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      record to one of 8 partitions and commits, with transaction protocol 2.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([1, 1], [2, 2])
 .child(serve);
 
@@ -31,44 +35,53 @@ const SYNC_EACH_APPEND: &str = "log.flush.interval.messages=1";
 const SHORT_BACKOFF: &str = "add.partitions.to.txn.retry.backoff.ms=1";
 /// Part of the names of HotSpot's compiler threads.
 const JIT_THREADS: &str = "CompilerThre";
+/// Makes `cpu_time` count every thread, because every name contains the empty string.
+pub(super) const ALL_THREADS: &str = "";
 
 fn run(b: &mut Bench) -> Outcome {
-    let [warm_up_max, warm_up_step] =
-        b.size([50, 50], [20_000, 2000], [100_000, 2000]).map(Duration::from_millis);
+    let warm_up_max = Duration::from_millis(b.size(50, 20_000, 100_000));
+    let warm_up_step = Duration::from_millis(b.size(50, 2000, 2000));
     let dir = b.temp_dir()?;
-    let (_default, default) = start(b, &dir.path().join("default"), &[])?;
-    let (_equal, equal) = start(b, &dir.path().join("equal"), &["--set", STATE_PARTITIONS])?;
-    let mut loads = vec![
-        ("redrive", Clients::new(equal, warm_up_step / 4)?),
-        ("redrive, 1 state partition", Clients::new(default, warm_up_step / 4)?),
+
+    // One server has the default of one state partition, and the other has 50, like Kafka. Each runs until its process
+    // handle is dropped.
+    let (_default_server, default_address) = start(b, &dir.path().join("default"), &[])?;
+    let (_equal_server, equal_address) = start(b, &dir.path().join("equal"), &["--set", STATE_PARTITIONS])?;
+    let mut subjects = vec![
+        ("redrive", Clients::new(equal_address, warm_up_step / 4)?),
+        ("redrive, 1 state partition", Clients::new(default_address, warm_up_step / 4)?),
     ];
 
     let settings = [STATE_PARTITIONS, SYNC_EACH_APPEND, SHORT_BACKOFF];
-    let kafka = b.kafka().map(|kafka| kafka.start(&dir.path().join("kafka"), &settings)).transpose()?;
+    let kafka = match b.kafka() {
+        Some(kafka) => Some(kafka.start(&dir.path().join("kafka"), &settings)?),
+        None => None,
+    };
     if let Some(kafka) = &kafka {
-        let mut load = Clients::new(kafka.address().parse()?, warm_up_step)?;
-        let seconds = load.warm_up_jit(kafka.pid(), warm_up_max, warm_up_step)?.as_secs();
-        b.note(format!("Kafka warmed up for {seconds} s and {} commits.", load.commits));
-        loads.push(("Kafka", load));
+        let mut clients = Clients::new(kafka.address().parse()?, warm_up_step)?;
+        let seconds = clients.warm_up_jit(kafka.pid(), warm_up_max, warm_up_step)?.as_secs();
+        b.note(format!("Kafka warmed up for {seconds} s and {} commits.", clients.commits));
+        subjects.push(("Kafka", clients));
     }
 
-    // The empty name matches every thread, so `before` has the time of the compiler threads and of the whole JVM.
     let jvm_time = |threads| kafka.as_ref().map_or(Duration::ZERO, |kafka| cpu_time(kafka.pid(), threads));
-    let before = [JIT_THREADS, ""].map(jvm_time);
+    let jit_time_before = jvm_time(JIT_THREADS);
+    let total_time_before = jvm_time(ALL_THREADS);
+
     let round_time = Duration::from_millis(b.size(50, 1000, 2000));
     for round in b.rounds_within(0) {
-        for (name, load) in alternating(round, &mut loads) {
+        for (name, clients) in alternating(round, &mut subjects) {
             let started = Instant::now();
-            let latencies = load.run(PRODUCERS, round_time)?;
+            let latencies = clients.run(PRODUCERS, round_time)?;
             b.record(*name, Unit::PerSecond, latencies.len() as f64 / started.elapsed().as_secs_f64());
             b.latencies(*name, latencies);
         }
     }
 
     if kafka.is_some() {
-        let share = jvm_time(JIT_THREADS)
-            .saturating_sub(before[0])
-            .div_duration_f64(jvm_time("").saturating_sub(before[1]));
+        let jit_time = jvm_time(JIT_THREADS).saturating_sub(jit_time_before);
+        let total_time = jvm_time(ALL_THREADS).saturating_sub(total_time_before);
+        let share = jit_time.div_duration_f64(total_time);
         b.note(format!(
             "During the rounds, JIT compilation took {:.0}% of Kafka's CPU time. The higher that is, the more the ratio \
              exceeds the one against a long-running broker.",
@@ -76,8 +89,12 @@ fn run(b: &mut Bench) -> Outcome {
         ));
     }
 
-    for (name, load) in &mut loads {
-        b.same_answer(format!("commits and readable records of {name}"), load.commits, load.read_back()?)?;
+    for (name, clients) in &mut subjects {
+        b.same_answer(
+            format!("commits and readable records of {name}"),
+            clients.commits,
+            clients.read_back()?,
+        )?;
     }
     b.speedup("redrive", "Kafka").required(1.5).goal(5.0);
     b.speedup("redrive, 1 state partition", "Kafka");
@@ -100,7 +117,7 @@ pub(super) fn cpu_time(pid: u32, threads: &str) -> Duration {
     let ticks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().filter_map(|task| {
         let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?;
         let (_, fields) = stat.rsplit_once(')').filter(|(name, _)| name.contains(threads))?;
-        // User and system time.
+        // The 12th and 13th fields after the thread's name are its user and system time, in ticks of 10 ms.
         fields.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum::<Option<u64>>()
     });
     Duration::from_millis(10 * ticks.sum::<u64>())
@@ -125,13 +142,14 @@ struct Clients {
 impl Clients {
     fn new(address: SocketAddr, warm_up: Duration) -> Outcome<Self> {
         let mut client = Client::new(&[address]);
-        client.create_topic(TOPIC, PARTITIONS, 1, &[])?;
+        let replication_factor = 1;
+        client.create_topic(TOPIC, PARTITIONS, replication_factor, &[])?;
         let init =
             |number| Producer::init(Client::new(&[address]), &format!("producer-{number}"), Protocol::V2);
-        let mut load =
+        let mut clients =
             Self { client, producers: (0..PRODUCERS).map(init).collect::<Result<_, _>>()?, commits: 0 };
-        load.run(PRODUCERS, warm_up)?;
-        Ok(load)
+        clients.run(PRODUCERS, warm_up)?;
+        Ok(clients)
     }
 
     /// Warms up Kafka's JVM until its JIT compiler is almost idle or `limit` has passed, and returns the time taken.
@@ -139,19 +157,23 @@ impl Clients {
     /// The full load makes methods hot, but on few processors it starves the compiler. So it alternates with a light
     /// load, which leaves the compiler time and still keeps those methods in its queue.
     fn warm_up_jit(&mut self, pid: u32, limit: Duration, step: Duration) -> Outcome<Duration> {
+        const LIGHT_LOAD_PRODUCERS: usize = 2;
+
         let started = Instant::now();
         let mut idle_steps = 0;
         while started.elapsed() < limit && idle_steps < 3 {
             let before = cpu_time(pid, JIT_THREADS);
             self.run(PRODUCERS, step)?;
-            self.run(2, step)?;
+            self.run(LIGHT_LOAD_PRODUCERS, step)?;
+
+            // A time of zero means that no compiler thread was found or has run yet, which does not count as idle.
             let is_idle = !before.is_zero() && cpu_time(pid, JIT_THREADS).abs_diff(before) < step / 20;
             idle_steps = if is_idle { idle_steps + 1 } else { 0 };
         }
         Ok(started.elapsed())
     }
 
-    /// Returns the latency of every transaction.
+    /// Lets the first `producers` producers commit for `duration`, and returns the latency of every transaction.
     fn run(&mut self, producers: usize, duration: Duration) -> Outcome<Vec<Duration>> {
         let deadline = Instant::now() + duration;
         let mut latencies = Vec::new();
@@ -179,11 +201,12 @@ fn commit_until(
     partition: i32,
     deadline: Instant,
 ) -> Result<Vec<Duration>, RequestError> {
+    let commit = true;
     let mut latencies = Vec::new();
     while latencies.is_empty() || Instant::now() < deadline {
         let started = Instant::now();
         producer.send(TOPIC, &[partition], &[0; 100])?;
-        producer.end(true)?;
+        producer.end(commit)?;
         latencies.push(started.elapsed());
     }
     Ok(latencies)

@@ -3,6 +3,8 @@
 //! Every shape starts as a generated update-heavy log and differs from the plain one in one respect. Logs are
 //! rewritten for each run, because the size of the writes determines the page cache's folio size and so the cost of
 //! mapping a file.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::num::NonZero;
@@ -11,7 +13,7 @@ use std::{fmt, fs};
 
 use clap::ValueEnum;
 use redrive::batch::{BatchBuilder, BatchFrame, Decompressor, Limits, NewRecord};
-use redrive::log::LogConfig;
+use redrive::log::{Log, LogConfig};
 use redrive::replay::CpuPath;
 use redrive::transaction_log::{
     TRANSACTION_STATE_TOPIC, TaggedField, TopicPartitions, Value, encode_key, partition_for,
@@ -24,11 +26,23 @@ use crate::job::{IdentityName, IoName, Job, Work};
 use crate::logs::{self, NOW_MS, ONE_THREAD};
 use crate::suite::{Bench, Benchmark, Cache, Outcome, Unit, alternating};
 
-pub(super) const BENCHMARK: Benchmark = Benchmark::new("shapes", "Log shapes", "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \
-     partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, small writes, or the next Kafka's tagged field.", run).gib([2, 4], [2, 4]);
+pub(super) const BENCHMARK: Benchmark = Benchmark::new(
+    "shapes",
+    "Log shapes",
+    "Replay throughput on one thread. Each shape differs from a plain update-heavy log in one respect: 50 \
+     partitions, ids of 80 to 200 bytes, transactions over 200 partitions or 40 topics, expired ids, small writes, or \
+     the next Kafka's tagged field.",
+    run,
+)
+// The GiB of disk space and then of memory, each at the default and the full size.
+.gib([2, 4], [2, 4]);
 
 /// Bytes per append, except for [`Shape::SingleAppends`].
 const APPEND_BYTES: usize = 8 << 20;
+/// A key has a 2-byte version and a 2-byte length before its id.
+const KEY_HEADER_BYTES: usize = 4;
+/// The tag of the last producer epoch in a value.
+const LAST_EPOCH_TAG: u32 = 4;
 
 /// A shape of transaction log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -77,8 +91,9 @@ pub struct ShapesOptions {
 fn run(b: &mut Bench) -> Outcome {
     let ids = b.size(40, 30_000, 100_000).try_into()?;
     b.note(format!("The plain log has {ids} ids."));
-    for shape in &Shape::value_variants()[1..] {
+    for shape in Shape::value_variants() {
         match shape {
+            Shape::Plain => continue,
             Shape::LastEpoch => b.speedup(shape, Shape::Plain).required(0.87).goal(0.97),
             _ => b.speedup(shape, Shape::Plain).required(0.7).goal(0.9),
         };
@@ -105,7 +120,8 @@ pub(crate) fn measure(
         if shape == Shape::Plain || shapes.is_empty() || shapes.contains(&shape) {
             let root = scratch.path().join(shape.to_string());
             let work = Work::Redrive { threads, identity: IdentityName::Exact, io: IoName::Auto, loads: 1 };
-            logs.push((shape, write(shape, ids.get().into(), &root)?, Job { root, work, answer: false }));
+            let written = write(shape, ids.get().into(), &root)?;
+            logs.push((shape, written, Job { root, work, answer: false }));
         }
     }
 
@@ -122,7 +138,8 @@ pub(crate) fn measure(
 
 /// Writes a log directory and returns its numbers of live ids and records.
 fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
-    let mut spec = Spec::new(Scenario::UpdateHeavy, 1, NOW_MS);
+    let seed = 1;
+    let mut spec = Spec::new(Scenario::UpdateHeavy, seed, NOW_MS);
     spec.volume = Volume::Ids(ids);
     spec.partitions = 4.try_into()?;
     match shape {
@@ -143,26 +160,32 @@ fn write(shape: Shape, ids: u64, path: &Path) -> Outcome<(u64, u64)> {
         let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, number);
         let log = root.create(&partition, None, config(), NOW_MS)?;
         for segment in segments.iter().filter(|file| file.starts_with(source.join(partition.to_string()))) {
-            let bytes = fs::read(segment)?;
-            let mut rest = &bytes[..];
-            let mut pending = Vec::new();
-            while !rest.is_empty() {
-                let frame;
-                (frame, rest) = BatchFrame::parse(rest)?;
-                reshape(shape, frame, spec.partitions, &mut pending)?;
-                if shape == Shape::SingleAppends || pending.len() >= APPEND_BYTES || rest.is_empty() {
-                    log.append_as_follower(&pending, i32::MAX, NOW_MS)?;
-                    pending.clear();
-                }
-            }
+            append_reshaped(&log, &fs::read(segment)?, shape, spec.partitions)?;
         }
         log.update_high_watermark(log.log_end_offset())?;
     }
 
     fs::remove_dir_all(source)?;
-    root.close(-1)?;
+    let no_broker_epoch = -1;
+    root.close(no_broker_epoch)?;
     let total = summary.total();
     Ok((total.ids, total.records))
+}
+
+/// Appends the batches of a generated segment to `log`, with the keys, values and size of writes of `shape`.
+fn append_reshaped(log: &Log, segment: &[u8], shape: Shape, partitions: NonZero<u32>) -> Outcome {
+    let mut rest = segment;
+    let mut pending = Vec::new();
+    while !rest.is_empty() {
+        let (frame, after) = BatchFrame::parse(rest)?;
+        rest = after;
+        reshape(shape, frame, partitions, &mut pending)?;
+        if shape == Shape::SingleAppends || pending.len() >= APPEND_BYTES || rest.is_empty() {
+            log.append_as_follower(&pending, i32::MAX, NOW_MS)?;
+            pending.clear();
+        }
+    }
+    Ok(())
 }
 
 /// Appends the batch to `out`, with the keys and values of `shape`.
@@ -181,8 +204,12 @@ fn reshape(shape: Shape, frame: BatchFrame<'_>, partitions: NonZero<u32>, out: &
 
         match (shape, &mut value) {
             (Shape::LongIds, _) => key = lengthen(&key, partitions)?,
-            (Shape::WideTransactions, Some(value)) => *value = widen(value, 1, 200)?,
-            (Shape::ManyTopics, Some(value)) => *value = widen(value, 40, 1)?,
+            (Shape::WideTransactions, Some(value)) => {
+                *value = widen(value, Width { topics: 1, partitions_each: 200 })?
+            }
+            (Shape::ManyTopics, Some(value)) => {
+                *value = widen(value, Width { topics: 40, partitions_each: 1 })?
+            }
             (Shape::LastEpoch, Some(value)) => *value = with_last_epoch(value)?,
             _ => {}
         }
@@ -204,7 +231,8 @@ fn hash(value: impl Hash) -> u64 {
 
 /// Gives the id a long common prefix, and a last letter that keeps it in its partition.
 fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Outcome<Vec<u8>> {
-    let id = std::str::from_utf8(&key[4..])?;
+    let id = std::str::from_utf8(&key[KEY_HEADER_BYTES..])?;
+    // With its last letter, the new id has 80 to 200 bytes.
     let width = 79 + (hash(id) % 121) as usize;
     let padded = format!("{id:x>width$}");
     let long = ('a'..='z')
@@ -216,8 +244,15 @@ fn lengthen(key: &[u8], partitions: NonZero<u32>) -> Outcome<Vec<u8>> {
     Ok(key)
 }
 
+/// The size of a transaction's list of topics and partitions.
+#[derive(Clone, Copy)]
+struct Width {
+    topics: usize,
+    partitions_each: i32,
+}
+
 /// Replaces a non-empty topic list. The new list derives from the old one, so lists repeat no more often than before.
-fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
+fn widen(value: &[u8], width: Width) -> Outcome<Vec<u8>> {
     let Value::Known(fields) = Value::parse(value)? else { return Ok(value.to_vec()) };
     let mut metadata = fields.transaction()?.to_metadata();
     if let Some(list) = metadata.partitions.as_mut().filter(|list| !list.is_empty()) {
@@ -226,11 +261,11 @@ fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
             let first = (hash((old, number)) % 10_000) as i32;
             TopicPartitions {
                 topic: format!("orders-changelog-{number}").into_bytes(),
-                partition_ids: (first..first + partitions).collect(),
+                partition_ids: (first..first + width.partitions_each).collect(),
                 unknown_tagged_fields: Vec::new(),
             }
         };
-        *list = (0..topics).map(topic).collect();
+        *list = (0..width.topics).map(topic).collect();
     }
 
     let mut value = Vec::new();
@@ -238,11 +273,12 @@ fn widen(value: &[u8], topics: usize, partitions: i32) -> Outcome<Vec<u8>> {
     Ok(value)
 }
 
+/// Adds the tagged field with the last producer epoch to a value.
 fn with_last_epoch(value: &[u8]) -> Outcome<Vec<u8>> {
     let Value::Known(fields) = Value::parse(value)? else { return Ok(value.to_vec()) };
     let mut metadata = fields.transaction()?.to_metadata();
     let data = (metadata.producer_epoch - 1).max(0).to_be_bytes().to_vec();
-    metadata.unknown_tagged_fields.push(TaggedField { tag: 4, data });
+    metadata.unknown_tagged_fields.push(TaggedField { tag: LAST_EPOCH_TAG, data });
     let mut value = Vec::new();
     metadata.encode(fields.version, &mut value)?;
     Ok(value)

@@ -1,4 +1,6 @@
 //! Measures the fixed costs of a short *life*: a process that opens a nearly empty store, writes to it and closes it.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within` takes a time budget in seconds.
 
 use std::fs;
 use std::path::PathBuf;
@@ -69,6 +71,8 @@ fn run(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
+/// Runs up to three lives on the same store. The first creates it, the second is timed by step, and the third is
+/// traced.
 fn measure(b: &mut Bench, name: &str, case: &SmallCase, can_trace: bool) -> Outcome {
     let case = serde_json::to_string(case)?;
     let first: LifeCost = b.in_child(&[&case, "first"])?;

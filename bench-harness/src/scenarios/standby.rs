@@ -2,6 +2,8 @@
 //!
 //! The cases are its takeover after an election, the latency of appends during a checkpoint, and the bytes that
 //! checkpoints write.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, OnceLock};
@@ -18,6 +20,7 @@ use redrive::log::{Log, LogConfig};
 use redrive::replay::Checkpoints;
 use redrive::transaction_log::encode_key;
 
+use super::CLEAN_SHUTDOWN;
 use super::compaction::completed_value;
 use super::coordinator::{counter, no_leader};
 use crate::logs::{self, NOW_MS};
@@ -30,9 +33,11 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      the pending completions are in memory. Checkpoints use the default throttle and write budget.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 4], [2, 4]);
 
 const STATE_LOG: &str = "__transaction_state-0";
+/// The number of records, over all partitions, that the standby has not applied when it is elected.
 const UNAPPLIED: u64 = 1000;
 /// The pause between two measured appends.
 const APPEND_GAP: Duration = Duration::from_micros(50);
@@ -43,13 +48,16 @@ fn run(b: &mut Bench) -> Outcome {
     bytes_written(b)
 }
 
-/// Records the time at which the coordinator starts to serve the partition with this number.
-struct ServedAt(i32, OnceLock<Instant>);
+/// Records the time at which the coordinator starts to serve one partition.
+struct ServedAt {
+    partition: i32,
+    time: OnceLock<Instant>,
+}
 
 impl CoordinatorObserver for ServedAt {
     fn served(&self, partition: i32, _: i32) {
-        if partition == self.0 {
-            self.1.get_or_init(Instant::now);
+        if partition == self.partition {
+            self.time.get_or_init(Instant::now);
         }
     }
 }
@@ -89,43 +97,53 @@ fn append(log: &Log, ids: Range<u64>) -> Outcome<Duration> {
     Ok(started.elapsed())
 }
 
+/// Compares a standby's takeover with a full replay. A *pending completion* is a prepared transaction whose markers the
+/// new coordinator must write.
 fn takeover(b: &mut Bench) -> Outcome {
     let data = b.standard_dataset()?;
     let dir = b.temp_dir()?;
     data.copy_to(dir.path())?;
     let root = logs::root(dir.path());
     let logs = root.logs();
-    let last = logs.len() as i32 - 1;
-    let each = UNAPPLIED / logs.len() as u64;
+    let last_partition = logs.len() as i32 - 1;
+    let unapplied_per_log = UNAPPLIED / logs.len() as u64;
     for round in b.rounds().map(u64::from) {
         let full = b.replay(&data, b.threads(), Cache::Warm)?;
         b.record("full replay", Unit::Seconds, full.seconds);
 
         // Let a standby catch up, and then append records that it has not applied.
-        let served = Arc::new(ServedAt(last, OnceLock::new()));
+        let served = Arc::new(ServedAt { partition: last_partition, time: OnceLock::new() });
         let coordinator = follower(&logs, &StandbyConfig::default(), Arc::clone(&served) as _)?;
-        logs.iter().try_for_each(|log| append(log, round * each..(round + 1) * each).map(drop))?;
+        let first_new_id = round * unapplied_per_log;
+        for log in &logs {
+            append(log, first_new_id..first_new_id + unapplied_per_log)?;
+        }
         b.same_answer(
             "lag",
             coordinator.standby_status().values().map(|status| status.lag).sum(),
             UNAPPLIED,
         )?;
 
+        // The takeover ends when the last partition is served. The loop ends later, once all markers are queued.
         let started = Instant::now();
-        (0..=last)
-            .try_for_each(|partition| coordinator.promote(partition, Leadership::new(i32::MAX)).map(drop))?;
+        for partition in 0..=last_partition {
+            coordinator.promote(partition, Leadership::new(i32::MAX))?;
+        }
         while coordinator.load_next().is_some() {}
         let queued = started.elapsed();
 
-        let window = *served.1.get().ok_or("the last partition was refused")? - started;
+        let window = *served.time.get().ok_or("the last partition was refused")? - started;
         b.record("takeover", Unit::Seconds, window.as_secs_f64());
         b.record("takeover, with all markers queued", Unit::Seconds, queued.as_secs_f64());
 
+        // A partition is current if it has applied the records that were appended after the standby caught up.
         let mut pending = 0;
         let mut current = 0;
         for shard in coordinator.states().served().values() {
             pending += shard.take_decided(usize::MAX).len() as u64;
-            current += usize::from(shard.describe(id(round * each).as_bytes())?.is_some());
+            if shard.describe(id(first_new_id).as_bytes())?.is_some() {
+                current += 1;
+            }
         }
         b.same_answer(
             "pending completions and current partitions",
@@ -147,7 +165,7 @@ fn takeover(b: &mut Bench) -> Outcome {
 fn append_latency(b: &mut Bench) -> Outcome {
     let dir = b.temp_dir()?;
     let ids = b.size(1000, 200_000, 400_000);
-    let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
+    let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, CLEAN_SHUTDOWN))];
     let [log] = &logs;
     append(log, 0..ids)?;
 
@@ -168,7 +186,8 @@ fn append_latency(b: &mut Bench) -> Outcome {
             let mut config = StandbyConfig::default();
             config.checkpoints = Checkpoints::In(checkpoint_dir.path().into());
             config.checkpoint_bytes_min = 0;
-            let coordinator = follower(&logs, &config, Arc::new(()))?;
+            let no_observer = Arc::new(());
+            let coordinator = follower(&logs, &config, no_observer)?;
 
             log.sync()?;
             let during = thread::scope(|scope| -> Outcome<_> {
@@ -195,28 +214,32 @@ fn append_latency(b: &mut Bench) -> Outcome {
     Ok(())
 }
 
-/// Compares the bytes of all checkpoints, including the one at shutdown, with those appended to the log. The throttle is off,
-/// because it does not affect their size.
+/// Compares the bytes of all checkpoints, including the one at shutdown, with those appended to the log. The throttle
+/// is off, because it does not affect their size.
 fn bytes_written(b: &mut Bench) -> Outcome {
     let steps = b.size(10, 200, 200);
-    let step = b.size(100, 4000, 10_000);
+    let records_per_step = b.size(100, 4000, 10_000);
+    let records = steps * records_per_step;
     let mut config = StandbyConfig::default();
     config.io_max_bytes_per_second = f64::INFINITY;
-    config.checkpoint_bytes_min = config.checkpoint_bytes_min.min(400 * step);
+    config.checkpoint_bytes_min = config.checkpoint_bytes_min.min(400 * records_per_step);
 
-    for (name, ids) in [("new ids", steps * step), ("updates", steps * step / 10)] {
+    for (name, ids) in [("new ids", records), ("updates", records / 10)] {
         let dir = b.temp_dir()?;
-        let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, true))];
+        let logs = [Arc::new(logs::open(dir.path(), STATE_LOG, CLEAN_SHUTDOWN))];
         let [log] = &logs;
-        let coordinator = follower(&logs, &config, Arc::new(()))?;
+        let no_observer = Arc::new(());
+        let coordinator = follower(&logs, &config, no_observer)?;
         log.set_config(LogConfig { segment_bytes: 16 << 20, ..log.config() })?;
         let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
         let mut cleaned_to = None;
         let mut appended = 0;
 
-        for first in (0..steps).map(|number| number * step % ids) {
+        // Each step appends records, lets the standby write a checkpoint if it needs one, and compacts the log if
+        // enough of it is dirty.
+        for first in (0..steps).map(|number| number * records_per_step % ids) {
             let before = log.size();
-            append(log, first..first + step)?;
+            append(log, first..first + records_per_step)?;
             appended += log.size() - before;
             coordinator.maintain_standby();
 
@@ -229,10 +252,15 @@ fn bytes_written(b: &mut Bench) -> Outcome {
         }
 
         coordinator.write_checkpoints()?;
-        let cases = ["checkpoint bytes", "log bytes"].map(|what| format!("{name}, {what}"));
-        b.record(&cases[0], Unit::Bytes, coordinator.standby_status()[&0].checkpoint_bytes_written as f64);
-        b.record(&cases[1], Unit::Bytes, appended as f64);
-        b.cost(&cases[0], &cases[1]).required(0.25).goal(0.1);
+        let checkpoint_case = format!("{name}, checkpoint bytes");
+        let log_case = format!("{name}, log bytes");
+        b.record(
+            &checkpoint_case,
+            Unit::Bytes,
+            coordinator.standby_status()[&0].checkpoint_bytes_written as f64,
+        );
+        b.record(&log_case, Unit::Bytes, appended as f64);
+        b.cost(&checkpoint_case, &log_case).required(0.25).goal(0.1);
     }
     b.note("Bytes: 16 MiB segments, with compaction and a clean shutdown.");
     Ok(())

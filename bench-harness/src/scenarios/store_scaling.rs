@@ -1,5 +1,7 @@
 //! Checks that `Store` scales linearly. It measures CPU time with some number of topics, partitions, segments or ids,
 //! and again with ten times as many.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::path::Path;
 
@@ -19,6 +21,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 
 /// The name and CPU seconds of each step.
 type Steps = Vec<(&'static str, f64)>;
+/// Runs its steps in a directory, with the given number of topics, partitions, segments or ids.
 type Workload = fn(&Path, usize) -> Outcome<Steps>;
 
 const VALUE: [u8; 100] = [7; 100];
@@ -62,6 +65,7 @@ fn partitions(dir: &Path, count: usize) -> Outcome<Steps> {
     life_cycle(dir, 1, count.try_into()?)
 }
 
+/// Creates topics of `partitions` partitions each, writes and reads them, reopens the store and deletes them.
 fn life_cycle(dir: &Path, topics: usize, partitions: i32) -> Outcome<Steps> {
     let mut steps = Steps::new();
     let store = Store::open(dir)?;
@@ -130,6 +134,7 @@ fn commit(producer: &Producer, topics: &[Topic]) -> Outcome {
     Ok(txn.commit()?)
 }
 
+/// Reads every partition, and fails unless each has `expected` records.
 fn read(topic: &Topic, expected: usize) -> Outcome {
     for partition in 0..topic.partition_count() {
         let found =

@@ -1,5 +1,8 @@
 //! Measures a *table*, the key-value view of a compacted topic: its load time, memory and lookups, and how much it
 //! slows a writer.
+//!
+//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
+//! confidence interval.
 
 use std::collections::HashMap;
 use std::fs;
@@ -8,7 +11,7 @@ use std::path::Path;
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::store::TableOptions;
-use redrive::{Offset, ReadUpTo, Store, Topic};
+use redrive::{Offset, Producer, ReadUpTo, Store, Table, Topic};
 use serde::{Deserialize, Serialize};
 
 use super::table_logs::{self, COMMIT_RECORDS, Key, key, scramble, value};
@@ -23,9 +26,12 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     run,
 )
 .child(child)
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 6], [2, 5]);
 
 const CHECKPOINT: &str = "redrive-table-checkpoint";
+/// The value of `compression.type` that keeps the producer's batches, which are not compressed here.
+const UNCOMPRESSED: &str = "producer";
 
 /// The cost of one pass over the topic, as a fresh process measured it.
 #[derive(Serialize, Deserialize)]
@@ -43,17 +49,18 @@ fn run(b: &mut Bench) -> Outcome {
     let records = b.size(2_000, 1_000_000, 5_000_000);
     b.note(format!("Each log has {records} records, and as many keys unless they are updated."));
     let dir = b.temp_dir()?;
-    table_logs::write(dir.path(), "producer", 0..records, records)?;
-    loads(b, dir.path(), records)?;
-    lookups(b, dir.path(), records)?;
-    reopening(b, dir.path(), records)?;
+    let keys = records;
+    table_logs::write(dir.path(), UNCOMPRESSED, 0..records, keys)?;
+    loads(b, dir.path(), keys)?;
+    lookups(b, dir.path(), keys)?;
+    reopening(b, dir.path(), keys)?;
     drop(dir);
     updates(b, records)?;
     codecs(b, records)?;
     commits(b)
 }
 
-/// Runs [`child`], and checks its count.
+/// Runs the measurement `what` in a [`child`] process, and checks that it has counted `count` keys or records.
 fn measure(b: &Bench, dir: &Path, what: &str, count: u64) -> Outcome<PassCost> {
     let measured: PassCost = b.in_child(&[what, &dir.to_string_lossy()])?;
     b.same_answer(format!("the count of {what:?}"), measured.count, count)?;
@@ -73,6 +80,7 @@ fn measure_both(
     Ok((first?, second?))
 }
 
+/// Compares loads of the table with filling a `HashMap`, and with only iterating over the records.
 fn loads(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     for round in b.rounds_within(0) {
         for (what, case, memory_case) in alternating(
@@ -98,10 +106,11 @@ fn loads(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     Ok(())
 }
 
+/// Compares the table's load with a `HashMap` on a log that has ten records per key.
 fn updates(b: &mut Bench, records: u64) -> Outcome {
     let dir = b.temp_dir()?;
     let keys = records / 10;
-    table_logs::write(dir.path(), "producer", 0..records, keys)?;
+    table_logs::write(dir.path(), UNCOMPRESSED, 0..records, keys)?;
     for round in b.rounds_within(0) {
         let (table, map) = measure_both(b, round, dir.path(), ["one thread", "HashMap"], keys)?;
         let cases = ["load, 10 records per key", "HashMap, 10 records per key"];
@@ -112,6 +121,7 @@ fn updates(b: &mut Bench, records: u64) -> Outcome {
     Ok(())
 }
 
+/// Compares the load of a compressed log with only decompressing it.
 fn codecs(b: &mut Bench, keys: u64) -> Outcome {
     for codec in ["lz4", "zstd"] {
         let dir = b.temp_dir()?;
@@ -135,12 +145,14 @@ fn reopening(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     table_logs::topic(&store)?.table()?.checkpoint()?;
     store.close()?;
     drop(store);
+
     let path = dir.join(table_logs::PARTITION).join(CHECKPOINT);
     let checkpoint = fs::read(&path)?;
-    table_logs::write(dir, "producer", keys..keys + keys / 100, keys)?;
+    table_logs::write(dir, UNCOMPRESSED, keys..keys + keys / 100, keys)?;
+
     for round in b.rounds_within(0) {
         let resume = || {
-            // A store may replace the checkpoint when it closes.
+            // A store may replace the checkpoint when it closes, so the original is restored before each load.
             fs::write(&path, &checkpoint)?;
             measure(b, dir, "checkpoint", keys)
         };
@@ -161,6 +173,7 @@ type Get<'a> = Box<dyn Fn(&Key) -> Outcome<u8> + 'a>;
 /// The position of that byte: a digit of the amount.
 const READ_AT: usize = 45;
 
+/// Compares lookups of random keys in the table with those in the peers, redb and fjall.
 fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     let store = Store::open(dir)?;
     let table = table_logs::topic(&store)?.table_with(TableOptions::default().checkpoints(false))?;
@@ -172,7 +185,8 @@ fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     let mut cases = vec![("random get".to_owned(), &ours)];
     cases.extend(peers.iter().map(|(name, get)| (format!("{name}, random get"), get)));
 
-    // Pass 0 maps the pages and fills the caches, and is not recorded. Each later pass is a round.
+    // Pass 0 maps the pages and fills the caches, and is not recorded. Pass 1 is round 0, and so on. That is why
+    // `alternating` gets `pass + 1`, which is even or odd as the round is.
     for pass in std::iter::once(0).chain(b.rounds_within(0).map(|round| round + 1)) {
         let numbers = (0..count).map(|number| scramble(u64::from(pass) << 32 | number) % keys);
         let expected: u64 = numbers.clone().map(|number| u64::from(value(number)[READ_AT])).sum();
@@ -194,48 +208,74 @@ fn lookups(b: &mut Bench, dir: &Path, keys: u64) -> Outcome {
     Ok(store.close()?)
 }
 
-/// Durable commits to three stores, which take turns so that a slow sync is as likely for each.
+const WITHOUT_TABLE: &str = "commit without a table";
+const WITH_TABLE: &str = "commit with a table";
+const WITH_GET: &str = "commit and a get";
+
+/// The writer of one case of `commits`, which has a store of its own.
+struct CaseWriter {
+    case: &'static str,
+    producer: Producer,
+    topic: Topic,
+    table: Option<Table>,
+    /// The time of all its commits so far.
+    seconds: f64,
+}
+
+impl CaseWriter {
+    fn open(dir: &Path, case: &'static str) -> Outcome<Self> {
+        let store = Store::open(dir.join(case))?;
+        let topic = table_logs::create_topic(&store)?;
+        let table = if case == WITHOUT_TABLE { None } else { Some(topic.table()?) };
+        Ok(Self { case, producer: store.producer("writer")?, topic, table, seconds: 0.0 })
+    }
+
+    /// Makes the commit with this number. In the case `WITH_GET`, it then looks up one of the new keys.
+    fn commit(&self, number: u64) -> Outcome {
+        let first = number * COMMIT_RECORDS;
+        // With no limit on the keys, each record has a new one.
+        let keys = u64::MAX;
+        table_logs::commit(&self.producer, &self.topic, first..first + COMMIT_RECORDS, keys)?;
+        if self.case == WITH_GET
+            && let Some(table) = &self.table
+        {
+            table.get(key(first))?.ok_or("a committed key is missing")?;
+        }
+        Ok(())
+    }
+}
+
+/// Measures how much a table slows durable commits. The three stores take turns, so that a slow sync is as likely for
+/// each.
 fn commits(b: &mut Bench) -> Outcome {
-    const CASES: [&str; 3] = ["commit without a table", "commit with a table", "commit and a get"];
     let turns = b.size(1, 10, 30);
     let commits_per_turn = b.size(2, 20, 20);
     for round in b.rounds_within(0) {
         let dir = b.temp_dir()?;
         let mut writers = Vec::new();
-        for case in CASES {
-            let store = Store::open(dir.path().join(case))?;
-            let topic = table_logs::create_topic(&store)?;
-            let table = (case != CASES[0]).then(|| topic.table()).transpose()?;
-            writers.push((case, store.producer("writer")?, topic, table, 0.0));
+        for case in [WITHOUT_TABLE, WITH_TABLE, WITH_GET] {
+            writers.push(CaseWriter::open(dir.path(), case)?);
         }
 
         for turn in 0..turns {
-            for (case, producer, topic, table, total) in alternating(round, &mut writers) {
-                let commit = |number: u64| -> Outcome {
-                    let first = number * COMMIT_RECORDS;
-                    table_logs::commit(producer, topic, first..first + COMMIT_RECORDS, u64::MAX)?;
-                    if let Some(table) = table.as_ref().filter(|_| *case == CASES[2]) {
-                        table.get(key(first))?.ok_or("a committed key is missing")?;
-                    }
-                    Ok(())
-                };
-                let (result, seconds) =
-                    timed(|| (turn * commits_per_turn..(turn + 1) * commits_per_turn).try_for_each(commit));
+            for writer in alternating(round, &mut writers) {
+                let mut numbers = turn * commits_per_turn..(turn + 1) * commits_per_turn;
+                let (result, seconds) = timed(|| numbers.try_for_each(|number| writer.commit(number)));
                 result?;
-                *total += seconds;
+                writer.seconds += seconds;
             }
         }
 
         let commits = turns * commits_per_turn;
-        for (case, _, _, table, total) in writers {
+        for CaseWriter { case, table, seconds, .. } in writers {
             if let Some(table) = table {
                 b.same_answer("the number of keys", table.len()? as u64, commits * COMMIT_RECORDS)?;
             }
-            b.record(case, Unit::Seconds, total / commits as f64);
+            b.record(case, Unit::Seconds, seconds / commits as f64);
         }
     }
-    b.cost(CASES[1], CASES[0]).required(1.15).goal(1.03);
-    b.cost(CASES[2], CASES[0]);
+    b.cost(WITH_TABLE, WITHOUT_TABLE).required(1.15).goal(1.03);
+    b.cost(WITH_GET, WITHOUT_TABLE);
     Ok(())
 }
 
@@ -270,10 +310,14 @@ fn pass(work: impl FnOnce() -> Outcome<u64>) -> Outcome<PassCost> {
     Ok(PassCost { seconds, count_seconds: 0.0, bytes: (anonymous_bytes()? - before).max(0.0), count: count? })
 }
 
+/// Times the load of a table until its first lookup returns. Counting its keys is timed separately.
 fn load_table(topic: &Topic, options: TableOptions) -> Outcome<PassCost> {
+    // The table outlives the pass, so that its memory is measured and dropping it is not timed.
     let mut loaded = None;
     let measured = pass(|| {
-        loaded.insert(topic.table_with(options)?).get(key(0))?.ok_or("the first key is missing")?;
+        let table = loaded.insert(topic.table_with(options)?);
+        table.get(key(0))?.ok_or("the first key is missing")?;
+        // The real count replaces this one below.
         Ok(0)
     })?;
     let table = loaded.ok_or("no table was loaded")?;
@@ -305,13 +349,16 @@ fn decompress(topic: &Topic) -> Outcome<u64> {
     let mut decompressor = Decompressor::new();
     let mut next = Offset(0);
     let mut records = 0;
+    let at_least_one = true;
     while next < view.offsets().last_stable_offset {
-        let read = view.read(next, u32::MAX / 2, ReadUpTo::LastStable, true)?;
+        let read = view.read(next, u32::MAX / 2, ReadUpTo::LastStable, at_least_one)?;
         let mut rest = &read.bytes[..];
         while !rest.is_empty() {
             let (frame, after) = BatchFrame::parse(rest)?;
             black_box(frame.without_crc_check().records(&mut decompressor, &Limits::default())?);
-            records += if frame.is_control() { 0 } else { frame.records_count() as u64 };
+            if !frame.is_control() {
+                records += frame.records_count() as u64;
+            }
             next = frame.last_offset().next();
             rest = after;
         }

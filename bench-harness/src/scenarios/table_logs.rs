@@ -71,7 +71,8 @@ pub(super) fn commit(producer: &Producer, topic: &Topic, numbers: Range<u64>, ke
     Ok(txn.commit()?)
 }
 
-/// Appends records to the store in a directory, in commits of 100. `codec` is a value of `compression.type`.
+/// Appends records to the store in a directory, in commits of 100. `codec` is a value of `compression.type`. `numbers`
+/// and `keys` are as in `commit`.
 pub(crate) fn write(dir: &Path, codec: &str, numbers: Range<u64>, keys: u64) -> Outcome {
     let store = Store::options().durability(Durability::PageCache).open(dir)?;
     // Setting `segment.bytes`, even to Kafka's default, keeps the store from compacting the updates before they are

@@ -1,4 +1,7 @@
-//! The memory of a `Store` while transactional ids are created and expire.
+//! Checks that the memory of a `Store` does not grow while transactional ids are created and expire. In one *turnover*,
+//! a set of new ids is created, and then all of them expire.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::sync::Arc;
 use std::thread;
@@ -34,13 +37,13 @@ fn run(b: &mut Bench) -> Outcome {
     let mut samples = Vec::new();
     for turnover in 0..10 {
         create_ids(&store, &orders, turnover * ids, ids)?;
-        b.same_answer("live ids", count_ids(&store, ids), ids)?;
+        b.same_answer("live ids", wait_for_id_count(&store, ids), ids)?;
         samples.push(anonymous_bytes()?);
 
         // An idle id expires after seven days.
         clock.advance(8 * DAY_MS);
         store.broker().coordinator().run_maintenance();
-        b.same_answer("ids after expiration", count_ids(&store, 0), 0)?;
+        b.same_answer("ids after expiration", wait_for_id_count(&store, 0), 0)?;
     }
 
     for (case, turnovers) in [
@@ -73,13 +76,12 @@ fn create_ids(store: &Store, orders: &Topic, first: usize, count: usize) -> Outc
 }
 
 /// Waits up to a minute until the store has `expected` ids and no commit is pending. Returns the number of ids.
-fn count_ids(store: &Store, expected: usize) -> usize {
+fn wait_for_id_count(store: &Store, expected: usize) -> usize {
     let started = Instant::now();
     loop {
         let metrics = store.metrics();
-        if metrics.ids as usize == expected && metrics.prepare_commit == 0
-            || started.elapsed() > Duration::from_secs(60)
-        {
+        let is_settled = metrics.ids as usize == expected && metrics.prepare_commit == 0;
+        if is_settled || started.elapsed() > Duration::from_secs(60) {
             return metrics.ids as usize;
         }
         thread::sleep(Duration::from_millis(10));

@@ -1,4 +1,6 @@
-//! The replay comparison on a log that is not compacted.
+//! Runs the comparison of the `replay` scenario on a log that is not compacted.
+//!
+//! `b.size` picks a value for a smoke, default or full run.
 
 use std::num::NonZero;
 
@@ -11,13 +13,16 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "The same comparison on an uncompacted log of 4 partitions, in which most records are superseded.",
     run,
 )
+// The GiB of disk space and then of memory, each at the default and the full size.
 .gib([2, 10], [4, 14]);
 
 fn run(b: &mut Bench) -> Outcome {
-    let data = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), 4)?;
+    let partitions = 4;
+    let data = b.dataset(Writer::UpdateHeavy, b.size(300, 100_000, 1_000_000), partitions)?;
     b.speedup(replay::SINGLE, replay::KAFKA).required(24.0).goal(50.0);
 
     // No published figure needs Kafka's time on this log, so only a full run starts the usual number of brokers.
     b.options.broker_starts = b.size(None, Some(NonZero::<u32>::MIN), None);
-    replay::compare(b, &data, 8)
+    let budget_seconds = 8;
+    replay::compare(b, &data, budget_seconds)
 }
