@@ -1,7 +1,10 @@
 //! `--grow-to`: repeats the live records of a loaded log under new ids, and replays that larger copy.
 //!
-//! This file uses only the engine's public API, so it is also an example of how to read a loaded map, write Kafka's batches, cancel
-//! a load and look up an id.
+//! The *copy* is a temporary `__transaction_state` with one record for each new transactional id. The record's value
+//! comes from a *sample*, which is a live record of the input. The samples are used in rotation.
+//!
+//! This file uses only the engine's public API, so it is also an example of how to read a loaded map, write Kafka's
+//! batches, cancel a load and look up an id.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -31,6 +34,9 @@ const BUFFER_BYTES: usize = 16 << 20;
 /// An upper bound for what a load needs for each id, besides a copy of the id.
 const INDEX_BYTES_PER_ID: u64 = 64;
 
+/// The number of ids in each transaction state. The index is the state's discriminant.
+type StateCounts = [u64; TransactionState::ALL.len()];
+
 /// The replay of a copy, which has been checked and deleted.
 pub(crate) struct GrownLog {
     pub(crate) loaded: Loaded,
@@ -42,32 +48,59 @@ pub(crate) struct GrownLog {
 
 /// Writes a temporary log of `ids` ids that are like those of `input`, and replays it.
 pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<GrownLog, Box<dyn Error>> {
-    let (samples, partitions) = sample(input)?;
-    let sample_of = |number: u64| &samples[(number % samples.len() as u64) as usize];
+    let (samples, partitions) = draw_samples(input)?;
+    let directory = create_directory(&samples, ids)?;
+    let mut writers = Vec::new();
+    for number in 0..partitions.get() {
+        writers.push(PartitionWriter::create(directory.path(), number)?);
+    }
+    let written = write_ids(&mut writers, partitions, &samples, ids, cancel)?;
 
-    // Estimate the size of the copy and of its index, so that one that does not fit is refused before it is written.
+    // `()` is the observer of the load's progress, and ignores it.
+    let loaded = redrive::replay(directory.path())?.run_with(&mut (), cancel)?;
+    let segments: Vec<_> = writers.into_iter().flat_map(|writer| writer.segments).collect();
+    let plain_read = time_plain_read(&segments, loaded.threads)?;
+
+    check_states(&loaded, &written)?;
+    let last = sample_for(&samples, ids - 1);
+    let id = new_id(last, ids - 1);
+    match loaded.get(&id)? {
+        Some(found) if found.value() == last.value() => Ok(GrownLog { loaded, plain_read, found }),
+        _ => Err(format!("the replay of the copy lost the value of {id}; please report this").into()),
+    }
+}
+
+/// Creates the directory for a copy with `ids` ids. It first estimates the size of the copy and of its index, so that a
+/// copy that does not fit is refused before it is written.
+fn create_directory(samples: &[TransactionEntry], ids: u64) -> Result<ScratchDirectory, Box<dyn Error>> {
     let mut sample_bytes = 0;
     let mut id_bytes = 0;
-    for sample in &samples {
+    for sample in samples {
+        // Every number in the copy is below `ids`, so this id has the longest suffix.
         let id = new_id(sample, ids);
         sample_bytes += encode_batch(Offset(0), &id, sample)?.len();
         id_bytes += id.len();
     }
     let log_bytes = ids.saturating_mul(sample_bytes.div_ceil(samples.len()) as u64);
     let index_bytes = ids.saturating_mul(INDEX_BYTES_PER_ID + id_bytes.div_ceil(samples.len()) as u64);
-    let directory = ScratchDirectory::create(log_bytes, index_bytes)?;
+    ScratchDirectory::create(log_bytes, index_bytes)
+}
 
-    let mut writers = Vec::new();
-    for number in 0..partitions.get() {
-        writers.push(PartitionWriter::create(directory.path(), number)?);
-    }
+/// Writes `ids` new ids, each to the partition that Kafka would choose. `writers` has one writer for each partition.
+fn write_ids(
+    writers: &mut [PartitionWriter],
+    partitions: NonZero<u32>,
+    samples: &[TransactionEntry],
+    ids: u64,
+    cancel: &Cancel,
+) -> Result<StateCounts, Box<dyn Error>> {
     let buffer_bytes = BUFFER_BYTES / writers.len();
     let mut written = [0; TransactionState::ALL.len()];
     for number in 0..ids {
         if cancel.is_cancelled() {
             return Err(redrive::Error::Cancelled.into());
         }
-        let sample = sample_of(number);
+        let sample = sample_for(samples, number);
         let id = new_id(sample, number);
         let writer = &mut writers[partition_for(id.as_bytes(), partitions) as usize];
         writer.append(&id, sample)?;
@@ -77,37 +110,26 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
         written[sample.state() as usize] += 1;
     }
     writers.iter_mut().try_for_each(PartitionWriter::flush)?;
-
-    // `()` is the observer of the load's progress, and ignores it.
-    let loaded = redrive::replay(directory.path())?.run_with(&mut (), cancel)?;
-    let segments: Vec<_> = writers.into_iter().flat_map(|writer| writer.segments).collect();
-    let plain_read = time_plain_read(&segments, loaded.threads)?;
-
-    check_states(&loaded, &written)?;
-    let last = sample_of(ids - 1);
-    let id = new_id(last, ids - 1);
-    match loaded.get(&id)? {
-        Some(found) if found.value() == last.value() => Ok(GrownLog { loaded, plain_read, found }),
-        _ => Err(format!("the replay of the copy lost the value of {id}; please report this").into()),
-    }
+    Ok(written)
 }
 
 /// Returns a sample of the input's live records, and the number of partitions of its topic.
-fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
+fn draw_samples(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
     let ids: usize = input.maps().map(|map| map.len()).sum();
     if ids == 0 {
         return Err("the log has no ids to repeat; try the directory tests/fixtures/txn-state-50".into());
     }
 
     let mut samples = Vec::new();
-    let mut homes = Vec::new();
+    // The partition in which each sample was found.
+    let mut found_in = Vec::new();
     for partition in &input.partitions {
         let Some(map) = partition.map() else { continue };
         for (number, entry) in map.iter().enumerate() {
             let entry = entry?;
             if number % ids.div_ceil(SAMPLES_MAX) == 0 {
                 samples.push(entry);
-                homes.push(partition.topic_partition.partition);
+                found_in.push(partition.topic_partition.partition);
             }
         }
     }
@@ -115,7 +137,8 @@ fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<d
     // A broker may have only some of the partitions, and no file records how many the topic has. So search for a count
     // with which the partitioner puts each sampled id in the partition where it was found.
     let fits = |count: &NonZero<u32>| {
-        samples.iter().zip(&homes).all(|(entry, home)| partition_for(entry.stored_id(), *count) == *home)
+        let mut pairs = samples.iter().zip(&found_in);
+        pairs.all(|(entry, partition)| partition_for(entry.stored_id(), *count) == *partition)
     };
     let counts = [DEFAULT_PARTITIONS].into_iter().chain(1..=PARTITIONS_MAX);
     let Some(partitions) = counts.filter_map(NonZero::new).find(fits) else {
@@ -125,6 +148,11 @@ fn sample(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<d
         .into());
     };
     Ok((samples, partitions))
+}
+
+/// The sample that the new id with this number repeats.
+fn sample_for(samples: &[TransactionEntry], number: u64) -> &TransactionEntry {
+    &samples[(number % samples.len() as u64) as usize]
 }
 
 fn new_id(sample: &TransactionEntry, number: u64) -> String {
@@ -140,7 +168,8 @@ fn encode_batch(offset: Offset, id: &str, sample: &TransactionEntry) -> Result<V
     Ok(BatchBuilder::new(offset).leader_epoch(0).push(&record)?.build()?)
 }
 
-/// Appends to one partition of the copy. It keeps no file open, because a topic can have more partitions than a process has descriptors.
+/// Appends to one partition of the copy. It keeps no file open, because a topic can have more partitions than a process
+/// has descriptors.
 struct PartitionWriter {
     directory: PathBuf,
     /// The last is the active segment.
@@ -211,7 +240,7 @@ fn time_plain_read(segments: &[PathBuf], threads: usize) -> io::Result<Duration>
 }
 
 /// Checks that the load has every partition, and as many ids in each state as were written.
-fn check_states(loaded: &Loaded, written: &[u64]) -> Result<(), String> {
+fn check_states(loaded: &Loaded, written: &StateCounts) -> Result<(), String> {
     if let Some(error) = loaded.refused().find_map(|partition| partition.error()) {
         return Err(format!("the replay of the copy failed: {error}"));
     }

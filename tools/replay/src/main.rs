@@ -1,5 +1,8 @@
-//! Replays `__transaction_state` and prints a summary. It runs the same load as `redrive replay`, but needs only the engine,
-//! so it compiles in a fraction of the time. It never changes its input.
+//! Replays `__transaction_state` and prints a summary. It runs the same load as `redrive replay`, but needs only the
+//! engine, so it compiles in a fraction of the time. It never changes its input.
+//!
+//! With `--grow-to`, it then writes and replays a *copy*: a larger, temporary log with the input's records under new
+//! transactional ids.
 
 mod grow;
 mod scratch;
@@ -49,10 +52,13 @@ fn main() -> ExitCode {
     };
 
     // Catch signals only with `--grow-to`, whose temporary copy must be deleted. Without it, they end the process.
-    let interruption = match options.grow_to.map(|_| Interruption::catch()).transpose() {
-        Ok(interruption) => interruption,
-        Err(error) => return fail(&*error),
-    };
+    let mut interruption = None;
+    if options.grow_to.is_some() {
+        match Interruption::catch() {
+            Ok(handler) => interruption = Some(handler),
+            Err(error) => return fail(&*error),
+        }
+    }
     let cancel = interruption.as_ref().map_or_else(Cancel::new, |interruption| interruption.cancel.clone());
     let result = replay(options, &cancel);
     if let Some(code) = interruption.and_then(|interruption| interruption.exit_code()) {
@@ -113,6 +119,7 @@ fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>>
         check_has_all_records(&directory)?;
     }
 
+    // `()` is the observer of the load's progress, and ignores it.
     let loaded = replay.run_with(&mut (), cancel)?;
     match options.grow_to {
         None => print(&summary(&loaded))?,
@@ -131,8 +138,9 @@ fn replay(options: Options, cancel: &Cancel) -> Result<ExitCode, Box<dyn Error>>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses a directory whose logs may lack records although they are not damaged. Only the full CLI can say which
-/// records are missing.
+/// Refuses a directory whose logs may lack records although they are not damaged. That applies to the output of
+/// `redrive mirror`, and to a redrive store whose latest records are only in its journal. Only the full CLI can say
+/// which records are missing.
 fn check_has_all_records(directory: &LogDir) -> Result<(), Box<dyn Error>> {
     let root = directory.root().display();
     if Origin::try_of(directory)? == Origin::Mirror {
@@ -243,6 +251,7 @@ fn report_problems(loaded: &Loaded) {
     for notice in loaded.notices.iter().chain(of_partitions) {
         report("warning", &format!("{}: {}", notice.path.display(), notice.kind));
     }
+    // `is_moving` means that the files may have changed during the load.
     if loaded.is_moving {
         report("warning", "a broker is running on this directory, so this is not a consistent snapshot");
     }

@@ -16,7 +16,8 @@ use crate::units::bytes;
 pub(crate) struct ScratchDirectory(PathBuf);
 
 impl ScratchDirectory {
-    /// Creates the directory, unless the log does not fit on its disk, or the log and its index do not fit in memory together.
+    /// Creates the directory. Fails if the log would not fit on its disk, or if the log and its index would not fit in
+    /// memory together.
     pub(crate) fn create(log_bytes: u64, index_bytes: u64) -> Result<Self, Box<dyn Error>> {
         let parent = env::temp_dir();
         let place = parent.display();
@@ -46,7 +47,9 @@ impl ScratchDirectory {
             .into());
         }
 
-        Ok(Self(mkdtemp(&parent.join(format!("redrive-replay-{}", "X".repeat(6)))).map_err(unusable)?))
+        // `mkdtemp` replaces the six final letters X with random characters.
+        let template = parent.join(format!("redrive-replay-{}", "X".repeat(6)));
+        Ok(Self(mkdtemp(&template).map_err(unusable)?))
     }
 
     pub(crate) fn path(&self) -> &Path {
