@@ -26,15 +26,15 @@ type Decrypted = Result<Vec<u8>, StoreError>;
 /// Decrypts `data` with the cipher that `algorithm` names.
 pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], password: &str) -> Decrypted {
     let parameters = algorithm.parameters.to_der()?;
-    // The salt and the iteration count, which several of the ciphers store in the same form.
-    let salted = || {
+    // Parses the salt and the iteration count, which several of the ciphers store in the same form.
+    let salt_and_iterations = || {
         let parameters = Pkcs12PbeParams::from_der(&parameters)?;
         check_iterations(parameters.iterations.into())?;
         Ok::<_, StoreError>((parameters.salt.as_bytes().to_vec(), parameters.iterations))
     };
     // Derives a key of `key_bytes` and an IV of 8 bytes as PKCS12 prescribes, and decrypts with `cipher`.
-    let pkcs12 = |key_bytes, cipher: fn(&[u8], &[u8], &[u8]) -> Decrypted| {
-        let (salt, iterations) = salted()?;
+    let decrypt_pkcs12 = |key_bytes, cipher: fn(&[u8], &[u8], &[u8]) -> Decrypted| {
+        let (salt, iterations) = salt_and_iterations()?;
         let password = utf16(&format!("{password}\0"));
         let derive = |kind, len| derive_key::<Sha1>(&password, &salt, kind, iterations, len);
         cipher(&derive(Pkcs12KeyType::EncryptionKey, key_bytes)?, &derive(Pkcs12KeyType::Iv, 8)?, data)
@@ -44,27 +44,31 @@ pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], passwor
         // PBES2, the default of current tools.
         "1.2.840.113549.1.5.13" => pbes2(&parameters, data, password),
         // The ciphers of PKCS12: 3DES with three keys or two, and RC2 with 128 bits or 40.
-        "1.2.840.113549.1.12.1.3" => pkcs12(24, cbc::<TdesEde3>),
-        "1.2.840.113549.1.12.1.4" => pkcs12(16, cbc::<TdesEde2>),
-        "1.2.840.113549.1.12.1.5" => pkcs12(16, cbc::<Rc2>),
-        "1.2.840.113549.1.12.1.6" => pkcs12(5, cbc::<Rc2>),
+        "1.2.840.113549.1.12.1.3" => decrypt_pkcs12(24, cbc::<TdesEde3>),
+        "1.2.840.113549.1.12.1.4" => decrypt_pkcs12(16, cbc::<TdesEde2>),
+        "1.2.840.113549.1.12.1.5" => decrypt_pkcs12(16, cbc::<Rc2>),
+        "1.2.840.113549.1.12.1.6" => decrypt_pkcs12(5, cbc::<Rc2>),
         // PBEWithMD5AndDES, the default of `openssl pkcs8` before 1.1.
         "1.2.840.113549.1.5.3" => {
-            let (salt, iterations) = salted()?;
-            let key = (0..iterations).fold([password.as_bytes(), &salt].concat(), |last, _| md5(&[&last]));
-            cbc::<Des>(&key[..8], &key[8..], data)
+            let (salt, iterations) = salt_and_iterations()?;
+            let seed = [password.as_bytes(), &salt].concat();
+            let derived = (0..iterations).fold(seed, |last, _| md5(&[&last]));
+            let (key, iv) = derived.split_at(8);
+            cbc::<Des>(key, iv, data)
         }
         // The proprietary cipher of JKS.
         "1.3.6.1.4.1.42.2.17.1.1" => jks(data, &utf16(password)),
         // PBEWithMD5AndTripleDES, of JCEKS.
         "1.3.6.1.4.1.42.2.19.1" => {
-            let (salt, iterations) = salted()?;
-            let half = |salt: &[u8]| {
-                (0..iterations).fold(salt.to_vec(), |last, _| md5(&[&last, password.as_bytes()]))
+            let (salt, iterations) = salt_and_iterations()?;
+            // Each half of the salt gives 16 derived bytes.
+            let derive = |half: &[u8]| {
+                (0..iterations).fold(half.to_vec(), |last, _| md5(&[&last, password.as_bytes()]))
             };
             let (first, second) = salt.split_at(salt.len() / 2);
-            let key = [half(first), half(second)].concat();
-            cbc::<TdesEde3>(&key[..24], &key[24..], data)
+            let derived = [derive(first), derive(second)].concat();
+            let (key, iv) = derived.split_at(24);
+            cbc::<TdesEde3>(key, iv, data)
         }
         "1.2.840.113549.1.12.1.1" | "1.2.840.113549.1.12.1.2" => Err(unsupported("RC4")),
         other => Err(unsupported(other)),
@@ -73,8 +77,11 @@ pub(super) fn decrypt(algorithm: &AlgorithmIdentifierOwned, data: &[u8], passwor
 
 /// Decrypts a key with a `DEK-Info` header. OpenSSL derives the cipher's key with MD5, salted with the IV.
 pub(super) fn decrypt_traditional(cipher: &str, iv: &[u8], data: &[u8], password: &str) -> Decrypted {
-    let first = md5(&[password.as_bytes(), &iv[..8]]);
-    let key = [&first[..], &md5(&[&first, password.as_bytes(), &iv[..8]])].concat();
+    // Two chained digests give 32 bytes, of which each cipher uses as many as it needs.
+    let salt = &iv[..8];
+    let first = md5(&[password.as_bytes(), salt]);
+    let second = md5(&[&first, password.as_bytes(), salt]);
+    let key = [first, second].concat();
     match cipher {
         "AES-128-CBC" => cbc::<aes::Aes128>(&key[..16], iv, data),
         "AES-192-CBC" => cbc::<aes::Aes192>(&key[..24], iv, data),
@@ -99,14 +106,16 @@ pub(super) fn utf16(text: &str) -> Vec<u8> {
 
 fn pbes2(parameters: &[u8], data: &[u8], password: &str) -> Decrypted {
     let parameters = Parameters::from_der(parameters).map_err(|_| unsupported("of this PBES2 variant"))?;
+    let too_costly = || StoreError::Unsupported("so costly a key derivation".to_owned());
     match &parameters.kdf {
         Kdf::Pbkdf2(kdf) => check_iterations(kdf.iteration_count.into())?,
-        Kdf::Scrypt(kdf)
-            if kdf
-                .cost_parameter
-                .saturating_mul(u64::from(kdf.block_size) * u64::from(kdf.parallelization))
-                <= SCRYPT_COST_MAX => {}
-        _ => return Err(StoreError::Unsupported("so costly a key derivation".to_owned())),
+        Kdf::Scrypt(kdf) => {
+            let r_times_p = u64::from(kdf.block_size) * u64::from(kdf.parallelization);
+            if kdf.cost_parameter.saturating_mul(r_times_p) > SCRYPT_COST_MAX {
+                return Err(too_costly());
+            }
+        }
+        _ => return Err(too_costly()),
     }
     parameters.decrypt(password, data).map_err(|_| StoreError::Password)
 }

@@ -19,23 +19,27 @@ use super::store::{Store, StoredKey};
 const PRIVATE_KEY_TAG: usize = 1;
 const CERTIFICATE_TAG: usize = 2;
 const SECRET_KEY_TAG: usize = 3;
+const U16_BYTES: usize = 2;
+const U32_BYTES: usize = 4;
+const U64_BYTES: usize = 8;
 const SHA1_BYTES: usize = 20;
 
 /// Parses a file, and checks its integrity if there is a password.
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, StoreError> {
     let mut store = Store::default();
-    let mut reader = Reader(bytes);
-    let _magic = reader.take(4)?;
-    let version = reader.number(4)?;
+    let mut reader = Reader { rest: bytes };
+    let _magic = reader.take(U32_BYTES)?;
+    let version = reader.number(U32_BYTES)?;
+    let entries = reader.number(U32_BYTES)?;
 
-    for _ in 0..reader.number(4)? {
-        let tag = reader.number(4)?;
-        let _alias = reader.sized(2)?;
-        let _time = reader.take(8)?;
+    for _ in 0..entries {
+        let tag = reader.number(U32_BYTES)?;
+        let _alias = reader.length_prefixed(U16_BYTES)?;
+        let _time = reader.take(U64_BYTES)?;
         let certificates = match tag {
             PRIVATE_KEY_TAG => {
-                store.keys.push(StoredKey::Encrypted(reader.sized(4)?.to_vec()));
-                reader.number(4)?
+                store.keys.push(StoredKey::Encrypted(reader.length_prefixed(U32_BYTES)?.to_vec()));
+                reader.number(U32_BYTES)?
             }
             CERTIFICATE_TAG => 1,
             SECRET_KEY_TAG => {
@@ -45,14 +49,13 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
         };
         for _ in 0..certificates {
             if version != 1 {
-                // Skip the certificate's type.
-                reader.sized(2)?;
+                let _certificate_type = reader.length_prefixed(U16_BYTES)?;
             }
-            store.certificates.push(reader.sized(4)?.to_vec().into());
+            store.certificates.push(reader.length_prefixed(U32_BYTES)?.to_vec().into());
         }
     }
 
-    let content = &bytes[..bytes.len() - reader.0.len()];
+    let content = &bytes[..bytes.len() - reader.rest.len()];
     let digest = reader.take(SHA1_BYTES)?;
     let expected = |password| Sha1::digest([&utf16(password)[..], b"Mighty Aphrodite", content].concat());
     if password.is_some_and(|password| expected(password)[..] != *digest) {
@@ -61,19 +64,22 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Store, Store
     Ok(store)
 }
 
-struct Reader<'a>(&'a [u8]);
+struct Reader<'a> {
+    rest: &'a [u8],
+}
 
 impl<'a> Reader<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], StoreError> {
-        self.0.split_off(..len).ok_or(StoreError::Malformed)
+        self.rest.split_off(..len).ok_or(StoreError::Malformed)
     }
 
+    /// Reads a big-endian number of `width` bytes.
     fn number(&mut self, width: usize) -> Result<usize, StoreError> {
         Ok(self.take(width)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
 
     /// Reads a length of `width` bytes, and that many bytes.
-    fn sized(&mut self, width: usize) -> Result<&'a [u8], StoreError> {
+    fn length_prefixed(&mut self, width: usize) -> Result<&'a [u8], StoreError> {
         self.number(width).and_then(|len| self.take(len))
     }
 }

@@ -25,13 +25,16 @@ pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
         let (body, _) = rest.split_once("-----END").ok_or(StoreError::Malformed)?;
         // librdkafka's format has no escapes, but a pasted value may still have `\n` for its line breaks.
         let body: String = body.replace("\\n", "").split_whitespace().collect();
-        match (label, body.split_once("DEK-Info:")) {
-            ("ENCRYPTED PRIVATE KEY", _) => store.keys.push(StoredKey::Encrypted(decode(&body)?)),
-            ("OPENSSH PRIVATE KEY", _) => return Err(StoreError::Unsupported("an OpenSSH key".to_owned())),
-            (_, Some((_, rest))) => store.keys.push(traditional(rest).ok_or(StoreError::Malformed)?),
-            _ if label.ends_with("PRIVATE KEY") => store.keys.push(StoredKey::Plain(decode(&body)?)),
-            _ if label.ends_with("CERTIFICATE") => store.certificates.push(decode(&body)?.into()),
-            _ => {}
+        if label == "ENCRYPTED PRIVATE KEY" {
+            store.keys.push(StoredKey::Encrypted(decode(&body)?));
+        } else if label == "OPENSSH PRIVATE KEY" {
+            return Err(StoreError::Unsupported("an OpenSSH key".to_owned()));
+        } else if let Some((_, encrypted)) = body.split_once("DEK-Info:") {
+            store.keys.push(traditional(encrypted).ok_or(StoreError::Malformed)?);
+        } else if label.ends_with("PRIVATE KEY") {
+            store.keys.push(StoredKey::Plain(decode(&body)?));
+        } else if label.ends_with("CERTIFICATE") {
+            store.certificates.push(decode(&body)?.into());
         }
     }
     Ok(store)
@@ -42,8 +45,10 @@ pub(super) fn parse(text: &str) -> Result<Store, StoreError> {
 fn traditional(text: &str) -> Option<StoredKey> {
     let (cipher, rest) = text.split_once(',')?;
     let iv_bytes = if cipher.contains("DES") { 8 } else { 16 };
-    let (iv, data) = rest.split_at_checked(2 * iv_bytes)?;
-    let iv = u128::from_str_radix(iv, 16).ok()?.to_be_bytes()[16 - iv_bytes..].to_vec();
+    let (iv_hex, data) = rest.split_at_checked(2 * iv_bytes)?;
+    // Parse the IV as a number of 16 bytes. A shorter IV is at the end of those bytes.
+    let padded_iv = u128::from_str_radix(iv_hex, 16).ok()?.to_be_bytes();
+    let iv = padded_iv[padded_iv.len() - iv_bytes..].to_vec();
     Some(StoredKey::Traditional { cipher: cipher.to_owned(), iv, data: decode(data).ok()? })
 }
 

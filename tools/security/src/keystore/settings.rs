@@ -5,7 +5,7 @@ use std::path::Path;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::error::StoreError;
-use super::store::Store;
+use super::store::{Store, StoredKey};
 use super::system;
 use crate::properties::{Properties, read_file};
 
@@ -39,22 +39,24 @@ pub(crate) fn truststore(
 ) -> Result<(Vec<CertificateDer<'static>>, Rules), String> {
     let password = store_password(properties, "ssl.truststore")?;
     let keys = ["ssl.truststore.location", "ssl.truststore.certificates", "ssl.ca.location", "ssl.ca.pem"];
-    let source = StoreSource::first(properties, &keys);
+    let source = StoreSource::take_first(properties, &keys);
     let certificates = match &source {
         Some(StoreSource { key: "ssl.ca.location", value }) if Path::new(value).is_dir() => {
             system::in_directory(Path::new(value))
         }
         // In librdkafka, "probe" asks for the system's CAs.
-        Some(source) if (source.key, &*source.value) != ("ssl.ca.location", "probe") => {
-            source.read(password.as_deref(), "ssl.truststore.password")?.certificates
-        }
-        _ => system::system_cas(),
+        Some(StoreSource { key: "ssl.ca.location", value }) if value == "probe" => system::system_cas(),
+        Some(source) => source.read(password.as_deref(), "ssl.truststore.password")?.certificates,
+        None => system::system_cas(),
     };
 
     let is_java = source.as_ref().is_some_and(|source| source.key.starts_with("ssl.truststore."));
     let rules = if is_java { Rules::Java } else { Rules::OpenSsl };
+    if !certificates.is_empty() {
+        return Ok((certificates, rules));
+    }
+
     match source {
-        _ if !certificates.is_empty() => Ok((certificates, rules)),
         Some(StoreSource { key, value }) if Path::new(&value).is_dir() => {
             Err(format!("found no CA certificate in {key}; run openssl rehash on that directory"))
         }
@@ -67,14 +69,17 @@ pub(crate) fn truststore(
 pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, String> {
     let password = store_password(properties, "ssl.keystore")?;
 
-    // The settings name either one store, or a key and its certificates separately.
-    let whole = StoreSource::first(properties, &["ssl.keystore.location"]);
-    let parts = [
-        ["ssl.keystore.key", "ssl.key.location", "ssl.key.pem"],
-        ["ssl.keystore.certificate.chain", "ssl.certificate.location", "ssl.certificate.pem"],
-    ]
-    .map(|keys| StoreSource::first(properties, &keys));
-    let sources = whole.map_or_else(|| parts.into_iter().flatten().collect(), |whole| vec![whole]);
+    // The settings name either one whole store, or a key and its certificates separately. A whole store wins.
+    let whole = StoreSource::take_first(properties, &["ssl.keystore.location"]);
+    let key = StoreSource::take_first(properties, &["ssl.keystore.key", "ssl.key.location", "ssl.key.pem"]);
+    let chain = StoreSource::take_first(
+        properties,
+        &["ssl.keystore.certificate.chain", "ssl.certificate.location", "ssl.certificate.pem"],
+    );
+    let sources: Vec<StoreSource> = match whole {
+        Some(whole) => vec![whole],
+        None => key.into_iter().chain(chain).collect(),
+    };
     if sources.is_empty() {
         return Ok(None);
     }
@@ -86,30 +91,44 @@ pub(crate) fn keystore(properties: &mut Properties) -> Result<Option<Keystore>, 
     let source = sources.iter().map(|source| source.key).collect::<Vec<_>>().join(" and ");
 
     let key_password = properties.take("ssl.key.password");
-    let opened = store.keys.iter().map(|key| {
+    let keys = open_keys(&store.keys, key_password.as_deref(), password.as_deref(), &source)?;
+    Ok(Some(Keystore { source, certificates: store.certificates, keys }))
+}
+
+/// Returns the keys that can be opened. Fails only if there is none, and then with the error of the first key. `source`
+/// names their settings, for that error.
+fn open_keys(
+    stored: &[StoredKey],
+    key_password: Option<&str>,
+    store_password: Option<&str>,
+    source: &str,
+) -> Result<Vec<PrivateKeyDer<'static>>, String> {
+    let mut keys = Vec::new();
+    let mut first_error = None;
+    for key in stored {
         // Try the key's own password first, and then the store's.
-        if let Some(key_password) = &key_password
+        if let Some(key_password) = key_password
             && let Ok(opened) = key.open(key_password)
         {
-            return Ok(opened);
+            keys.push(opened);
+            continue;
         }
-        key.open(password.as_deref().unwrap_or_default())
-    });
-
-    // One key that opens is enough. An error is reported only if none does.
-    let (keys, errors): (Vec<_>, Vec<_>) = opened.partition(Result::is_ok);
-    match errors.into_iter().find_map(Result::err) {
-        _ if !keys.is_empty() => Ok(Some(Keystore {
-            source,
-            certificates: store.certificates,
-            keys: keys.into_iter().flatten().collect(),
-        })),
-        Some(StoreError::Password) => {
-            Err(format!("cannot decrypt the private key in {source}; check ssl.key.password"))
+        match key.open(store_password.unwrap_or_default()) {
+            Ok(opened) => keys.push(opened),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
-        Some(error) => Err(format!("cannot read the private key in {source}: {error}")),
-        None => Err(format!("found no private key in {source}")),
     }
+    if !keys.is_empty() {
+        return Ok(keys);
+    }
+
+    Err(match first_error {
+        Some(StoreError::Password) => {
+            format!("cannot decrypt the private key in {source}; check ssl.key.password")
+        }
+        Some(error) => format!("cannot read the private key in {source}: {error}"),
+        None => format!("found no private key in {source}"),
+    })
 }
 
 /// Takes a store's password. Its declared type is only validated, because the content decides the format.
@@ -120,12 +139,13 @@ fn store_password(properties: &mut Properties, prefix: &str) -> Result<Option<St
 
 impl StoreSource {
     /// Removes all of `keys`, and returns the first that is set.
-    fn first(properties: &mut Properties, keys: &[&'static str]) -> Option<Self> {
+    fn take_first(properties: &mut Properties, keys: &[&'static str]) -> Option<Self> {
         let set: Vec<_> =
             keys.iter().filter_map(|&key| Some(Self { key, value: properties.take(key)? })).collect();
         set.into_iter().next()
     }
 
+    /// Parses the text or the file. `password_key` is the name of the password's setting, for messages.
     fn read(&self, password: Option<&str>, password_key: &str) -> Result<Store, String> {
         let Self { key, value } = self;
         if !key.ends_with(".location") {
@@ -136,7 +156,8 @@ impl StoreSource {
 
         // A stray backslash joins the next line to this value, and that line may have a secret. The messages below
         // quote the path, so refuse such a value first.
-        if value.contains("-----BEGIN") || value.contains("password") && value.contains('=') {
+        let has_password_line = value.contains("password") && value.contains('=');
+        if value.contains("-----BEGIN") || has_password_line {
             return Err(format!("{key} must be the path of a file"));
         }
         let bytes = read_file(Path::new(value)).map_err(|error| format!("{key}: {error}"))?;
