@@ -30,14 +30,19 @@ pub(super) struct Cache<T> {
     /// The subject of messages, such as "the token".
     noun: &'static str,
     fetch: Fetch<T>,
-    held: Mutex<Option<Held<T>>>,
-    /// The error and time of the last fetch, if it failed. This lock also lets only one thread fetch at a time. It is
-    /// taken before `held`.
-    failure: Mutex<Option<(LoginError, Instant)>>,
+    /// The credentials of the last successful fetch.
+    current: Mutex<Option<Cached<T>>>,
+    /// The last fetch, if it failed. This lock also lets only one thread fetch at a time. It is taken before `current`.
+    failure: Mutex<Option<FailedFetch>>,
+}
+
+struct FailedFetch {
+    error: LoginError,
+    at: Instant,
 }
 
 #[derive(Clone)]
-struct Held<T> {
+struct Cached<T> {
     value: T,
     fetched: Instant,
     renew_at: Instant,
@@ -46,7 +51,7 @@ struct Held<T> {
 
 impl<T: Clone> Cache<T> {
     pub(super) fn new(noun: &'static str, fetch: Fetch<T>) -> Self {
-        Self { noun, fetch, held: Mutex::default(), failure: Mutex::default() }
+        Self { noun, fetch, current: Mutex::default(), failure: Mutex::default() }
     }
 
     /// Returns the credentials. After half their lifetime it fetches new ones. If that fails, it returns the old ones
@@ -57,65 +62,85 @@ impl<T: Clone> Cache<T> {
 
     /// Makes the next renewal due at `time` or earlier.
     pub(super) fn renew_by(&self, time: Instant) {
-        if let Some(held) = &mut *self.held.lock() {
-            held.renew_by(time);
+        if let Some(cached) = &mut *self.current.lock() {
+            cached.renew_by(time);
         }
     }
 
     /// Shortens the lifetime of credentials that state no expiry, given the length of a session that a broker has
     /// granted. A session ends no later than its credentials expire, so its length is the only hint.
     pub(super) fn limit_unknown_lifetime(&self, session: Duration) {
-        if let Some(held) = self.held.lock().as_mut().filter(|held| held.expires.is_none()) {
-            // A connection is replaced after half of its session. A quarter makes sure that the renewal is due by then.
-            held.renew_by(Instant::now() + session.min(LIFETIME_MAX) / 4);
+        if let Some(cached) = self.current.lock().as_mut().filter(|cached| cached.expires.is_none()) {
+            // The caller replaces a connection after half of its session, and needs new credentials then. Renewing
+            // after a quarter of the session makes sure that it gets them.
+            cached.renew_by(Instant::now() + session.min(LIFETIME_MAX) / 4);
         }
     }
 
+    /// Like `get`, with the clock as a parameter, for tests.
     fn get_at(&self, now: &dyn Fn() -> Instant, cancel: &Cancel) -> Result<T, LoginError> {
         // Return the credentials if no renewal is due. If one is, take the lock that allows a fetch.
         let mut failure = match self.unexpired(now()) {
-            Some(held) if now() < held.renew_at => return Ok(held.value),
+            Some(cached) if now() < cached.renew_at => return Ok(cached.value),
             // While one thread renews the credentials, the other threads use the old ones and do not wait.
-            Some(held) => match self.failure.try_lock() {
+            Some(cached) => match self.failure.try_lock() {
                 Some(failure) => failure,
-                None => return Ok(held.value),
+                None => return Ok(cached.value),
             },
             None => self.failure.lock(),
         };
 
         // Another thread may have fetched before this one got the lock.
-        if let Some(held) = self.unexpired(now()).filter(|held| now() < held.renew_at) {
-            return Ok(held.value);
+        if let Some(cached) = self.unexpired(now()).filter(|cached| now() < cached.renew_at) {
+            return Ok(cached.value);
         }
 
-        // After a recent failure, repeat its error instead of asking the source again.
-        let error = match &*failure {
-            Some((error, at)) if now() < *at + FETCH_INTERVAL_MIN => error.clone(),
-            _ => match (self.fetch)(cancel).and_then(|lease| self.hold(lease, now())) {
-                Ok(value) => {
-                    *failure = None;
-                    return Ok(value);
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot get {}", self.noun);
-                    *failure = Some((error.clone(), now()));
-                    error
-                }
-            },
-        };
-
-        self.unexpired(now()).map(|held| held.value).ok_or(error)
+        match self.renew(&mut failure, now, cancel) {
+            Ok(value) => Ok(value),
+            // The old credentials can still be used until they expire.
+            Err(error) => self.unexpired(now()).map(|cached| cached.value).ok_or(error),
+        }
     }
 
-    fn unexpired(&self, now: Instant) -> Option<Held<T>> {
-        self.held.lock().clone().filter(|held| held.expires.is_none_or(|expires| now < expires))
+    /// Fetches and stores new credentials. The caller has locked `failure`, which this updates with the outcome.
+    fn renew(
+        &self,
+        failure: &mut Option<FailedFetch>,
+        now: &dyn Fn() -> Instant,
+        cancel: &Cancel,
+    ) -> Result<T, LoginError> {
+        // After a recent failure, repeat its error instead of asking the source again.
+        if let Some(last) = &*failure
+            && now() < last.at + FETCH_INTERVAL_MIN
+        {
+            return Err(last.error.clone());
+        }
+
+        match (self.fetch)(cancel).and_then(|lease| self.store(lease, now())) {
+            Ok(value) => {
+                *failure = None;
+                Ok(value)
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot get {}", self.noun);
+                *failure = Some(FailedFetch { error: error.clone(), at: now() });
+                Err(error)
+            }
+        }
+    }
+
+    fn unexpired(&self, now: Instant) -> Option<Cached<T>> {
+        self.current.lock().clone().filter(|cached| cached.expires.is_none_or(|expires| now < expires))
     }
 
     /// Stores fetched credentials, and schedules their renewal.
-    fn hold(&self, lease: Lease<T>, now: Instant) -> Result<T, LoginError> {
-        let lifetime = lease.expires_ms.map(|expires_ms| self.usable_time(expires_ms)).transpose()?;
+    fn store(&self, lease: Lease<T>, now: Instant) -> Result<T, LoginError> {
+        let lifetime = match lease.expires_ms {
+            Some(expires_ms) => Some(self.usable_time(expires_ms)?),
+            None => None,
+        };
         tracing::debug!(?lifetime, "got {}", self.noun);
-        *self.held.lock() = Some(Held {
+        *self.current.lock() = Some(Cached {
             value: lease.value.clone(),
             fetched: now,
             renew_at: now + lifetime.map_or(UNKNOWN_LIFETIME, |time| time / 2).max(FETCH_INTERVAL_MIN),
@@ -137,7 +162,8 @@ impl<T: Clone> Cache<T> {
     }
 }
 
-impl<T> Held<T> {
+impl<T> Cached<T> {
+    /// Brings the renewal forward to `time`, but keeps the minimum interval after the last fetch.
     fn renew_by(&mut self, time: Instant) {
         self.renew_at = self.renew_at.min(time.max(self.fetched + FETCH_INTERVAL_MIN));
     }

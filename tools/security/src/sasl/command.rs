@@ -68,10 +68,14 @@ fn collect(child: &mut Child, cancel: &Cancel) -> io::Result<(ExitStatus, Vec<u8
     loop {
         // Get the status before reading, so that the read gets everything that an ended child wrote.
         let status = child.try_wait()?;
-        match pipe.read_to_end(&mut output) {
-            Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
-            _ if pipe.limit() == 0 => return Err(io::Error::other("it printed 1 MiB or more")),
-            _ => {}
+        let read = pipe.read_to_end(&mut output);
+        if let Err(error) = read
+            && error.kind() != ErrorKind::WouldBlock
+        {
+            return Err(error);
+        }
+        if pipe.limit() == 0 {
+            return Err(io::Error::other("it printed 1 MiB or more"));
         }
 
         match status {

@@ -2,6 +2,11 @@
 //!
 //! Kafka's login handler, Strimzi's handler and librdkafka each have their own settings, and send slightly different
 //! requests. This module sends the request that the user's own client would send.
+//!
+//! In OAuth, a *grant* is what the client presents to get a token, such as its secret or a refresh token. An
+//! *assertion* is a signed JWT that the client presents instead of a secret (RFC 7523).
+//!
+//! `Settings` has two sources: `file` is the properties file, and `jaas` has the options in `sasl.jaas.config`.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -38,13 +43,13 @@ const ERROR_CODES: [&str; 8] = [
 /// A request for a token.
 #[derive(Default)]
 struct Grant {
-    /// The client's id and secret, for HTTP Basic authentication.
+    /// The client's `id:secret`, for HTTP Basic authentication.
     basic: Option<String>,
-    /// `basic` without percent-encoding. It is set only for Strimzi, whose versions disagree about the encoding, and
-    /// only if it differs.
+    /// `basic` without percent-encoding. Strimzi's versions disagree about the encoding, so both forms are tried. It is
+    /// `None` for other clients, and if the two forms are equal.
     raw_basic: Option<String>,
-    /// Whether the endpoint last accepted `raw_basic`. This is remembered, because repeated failures could lock the
-    /// client out.
+    /// Whether the endpoint last accepted `raw_basic`, which is then tried first. Starting each request with the wrong
+    /// form could lock the client out.
     prefers_raw: AtomicBool,
     /// Encoded `name=value` pairs.
     fields: Vec<String>,
@@ -52,7 +57,8 @@ struct Grant {
     stored_fields: Vec<(&'static str, Stored)>,
 }
 
-/// Returns a function that fetches a token from `url`. `key` is the setting that holds the URL.
+/// Returns a function that fetches a token from `url`. `key` is the setting that holds the URL. With `is_jwt_bearer`,
+/// the assertion is the grant itself, and does not only authenticate the client.
 pub(super) fn from_endpoint(
     settings: &mut Settings<'_>,
     key: &str,
@@ -78,7 +84,7 @@ pub(super) fn from_endpoint(
 ///
 /// As in every other client, the brokers' truststore does not apply to the endpoint.
 fn tls_settings(settings: &mut Settings<'_>) -> (Properties, &'static str) {
-    let as_broker = |(name, value): (String, String)| (format!("ssl.{name}"), value);
+    let with_ssl_prefix = |(name, value): (String, String)| (format!("ssl.{name}"), value);
     if settings.handler == Handler::Strimzi {
         let names = [
             "truststore.location",
@@ -88,20 +94,18 @@ fn tls_settings(settings: &mut Settings<'_>) -> (Properties, &'static str) {
             "endpoint.identification.algorithm",
         ];
         let read = |name: &str| Some((name.to_owned(), settings.strimzi_raw(&format!("oauth.ssl.{name}"))?));
-        let tls = names.into_iter().filter_map(read).map(as_broker).collect();
+        let tls = names.into_iter().filter_map(read).map(with_ssl_prefix).collect();
         return (tls, "oauth.ssl.truststore.location in sasl.jaas.config");
     }
 
     if settings.file.is_librdkafka {
-        return (
-            settings.file.take_prefixed("https.").into_iter().map(as_broker).collect(),
-            "https.ca.location",
-        );
+        let tls = settings.file.take_prefixed("https.").into_iter().map(with_ssl_prefix).collect();
+        return (tls, "https.ca.location");
     }
 
     // Discard this option, because Kafka's handler always checks the host name.
     settings.jaas.take("ssl.endpoint.identification.algorithm");
-    let tls = settings.jaas.take_prefixed("ssl.").into_iter().map(as_broker).collect();
+    let tls = settings.jaas.take_prefixed("ssl.").into_iter().map(with_ssl_prefix).collect();
     (tls, "ssl.truststore.location in sasl.jaas.config")
 }
 
@@ -116,13 +120,15 @@ impl Grant {
         let scope = file.take("sasl.oauthbearer.scope").or(jaas.take("scope"));
         let encodes = file.take_choice("sasl.oauthbearer.header.urlencode", &["false", "true"])? == "true";
         let assertion = file.take(ASSERTION_FILE).map(|path| Stored::File { key: ASSERTION_FILE, path });
-        if assertion.is_none()
-            && (is_jwt_bearer || file.take("sasl.oauthbearer.assertion.claim.iss").is_some())
-        {
-            return Err(format!(
-                "redrive does not sign assertions; set {ASSERTION_FILE}, or pass --token-command with a command that \
-                 prints the token"
-            ));
+        if assertion.is_none() {
+            // With this grant or this claim, and without a file, Kafka's handler would sign an assertion itself.
+            let must_sign = is_jwt_bearer || file.take("sasl.oauthbearer.assertion.claim.iss").is_some();
+            if must_sign {
+                return Err(format!(
+                    "redrive does not sign assertions; set {ASSERTION_FILE}, or pass --token-command with a command that \
+                     prints the token"
+                ));
+            }
         }
 
         let mut grant = Self::default();
@@ -142,7 +148,9 @@ impl Grant {
                 let encode = |text: String| if encodes { percent_encode(&text) } else { text };
                 grant.basic = Some(format!("{}:{}", encode(id), encode(secret)));
                 grant.add("grant_type", Some("client_credentials"));
-                grant.fields.extend(scope.map(|scope| format!("scope={}", encode(scope))));
+                if let Some(scope) = scope {
+                    grant.fields.push(format!("scope={}", encode(scope)));
+                }
             }
             _ if file.is_librdkafka => {
                 return Err("set sasl.oauthbearer.client.id and sasl.oauthbearer.client.secret".to_owned());
@@ -163,9 +171,10 @@ impl Grant {
         let id = settings.strimzi("oauth.client.id").ok_or("set oauth.client.id in sasl.jaas.config")?;
         let secret = settings.strimzi("oauth.client.secret");
         let username = settings.strimzi("oauth.password.grant.username");
-        let mut stored = |inline, key| {
-            let file = settings.strimzi(key).map(|path| Stored::File { key, path });
-            file.or(settings.strimzi(inline).map(Stored::Inline))
+        // Takes a secret that is either in a file or in the settings. The file wins.
+        let mut stored = |inline_key, file_key| {
+            let file = settings.strimzi(file_key).map(|path| Stored::File { key: file_key, path });
+            file.or(settings.strimzi(inline_key).map(Stored::Inline))
         };
         let refresh_token = stored("oauth.refresh.token", "oauth.refresh.token.location");
         let assertion = stored("oauth.client.assertion", "oauth.client.assertion.location");
@@ -210,8 +219,11 @@ impl Grant {
         self.basic = Some(encoded);
     }
 
+    /// Adds a field to the form, if it has a value.
     fn add(&mut self, name: &str, value: Option<&str>) {
-        self.fields.extend(value.map(|value| format!("{name}={}", percent_encode(value))));
+        if let Some(value) = value {
+            self.fields.push(format!("{name}={}", percent_encode(value)));
+        }
     }
 
     fn add_client_assertion(&mut self, id: Option<&str>, assertion: Stored, kind: &str) {
@@ -269,7 +281,11 @@ fn may_reject_client(response: &Response) -> bool {
 /// Returns the token in a response, or an error with the remedy for its status.
 fn token_in(Response { status, body }: &Response) -> Result<Lease<String>, LoginError> {
     let code = error_code(body);
-    let answer = format!("HTTP {status}{}", code.map(|code| format!(" ({code})")).unwrap_or_default());
+    // For example, "HTTP 401 (invalid_client)".
+    let answer = match code {
+        Some(code) => format!("HTTP {status} ({code})"),
+        None => format!("HTTP {status}"),
+    };
     let remedy = match (status, code) {
         (200..300, _) => match parse_response(body) {
             Some(token) => return Ok(token),

@@ -46,16 +46,19 @@ pub(crate) fn proxy(bytes: &[u8]) {
     let text = decode(bytes);
     let [host, exempt, url] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else { return };
     let read = |name: &str| Some(if name.eq_ignore_ascii_case("no_proxy") { exempt } else { url }.to_owned());
-    if let Ok(Some(proxy)) = Proxy::for_host(host, true, &read) {
+    let is_https = true;
+    if let Ok(Some(proxy)) = Proxy::for_host(host, is_https, &read) {
         assert!(!proxy.host.contains('@'));
     }
 }
 
 pub(crate) fn http(bytes: &[u8]) {
     // Nothing connects to this server. It only encodes a request, so it needs no timeout and no proxy.
-    let server =
-        Server::new("http://localhost/", &mut Properties::default(), Peer::BROKER, Duration::ZERO, false);
-    let (request, call) = server.expect("a valid URL").encode(None, "a=b").expect("a valid request");
+    let uses_proxy = false;
+    let mut tls = Properties::default();
+    let server = Server::new("http://localhost/", &mut tls, Peer::BROKER, Duration::ZERO, uses_proxy);
+    let authorization = None;
+    let (request, call) = server.expect("a valid URL").encode(authorization, "a=b").expect("a valid request");
     if let Ok(response) = exchange(Recorded(bytes), &request, call) {
         assert!(response.body.len() < bytes.len());
     }

@@ -1,5 +1,8 @@
 //! A minimal HTTP client for token endpoints. It sends one POST per connection, over the same sockets and TLS rules as
-//! the connections to brokers. `ureq-proto` does the framing.
+//! the connections to brokers.
+//!
+//! `ureq-proto` does the framing, but no I/O. Its `Call` is the state of one request, and `proceed` moves it to the
+//! next state: sending the head, sending the body, receiving the head, and receiving the body.
 
 use std::env;
 use std::io::{self, ErrorKind, Read, Write};
@@ -9,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustls::{AlertDescription, StreamOwned};
 use ureq_proto::BodyMode;
-use ureq_proto::client::state::RecvResponse;
+use ureq_proto::client::state::{RecvBody, RecvResponse};
 use ureq_proto::client::{Call, RecvResponseResult, SendRequestResult};
 use ureq_proto::http::{Request, Uri};
 
@@ -32,6 +35,7 @@ pub(super) struct Server {
     port: u16,
     tls: Option<Tls>,
     proxy: Option<Proxy>,
+    /// The name of the server and of its truststore's setting, for TLS errors.
     peer: Peer,
     timeout: Duration,
 }
@@ -42,6 +46,8 @@ pub(super) struct Response {
 }
 
 impl Server {
+    /// Parses the URL, and takes the TLS settings from `tls` if it needs them. With `uses_proxy`, the environment may
+    /// name a proxy.
     pub(super) fn new(
         url: &str,
         tls: &mut Properties,
@@ -107,7 +113,10 @@ impl Server {
             Ok(error @ rustls::Error::AlertReceived(AlertDescription::InternalError)) => {
                 LoginError::Retriable(format!("TLS failed: {error}; try again later"))
             }
-            Ok(error) => LoginError::Fatal(format!("TLS failed: {}", explain(&error, self.peer, None))),
+            Ok(error) => {
+                let client_identity = None;
+                LoginError::Fatal(format!("TLS failed: {}", explain(&error, self.peer, client_identity)))
+            }
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 LoginError::Fatal(format!("{error}; check the URL's scheme and port"))
             }
@@ -151,6 +160,7 @@ impl Server {
         Some((bytes, call.proceed()?))
     }
 
+    /// Connects to the server, or to its proxy. For HTTPS, it also asks the proxy for a tunnel.
     fn connect(&self, cancel: &Cancel) -> Result<Socket, LoginError> {
         let Some(proxy) = &self.proxy else { return self.connect_to(&self.host, self.port, cancel) };
         // A failed lookup is no error here, because only the proxy may be able to resolve the name.
@@ -178,6 +188,7 @@ impl Server {
         }
     }
 
+    /// Returns the bytes of a CONNECT request, and the parser of its response.
     fn encode_tunnel(&self, proxy: &Proxy) -> Option<(Vec<u8>, Call<RecvResponse>)> {
         let mut request = Request::connect(self.address()).header("host", self.address());
         if let Some(authorization) = &proxy.authorization {
@@ -199,13 +210,15 @@ impl Server {
         let addresses = resolve(host, port).map_err(unreachable)?;
         refuse_metadata(&addresses)?;
 
-        let mut socket = Err(ErrorKind::AddrNotAvailable.into());
+        // Use the first address that accepts the connection, or else report the error of the last one.
+        let mut last_error: io::Error = ErrorKind::AddrNotAvailable.into();
         for address in addresses {
-            let connect =
-                |_| Socket::connect(&address.to_string(), self.timeout, cancel.clone(), Arc::default());
-            socket = socket.or_else(connect);
+            match Socket::connect(&address.to_string(), self.timeout, cancel.clone(), Arc::default()) {
+                Ok(socket) => return Ok(socket),
+                Err(error) => last_error = error,
+            }
         }
-        socket.map_err(unreachable)
+        Err(unreachable(last_error))
     }
 }
 
@@ -243,41 +256,68 @@ pub(super) fn exchange(
     request: &[u8],
     mut call: Call<RecvResponse>,
 ) -> io::Result<Response> {
-    // Drop the parser's own message, because it could quote the response, which may contain a secret.
-    let malformed = |_| io::Error::new(ErrorKind::InvalidData, "the response is not HTTP");
-    let truncated = || io::Error::other("it closed the connection before the end of the response");
     stream.write_all(request)?;
     stream.flush()?;
     let mut input = Input { stream, unparsed: Vec::new(), received: 0, started: Instant::now() };
 
-    let status = loop {
-        let (used, head) = call.try_response(&input.unparsed, false).map_err(malformed)?;
-        input.unparsed.drain(..used);
-        match head {
-            Some(head) => break head.status().as_u16(),
-            None if used == 0 && !input.read_more()? => return Err(truncated()),
-            None => {}
-        }
+    let status = read_status(&mut call, &mut input)?;
+    let body = match call.proceed() {
+        Some(RecvResponseResult::RecvBody(call)) => read_body(call, &mut input)?,
+        _ => Vec::new(),
     };
+    Ok(Response { status, body })
+}
 
-    let mut body = Vec::new();
-    let Some(RecvResponseResult::RecvBody(mut call)) = call.proceed() else {
-        return Ok(Response { status, body });
-    };
+/// Reads the head of a response, and returns its status code.
+fn read_status(call: &mut Call<RecvResponse>, input: &mut Input<impl Read>) -> io::Result<u16> {
+    let allows_partial_redirect = false;
+    loop {
+        let (used, head) = call.try_response(&input.unparsed, allows_partial_redirect).map_err(malformed)?;
+        input.unparsed.drain(..used);
+        if let Some(head) = head {
+            return Ok(head.status().as_u16());
+        }
+        if used > 0 {
+            continue;
+        }
+
+        let has_more = input.read_more()?;
+        if !has_more {
+            return Err(truncated());
+        }
+    }
+}
+
+fn read_body(mut call: Call<RecvBody>, input: &mut Input<impl Read>) -> io::Result<Vec<u8>> {
+    // A body that has neither a length nor chunks ends when the server closes the connection.
     let ends_with_stream = matches!(call.body_mode(), BodyMode::CloseDelimited);
+    let mut body = Vec::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     while ends_with_stream || !call.can_proceed() {
         let (used, produced) = call.read(&input.unparsed, &mut buffer).map_err(malformed)?;
         input.unparsed.drain(..used);
         body.extend_from_slice(&buffer[..produced]);
-        if used == 0 && !input.read_more()? {
-            if ends_with_stream || call.is_ended_chunked() {
-                break;
-            }
-            return Err(truncated());
+        if used > 0 {
+            continue;
+        }
+
+        let has_more = input.read_more()?;
+        if !has_more {
+            // Some servers close right after the last chunk, without the final empty line. The body is still complete.
+            let is_complete = ends_with_stream || call.is_ended_chunked();
+            return if is_complete { Ok(body) } else { Err(truncated()) };
         }
     }
-    Ok(Response { status, body })
+    Ok(body)
+}
+
+/// Drops the parser's own message, because it could quote the response, which may contain a secret.
+fn malformed(_: ureq_proto::Error) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the response is not HTTP")
+}
+
+fn truncated() -> io::Error {
+    io::Error::other("it closed the connection before the end of the response")
 }
 
 /// The bytes of a response, read within limits on their size and time.

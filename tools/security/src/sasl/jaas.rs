@@ -10,13 +10,23 @@ type Options = HashMap<String, String>;
 
 /// Returns the options of the login module. An error never quotes the text.
 ///
-/// Two things that Kafka refuses are accepted: a missing final semicolon, and an unquoted value with any characters.
-/// Also, a no-break space outside quotes separates words. Kafka takes it for a letter, which hides the next option.
+/// The text is first parsed by Kafka's rules. If that fails, it is parsed in *lenient* mode, which also accepts a
+/// missing final semicolon, and an unquoted value with any characters.
+///
+/// In both modes, a no-break space outside quotes separates words. Kafka takes it for a letter instead, so that it
+/// becomes part of the next option's name.
 pub(super) fn options(config: &str) -> Result<Options, &'static str> {
-    parse(config, false).or_else(|_| parse(config, true))
+    parse(config, Mode::Strict).or_else(|_| parse(config, Mode::Lenient))
 }
 
-fn parse(config: &str, is_lenient: bool) -> Result<Options, &'static str> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Strict,
+    Lenient,
+}
+
+fn parse(config: &str, mode: Mode) -> Result<Options, &'static str> {
+    let is_lenient = mode == Mode::Lenient;
     let mut tokens = Tokens { rest: config, is_lenient };
     let mut options = Options::new();
     let flags = ["required", "requisite", "sufficient", "optional"];
@@ -27,13 +37,19 @@ fn parse(config: &str, is_lenient: bool) -> Result<Options, &'static str> {
 
     loop {
         match tokens.next()? {
-            Token::Text(name) => match (tokens.next()?, tokens.value()?) {
-                (Token::Other('='), Token::Text(value)) => drop(options.insert(name, value)),
-                _ => return Err("has an option without a value"),
-            },
-            Token::Other(';') if tokens.next()? == Token::End => return Ok(options),
+            Token::Text(name) => {
+                let separator = tokens.next()?;
+                let value = tokens.value()?;
+                let (Token::Other('='), Token::Text(value)) = (separator, value) else {
+                    return Err("has an option without a value");
+                };
+                options.insert(name, value);
+            }
             Token::Other(';') => {
-                return Err("has text after its semicolon, but a client takes one login module");
+                return match tokens.next()? {
+                    Token::End => Ok(options),
+                    _ => Err("has text after its semicolon, but a client takes one login module"),
+                };
             }
             Token::End if is_lenient => return Ok(options),
             _ => return Err("has a stray character between its options"),
@@ -69,9 +85,10 @@ impl Tokens<'_> {
                     self.take_word(|c| starts_word(c) || c.is_ascii_digit() || ".-".contains(c)),
                 ));
             } else {
-                return match self.take_if(|_| true) {
+                return match self.take_char() {
                     Some(quote @ ('"' | '\'')) => self.quoted(quote).map(Token::Text),
-                    other => Ok(other.map_or(Token::End, Token::Other)),
+                    Some(other) => Ok(Token::Other(other)),
+                    None => Ok(Token::End),
                 };
             }
         }
@@ -91,7 +108,11 @@ impl Tokens<'_> {
     fn quoted(&mut self, quote: char) -> Result<String, &'static str> {
         let mut text = String::new();
         while let Some(c) = self.take_if(|c| c != quote && !"\r\n".contains(c)) {
-            text.extend(if c == '\\' { self.escaped() } else { Some(c) });
+            if c != '\\' {
+                text.push(c);
+            } else if let Some(escaped) = self.escaped() {
+                text.push(escaped);
+            }
         }
         if self.rest.is_empty() {
             return Err("has an unclosed quote");
@@ -102,7 +123,7 @@ impl Tokens<'_> {
 
     /// Reads the rest of an escape, after its backslash.
     fn escaped(&mut self) -> Option<char> {
-        Some(match self.take_if(|_| true)? {
+        Some(match self.take_char()? {
             first @ '0'..='7' => {
                 // An octal escape has up to three digits, and is at most \377.
                 let more = if first <= '3' { 2 } else { 1 };
@@ -126,6 +147,7 @@ impl Tokens<'_> {
         }
     }
 
+    /// Takes characters while `accepts` allows them, but stops at a no-break or invisible space.
     fn take_word(&mut self, accepts: impl Fn(char) -> bool) -> String {
         let mut word = String::new();
         while strip_odd_space(self.rest).is_none()
@@ -134,6 +156,10 @@ impl Tokens<'_> {
             word.push(c);
         }
         word
+    }
+
+    fn take_char(&mut self) -> Option<char> {
+        self.take_if(|_| true)
     }
 
     fn take_if(&mut self, accepts: impl Fn(char) -> bool) -> Option<char> {
@@ -153,7 +179,7 @@ mod tests {
 
     fn password(rest: &str, is_lenient: bool) -> Result<String, &'static str> {
         let config = format!("a.b.LoginModule Required username=ops {rest}");
-        let options = if is_lenient { options(&config) } else { parse(&config, false) };
+        let options = if is_lenient { options(&config) } else { parse(&config, Mode::Strict) };
         Ok(options?.remove("password").unwrap_or_default())
     }
 

@@ -41,6 +41,7 @@ pub struct Sasl {
 
 enum LoginCredentials {
     Password(Password),
+    /// A token or AWS credentials. They expire, so their provider fetches new ones in time.
     Renewable(Box<dyn Provider>),
 }
 
@@ -48,6 +49,7 @@ enum LoginCredentials {
 pub struct Opening<'a>(Exchange<'a>);
 
 enum Exchange<'a> {
+    /// The only message of the client, in every mechanism but SCRAM.
     OneMessage(Vec<u8>),
     Scram(Scram<'a>),
 }
@@ -63,20 +65,12 @@ impl Sasl {
         before_spawn: BeforeSpawn,
     ) -> Result<Self, String> {
         let mechanism = mechanism(properties, command.is_some())?;
-        let credentials = match mechanism {
-            "OAUTHBEARER" | "AWS_MSK_IAM" => {
-                let mut settings = Settings::new(properties, command.is_some(), before_spawn)?;
-                let provider = match mechanism == "AWS_MSK_IAM" || settings.handler == Handler::Aws {
-                    true => iam(&mut settings, mechanism, command)?,
-                    false => Box::new(Bearer::new(&mut settings, command, timeout)?),
-                };
-                settings.file.unused_jaas = settings.jaas.into_keys().collect();
-                LoginCredentials::Renewable(provider)
-            }
-            _ if command.is_some() => {
-                return Err(format!("--token-command needs sasl.mechanism=OAUTHBEARER, not {mechanism}"));
-            }
-            _ => LoginCredentials::Password(Password::new(properties)?),
+        let credentials = if matches!(mechanism, "OAUTHBEARER" | "AWS_MSK_IAM") {
+            LoginCredentials::Renewable(new_provider(properties, mechanism, command, timeout, before_spawn)?)
+        } else if command.is_some() {
+            return Err(format!("--token-command needs sasl.mechanism=OAUTHBEARER, not {mechanism}"));
+        } else {
+            LoginCredentials::Password(Password::new(properties)?)
         };
         Ok(Self { mechanism, credentials, has_succeeded: false.into(), paused_until: Instant::now().into() })
     }
@@ -113,13 +107,14 @@ impl Sasl {
         opening: Opening<'_>,
     ) -> Result<Option<Duration>, ExchangeError> {
         self.handshake(connection)?;
-        let last = match opening.0 {
+        let Opening(exchange) = opening;
+        let last_response = match exchange {
             Exchange::OneMessage(message) => self.send_one_message(connection, message)?,
             Exchange::Scram(scram) => self.prove_password(connection, &scram)?,
         };
         self.has_succeeded.store(true, Relaxed);
 
-        let lifetime_ms = last.session_lifetime_ms;
+        let lifetime_ms = last_response.session_lifetime_ms;
         let lifetime = (lifetime_ms > 0).then(|| Duration::from_millis(lifetime_ms.unsigned_abs()));
         if let (LoginCredentials::Renewable(provider), Some(lifetime)) = (&self.credentials, lifetime) {
             provider.limit_unknown_lifetime(lifetime);
@@ -130,9 +125,13 @@ impl Sasl {
     /// Tells the broker the mechanism.
     fn handshake(&self, connection: &mut Connection<impl Read + Write>) -> Result<(), ExchangeError> {
         let request = SaslHandshakeRequest::default().with_mechanism(self.mechanism.into());
-        let response = connection.call_at(&request, 1)?;
+        // From version 1 on, the following messages are wrapped in SaslAuthenticate requests.
+        let version = 1;
+        let response = connection.call_at(&request, version)?;
+        if response.error_code == 0 {
+            return Ok(());
+        }
         match &response.mechanisms[..] {
-            _ if response.error_code == 0 => Ok(()),
             [] => Err(self.failed("the listener does not use SASL; check security.protocol").into()),
             enabled => Err(self.failed(format!("set sasl.mechanism to one of {enabled:?}")).into()),
         }
@@ -143,12 +142,12 @@ impl Sasl {
         connection: &mut Connection<impl Read + Write>,
         message: Vec<u8>,
     ) -> Result<SaslAuthenticateResponse, ExchangeError> {
-        let response = self.exchange(connection, message)?;
+        let response = self.round_trip(connection, message)?;
         // A broker rejects a token with a challenge that describes the error, not with an error code (RFC 7628).
         if self.mechanism == "OAUTHBEARER" && !response.auth_bytes.is_empty() {
             // Acknowledge the rejection with the byte 1, because the broker logs the failure only after that. Its
             // answer has no further information.
-            let _ = self.exchange(connection, vec![1]);
+            let _ = self.round_trip(connection, vec![1]);
             let lacks_scope = String::from_utf8_lossy(&response.auth_bytes).contains("insufficient_scope");
             let reason = match lacks_scope {
                 true => "the broker needs a token with another scope",
@@ -164,18 +163,19 @@ impl Sasl {
         connection: &mut Connection<impl Read + Write>,
         scram: &Scram<'_>,
     ) -> Result<SaslAuthenticateResponse, ExchangeError> {
-        let challenge = self.exchange(connection, scram.first_message())?.auth_bytes;
+        let challenge = self.round_trip(connection, scram.first_message())?.auth_bytes;
         let proof = match self.mechanism {
             "SCRAM-SHA-256" => scram.prove::<Sha256>(&challenge),
             _ => scram.prove::<Sha512>(&challenge),
         };
         let proof = proof.map_err(|error| self.failed(error))?;
-        let response = self.exchange(connection, proof.message.clone().into_bytes())?;
+        let response = self.round_trip(connection, proof.message.clone().into_bytes())?;
         proof.verify_broker(&response.auth_bytes).map_err(|error| self.failed(error))?;
         Ok(response)
     }
 
-    fn exchange(
+    /// Sends one SASL message, and returns the response unless it is an error.
+    fn round_trip(
         &self,
         connection: &mut Connection<impl Read + Write>,
         message: Vec<u8>,
@@ -207,7 +207,7 @@ impl Sasl {
         let remedy = match &self.credentials {
             LoginCredentials::Password(password) => &password.remedy,
             LoginCredentials::Renewable(provider) => {
-                // The credentials may have been revoked before their expiry.
+                // The credentials may have been revoked before their expiry, so the next login should fetch new ones.
                 provider.renew_by(Instant::now());
                 provider.remedy()
             }
@@ -226,13 +226,14 @@ impl Sasl {
     }
 }
 
+/// Reads the mechanism from the settings. `has_command` says whether `--token-command` was passed.
 fn mechanism(properties: &mut Properties, has_command: bool) -> Result<&'static str, String> {
     let key = if properties.is_librdkafka { "sasl.mechanisms" } else { "sasl.mechanism" };
     let librdkafka_name = properties.take("sasl.mechanisms");
     let name = properties.take("sasl.mechanism").or(librdkafka_name).map(|name| name.to_uppercase());
-    let kerberos = |origin: &str| {
+    let kerberos = |note: &str| {
         format!(
-            "GSSAPI is not supported as {key}{origin}: Kerberos needs the system's GSSAPI library, which redrive does \
+            "GSSAPI is not supported as {key}{note}: Kerberos needs the system's GSSAPI library, which redrive does \
              not link; use a listener with mutual TLS or one of {MECHANISMS:?}, or run on a broker's log directories"
         )
     };
@@ -245,6 +246,26 @@ fn mechanism(properties: &mut Properties, has_command: bool) -> Result<&'static 
             .find(|known| *known == name)
             .ok_or_else(|| format!("this value is not supported as {key}; choose from {MECHANISMS:?}")),
     }
+}
+
+/// Chooses the provider of OAuth tokens or of AWS signatures, and takes its settings.
+fn new_provider(
+    properties: &mut Properties,
+    mechanism: &str,
+    command: Option<Command>,
+    timeout: Duration,
+    before_spawn: BeforeSpawn,
+) -> Result<Box<dyn Provider>, String> {
+    let mut settings = Settings::new(properties, command.is_some(), before_spawn)?;
+    // AWS's login handler can also present its signature as an OAUTHBEARER token.
+    let is_iam = mechanism == "AWS_MSK_IAM" || settings.handler == Handler::Aws;
+    let provider: Box<dyn Provider> = if is_iam {
+        iam(&mut settings, mechanism, command)?
+    } else {
+        Box::new(Bearer::new(&mut settings, command, timeout)?)
+    };
+    settings.file.unused_jaas = settings.jaas.into_keys().collect();
+    Ok(provider)
 }
 
 #[cfg(feature = "msk-iam")]

@@ -60,7 +60,8 @@ impl Provider for Bearer {
 fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<String>, String> {
     const RETRIEVER: &str = "sasl.oauthbearer.jwt.retriever.class";
     let file = &mut *settings.file;
-    if file.take("sasl.oauthbearer.metadata.authentication.type").is_some_and(|kind| kind != "none") {
+    let metadata_type = file.take("sasl.oauthbearer.metadata.authentication.type");
+    if metadata_type.is_some_and(|kind| kind != "none") {
         return Err("sasl.oauthbearer.metadata.authentication.type is not supported, because redrive never \
                     contacts an instance metadata address; pass --token-command with a command that prints the token"
             .to_owned());
@@ -72,11 +73,14 @@ fn as_kafka(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<Stri
         "sasl.oauthbearer.grant.type",
         &["client_credentials", "urn:ietf:params:oauth:grant-type:jwt-bearer"],
     )?;
-    let is_jwt_bearer = match file.take(RETRIEVER).as_deref().map(kafka_class) {
+    // A retriever class, if one is set, overrides the grant type.
+    let is_jwt_bearer = match file.take(RETRIEVER) {
         None => grant != "client_credentials",
-        Some(Some("DefaultJwtRetriever" | "ClientCredentialsJwtRetriever" | "FileJwtRetriever")) => false,
-        Some(Some("JwtBearerJwtRetriever")) => true,
-        Some(_) => return Err(unknown_class(RETRIEVER)),
+        Some(class) => match kafka_class(&class) {
+            Some("DefaultJwtRetriever" | "ClientCredentialsJwtRetriever" | "FileJwtRetriever") => false,
+            Some("JwtBearerJwtRetriever") => true,
+            _ => return Err(unknown_class(RETRIEVER)),
+        },
     };
 
     let url = file.take(KAFKA_URL).ok_or_else(|| {
@@ -108,7 +112,8 @@ fn as_strimzi(settings: &mut Settings<'_>, timeout: Duration) -> Result<Fetch<St
     let url = settings.strimzi(STRIMZI_URL).ok_or_else(|| {
         format!("set {STRIMZI_URL} or {LOCATION} in sasl.jaas.config, or pass --token-command")
     })?;
-    from_endpoint(settings, STRIMZI_URL, &url, false, timeout)
+    let is_jwt_bearer = false;
+    from_endpoint(settings, STRIMZI_URL, &url, is_jwt_bearer, timeout)
 }
 
 #[cfg(not(feature = "oauth"))]

@@ -41,19 +41,22 @@ impl Password {
             "sasl.login.class",
         ])?;
 
+        // librdkafka has separate settings for the two. Java's setting takes precedence over them.
         let separate = ["sasl.username", "sasl.password"].map(|key| properties.take(key));
-        let ([username, password], source) = match (properties.take("sasl.jaas.config"), separate) {
-            (Some(config), _) => (jaas_credentials(&config, properties)?, "sasl.jaas.config"),
-            (None, [Some(username), Some(password)]) => {
-                ([username, password], "sasl.username and sasl.password")
-            }
+        let jaas_config = properties.take("sasl.jaas.config");
+        let source =
+            if jaas_config.is_some() { "sasl.jaas.config" } else { "sasl.username and sasl.password" };
+        let [username, password] = match (jaas_config, separate) {
+            (Some(config), _) => jaas_credentials(&config, properties)?,
+            (None, [Some(username), Some(password)]) => [username, password],
             _ => {
                 return Err("set sasl.jaas.config, or both sasl.username and sasl.password; a JAAS file in KAFKA_OPTS is not read".to_owned());
             }
         };
 
         let mut remedy = format!("check the username and password in {source}");
-        if !(properties.is_librdkafka || username.is_ascii() && password.is_ascii()) {
+        let is_ascii = username.is_ascii() && password.is_ascii();
+        if !is_ascii && !properties.is_librdkafka {
             remedy +=
                 "; as in Java, the file is read as ISO-8859-1, so write other characters as \\u escapes";
         }
@@ -115,6 +118,7 @@ impl<'a> Scram<'a> {
         })
     }
 
+    /// The first message without its header. RFC 5802 calls it `client-first-message-bare`.
     fn first_message_bare(&self) -> String {
         let name = self.credentials.username.replace('=', "=3D").replace(',', "=2C");
         format!("n={name},r={}", self.nonce)
@@ -137,6 +141,7 @@ fn hmac<H: EagerHash>(key: &[u8], message: &[u8]) -> Vec<u8> {
     mac.chain_update(message).finalize().into_bytes().to_vec()
 }
 
+/// Returns the username and the password in `sasl.jaas.config`, and records its other options as unused.
 fn jaas_credentials(config: &str, file: &mut Properties) -> Result<[String; 2], String> {
     let invalid = |cause: &str| {
         format!(

@@ -26,6 +26,7 @@ impl Proxy {
         is_https: bool,
         read: &dyn Fn(&str) -> Option<String>,
     ) -> Result<Option<Self>, String> {
+        // Returns the name and the value of the first of these variables that is set and not empty.
         let first = |names: &[&'static str]| {
             names.iter().find_map(|name| Some((*name, read(name).filter(|value| !value.is_empty())?)))
         };
@@ -67,6 +68,7 @@ impl Proxy {
 
 /// Whether `no_proxy` covers a host. Its `list` is `*`, or has domains, addresses and networks.
 fn is_exempt(host: &str, list: &str) -> bool {
+    // With a dot before both names, only whole labels match: `corp.test` covers `a.corp.test`, but not `acorp.test`.
     let dotted = |name: &str| format!(".{}", name.trim_matches('.').to_ascii_lowercase());
     let covers = |entry: &str| match host.parse() {
         Ok(address) => is_in_network(address, entry),

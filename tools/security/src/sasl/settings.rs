@@ -36,6 +36,7 @@ impl<'a> Settings<'a> {
         has_command: bool,
         before_spawn: BeforeSpawn,
     ) -> Result<Self, String> {
+        // Kafka's own classes are the default, so they never override another handler that an earlier key has named.
         let mut handler = Handler::Kafka;
         for key in [CLIENT_HANDLER, LOGIN_HANDLER, "sasl.login.class"] {
             let Some(class) = file.take(key) else { continue };
@@ -47,13 +48,16 @@ impl<'a> Settings<'a> {
             }
         }
 
-        let options = file.take("sasl.jaas.config").map(|config| jaas::options(&config)).transpose();
-        let options = options.map_err(|cause| {
+        let invalid = |cause: &str| {
             format!(
                 "sasl.jaas.config {cause}; write it like LoginModule required name=\"…\"; and end a continued line with a backslash"
             )
-        })?;
-        Ok(Self { handler, file, jaas: options.unwrap_or_default().into_iter().collect(), before_spawn })
+        };
+        let options = match file.take("sasl.jaas.config") {
+            Some(config) => jaas::options(&config).map_err(invalid)?.into_iter().collect(),
+            None => Properties::default(),
+        };
+        Ok(Self { handler, file, jaas: options, before_spawn })
     }
 
     /// Takes an option of Strimzi's handler. The environment overrides it: `OAUTH_CLIENT_ID` overrides

@@ -19,10 +19,10 @@ pub(super) trait Provider: Send + Sync {
     /// The message for a broker on `host`.
     fn message(&self, host: &str, cancel: &Cancel) -> Result<Vec<u8>, LoginError>;
 
-    /// See [`Cache::renew_by`](super::cache::Cache::renew_by).
+    /// Makes the next renewal of the credentials due at `time` or earlier.
     fn renew_by(&self, time: Instant);
 
-    /// See [`Cache::limit_unknown_lifetime`](super::cache::Cache::limit_unknown_lifetime).
+    /// Shortens the lifetime of credentials that state no expiry, given the length of a session that a broker granted.
     fn limit_unknown_lifetime(&self, session: Duration);
 
     /// The advice for rejected credentials.
@@ -73,7 +73,8 @@ pub(super) fn parse_response(json: &[u8]) -> Option<Lease<String>> {
     lease(field("access_token").or_else(|| field("id_token"))?, milliseconds(&response["expires_in"]))
 }
 
-/// Validates a token, and takes its expiry from the stated lifetime and its own `exp` claim.
+/// Validates a token, and returns it with its expiry. There are two sources for the expiry, and the earlier one wins:
+/// `lifetime_ms`, which the issuer has *stated* in its response, and the `exp` *claim* inside the token.
 fn lease(token: &str, lifetime_ms: Option<i64>) -> Option<Lease<String>> {
     // A control character could add fields to the SASL message, and text with a space is not a token.
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {

@@ -2,6 +2,8 @@
 //!
 //! AWS's own libraries also ask STS, SSO and the metadata addresses of instances and containers. This module makes no
 //! such requests. Where one would be needed, its error gives the command that exports the credentials.
+//!
+//! `awsProfileName`, `awsRoleArn` and `awsAddDefaultProviders` are options in `sasl.jaas.config`.
 
 use serde_json::Value;
 
@@ -28,7 +30,7 @@ pub(super) enum CredentialSource {
     Command(Command),
     /// The profile in `awsProfileName`. If it disappears, no other identity takes its place.
     Profile(String),
-    /// The environment, as a substitute for the named profile, whose credentials would need a request to AWS.
+    /// The environment, in place of the profile with this name, which has no keys that work without a request to AWS.
     ExportedFor(String),
     /// The environment, or else the profile that `AWS_PROFILE` selects.
     DefaultChain,
@@ -47,38 +49,38 @@ impl CredentialSource {
         let role = jaas.take("awsRoleArn");
         let may_fall_back = jaas.take_choice("awsAddDefaultProviders", &["true", "false"])? == "true";
 
-        let name = match (command, profile, role) {
-            (Some(command), ..) => return Ok(Self::Command(command)),
-            (None, Some(name), _) if is_local(&name) => return Ok(Self::Profile(name)),
-            (None, _, Some(role)) => {
-                return Err(assume_role_advice(&role, jaas.take("awsRoleExternalId").is_some()));
+        if let Some(command) = command {
+            return Ok(Self::Command(command));
+        }
+        if let Some(name) = &profile
+            && has_local_credentials(name)
+        {
+            return Ok(Self::Profile(name.clone()));
+        }
+        if let Some(role) = role {
+            let has_external_id = jaas.take("awsRoleExternalId").is_some();
+            return Err(assume_role_advice(&role, has_external_id));
+        }
+        let Some(name) = profile else {
+            if may_fall_back {
+                return Ok(Self::DefaultChain);
             }
-            (None, Some(name), None) => name,
-            (None, None, None) if may_fall_back => return Ok(Self::DefaultChain),
-            (None, None, None) => {
-                return Err(
-                    "awsAddDefaultProviders=false leaves no credentials; set awsProfileName".to_owned()
-                );
-            }
+            return Err("awsAddDefaultProviders=false leaves no credentials; set awsProfileName".to_owned());
         };
 
         // The named profile has no credentials that can be used without a request to AWS.
-        let (source, problem, substitute) = match Profile::read(&name) {
+        match Profile::read(&name) {
             Ok(found) if may_fall_back && found.is_empty() => {
-                (Self::DefaultChain, ABSENT, "the default credentials")
+                file.warnings.push(fallback_warning(ABSENT, "the default credentials"));
+                Ok(Self::DefaultChain)
             }
             Ok(_) if may_fall_back => {
-                (Self::ExportedFor(name), "has no usable keys", "those in the environment")
+                file.warnings.push(fallback_warning("has no usable keys", "those in the environment"));
+                Ok(Self::ExportedFor(name))
             }
             // The first fetch will report why the profile is unusable.
-            _ => return Ok(Self::Profile(name)),
-        };
-
-        file.warnings.push(format!(
-            "the profile in awsProfileName {problem}; trying {substitute}, which may be another identity \
-             (awsAddDefaultProviders=false forbids this)"
-        ));
-        Ok(source)
+            _ => Ok(Self::Profile(name)),
+        }
     }
 
     pub(super) fn fetch(&self, before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
@@ -87,11 +89,11 @@ impl CredentialSource {
             Self::Profile(name) => {
                 let profile = Profile::read(name)?;
                 if profile.is_empty() {
-                    return Err(absent("awsProfileName"));
+                    return Err(profile_not_found("awsProfileName"));
                 }
-                from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(unusable(name)))
+                from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(profile_has_no_keys(name)))
             }
-            Self::ExportedFor(name) => from_environment().unwrap_or_else(|| Err(missing(Some(name)))),
+            Self::ExportedFor(name) => from_environment().unwrap_or_else(|| Err(no_keys_found(Some(name)))),
             Self::DefaultChain => {
                 from_environment().unwrap_or_else(|| from_selected_profile(before_spawn, cancel))
             }
@@ -102,17 +104,18 @@ impl CredentialSource {
 fn from_selected_profile(before_spawn: BeforeSpawn, cancel: &Cancel) -> Fetched {
     // AWS's Java library prefers a web identity to the profile, so using the profile would change the identity.
     if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
-        return Err(missing(None));
+        return Err(no_keys_found(None));
     }
 
     let name = selected_name();
     let profile = Profile::read(&name)?;
     if profile.is_empty() && name != "default" {
-        return Err(absent("AWS_PROFILE"));
+        return Err(profile_not_found("AWS_PROFILE"));
     }
-    from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(missing(None)))
+    from_profile(&profile, before_spawn, cancel).unwrap_or_else(|| Err(no_keys_found(None)))
 }
 
+/// Returns `None` if the environment has no keys.
 fn from_environment() -> Option<Fetched> {
     let value = Credentials {
         access_key_id: variable("AWS_ACCESS_KEY_ID")?,
@@ -127,7 +130,7 @@ fn from_environment() -> Option<Fetched> {
 }
 
 /// Whether a profile has credentials that need no request to AWS.
-fn is_local(name: &str) -> bool {
+fn has_local_credentials(name: &str) -> bool {
     Profile::read(name).is_ok_and(|profile| {
         !needs_request(&profile)
             && profile.get("credential_process").or(profile.get("aws_access_key_id")).is_some()
@@ -192,11 +195,18 @@ fn parse_time(text: &str) -> Option<i64> {
     text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_millisecond)
 }
 
-fn absent(setting: &str) -> LoginError {
+fn fallback_warning(problem: &str, substitute: &str) -> String {
+    format!(
+        "the profile in awsProfileName {problem}; trying {substitute}, which may be another identity \
+         (awsAddDefaultProviders=false forbids this)"
+    )
+}
+
+fn profile_not_found(setting: &str) -> LoginError {
     LoginError::Fatal(format!("the profile in {setting} {ABSENT}; check its name"))
 }
 
-fn unusable(profile: &str) -> LoginError {
+fn profile_has_no_keys(profile: &str) -> LoginError {
     let export = shell_word(&export_command(Some(profile)));
     LoginError::Fatal(format!(
         "the profile in awsProfileName has no usable keys; pass --token-command {export}"
@@ -208,7 +218,8 @@ fn export_command(profile: Option<&str>) -> String {
     format!("aws configure export-credentials{option}")
 }
 
-fn missing(profile: Option<&str>) -> LoginError {
+/// The error for missing keys. Its advice exports the keys of `profile`, or else those that AWS's CLI finds by default.
+fn no_keys_found(profile: Option<&str>) -> LoginError {
     let export = export_command(profile);
     LoginError::Fatal(format!(
         "found no AWS keys in the environment or the profile, and redrive asks no metadata address, STS or SSO for them; \

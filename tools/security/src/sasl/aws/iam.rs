@@ -15,6 +15,7 @@ use crate::sasl::command::Command;
 use crate::sasl::settings::Settings;
 use crate::sasl::token::{Provider, bearer_message};
 
+/// Matches the form of a region's name, such as `eu-central-1` or `us-gov-west-1`.
 const REGION: &str =
     r"\b(eusc-)?[a-z]{2}(-gov|-iso[a-z]?)?-(central|east|west|(north|south)(east|west)?)-[0-9]+\b";
 /// The regions that are recognised in a host name outside Amazon's domains, where a label such as `qa-east-1` need not

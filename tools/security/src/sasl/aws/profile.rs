@@ -27,7 +27,7 @@ impl Profile {
         let mut profile = Self::default();
         // The second file overrides the first.
         for (key, file) in [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")] {
-            if let Some(path) = path(key, file).filter(|path| path.exists()) {
+            if let Some(path) = file_path(key, file).filter(|path| path.exists()) {
                 let bytes = read_file(&path).map_err(LoginError::Fatal)?;
                 profile.add(&decode_plain(&bytes), name, file == "config");
             }
@@ -43,36 +43,46 @@ impl Profile {
         self.0.is_empty()
     }
 
-    /// Adds the settings of a profile from one file. In `config`, its section is `[profile NAME]` or `[default]`.
+    /// Adds the settings of the profile `name` from one file. `is_config` says whether that is the `config` file.
     pub(super) fn add(&mut self, text: &str, name: &str, is_config: bool) {
-        let mut is_inside = false;
-        // The indentation of the last setting. A line that is indented further continues that setting, as under `s3 =`.
-        let mut indentation = usize::MAX;
+        let mut is_in_profile = false;
+        // The indentation of the section's last setting, if it has one yet.
+        let mut last_indentation: Option<usize> = None;
         for line in text.lines() {
             let content = line.trim();
-            let depth = line.len() - line.trim_start().len();
             if let Some((section, _)) = content.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-                is_inside = match section.trim().strip_prefix("profile ") {
-                    Some(found) => is_config && found.trim() == name,
-                    None => section.trim() == name && (!is_config || name == "default"),
-                };
-                indentation = usize::MAX;
-            } else if is_inside
-                && depth <= indentation
-                && !content.starts_with(['#', ';'])
-                && let Some((key, value)) = content.split_once('=')
-            {
+                is_in_profile = is_section_of(section.trim(), name, is_config);
+                last_indentation = None;
+                continue;
+            }
+
+            // A line that is indented further than the last setting continues that setting, as under `s3 =`.
+            let indentation = line.len() - line.trim_start().len();
+            let is_continuation = last_indentation.is_some_and(|last| indentation > last);
+            if !is_in_profile || is_continuation || content.starts_with(['#', ';']) {
+                continue;
+            }
+            if let Some((key, value)) = content.split_once('=') {
                 let comment = [" #", " ;", "\t#", "\t;"].iter().filter_map(|start| value.find(start)).min();
                 let value = &value[..comment.unwrap_or(value.len())];
                 self.0.insert(key.trim().to_lowercase(), value.trim().to_owned());
-                indentation = depth;
+                last_indentation = Some(indentation);
             }
         }
     }
 }
 
+/// Whether a section belongs to the profile `name`. In `config`, its header is `[profile NAME]` or `[default]`. In
+/// `credentials`, it is `[NAME]`.
+fn is_section_of(section: &str, name: &str, is_config: bool) -> bool {
+    match section.strip_prefix("profile ") {
+        Some(found) => is_config && found.trim() == name,
+        None => section == name && (!is_config || name == "default"),
+    }
+}
+
 /// The path in the environment variable `key`, or else that of `file` in `~/.aws`.
-fn path(key: &str, file: &str) -> Option<PathBuf> {
+fn file_path(key: &str, file: &str) -> Option<PathBuf> {
     let path = variable(key).unwrap_or_else(|| format!("~/.aws/{file}"));
     match path.strip_prefix("~/") {
         Some(rest) => Some(env::home_dir()?.join(rest)),

@@ -50,12 +50,14 @@ pub(super) fn bearer_token(credentials: &Credentials, region: &str, now: SystemT
 /// Returns the query parameters of the signed request, or `None` if `host` cannot be the value of an HTTP header.
 fn presign(credentials: &Credentials, host: &str, region: &str, now: SystemTime) -> Option<Parameters> {
     let Credentials { access_key_id, secret_access_key, session_token } = credentials.clone();
+    let expires_after = None;
+    let provider_name = "redrive";
     let identity = aws_credential_types::Credentials::new(
         access_key_id,
         secret_access_key,
         session_token,
-        None,
-        "redrive",
+        expires_after,
+        provider_name,
     )
     .into();
     let mut settings = SigningSettings::default();
@@ -72,7 +74,8 @@ fn presign(credentials: &Credentials, host: &str, region: &str, now: SystemTime)
     let signed = with_default(NoSubscriber::new(), || sign(request, &signing)).ok()?;
 
     let mut parameters = vec![("Action", ACTION.to_owned())];
-    let (_headers, added) = signed.into_parts().0.into_parts();
+    let (instructions, _signature) = signed.into_parts();
+    let (_headers, added) = instructions.into_parts();
     parameters.extend(added.into_iter().map(|(name, value)| (name, value.into_owned())));
     Some(parameters)
 }
