@@ -53,7 +53,8 @@ pub(crate) fn strip_odd_space(text: &str) -> Option<&str> {
     ODD_SPACES.iter().find_map(|space| text.strip_prefix(space))
 }
 
-/// Removes odd spaces from both ends, together with any plain spaces outside them.
+/// Removes odd spaces from both ends. A plain space is removed only if it is between an odd space and the end of the
+/// text. For example, with `~` for an odd space, `" ~ a "` becomes `" a "`.
 pub(crate) fn trim_odd_spaces(mut text: &str) -> &str {
     while let Some(rest) = strip_odd_space(text.trim_ascii_start()) {
         text = rest;

@@ -29,6 +29,7 @@ fn properties(bytes: &[u8]) {
         Ok(properties) => properties.unused().unwrap_or_default() + &properties.warnings.concat(),
         Err(error) => error,
     };
+    // The fuzz tests use "hunter2" as their secret.
     assert!(!message.contains("hunter2"), "a secret is quoted: {message}");
 }
 

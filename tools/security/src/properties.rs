@@ -2,6 +2,10 @@
 //!
 //! Each part of this crate *takes* the settings that it understands, so that the caller can warn about those that
 //! remain. Any value may be a secret, so messages name only keys and file paths.
+//!
+//! Text that was pasted from a web page may have *odd spaces*: no-break or invisible characters that look like a plain
+//! space, or like nothing. Kafka's clients take them for part of a key or value. This module removes them where that is
+//! safe, and otherwise warns or fails.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -12,8 +16,7 @@ use crate::encoding::{decode, latin1, plain_spaces, trim_odd_spaces};
 use crate::text::counted;
 
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The setting that can turn the host name check off. If the user's own client would not understand its line, and so
-/// would keep the check, it must not be turned off here either.
+/// The setting that can turn off the check of the server's host name.
 pub(crate) const NAME_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// Prefixes of settings that only librdkafka has.
 const LIBRDKAFKA_KEYS: [&str; 13] = [
@@ -61,56 +64,31 @@ impl Properties {
         }
         let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
 
-        // Text that was pasted from a web page may have no-break spaces. Parse the file as it is written, as Kafka
-        // would, and again with those spaces removed from its keys.
+        // Parse the file twice: as it is written, which is what Kafka's clients see, and with the odd spaces in its
+        // keys replaced.
         let as_written = java_properties(bytes);
         let has_odd_spaces = has_odd_space(&decode(bytes));
-        let bytes = &with_plain_keys(bytes);
+        let cleaned = with_plain_keys(bytes);
+        let mut values: BTreeMap<_, _> = java_properties(&cleaned).into_iter().collect();
 
-        let mut values: BTreeMap<_, _> = java_properties(bytes).into_iter().collect();
         let has = |keys: &[&str]| values.keys().any(|key| keys.iter().any(|known| key.starts_with(known)));
         let is_librdkafka = has(&LIBRDKAFKA_KEYS) && !has(&JAVA_KEYS);
         if is_librdkafka {
-            values = parse_librdkafka(&decode(bytes))?;
-        } else if let Some((key, _)) =
-            values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}'))
-        {
-            return Err(format!(
-                "{key} has a malformed \\u escape, or a surrogate pair, which is not supported"
-            ));
+            values = parse_librdkafka(&decode(&cleaned))?;
+        } else {
+            check_escapes(&values)?;
         }
 
         // As in Kafka's tools, the command line overrides the servers.
         values.retain(|key, _| !["bootstrap.servers", "metadata.broker.list"].contains(&key.as_str()));
 
-        let mut warnings = Vec::new();
-        for (key, value) in &mut values {
-            if !is_secret(key) {
-                *value = trim_odd_spaces(value).to_owned();
-            } else if is_name(key) && trim_odd_spaces(value) != value.as_str() {
-                warnings.push(format!(
-                    "{key} starts or ends with a no-break or invisible space, which counts as part of it"
-                ));
+        let mut warnings = trim_values(&mut values);
+        if has_odd_spaces {
+            refuse_unclear_name_check(&values, &as_written)?;
+            if as_written.iter().any(|(key, value)| is_read_differently(key, value)) {
+                let warning = "Kafka's clients may read this file differently: it has no-break spaces";
+                warnings.push(warning.to_owned());
             }
-        }
-
-        // Refuse to skip the host name check if Kafka's own client would not have understood the line.
-        let skips_name_check =
-            values.get(NAME_CHECK).is_some_and(|value| !trim(value).eq_ignore_ascii_case("https"));
-        if has_odd_spaces
-            && skips_name_check
-            && as_written.get(NAME_CHECK).is_none_or(|value| has_odd_space(value))
-        {
-            return Err(format!("{NAME_CHECK} has a no-break or invisible space; type its line again"));
-        }
-
-        if has_odd_spaces
-            && as_written
-                .iter()
-                .any(|(key, value)| has_odd_space(key) || !is_secret(key) && has_odd_space(value))
-        {
-            warnings
-                .push("Kafka's clients may read this file differently: it has no-break spaces".to_owned());
         }
 
         Ok(Self { values, is_librdkafka, warnings, ..Self::default() })
@@ -118,10 +96,13 @@ impl Properties {
 
     /// Fails if one of these is set. Ignoring them would change the credentials or weaken the connection.
     pub fn refuse(&mut self, keys: &[&str]) -> Result<(), String> {
-        match keys.iter().find(|key| self.take(key).is_some()) {
-            Some(key) => Err(format!("{key} is not supported; connect with settings that do not need it")),
-            None => Ok(()),
+        for key in keys {
+            let value = self.take(key);
+            if value.is_some() {
+                return Err(format!("{key} is not supported; connect with settings that do not need it"));
+            }
         }
+        Ok(())
     }
 
     /// Removes a setting and returns its value, unless that is empty.
@@ -138,9 +119,9 @@ impl Properties {
     pub(crate) fn take_prefixed(&mut self, prefix: &str) -> Vec<(String, String)> {
         let mut taken = Vec::new();
         self.values.retain(|key, value| {
-            let name = key.strip_prefix(prefix);
-            taken.extend(name.map(|name| (name.to_owned(), value.clone())));
-            name.is_none()
+            let Some(name) = key.strip_prefix(prefix) else { return true };
+            taken.push((name.to_owned(), value.clone()));
+            false
         });
         taken
     }
@@ -157,6 +138,7 @@ impl Properties {
     /// Lists the settings that nothing has taken, for a warning. A line that does not look like a setting is only
     /// counted, because it may be part of a secret that was wrapped over several lines.
     pub fn unused(&self) -> Option<String> {
+        // `acks` is a setting too, although it lacks the dot that `is_name` requires.
         let named =
             self.values.iter().filter(|(key, value)| (is_name(key) || *key == "acks") && !value.is_empty());
         let mut names: Vec<_> = named.map(|(key, _)| key.clone()).collect();
@@ -182,6 +164,59 @@ impl FromIterator<(String, String)> for Properties {
     fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
         Self { values: settings.into_iter().collect(), ..Self::default() }
     }
+}
+
+/// Fails if a value has U+FFFD, which the parser of Java's syntax gives for an escape that it cannot decode.
+fn check_escapes(values: &BTreeMap<String, String>) -> Result<(), String> {
+    match values.iter().find(|(key, value)| is_name(key) && value.contains('\u{fffd}')) {
+        Some((key, _)) => {
+            Err(format!("{key} has a malformed \\u escape, or a surrogate pair, which is not supported"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Removes odd spaces from both ends of each value, and returns warnings. A secret is not changed, because the space
+/// may really belong to it. It gets a warning instead.
+fn trim_values(values: &mut BTreeMap<String, String>) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (key, value) in values {
+        if !is_secret(key) {
+            *value = trim_odd_spaces(value).to_owned();
+        } else if is_name(key) && trim_odd_spaces(value) != value.as_str() {
+            warnings.push(format!(
+                "{key} starts or ends with a no-break or invisible space, which counts as part of it"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Fails if the host name check is turned off by a line with an odd space. The user's own client may not understand
+/// that line, and may keep the check. Turning the check off here would then weaken the connection.
+///
+/// `values` has the settings without odd spaces, and `as_written` has them as Kafka's clients see them.
+fn refuse_unclear_name_check(
+    values: &BTreeMap<String, String>,
+    as_written: &HashMap<String, String>,
+) -> Result<(), String> {
+    let is_turned_off =
+        values.get(NAME_CHECK).is_some_and(|value| !trim(value).eq_ignore_ascii_case("https"));
+    // If the key has an odd space, `as_written` does not have the setting at all.
+    let is_line_plain = as_written.get(NAME_CHECK).is_some_and(|value| !has_odd_space(value));
+    if is_turned_off && !is_line_plain {
+        return Err(format!("{NAME_CHECK} has a no-break or invisible space; type its line again"));
+    }
+    Ok(())
+}
+
+/// Whether an odd space may make this module read a setting differently from Kafka's clients. The value of a secret is
+/// never changed, so only its key matters.
+fn is_read_differently(key: &str, value: &str) -> bool {
+    if has_odd_space(key) {
+        return true;
+    }
+    !is_secret(key) && has_odd_space(value)
 }
 
 /// Parses librdkafka's format: lines of `key=value`, without escapes.
@@ -232,7 +267,8 @@ fn is_name(key: &str) -> bool {
 /// Whether a JAAS option's name is safe to quote. Any other text may be part of a secret that lacks its quotes.
 fn is_jaas_name(name: &str) -> bool {
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_');
-    is_name(name) || is_word && JAAS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    let has_known_prefix = JAAS_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    is_name(name) || (is_word && has_known_prefix)
 }
 
 /// Java's `trim`, which keeps a no-break space.

@@ -29,11 +29,13 @@ pub(crate) fn counted(number: usize, noun: &str) -> String {
 }
 
 /// Truncates a peer's text, and escapes the characters that are not printable.
-pub(crate) fn cut(text: &str, chars_max: usize) -> String {
+pub(crate) fn truncate_and_escape(text: &str, chars_max: usize) -> String {
     let mut shown = String::new();
     for (index, character) in text.chars().enumerate() {
+        if index == chars_max {
+            return shown + "…";
+        }
         match character {
-            _ if index == chars_max => return shown + "…",
             '"' | '\'' => shown.push(character),
             _ => shown.extend(character.escape_debug()),
         }
@@ -56,7 +58,7 @@ mod tests {
 
     #[test]
     fn untrusted_text_stays_text() {
-        assert_eq!(cut("é'\x1b[1m\u{202e}ab", 8), r"é'\u{1b}[1m\u{202e}a…");
+        assert_eq!(truncate_and_escape("é'\x1b[1m\u{202e}ab", 8), r"é'\u{1b}[1m\u{202e}a…");
         assert_eq!(shell_word("it's; $(a)"), r"'it'\''s; $(a)'");
     }
 

@@ -2,6 +2,9 @@
 //!
 //! They are those of rustls's ring provider, extended by those that Java also accepts: P-521, ECDSA with SHA-512, and
 //! RSA keys that are restricted to PSS. The aws-lc provider has most of the additions, but takes minutes to build.
+//!
+//! A *scheme* is the code by which TLS names a kind of signature in a handshake. Certificates use X.509 algorithm
+//! identifiers instead: one for the kind of key, and one for the kind of signature.
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -13,7 +16,9 @@ use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
 use pkcs12::safe_bag::PrivateKeyInfo;
 use rustls::SignatureScheme::{self, *};
-use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup, ring};
+use rustls::crypto::{
+    ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup, WebPkiSupportedAlgorithms, ring,
+};
 use rustls::pki_types::{
     AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm, alg_id,
 };
@@ -32,25 +37,45 @@ const PSS_SCHEMES: [(SignatureScheme, SignatureScheme); 3] =
 const PSS_KEY: AlgorithmIdentifier =
     AlgorithmIdentifier::from_slice(b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a");
 
-/// Each signature algorithm, with the TLS scheme under which it may sign a handshake. An entry without a scheme is only
-/// for certificates.
-pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>> = LazyLock::new(|| {
-    let ring = provider().signature_verification_algorithms;
-    let schemes = ring.mapping.iter().flat_map(|(scheme, all)| all.iter().map(|one| (Some(*scheme), *one)));
-    let mut all: Vec<_> = schemes.chain(ring.all.iter().map(|one| (None, *one))).collect();
+/// The argument of `to_sec1_point` that gives an uncompressed point.
+const UNCOMPRESSED: bool = false;
 
-    let mut add = |scheme, key, signature, verify: Box<Verify>| {
-        all.push((Some(scheme), Box::leak(Box::new(AddedAlgorithm { key, signature, verify })) as Algorithm));
-    };
+/// A way to verify one kind of signature with one kind of key.
+pub(super) struct SupportedAlgorithm {
+    /// The scheme under which it may sign a handshake. Without one, it is only for certificates.
+    pub(super) scheme: Option<SignatureScheme>,
+    pub(super) algorithm: Algorithm,
+}
+
+/// All signature algorithms: ring's, and then the additions.
+pub(super) static ALGORITHMS: LazyLock<Vec<SupportedAlgorithm>> = LazyLock::new(|| {
+    let of_ring = provider().signature_verification_algorithms;
+    let mut all = Vec::new();
+    for &(scheme, algorithms) in of_ring.mapping {
+        for &algorithm in algorithms {
+            all.push(SupportedAlgorithm { scheme: Some(scheme), algorithm });
+        }
+    }
+    for &algorithm in of_ring.all {
+        all.push(SupportedAlgorithm { scheme: None, algorithm });
+    }
+    all.extend(added_ecdsa());
+    all.extend(added_pss(&of_ring));
+    all
+});
+
+/// The pairs of an ECDSA curve and a hash that ring lacks.
+fn added_ecdsa() -> Vec<SupportedAlgorithm> {
     macro_rules! ecdsa {
         ($scheme:ident, $curve:ident, $key:ident, $hash:ident, $signature:ident) => {
-            add(
+            added(
                 $scheme,
                 alg_id::$key,
                 alg_id::$signature,
                 Box::new(|key, message, signature| {
                     let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes(key).ok()?;
-                    // Pad the digest, because the crate refuses one of less than half the size of the curve.
+                    // The curve's crate refuses a digest of less than half the size of the curve, such as SHA-256 on
+                    // P-521. Pad it to 48 bytes with leading zeros, which do not change its value.
                     let digest = $hash::digest(message);
                     let padded = [&[0; 16][..48_usize.saturating_sub(digest.len())], &digest[..]].concat();
                     key.verify_prehash(&padded, &$curve::ecdsa::Signature::from_der(signature).ok()?).ok()
@@ -60,25 +85,45 @@ pub(super) static ALGORITHMS: LazyLock<Vec<(Option<SignatureScheme>, Algorithm)>
     }
 
     // The arguments are the TLS scheme, the curve's crate, the key's algorithm id, the hash, and the signature's id.
-    ecdsa!(ECDSA_NISTP521_SHA512, p521, ECDSA_P521, Sha512, ECDSA_SHA512);
-    ecdsa!(ECDSA_NISTP384_SHA384, p521, ECDSA_P521, Sha384, ECDSA_SHA384);
-    ecdsa!(ECDSA_NISTP256_SHA256, p521, ECDSA_P521, Sha256, ECDSA_SHA256);
-    ecdsa!(ECDSA_NISTP521_SHA512, p384, ECDSA_P384, Sha512, ECDSA_SHA512);
-    ecdsa!(ECDSA_NISTP521_SHA512, p256, ECDSA_P256, Sha512, ECDSA_SHA512);
+    // Under TLS 1.2, a scheme fixes only the hash, so the curve in its name need not be that of the key.
+    vec![
+        ecdsa!(ECDSA_NISTP521_SHA512, p521, ECDSA_P521, Sha512, ECDSA_SHA512),
+        ecdsa!(ECDSA_NISTP384_SHA384, p521, ECDSA_P521, Sha384, ECDSA_SHA384),
+        ecdsa!(ECDSA_NISTP256_SHA256, p521, ECDSA_P521, Sha256, ECDSA_SHA256),
+        ecdsa!(ECDSA_NISTP521_SHA512, p384, ECDSA_P384, Sha512, ECDSA_SHA512),
+        ecdsa!(ECDSA_NISTP521_SHA512, p256, ECDSA_P256, Sha512, ECDSA_SHA512),
+    ]
+}
 
+/// The algorithms for RSA keys that are restricted to PSS. Their signatures are like those of ordinary RSA keys, so
+/// ring verifies them. Only the scheme and the key's identifier differ.
+fn added_pss(of_ring: &WebPkiSupportedAlgorithms) -> Vec<SupportedAlgorithm> {
+    let mut all = Vec::new();
     for (ordinary, restricted) in PSS_SCHEMES {
-        for &inner in ring.mapping.iter().filter(|one| one.0 == ordinary).flat_map(|one| one.1) {
+        let of_scheme = of_ring.mapping.iter().filter(|(scheme, _)| *scheme == ordinary);
+        for &inner in of_scheme.flat_map(|(_, algorithms)| *algorithms) {
             // A PSS key has either no parameters, or the same parameters as its signatures.
-            for key in [PSS_KEY, inner.signature_alg_id()] {
+            for key_id in [PSS_KEY, inner.signature_alg_id()] {
                 let verify = move |key: &[u8], message: &[u8], signature: &[u8]| {
                     inner.verify_signature(key, message, signature).ok()
                 };
-                add(restricted, key, inner.signature_alg_id(), Box::new(verify));
+                all.push(added(restricted, key_id, inner.signature_alg_id(), Box::new(verify)));
             }
         }
     }
     all
-});
+}
+
+/// Creates an entry for `ALGORITHMS`. It leaks the algorithm, because rustls needs a static reference.
+fn added(
+    scheme: SignatureScheme,
+    key: AlgorithmIdentifier,
+    signature: AlgorithmIdentifier,
+    verify: Box<Verify>,
+) -> SupportedAlgorithm {
+    let algorithm = Box::leak(Box::new(AddedAlgorithm { key, signature, verify })) as Algorithm;
+    SupportedAlgorithm { scheme: Some(scheme), algorithm }
+}
 
 pub(super) fn provider() -> CryptoProvider {
     #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
@@ -88,23 +133,26 @@ pub(super) fn provider() -> CryptoProvider {
     provider
 }
 
-/// Finds the algorithm of a handshake signature. TLS 1.3 forbids PKCS#1 padding, and ties each curve to one hash.
+/// Finds the algorithm of a handshake signature. `key` is the algorithm identifier of the signer's key.
 pub(super) fn for_handshake(scheme: SignatureScheme, key: &[u8], is_tls13: bool) -> Option<Algorithm> {
-    let is_allowed = match scheme {
-        _ if !is_tls13 => true,
+    if is_tls13 && !is_allowed_in_tls13(scheme, key) {
+        return None;
+    }
+    let found = ALGORITHMS
+        .iter()
+        .find(|entry| entry.scheme == Some(scheme) && *entry.algorithm.public_key_alg_id() == *key);
+    found.map(|entry| entry.algorithm)
+}
+
+/// TLS 1.3 forbids PKCS#1 padding, and ties each curve to one hash.
+fn is_allowed_in_tls13(scheme: SignatureScheme, key: &[u8]) -> bool {
+    match scheme {
         RSA_PKCS1_SHA256 | RSA_PKCS1_SHA384 | RSA_PKCS1_SHA512 => false,
         ECDSA_NISTP256_SHA256 => *key == *alg_id::ECDSA_P256,
         ECDSA_NISTP384_SHA384 => *key == *alg_id::ECDSA_P384,
         ECDSA_NISTP521_SHA512 => *key == *alg_id::ECDSA_P521,
         _ => true,
-    };
-    if !is_allowed {
-        return None;
     }
-    let found = ALGORITHMS
-        .iter()
-        .find(|(own, algorithm)| *own == Some(scheme) && *algorithm.public_key_alg_id() == *key);
-    found.map(|(_, algorithm)| *algorithm)
 }
 
 /// Verifies a signature. The arguments are a public key, a message and the signature.
@@ -137,15 +185,17 @@ impl fmt::Debug for AddedAlgorithm {
     }
 }
 
-/// Loads a private key, and returns it with its public key.
+/// Loads a private key, and returns it with its public key. An error is the end of a sentence about the key.
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(Arc<dyn SigningKey>, Vec<u8>), &'static str> {
-    const KINDS: &str = "is damaged, or is not of a supported kind: RSA, P-256, P-384, P-521 or Ed25519";
+    const UNSUPPORTED: &str =
+        "is damaged, or is not of a supported kind: RSA, P-256, P-384, P-521 or Ed25519";
     let rsa = |pkcs1: &[u8]| {
         ring::sign::any_supported_type(&PrivateKeyDer::Pkcs1(pkcs1.into()))
             .map_err(|_| "is not an RSA key of 2,048 to 4,096 bits")
     };
 
-    let key = match key {
+    // ring loads RSA and Ed25519 keys. ECDSA keys return early, because `ecdsa_key` also gives their public key.
+    let loaded = match key {
         PrivateKeyDer::Pkcs1(_) => rsa(key.secret_der())?,
         PrivateKeyDer::Pkcs8(pkcs8) => match PrivateKeyInfo::from_der(key.secret_der()) {
             Ok(info) if [rfc5912::RSA_ENCRYPTION, rfc5912::ID_RSASSA_PSS].contains(&info.algorithm.oid) => {
@@ -153,26 +203,31 @@ pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Result<(Arc<dyn SigningKey
             }
             Ok(info) if info.algorithm.oid != rfc8410::ID_ED_25519 => {
                 let curve = info.algorithm.parameters.and_then(|curve| curve.decode_as().ok());
-                return ecdsa_key(info.private_key.as_bytes(), curve).ok_or(KINDS);
+                return ecdsa_key(info.private_key.as_bytes(), curve).ok_or(UNSUPPORTED);
             }
-            _ => ring::sign::any_eddsa_type(pkcs8).map_err(|_| KINDS)?,
+            _ => ring::sign::any_eddsa_type(pkcs8).map_err(|_| UNSUPPORTED)?,
         },
-        _ => return ecdsa_key(key.secret_der(), None).ok_or(KINDS),
+        // The remaining format is SEC 1, in which the key names its own curve.
+        _ => return ecdsa_key(key.secret_der(), None).ok_or(UNSUPPORTED),
     };
 
-    let public = SubjectPublicKeyInfoOwned::from_der(&key.public_key().ok_or(KINDS)?).map_err(|_| KINDS)?;
-    Ok((key, public.subject_public_key.raw_bytes().to_vec()))
+    let public = SubjectPublicKeyInfoOwned::from_der(&loaded.public_key().ok_or(UNSUPPORTED)?)
+        .map_err(|_| UNSUPPORTED)?;
+    Ok((loaded, public.subject_public_key.raw_bytes().to_vec()))
 }
 
 /// Loads a SEC 1 key, and returns it with its public key. ring cannot load keytool's keys, which omit the public key.
+///
+/// `curve` is the curve that a PKCS#8 wrapper names. Without one, the key must name its curve itself.
 fn ecdsa_key(sec1: &[u8], curve: Option<ObjectIdentifier>) -> Option<(Arc<dyn SigningKey>, Vec<u8>)> {
+    // The fields are a version, the private key, and optionally the curve and the public key.
     let fields = Vec::<AnyRef<'_>>::from_der(sec1).ok()?;
     let own_curve = fields.get(2).filter(|field| field.tag().is_context_specific());
     let curve = curve.or_else(|| ObjectIdentifier::from_der(own_curve?.value()).ok())?;
     macro_rules! load {
         ($curve:ident, $scheme:ident) => {{
             let key = $curve::ecdsa::SigningKey::from_slice(fields.get(1)?.value()).ok()?;
-            let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+            let public = key.verifying_key().to_sec1_point(UNCOMPRESSED).as_bytes().to_vec();
             let sign = move |message: &[u8]| {
                 let signature: Result<$curve::ecdsa::Signature, _> = key.try_sign(message);
                 Ok(signature.map_err(|error| Error::General(error.to_string()))?.to_der().as_bytes().to_vec())
@@ -191,8 +246,11 @@ fn ecdsa_key(sec1: &[u8], curve: Option<ObjectIdentifier>) -> Option<(Arc<dyn Si
 /// Makes an RSA key sign for a certificate whose key is restricted to PSS. `algorithm` is the certificate's key
 /// algorithm, with its PSS parameters.
 pub(super) fn restricted_to_pss(key: &dyn SigningKey, algorithm: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    let (ordinary, scheme) =
-        PSS_SCHEMES.into_iter().find(|one| for_handshake(one.1, algorithm, true).is_some())?;
+    // Find the first PSS scheme that the certificate's parameters allow. Such keys work only with TLS 1.3.
+    let is_tls13 = true;
+    let (ordinary, scheme) = PSS_SCHEMES
+        .into_iter()
+        .find(|(_, restricted)| for_handshake(*restricted, algorithm, is_tls13).is_some())?;
     let signer = key.choose_scheme(&[ordinary])?;
     Some(Arc::new(SingleSchemeKey { scheme, sign: Arc::new(move |message| signer.sign(message)) }))
 }
@@ -212,6 +270,7 @@ impl SigningKey for SingleSchemeKey {
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
+        // The only schemes without a name are those of `PSS_SCHEMES`.
         if matches!(self.scheme, Unknown(_)) { SignatureAlgorithm::RSA } else { SignatureAlgorithm::ECDSA }
     }
 }
@@ -249,7 +308,7 @@ impl SupportedKxGroup for P521 {
         bytes[0] &= 1;
         // These are 521 random bits. All but one in 2^260 of such numbers are valid keys.
         let secret = p521::SecretKey::from_slice(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        let public = secret.public_key().to_sec1_point(false).as_bytes().to_vec();
+        let public = secret.public_key().to_sec1_point(UNCOMPRESSED).as_bytes().to_vec();
         Ok(Box::new(P521Exchange { secret, public }))
     }
 

@@ -1,8 +1,11 @@
 //! Parses an X.509 certificate of any version, and answers questions about its fields.
 //!
-//! The `x509-cert` crate refuses some certificates that Java accepts, so the extensions and dates are taken out and
-//! read here. An error string is the second half of a sentence, such as "has a malformed extension". The caller puts
-//! the certificate's name before it.
+//! The `x509-cert` crate refuses some certificates that Java accepts, because of their extensions or dates. So this
+//! module parses the extensions itself, and gives the crate only the other fields. In those, it first replaces any
+//! date before 1970 with the start of that year.
+//!
+//! An error string is the second half of a sentence, such as "has a malformed extension". The caller puts the
+//! certificate's name before it.
 
 use std::collections::BTreeSet;
 
@@ -58,11 +61,16 @@ impl Extension {
 impl Certificate {
     pub(super) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
         const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber(3) };
-        let [signed, algorithm, _] = Vec::<AnyRef<'_>>::from_der(der).ok()?[..] else { return None };
+        let [signed, algorithm, _signature] = Vec::<AnyRef<'_>>::from_der(der).ok()?[..] else { return None };
         let mut parts: Vec<AnyRef<'_>> = signed.decode_as().ok()?;
-        let list = parts.pop_if(|last| last.tag() == EXTENSIONS);
-        let list = list.map_or(Ok(Vec::new()), |list| Vec::<Vec<AnyRef<'_>>>::from_der(list.value())).ok()?;
-        let extensions: Vec<_> = list.iter().map(|parts| Extension::parse(parts)).collect::<Option<_>>()?;
+
+        // The extensions, if there are any, are the last of the signed parts.
+        let encoded_extensions = match parts.pop_if(|last| last.tag() == EXTENSIONS) {
+            Some(list) => Vec::<Vec<AnyRef<'_>>>::from_der(list.value()).ok()?,
+            None => Vec::new(),
+        };
+        let extensions: Vec<_> =
+            encoded_extensions.iter().map(|encoded| Extension::parse(encoded)).collect::<Option<_>>()?;
 
         // The validity follows the serial number, the algorithm and the issuer. An optional version comes before those.
         let validity_index = if parts.first()?.tag() == Tag::Integer { 3 } else { 4 };
@@ -112,11 +120,12 @@ impl Certificate {
                 return None;
             };
             let signature = signature.decode_as::<BitStringRef<'_>>().ok()?.as_bytes()?;
-            let key = issuer.key_algorithm()?;
-            let id = self.signature_algorithm()?;
-            let (_, algorithm) = ALGORITHMS
-                .iter()
-                .find(|(_, one)| *one.signature_alg_id() == *id && *one.public_key_alg_id() == *key)?;
+            let key_kind = issuer.key_algorithm()?;
+            let signature_kind = self.signature_algorithm()?;
+            let algorithm = ALGORITHMS.iter().map(|entry| entry.algorithm).find(|algorithm| {
+                *algorithm.signature_alg_id() == *signature_kind
+                    && *algorithm.public_key_alg_id() == *key_kind
+            })?;
             algorithm.verify_signature(issuer.public_key(), &signed.to_der().ok()?, signature).ok()
         };
         verify().is_some()
@@ -133,20 +142,21 @@ impl Certificate {
     }
 
     pub(super) fn alternative_names(&self) -> Result<Vec<GeneralName>, String> {
-        match self.extension::<SubjectAltName>()? {
-            Some(names) if names.0.is_empty() => {
-                Err("has an empty list of alternative names; issue it again".to_owned())
-            }
-            names => Ok(names.map(|names| names.0).unwrap_or_default()),
+        let Some(SubjectAltName(names)) = self.extension::<SubjectAltName>()? else { return Ok(Vec::new()) };
+        if names.is_empty() {
+            return Err("has an empty list of alternative names; issue it again".to_owned());
         }
+        Ok(names)
     }
 
     /// The number of CAs that may follow this one in a path, or `None` if it is not a CA.
     pub(super) fn path_length_max(&self) -> Result<Option<usize>, String> {
         let Some(extension) = self.raw_extension(BasicConstraints::OID) else { return Ok(None) };
-        // This is parsed by hand, because the `x509-cert` crate refuses a length above 255.
+        // This is parsed by hand, because the `x509-cert` crate refuses a length above 255. The parts are the flag for
+        // a CA, which is false by default, and the length, which is unlimited by default.
         let parts = Vec::<AnyRef<'_>>::from_der(&extension.value).map_err(|_| MALFORMED)?;
-        if parts.first().and_then(boolean) != Some(true) {
+        let is_ca = parts.first().and_then(boolean).unwrap_or(false);
+        if !is_ca {
             return Ok(None);
         }
         let length = parts.get(1).map_or(Ok(i32::MAX), |length| length.decode_as()).map_err(|_| MALFORMED)?;
@@ -163,11 +173,11 @@ impl Certificate {
     }
 
     pub(super) fn is_self_issued(&self) -> bool {
-        self.has_issuer(self)
+        self.has_issuer_by_name(self)
     }
 
     /// Whether `issuer` has the name of this certificate's issuer. It checks no signature.
-    pub(super) fn has_issuer(&self, issuer: &Self) -> bool {
+    pub(super) fn has_issuer_by_name(&self, issuer: &Self) -> bool {
         same_name(self.fields.issuer(), issuer.fields.subject())
     }
 
@@ -176,29 +186,33 @@ impl Certificate {
         self.public_key() == other.public_key() && same_name(self.fields.subject(), other.fields.subject())
     }
 
-    /// Like [`has_issuer`](Self::has_issuer), and also compares the key identifiers, if both certificates have one.
-    pub(super) fn names_as_issuer(&self, issuer: &Self) -> bool {
+    /// Like [`has_issuer_by_name`](Self::has_issuer_by_name), and also compares the key identifiers, if both
+    /// certificates have one.
+    pub(super) fn has_issuer_by_key_id(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
         let found = issuer.extension::<SubjectKeyIdentifier>().ok().flatten();
-        let ids = wanted.and_then(|id| id.key_identifier).zip(found);
-        self.has_issuer(issuer) && ids.is_none_or(|(wanted, found)| wanted == found.0)
+        let do_ids_match = match (wanted.and_then(|id| id.key_identifier), found) {
+            (Some(wanted), Some(SubjectKeyIdentifier(found))) => wanted == found,
+            _ => true,
+        };
+        self.has_issuer_by_name(issuer) && do_ids_match
     }
 
-    /// Like [`names_as_issuer`](Self::names_as_issuer), and also compares the issuer's serial number, if this
+    /// Like [`has_issuer_by_key_id`](Self::has_issuer_by_key_id), and also compares the issuer's serial number, if this
     /// certificate states it.
-    pub(super) fn identifies_issuer(&self, issuer: &Self) -> bool {
+    pub(super) fn has_issuer_by_serial(&self, issuer: &Self) -> bool {
         let wanted = self.extension::<AuthorityKeyIdentifier>().ok().flatten();
         let serial = wanted.and_then(|id| id.authority_cert_serial_number);
-        self.names_as_issuer(issuer)
+        self.has_issuer_by_key_id(issuer)
             && serial.is_none_or(|serial| serial.as_bytes() == issuer.fields.serial_number().as_bytes())
     }
 
-    /// Whether Java would take the trusted certificate `anchor` for this certificate's issuer. It compares the serial
-    /// number only if `anchor` has version 3.
+    /// Whether Java would take the trusted certificate `anchor` for this certificate's issuer. Java compares the name
+    /// and the key identifier. If `anchor` has version 3, it also compares the serial number.
     pub(super) fn selects_anchor(&self, anchor: &Self) -> bool {
         match anchor.fields.version() {
-            Version::V3 => self.identifies_issuer(anchor),
-            _ => self.names_as_issuer(anchor),
+            Version::V3 => self.has_issuer_by_serial(anchor),
+            _ => self.has_issuer_by_key_id(anchor),
         }
     }
 
@@ -227,6 +241,7 @@ impl Certificate {
 
     /// Returns a message if the certificate has an RSA key that is too short.
     pub(super) fn key_problem(&self) -> Option<String> {
+        // An RSA key is a sequence of its modulus and its exponent. Other kinds of key do not have that form.
         let numbers = Vec::<der::asn1::UintRef<'_>>::from_der(self.public_key()).ok()?;
         let bits = 8 * numbers.first()?.as_bytes().len();
         (bits < RSA_BITS_MIN).then(|| {
@@ -243,11 +258,13 @@ fn clamped_validity(validity: AnyRef<'_>) -> der::Result<Vec<u8>> {
     let mut times: Vec<AnyRef<'_>> = validity.decode_as()?;
     for time in &mut times {
         let is_early = match (time.tag(), time.value()) {
-            // Two digits stand for the years from 1950 to 2049.
+            // The form is YYMMDDhhmmssZ. The two digits of the year stand for 1950 to 2049.
             (Tag::UtcTime, text @ [b'5' | b'6', .., b'Z']) => text.len() == 13,
+            // The form is YYYYMMDDhhmmssZ.
             (Tag::GeneralizedTime, text @ [.., b'Z']) => text.len() == 15 && text < b"1970".as_slice(),
             _ => false,
         };
+        // Both forms must have only digits before the final Z.
         if is_early && time.value().iter().rev().skip(1).all(u8::is_ascii_digit) {
             *time = AnyRef::new(Tag::UtcTime, b"700101000000Z")?;
         }
@@ -270,15 +287,17 @@ fn boolean(value: &AnyRef<'_>) -> Option<bool> {
 /// first after `leaf` in the pool.
 pub(super) fn chain(pool: &[Certificate], leaf: usize) -> Vec<&Certificate> {
     const LENGTH_MAX: usize = 10;
-    let mut chain = vec![&pool[leaf]];
-    while let Some(last) = chain.last().filter(|last| !last.is_self_issued() && chain.len() < LENGTH_MAX) {
-        let mut others = pool[leaf..].iter().chain(&pool[..leaf]);
-        match others
-            .find(|other| last.names_as_issuer(other) && chain.iter().all(|used| used.der != other.der))
-        {
-            Some(issuer) => chain.push(issuer),
-            None => break,
-        }
+    let mut top = &pool[leaf];
+    let mut chain = vec![top];
+    while !top.is_self_issued() && chain.len() < LENGTH_MAX {
+        let is_unused = |other: &Certificate| chain.iter().all(|used| used.der != other.der);
+        let mut candidates = pool[leaf..].iter().chain(&pool[..leaf]);
+        let Some(issuer) = candidates.find(|other| top.has_issuer_by_key_id(other) && is_unused(other))
+        else {
+            break;
+        };
+        chain.push(issuer);
+        top = issuer;
     }
     chain
 }

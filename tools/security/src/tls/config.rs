@@ -30,8 +30,10 @@ impl Tls {
             if properties.is_librdkafka { Peer { truststore: "ssl.ca.location", ..peer } } else { peer };
         let verifier = Verifier::new(&trusted, rules, checks_name, peer);
 
-        let identities =
-            Arc::new(keystore(properties)?.map(Identities::new).transpose()?.unwrap_or_default());
+        let identities = Arc::new(match keystore(properties)? {
+            Some(store) => Identities::new(store)?,
+            None => Identities::default(),
+        });
 
         let config = ClientConfig::builder_with_provider(Arc::new(provider(properties)?))
             .with_protocol_versions(&versions(properties)?)
@@ -60,6 +62,7 @@ impl Tls {
 fn provider(properties: &mut Properties) -> Result<CryptoProvider, String> {
     let mut provider = algorithms::provider();
     if let Some(wanted) = properties.take("ssl.cipher.suites") {
+        // rustls starts the names of TLS 1.3 suites with `TLS13_`, but the standard names start with `TLS_`.
         let name =
             |suite: &rustls::SupportedCipherSuite| format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
         let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();

@@ -34,11 +34,9 @@ pub(super) fn allow(
         let is_same_kind = |base: &&GeneralName| discriminant(*base) == discriminant(&name);
         let mut permitted = permitted.iter().map(|tree| &tree.base).filter(is_same_kind).peekable();
         let mut excluded = excluded.iter().map(|tree| &tree.base).filter(is_same_kind);
-        // A name that cannot be compared counts as not permitted, and as excluded.
-        let is_permitted =
-            permitted.peek().is_none() || permitted.any(|base| contains(base, &name) == Some(true));
-        let is_excluded =
-            excluded.any(|base| contains(base, &name) != Some(false) || wildcard_covers(&name, base));
+        // A kind of name for which no subtree is listed as permitted is not restricted.
+        let is_permitted = permitted.peek().is_none() || permitted.any(|base| is_surely_in(&name, base));
+        let is_excluded = excluded.any(|base| may_be_in(&name, base));
         if !is_permitted || is_excluded {
             return Ok(false);
         }
@@ -46,8 +44,22 @@ pub(super) fn allow(
     Ok(true)
 }
 
-/// All names to check. These are the subject and the alternative names. The subject's email addresses count too if
-/// there are no alternative names. With `has_host_name`, so does its common name, if no alternative name has that kind.
+/// Whether a name is in the subtree of `base`. A name that cannot be compared is not.
+fn is_surely_in(name: &GeneralName, base: &GeneralName) -> bool {
+    contains(base, name).unwrap_or(false)
+}
+
+/// Whether a name could be in the subtree of `base`. That includes a name that cannot be compared, and a wildcard that
+/// could stand for a host in the subtree.
+fn may_be_in(name: &GeneralName, base: &GeneralName) -> bool {
+    contains(base, name).unwrap_or(true) || wildcard_covers(name, base)
+}
+
+/// All names to check:
+///
+/// - The subject and the alternative names.
+/// - The email addresses in the subject, if there are no alternative names.
+/// - With `has_host_name`, the common name as a DNS name or an IP address, unless there already is a name of that kind.
 fn names(certificate: &Certificate, has_host_name: bool) -> Result<Vec<GeneralName>, String> {
     let subject = certificate.fields.subject();
     let mut names = certificate.alternative_names()?;
@@ -107,12 +119,19 @@ fn contains(base: &GeneralName, name: &GeneralName) -> Option<bool> {
         (Rfc822Name(base), Rfc822Name(name)) => {
             let base = lower(base)?;
             let name = lower(name)?;
-            Some(name == base || host_is_in(&base, name.rsplit_once('@')?.1))
+            if name == base {
+                return Some(true);
+            }
+            let (_mailbox, host) = name.rsplit_once('@')?;
+            Some(host_is_in(&base, host))
         }
         (Uri(base), Uri(name)) => {
             let name = lower(name)?;
-            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
-            Some(host_is_in(&lower(base)?, authority.rsplit('@').next()?.split(':').next()?))
+            // A URI has the form `scheme://user@host:port/path`, and only its host is compared.
+            let (_scheme, rest) = name.split_once("://")?;
+            let authority = rest.split(['/', '?', '#']).next()?;
+            let host = authority.rsplit('@').next()?.split(':').next()?;
+            Some(host_is_in(&lower(base)?, host))
         }
         (IpAddress(base), IpAddress(name)) => {
             let (network, mask) = base.as_bytes().split_at(base.as_bytes().len() / 2);
@@ -131,10 +150,15 @@ fn host_is_in(base: &str, host: &str) -> bool {
 
 /// Whether a name with wildcards could stand for a host in the subtree of `base`.
 fn wildcard_covers(name: &GeneralName, base: &GeneralName) -> bool {
-    let (GeneralName::DnsName(template), GeneralName::DnsName(base)) = (name, base) else { return false };
+    let (GeneralName::DnsName(name), GeneralName::DnsName(base)) = (name, base) else { return false };
+    let name = name.as_str();
     let base = base.as_str().trim_start_matches('.');
-    // Compare only the template's last labels, as many as the base has.
-    let tail = template.as_str().rmatch_indices('.').nth(base.matches('.').count());
-    let tail = tail.map_or(template.as_str(), |(dot, _)| &template.as_str()[dot + 1..]);
+    // Compare only the name's last labels, as many as the base has. For example, with the base `b.test`, the tail of
+    // `a.*.test` is `*.test`.
+    let dots_in_base = base.matches('.').count();
+    let tail = match name.rmatch_indices('.').nth(dots_in_base) {
+        Some((dot, _)) => &name[dot + 1..],
+        None => name,
+    };
     tail.contains('*') && host::matches(base, tail)
 }

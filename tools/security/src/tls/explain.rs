@@ -66,15 +66,20 @@ pub fn explain(error: &Error, peer: Peer, identity: Option<&str>) -> String {
 /// Says why a certificate's signature cannot be checked, as a problem for [`Peer::about`]. Returns `None` if its
 /// algorithm and its issuer's key are supported.
 pub(super) fn signature_problem(certificate: &Certificate, issuer: &Certificate) -> Option<String> {
-    let algorithm = certificate.signature_algorithm()?;
-    let key = issuer.key_algorithm()?;
-    // The second field of an entry verifies one pair of a signature algorithm and a kind of key. If the algorithm is
-    // supported, only the issuer's key can be the problem.
-    let mut usable = ALGORITHMS.iter().filter(|one| *one.1.signature_alg_id() == *algorithm).peekable();
+    let signature_kind = certificate.signature_algorithm()?;
+    let key_kind = issuer.key_algorithm()?;
+    // Each supported algorithm verifies one kind of signature with one kind of key. If some algorithm has this kind of
+    // signature, only the issuer's key can be the problem.
+    let algorithms = ALGORITHMS.iter().map(|entry| entry.algorithm);
+    let mut usable =
+        algorithms.filter(|algorithm| *algorithm.signature_alg_id() == *signature_kind).peekable();
     if usable.peek().is_some() {
+        if usable.any(|algorithm| *algorithm.public_key_alg_id() == *key_kind) {
+            return None;
+        }
         let problem =
             "comes from a CA with an unsupported kind of key; use RSA, P-256, P-384, P-521 or Ed25519";
-        return usable.all(|one| *one.1.public_key_alg_id() != *key).then(|| problem.to_owned());
+        return Some(problem.to_owned());
     }
 
     let name = match certificate.fields.signature().oid {

@@ -27,8 +27,9 @@ pub(crate) fn certificate(bytes: &[u8]) {
     let chain: Vec<_> = std::iter::from_fn(next).map(CertificateDer::from).collect();
     let [own, intermediates @ .., trusted] = &chain[..] else { return };
     let name = ServerName::try_from("broker.kafka").expect("a valid name");
+    let checks_name = true;
     for rules in [Rules::Java, Rules::OpenSsl] {
-        let verifier = Verifier::new(std::slice::from_ref(trusted), rules, true, Peer::BROKER);
+        let verifier = Verifier::new(std::slice::from_ref(trusted), rules, checks_name, Peer::BROKER);
         if let Err(error) = verifier.verify_server_cert(own, intermediates, &name, &[], UnixTime::now()) {
             assert!(!explain(&error, Peer::BROKER, None).contains(char::is_control));
         }
@@ -39,13 +40,20 @@ pub(crate) fn certificate(bytes: &[u8]) {
     let mut policies = Policies::new();
     for (index, certificate) in chain.iter().enumerate().rev() {
         let _ = path::check_own_fields(certificate, now_ms());
-        if index + 1 < chain.len() && policies.add(certificate, index == 0).is_err() {
-            policies = Policies::new();
+        let is_trusted_ca = index + 1 == chain.len();
+        let is_servers_own = index == 0;
+        if !is_trusted_ca {
+            let added = policies.add(certificate, is_servers_own);
+            if added.is_err() {
+                policies = Policies::new();
+            }
         }
         if let Ok(Some(limits)) = certificate.extension::<NameConstraints>() {
-            let _ = constraints::allow(&limits, &chain[0], true);
+            let has_host_name = true;
+            let _ = constraints::allow(&limits, &chain[0], has_host_name);
         }
-        let is_for_host = |rules| host::check(certificate, &name, rules, &|| true).is_ok();
+        let is_public = || true;
+        let is_for_host = |rules| host::check(certificate, &name, rules, &is_public).is_ok();
         // OpenSSL's rules are the stricter ones, so Java's must accept every name that they accept.
         assert!(is_for_host(Rules::Java) || !is_for_host(Rules::OpenSsl));
     }

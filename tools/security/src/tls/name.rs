@@ -6,7 +6,7 @@ use der::{Tag, Tagged};
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::name::Name;
 
-use crate::text::cut;
+use crate::text::truncate_and_escape;
 
 /// The attributes that RFC 2253 names. Java compares all others, such as an email address, byte for byte.
 const TEXT_ATTRIBUTES: [ObjectIdentifier; 9] = [
@@ -31,7 +31,7 @@ pub(super) fn is_in_subtree(name: &Name, base: &Name) -> bool {
 }
 
 pub(super) fn shown(name: &Name) -> String {
-    format!("\"{}\"", cut(&name.to_string(), 200))
+    format!("\"{}\"", truncate_and_escape(&name.to_string(), 200))
 }
 
 /// The parts of a name from the root down. The attributes within a part are sorted, because their order does not

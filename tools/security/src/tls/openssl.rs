@@ -35,13 +35,15 @@ pub(super) fn check_with_webpki(chain: &[&Certificate], now_ms: i64) -> Result<(
         return Ok(());
     }
 
-    let algorithms: Vec<_> = ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect();
+    let algorithms: Vec<_> = ALGORITHMS.iter().map(|entry| entry.algorithm).collect();
     let anchors = [anchor_from_trusted_cert(&anchor.der)?];
     let intermediates: Vec<_> = intermediates.iter().map(|one| one.der.clone()).collect();
     let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms.unsigned_abs()));
     let own = EndEntityCert::try_from(&own.der)?;
-    own.verify_for_usage(&algorithms, &anchors, &intermediates, now, KeyUsage::server_auth(), None, None)
-        .map(drop)
+    let usage = KeyUsage::server_auth();
+    let revocation = None;
+    let verify_path = None;
+    own.verify_for_usage(&algorithms, &anchors, &intermediates, now, usage, revocation, verify_path).map(drop)
 }
 
 /// Whether webpki can validate a chain. It refuses some features of private CAs that OpenSSL accepts, even in a valid
@@ -50,6 +52,7 @@ fn is_supported_by_webpki(chain: &[&Certificate]) -> bool {
     let is_server_a_ca = matches!(chain[0].path_length_max(), Ok(Some(_)));
     let is_supported = |certificate: &Certificate, issuer: &Certificate| {
         let fields = &certificate.fields;
+        // `Certificate::parse` moves earlier dates to the start of 1970.
         let starts_before_1970 = fields.validity().not_before.to_unix_duration().is_zero();
         let spells_issuer_exactly = fields.issuer() == issuer.fields.subject();
         fields.version() == Version::V3
@@ -80,8 +83,13 @@ pub(super) fn allows_wildcard(host: &str, template: &str) -> bool {
     let Some((first, rest)) = template.split_once('.').filter(|(first, _)| first.contains('*')) else {
         return true;
     };
-    let fixed_part = first.strip_prefix('*').or_else(|| first.strip_suffix('*'));
+    if !rest.contains('.') {
+        return false;
+    }
+    let Some(fixed_part) = first.strip_prefix('*').or_else(|| first.strip_suffix('*')) else { return false };
+    if fixed_part.is_empty() {
+        return true;
+    }
     let is_punycode = host.to_ascii_lowercase().starts_with("xn--");
-    rest.contains('.')
-        && fixed_part.is_some_and(|part| part.is_empty() || !part.contains('*') && !is_punycode)
+    !fixed_part.contains('*') && !is_punycode
 }

@@ -1,7 +1,10 @@
 //! Finds and checks the path from a server's certificate to a trusted CA, as Java's `PKIXValidator` does.
 //!
 //! A *path* starts with the server's certificate, followed by its issuers. The trusted CA that has signed the last of
-//! them is the *anchor*, and is not part of the path.
+//! them is the *anchor*, and is not part of the path. The *top* of a path is its last certificate.
+//!
+//! `Rules` says which client to follow. Java's rules apply to a Java truststore. Otherwise OpenSSL's rules apply, which
+//! add further checks.
 
 use std::cell::Cell;
 
@@ -37,6 +40,24 @@ const SEARCH_DEPTH_MAX: usize = 5;
 /// Bounds the search among certificates that all name each other.
 const SEARCH_STEPS_MAX: u32 = 100;
 
+/// Why a path was refused.
+enum PathError {
+    /// No trusted CA has the name of the top certificate's issuer.
+    NoAnchor,
+    /// A trusted CA has that name, but a check failed with this message.
+    Invalid(String),
+}
+
+impl PathError {
+    /// Keeps this error if it has a message, and otherwise takes `later`.
+    fn or(self, later: Self) -> Self {
+        match self {
+            Self::NoAnchor => later,
+            Self::Invalid(_) => self,
+        }
+    }
+}
+
 pub(super) struct Validator<'a> {
     pub(super) trusted: &'a [Certificate],
     /// The certificates that the server sent, starting with its own.
@@ -51,20 +72,24 @@ impl<'a> Validator<'a> {
     /// Returns the anchor of a valid path. If no path is valid, the error says what is wrong with the most likely one.
     pub(super) fn validate(&self) -> Result<&'a Certificate, String> {
         // Only Java's rules insist on the order in which the server sent its chain. OpenSSL's rules always search.
-        let result = match self.path_as_sent().filter(|_| self.rules == Rules::Java) {
-            Some(path) => {
-                self.check_with_any_anchor(&path, |anchor| path[path.len() - 1].selects_anchor(anchor))
+        let result = match self.path_as_sent() {
+            Some(path) if self.rules == Rules::Java => {
+                let top = path[path.len() - 1];
+                self.check_with_any_anchor(&path, |anchor| top.selects_anchor(anchor))
             }
-            None => self.search(&mut vec![&self.sent[0]], &Cell::new(SEARCH_STEPS_MAX)),
+            _ => self.search(&mut vec![&self.sent[0]], &Cell::new(SEARCH_STEPS_MAX)),
         };
-        result.map_err(|problem| problem.unwrap_or_else(|| self.untrusted()))
+        result.map_err(|error| match error {
+            PathError::NoAnchor => self.untrusted(),
+            PathError::Invalid(message) => message,
+        })
     }
 
     /// The path, if the server has sent it in order and it reaches a trusted CA. Java then tries no other path.
     fn path_as_sent(&self) -> Option<Vec<&'a Certificate>> {
         let mut path = vec![&self.sent[0]];
         for next in &self.sent[1..] {
-            if !path[path.len() - 1].has_issuer(next) {
+            if !path[path.len() - 1].has_issuer_by_name(next) {
                 return None;
             }
             if self.is_trusted_ca(next) {
@@ -72,7 +97,7 @@ impl<'a> Validator<'a> {
             }
             path.push(next);
         }
-        self.trusted.iter().any(|anchor| path[path.len() - 1].has_issuer(anchor)).then_some(path)
+        self.trusted.iter().any(|anchor| path[path.len() - 1].has_issuer_by_name(anchor)).then_some(path)
     }
 
     /// Whether a sent certificate is a trusted CA, perhaps renewed or cross-signed. Such a certificate is never part of
@@ -87,14 +112,15 @@ impl<'a> Validator<'a> {
         &self,
         path: &mut Vec<&'a Certificate>,
         steps_left: &Cell<u32>,
-    ) -> Result<&'a Certificate, Option<String>> {
-        let mut problem = match self.check_with_any_anchor(path, |_| true) {
+    ) -> Result<&'a Certificate, PathError> {
+        let mut error = match self.check_with_any_anchor(path, |_| true) {
             Ok(anchor) => return Ok(anchor),
-            Err(problem) => problem,
+            Err(error) => error,
         };
 
         let top = path[path.len() - 1];
-        for issuer in self.sent.iter().filter(|issuer| top.has_issuer(issuer) && !self.is_trusted_ca(issuer))
+        for issuer in
+            self.sent.iter().filter(|issuer| top.has_issuer_by_name(issuer) && !self.is_trusted_ca(issuer))
         {
             let is_used = path.iter().any(|used| used.der == issuer.der);
             if is_used || path.len() > SEARCH_DEPTH_MAX || steps_left.get() == 0 {
@@ -104,51 +130,46 @@ impl<'a> Validator<'a> {
             path.push(issuer);
             match self.search(path, steps_left) {
                 Ok(anchor) => return Ok(anchor),
-                Err(found) => problem = problem.or(found),
+                Err(later) => error = error.or(later),
             }
             path.pop();
         }
-        Err(problem)
+        Err(error)
     }
 
-    /// Returns a trusted CA that makes `path` valid. The error is `None` if no trusted CA has the name of the path's
-    /// last issuer.
+    /// Returns a trusted CA that makes `path` valid. It tries each trusted CA that has the name of the top
+    /// certificate's issuer, and for which `is_selected` is true.
     fn check_with_any_anchor(
         &self,
         path: &[&Certificate],
         is_selected: impl Fn(&Certificate) -> bool,
-    ) -> Result<&'a Certificate, Option<String>> {
+    ) -> Result<&'a Certificate, PathError> {
         let top = path[path.len() - 1];
+        // The error with a CA that has signed `top`. It is preferred, because that CA is surely the intended one.
         let mut problem = None;
-        // A trusted CA that has the issuer's name but is not the signer. A `problem` with the real signer is preferred.
+        // The error with a CA that only has the right name.
         let mut mismatch = None;
-        for anchor in self.trusted.iter().filter(|anchor| top.has_issuer(anchor)) {
+        for anchor in self.trusted.iter().filter(|anchor| top.has_issuer_by_name(anchor)) {
             if !is_selected(anchor) {
                 mismatch = Some(self.not_signed_by_trusted(top));
             } else if !top.is_signed_by(anchor) {
                 mismatch =
                     Some(self.weak_signature(top, anchor).unwrap_or_else(|| self.not_signed_by_trusted(top)));
             } else {
-                let Err(found) = self.check(path, anchor) else { return Ok(anchor) };
-                problem = Some(found);
+                match self.check(path, anchor) {
+                    Ok(()) => return Ok(anchor),
+                    Err(message) => problem = Some(message),
+                }
             }
         }
-        Err(problem.or(mismatch))
+        Err(problem.or(mismatch).map_or(PathError::NoAnchor, PathError::Invalid))
     }
 
     /// Checks a path whose last certificate `anchor` has signed.
     ///
     /// Java ignores the dates and constraints of the anchor, and the extended key usage of all CAs.
     fn check(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
-        if let Some(pair) = path.windows(2).find(|pair| !pair[0].is_signed_by(pair[1])) {
-            let forged = format!(
-                "was not signed by the {} that was sent with it; check the keystore",
-                pair[1].subject()
-            );
-            return Err(self
-                .weak_signature(pair[0], pair[1])
-                .unwrap_or_else(|| self.about(pair[0], &forged)));
-        }
+        self.check_signatures(path)?;
         if let Some(distrusted) = path.iter().chain([&anchor]).find(|one| self.public_cas.distrusts(one)) {
             return Err(format!(
                 "{}'s chain depends on {}, which Java and browsers distrust; get a certificate from another CA",
@@ -160,18 +181,22 @@ impl<'a> Validator<'a> {
         // Before version 3, a certificate cannot say whether it is a CA. Java accepts any such anchor, and OpenSSL only
         // a self-issued one.
         let is_java = self.rules == Rules::Java;
-        let may_be_old = is_java || anchor.is_self_issued();
-        self.check_issuer(anchor, may_be_old && anchor.fields.version() != Version::V3)?;
+        let is_anchor_ca_by_position = is_before_v3(anchor) && (is_java || anchor.is_self_issued());
+        self.check_issuer(anchor, is_anchor_ca_by_position)?;
 
         // Walk from the anchor down to the server's certificate, which has index 0.
         let mut policies = Policies::new();
         for (index, certificate) in path.iter().enumerate().rev() {
             let about = |problem: String| self.about(certificate, &problem);
             check_own_fields(certificate, self.now_ms).map_err(about)?;
-            policies.add(certificate, index == 0).map_err(about)?;
-            if index > 0 {
-                let is_old_root = certificate.fields.version() != Version::V3 && certificate.is_self_issued();
-                self.check_issuer(certificate, is_java && is_old_root && index == path.len() - 1)?;
+            let is_servers_own = index == 0;
+            policies.add(certificate, is_servers_own).map_err(about)?;
+            if !is_servers_own {
+                // Within the path, only Java accepts a CA from before version 3. It must be self-issued and at the top.
+                let is_top = index == path.len() - 1;
+                let is_ca_by_position =
+                    is_java && is_top && is_before_v3(certificate) && certificate.is_self_issued();
+                self.check_issuer(certificate, is_ca_by_position)?;
                 self.check_constraints(certificate, &path[..index])?;
             }
         }
@@ -182,6 +207,23 @@ impl<'a> Validator<'a> {
         }
     }
 
+    /// Checks that each certificate of the path is signed by the next one.
+    fn check_signatures(&self, path: &[&Certificate]) -> Result<(), String> {
+        for pair in path.windows(2) {
+            let certificate = pair[0];
+            let issuer = pair[1];
+            if !certificate.is_signed_by(issuer) {
+                let forged = format!(
+                    "was not signed by the {} that was sent with it; check the keystore",
+                    issuer.subject()
+                );
+                let message = self.weak_signature(certificate, issuer);
+                return Err(message.unwrap_or_else(|| self.about(certificate, &forged)));
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the limits that OpenSSL enforces and Java ignores.
     fn check_as_openssl(&self, path: &[&Certificate], anchor: &Certificate) -> Result<(), String> {
         check_own_fields(anchor, self.now_ms).map_err(|problem| self.about(anchor, &problem))?;
@@ -190,7 +232,7 @@ impl<'a> Validator<'a> {
         for certificate in &chain {
             openssl::check_usage(certificate).map_err(|problem| self.about(certificate, &problem))?;
         }
-        if let Some(pair) = chain.windows(2).find(|pair| !pair[0].identifies_issuer(pair[1])) {
+        if let Some(pair) = chain.windows(2).find(|pair| !pair[0].has_issuer_by_serial(pair[1])) {
             return Err(self.not_signed_by_trusted(pair[0]));
         }
         openssl::check_with_webpki(&chain, self.now_ms).map_err(|error| {
@@ -235,9 +277,9 @@ impl<'a> Validator<'a> {
         for certificate in [&below[0]].into_iter().chain(authorities) {
             // OpenSSL does not take a CA's common name for a host name.
             let has_host_name = self.rules == Rules::Java || certificate.der == below[0].der;
-            if !constraints::allow(&limits, certificate, has_host_name)
-                .map_err(|problem| self.about(certificate, &problem))?
-            {
+            let is_allowed = constraints::allow(&limits, certificate, has_host_name)
+                .map_err(|problem| self.about(certificate, &problem))?;
+            if !is_allowed {
                 let problem = format!(
                     "has a name outside the name constraints of {}; issue it again",
                     issuer.subject()
@@ -254,6 +296,7 @@ impl<'a> Validator<'a> {
         issuer.key_problem().or(problem)
     }
 
+    /// The message for a certificate whose issuer has the name of a trusted CA, but is another CA.
     fn not_signed_by_trusted(&self, top: &Certificate) -> String {
         let Peer { name, truststore, .. } = self.peer;
         let problem = format!(
@@ -263,6 +306,7 @@ impl<'a> Validator<'a> {
         self.about(top, &problem)
     }
 
+    /// The message for a chain that reaches no trusted CA.
     fn untrusted(&self) -> String {
         let Peer { name, truststore, .. } = self.peer;
         let chain = chain(self.sent, 0);
@@ -275,9 +319,14 @@ impl<'a> Validator<'a> {
         self.about(&self.sent[0], &problem)
     }
 
+    /// Makes a sentence from a certificate and a problem, such as "has expired".
     fn about(&self, certificate: &Certificate, problem: &str) -> String {
         self.peer.about(certificate, problem)
     }
+}
+
+fn is_before_v3(certificate: &Certificate) -> bool {
+    certificate.fields.version() != Version::V3
 }
 
 /// Checks what a certificate must satisfy by itself: its dates, its subject and its critical extensions. The caller

@@ -1,6 +1,7 @@
 //! Verifies a server's certificate and its handshake signature, in place of rustls's own verifier.
 //!
 //! It checks the path to a trusted CA, the certificate's key usages and the host name, by the rules of Java or OpenSSL.
+//! A *path* leads from the server's certificate through its issuers to a trusted CA, which is called the *anchor*.
 
 use der::Decode;
 use der::asn1::{BitStringRef, ObjectIdentifier};
@@ -31,6 +32,7 @@ const NETSCAPE_CERTIFICATE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap
 
 #[derive(Debug)]
 pub(super) struct Verifier {
+    /// The truststore's certificates that can be anchors.
     trusted: Vec<Certificate>,
     /// The truststore's certificates that cannot end a path, but can be a part of one.
     intermediates: Vec<Certificate>,
@@ -44,8 +46,9 @@ impl Verifier {
     pub(super) fn new(trusted: &[CertificateDer<'_>], rules: Rules, checks_name: bool, peer: Peer) -> Self {
         let needs_root = rules == Rules::OpenSsl && peer.needs_root;
         let certificates = trusted.iter().filter_map(Certificate::parse);
-        // Where a root is needed, only a certificate that names itself as its issuer can end a path.
-        let (trusted, intermediates) = certificates.partition(|one| !needs_root || one.names_as_issuer(one));
+        // OpenSSL may require the anchor to be a root CA, which is its own issuer. Other CAs are then intermediates.
+        let (trusted, intermediates) =
+            certificates.partition(|one| !needs_root || one.has_issuer_by_key_id(one));
         Self { trusted, intermediates, public_cas: PublicCas::new(), rules, checks_name, peer }
     }
 
@@ -69,14 +72,16 @@ impl Verifier {
         }
 
         let now_ms = now.as_secs().cast_signed() * 1000;
-        let sent = &self.with_stored_intermediates(sent);
+        let candidates = self.with_stored_intermediates(sent);
         let Self { trusted, public_cas, .. } = self;
-        let validator = Validator { trusted, sent, public_cas, rules: self.rules, peer: self.peer, now_ms };
+        let validator =
+            Validator { trusted, sent: &candidates, public_cas, rules: self.rules, peer: self.peer, now_ms };
+        // A certificate that is itself in the truststore is *pinned*. It needs no path, and is its own anchor.
         let is_pinned = trusted.iter().any(|trusted| trusted.der == own.der);
         let anchor = if is_pinned { own } else { validator.validate()? };
 
         match (is_pinned, self.rules) {
-            // In Java, a certificate that is itself in the truststore only needs the right name.
+            // In Java, a pinned certificate only needs the right name.
             (true, Rules::Java) => {}
             (true, Rules::OpenSsl) => {
                 check_own_fields(own, now_ms).map_err(about)?;
@@ -95,8 +100,8 @@ impl Verifier {
     }
 }
 
-/// Checks that a certificate may be used by a server, as Java's `EndEntityChecker` does. The caller adds the
-/// certificate's name to an error.
+/// Checks that a certificate may be used by a server, as Java's `EndEntityChecker` does. `is_usable` decides about the
+/// key usage extension, if there is one. The caller adds the certificate's name to an error.
 fn check_server_usage(certificate: &Certificate, is_usable: fn(&KeyUsage) -> bool) -> Result<(), String> {
     let lacks = |usage: &str| Err(format!("lacks {usage}; issue it again"));
     if certificate.extension::<KeyUsage>()?.is_some_and(|usage| !is_usable(&usage)) {
@@ -108,7 +113,8 @@ fn check_server_usage(certificate: &Certificate, is_usable: fn(&KeyUsage) -> boo
     if let Some(extension) = certificate.raw_extension(NETSCAPE_CERTIFICATE_TYPE) {
         let types = BitStringRef::from_der(&extension.value).map_err(|_| MALFORMED)?;
         // The first bit stands for a client, and the second for a server.
-        if types.bits().nth(1) != Some(true) {
+        let is_for_server = types.bits().nth(1).unwrap_or(false);
+        if !is_for_server {
             return lacks("the Netscape certificate type server");
         }
     }
@@ -158,7 +164,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_handshake(message, certificate, signature, false)
+        let is_tls13 = false;
+        verify_handshake(message, certificate, signature, is_tls13)
     }
 
     fn verify_tls13_signature(
@@ -167,12 +174,13 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_handshake(message, certificate, signature, true)
+        let is_tls13 = true;
+        verify_handshake(message, certificate, signature, is_tls13)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         let mut schemes = Vec::new();
-        for scheme in ALGORITHMS.iter().filter_map(|one| one.0) {
+        for scheme in ALGORITHMS.iter().filter_map(|entry| entry.scheme) {
             if !schemes.contains(&scheme) {
                 schemes.push(scheme);
             }
