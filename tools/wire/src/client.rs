@@ -43,6 +43,7 @@ pub struct Connection<S = TcpStream> {
     stream: S,
     client_id: String,
     correlation_id: i32,
+    /// The API versions that the broker offers. It is empty until the first response has arrived.
     versions: Vec<ApiVersion>,
     /// The buffer for responses. Its allocation is reused once the previous response is dropped.
     buffer: BytesMut,
@@ -75,6 +76,7 @@ impl<S: Read + Write> Connection<S> {
         let client_id = client_id.to_owned();
         let mut connection =
             Self { stream, client_id, correlation_id: 0, versions: Vec::new(), buffer: BytesMut::new() };
+        // Ask at version 0, because the versions that the broker supports are not known yet.
         connection.versions = connection.call_at(&ApiVersionsRequest::default(), 0)?.api_keys;
         Ok(connection)
     }

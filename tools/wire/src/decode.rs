@@ -1,19 +1,24 @@
 //! Decodes untrusted Kafka messages with bounded memory.
 //!
 //! The kafka-protocol crate passes array lengths to `Vec::with_capacity`, so four bad bytes can abort the process. The
-//! crate reads its input through a trait, which lets this module limit lengths without knowing any schema. Each large
-//! varint or `i32` is clamped to just above the number of fields that can still follow. The effect depends on what the
-//! number was:
+//! crate reads its input through a trait, so this module can change the numbers that the crate sees. It knows no
+//! schema, and so cannot tell which numbers are array lengths. It therefore *clamps* every large varint or `i32`: it
+//! lowers the number to just above the count of fields that can still follow. The effect depends on what the number
+//! was:
 //!
 //! | number | effect |
 //! |---|---|
 //! | an array length | the decoder reserves a bounded array, runs out of input and fails |
-//! | the length of a string or of records | none: the next read takes the true length |
-//! | an `i32` value | the result is wrong, but all lengths have proved valid, so a second pass decodes without clamping `i32`s |
+//! | the length of a string or of records | none, because the read of those bytes restores the true length |
+//! | an `i32` value, such as a timeout | the decoded message has a wrong value |
 //!
-//! In Kafka's schemas, a varint is a length or a tag, never a value, so the second pass can clamp varints too. That
-//! matters because a boolean is read through the same call as a varint, and can look like the start of one. With
-//! varints clamped in both passes, both read the same lengths even then.
+//! If decoding succeeds although an `i32` was clamped, the message may have wrong values. But the success has proved
+//! that all its array lengths are valid. So a second pass can safely decode it again without clamping `i32`s.
+//!
+//! The second pass still clamps varints. This changes no value, because in Kafka's schemas a varint is always a length
+//! or a tag. It is also necessary: the crate reads a boolean through the same call as a varint, so a malformed boolean
+//! can be taken for the start of a varint. Both passes must treat those bytes alike. Otherwise the second pass could
+//! read a length that the first has not checked.
 
 use std::ops::Range;
 
@@ -33,6 +38,7 @@ const MIN_CLAMP: usize = 1 << 16;
 /// # Errors
 /// [`WireError::Malformed`] or [`WireError::TooManyFields`].
 pub fn decode<M: Decodable>(input: &mut Bytes, version: i16, max_fields: usize) -> Result<M, WireError> {
+    // The loop runs at most twice, because the second pass changes no `i32`.
     let mut clamp_i32 = true;
     loop {
         let mut reader =
@@ -57,24 +63,29 @@ pub fn decode<M: Decodable>(input: &mut Bytes, version: i16, max_fields: usize) 
 #[derive(Default)]
 struct Reader {
     input: Bytes,
+    /// The number of reads that are still allowed. At 0, the input appears to have ended.
     fields_left: usize,
+    /// Whether this is the first pass.
     clamp_i32: bool,
+    /// Whether an `i32` was clamped, so that a second pass is needed.
     changed_i32: bool,
     /// The amount by which the previous field was clamped. If it was the length of a string, `try_get_bytes` adds it
     /// back.
     excess: usize,
-    /// The bits of the current varint that the decoder has not read yet.
+    /// The bits of the current varint that the decoder has not read yet, or 0 between varints.
     varint: usize,
 }
 
 impl Reader {
     fn clamp(&mut self, number: usize) -> usize {
-        // A compact length is the element count plus one.
+        // Each element takes at least one field and one byte, which bounds the element count. A compact length is that
+        // count plus one, so the bound plus two is impossible in either encoding.
         let impossible_length = self.fields_left.min(self.input.len()) + 2;
         self.excess = number.saturating_sub(impossible_length.max(MIN_CLAMP));
         number - self.excess
     }
 
+    /// Reads an unsigned varint of at most five bytes.
     fn read_varint(&mut self) -> Result<usize, TryGetError> {
         let bytes = &self.input[..self.remaining().min(5)];
         let incomplete = TryGetError { requested: bytes.len() + 1, available: bytes.len() };
@@ -87,6 +98,7 @@ impl Reader {
 
 impl Buf for Reader {
     fn remaining(&self) -> usize {
+        // A half-read varint means that the decoder took its first byte for a boolean. End the input, so that it fails.
         if self.fields_left == 0 || self.varint != 0 { 0 } else { self.input.len() }
     }
 

@@ -13,10 +13,13 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 
-use crate::routing::{Client, RequestError, check, first, text, unanswered};
+use crate::routing::{Client, RequestError, check_error_code, first, str_bytes, unanswered};
 
 /// The value of `acks` that waits for all in-sync replicas.
 const ACKS_ALL: i16 = -1;
+
+/// A topic's name and a partition's index.
+type TopicPartition = (String, i32);
 
 /// The transaction protocol (KIP-890).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,20 +39,23 @@ pub struct Producer {
     protocol: Protocol,
     producer_id: ProducerId,
     epoch: i16,
-    sequences: HashMap<(String, i32), i32>,
-    added: HashSet<(String, i32)>,
+    /// The sequence number of the next record for each partition.
+    sequences: HashMap<TopicPartition, i32>,
+    /// The partitions that have been added to the open transaction. Only protocol V1 needs them.
+    added: HashSet<TopicPartition>,
 }
 
 impl Producer {
     /// Obtains a producer id and fences earlier producers of `id`. Transactions time out after 10 minutes.
     pub fn init(mut client: Client, id: &str, protocol: Protocol) -> Result<Self, RequestError> {
-        let id = TransactionalId(text(id));
+        let id = TransactionalId(str_bytes(id));
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(id.clone()))
             .with_transaction_timeout_ms(600_000);
         let (producer_id, epoch) = client.retry(|client| {
-            let response = client.call_coordinator(&id, &request, 4)?;
-            check(response.error_code).map(|()| (response.producer_id, response.producer_epoch))
+            let version = 4;
+            let response = client.call_coordinator(&id, &request, version)?;
+            check_error_code(response.error_code).map(|()| (response.producer_id, response.producer_epoch))
         })?;
         Ok(Self {
             client,
@@ -76,6 +82,7 @@ impl Producer {
         }
 
         let mut pending = keys().map(|key| self.batch(&key, value)).collect::<Result<Vec<_>, _>>()?;
+        // The request's version selects the protocol: from version 12 on, Produce adds its partitions itself.
         let version = if self.protocol == Protocol::V1 { 9 } else { 12 };
         // Each round sends the batches of one leader, and leaves the others pending.
         while !pending.is_empty() {
@@ -85,15 +92,19 @@ impl Producer {
                     .iter()
                     .cloned()
                     .partition(|batch| client.leader(topic, batch.index) == Ok(leader));
-                let data =
-                    TopicProduceData::default().with_name(text(topic).into()).with_partition_data(batches);
+                let data = TopicProduceData::default()
+                    .with_name(str_bytes(topic).into())
+                    .with_partition_data(batches);
                 let request = ProduceRequest::default()
                     .with_transactional_id(Some(self.id.clone()))
                     .with_acks(ACKS_ALL)
                     .with_timeout_ms(30_000)
                     .with_topic_data(vec![data]);
-                let results = first(client.call(leader, &request, version)?.responses)?.partition_responses;
-                results.iter().try_for_each(|result| check(result.error_code)).map(|()| others)
+                let response = client.call(leader, &request, version)?;
+                for result in first(response.responses)?.partition_responses {
+                    check_error_code(result.error_code)?;
+                }
+                Ok(others)
             })?;
         }
 
@@ -108,10 +119,11 @@ impl Producer {
             .with_producer_id(self.producer_id)
             .with_producer_epoch(self.epoch)
             .with_committed(commit);
+        // From version 5 on, EndTxn bumps the epoch.
         let version = if self.protocol == Protocol::V1 { 3 } else { 5 };
         let response = self.client.retry(|client| {
             let response = client.call_coordinator(&self.id, &request, version)?;
-            check(response.error_code).map(|()| response)
+            check_error_code(response.error_code).map(|()| response)
         })?;
 
         self.added.clear();
@@ -125,7 +137,7 @@ impl Producer {
 
     fn add_partitions(&mut self, topic: &str, partitions: &[i32]) -> Result<(), RequestError> {
         let added = AddPartitionsToTxnTopic::default()
-            .with_name(text(topic).into())
+            .with_name(str_bytes(topic).into())
             .with_partitions(partitions.to_vec());
         let request = AddPartitionsToTxnRequest::default()
             .with_v3_and_below_transactional_id(self.id.clone())
@@ -135,15 +147,19 @@ impl Producer {
         self.client.retry(|client| {
             // Fetching metadata auto-creates the topic.
             client.leader(topic, partitions[0])?;
-            let response = client.call_coordinator(&self.id, &request, 3)?;
+            let version = 3;
+            let response = client.call_coordinator(&self.id, &request, version)?;
             let results = first(response.results_by_topic_v3_and_below)?.results_by_partition;
             let codes = results.iter().map(|result| result.partition_error_code);
             // If one partition fails, the others report that they were not attempted. Report the real error.
-            codes.filter(|code| *code != ResponseError::OperationNotAttempted.code()).try_for_each(check)
+            codes
+                .filter(|code| *code != ResponseError::OperationNotAttempted.code())
+                .try_for_each(check_error_code)
         })
     }
 
-    fn batch(&self, key: &(String, i32), value: &[u8]) -> Result<PartitionProduceData, RequestError> {
+    /// Encodes a batch of one record for a partition, with that partition's next sequence number.
+    fn batch(&self, key: &TopicPartition, value: &[u8]) -> Result<PartitionProduceData, RequestError> {
         let record = Record {
             transactional: true,
             control: false,
@@ -162,6 +178,7 @@ impl Producer {
         let mut bytes = BytesMut::new();
         let options = RecordEncodeOptions { version: 2, compression: Compression::None };
         RecordBatchEncoder::encode(&mut bytes, [&record], &options).map_err(unanswered)?;
-        Ok(PartitionProduceData::default().with_index(key.1).with_records(Some(bytes.freeze())))
+        let (_topic, partition) = key;
+        Ok(PartitionProduceData::default().with_index(*partition).with_records(Some(bytes.freeze())))
     }
 }

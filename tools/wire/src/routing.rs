@@ -23,6 +23,13 @@ const READ_COMMITTED: i8 = 1;
 /// The key type of a transactional id in a FindCoordinator request.
 const TRANSACTION_KEY: i8 = 1;
 
+// The versions at which requests are sent.
+const CREATE_TOPICS_VERSION: i16 = 4;
+const DESCRIBE_TRANSACTIONS_VERSION: i16 = 0;
+const FETCH_VERSION: i16 = 11;
+const FIND_COORDINATOR_VERSION: i16 = 2;
+const METADATA_VERSION: i16 = 9;
+
 /// A request that failed permanently, or whose retries ran out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -44,9 +51,12 @@ pub struct Client {
     /// The pause before a retry. Default 2 ms.
     pub retry_backoff: Duration,
     bootstrap: Vec<SocketAddr>,
+    /// The number of failed attempts so far. It selects the bootstrap server.
     failures: usize,
     connections: HashMap<SocketAddr, Connection>,
+    /// The known coordinators, by transactional id.
     coordinators: HashMap<String, SocketAddr>,
+    /// The known leaders, by topic and partition.
     leaders: HashMap<String, HashMap<i32, SocketAddr>>,
 }
 
@@ -74,17 +84,20 @@ impl Client {
         properties: &[(&str, &str)],
     ) -> Result<(), RequestError> {
         let configs = properties.iter().map(|(key, value)| {
-            CreatableTopicConfig::default().with_name(text(key)).with_value(Some(text(value)))
+            CreatableTopicConfig::default().with_name(str_bytes(key)).with_value(Some(str_bytes(value)))
         });
         let topic = CreatableTopic::default()
-            .with_name(text(name).into())
+            .with_name(str_bytes(name).into())
             .with_num_partitions(partitions)
             .with_replication_factor(replicas)
             .with_configs(configs.collect());
         let request = CreateTopicsRequest::default().with_topics(vec![topic]);
-        self.retry(|client| match check(first(client.call_any(&request, 4)?.topics)?.error_code) {
-            Err(RequestError::Rejected(ResponseError::TopicAlreadyExists)) => Ok(()),
-            other => other,
+        self.retry(|client| {
+            let response = client.call_any(&request, CREATE_TOPICS_VERSION)?;
+            match check_error_code(first(response.topics)?.error_code) {
+                Err(RequestError::Rejected(ResponseError::TopicAlreadyExists)) => Ok(()),
+                other => other,
+            }
         })
     }
 
@@ -96,10 +109,12 @@ impl Client {
 
     /// Returns the state of a transactional id, such as `CompleteCommit`.
     pub fn transaction_state(&mut self, id: &str) -> Result<String, RequestError> {
-        let request = DescribeTransactionsRequest::default().with_transactional_ids(vec![text(id).into()]);
+        let request =
+            DescribeTransactionsRequest::default().with_transactional_ids(vec![str_bytes(id).into()]);
         self.retry(|client| {
-            let state = first(client.call_coordinator(id, &request, 0)?.transaction_states)?;
-            check(state.error_code).map(|()| state.transaction_state.to_string())
+            let response = client.call_coordinator(id, &request, DESCRIBE_TRANSACTIONS_VERSION)?;
+            let state = first(response.transaction_states)?;
+            check_error_code(state.error_code).map(|()| state.transaction_state.to_string())
         })
     }
 
@@ -123,10 +138,13 @@ impl Client {
             .with_partition(partition)
             .with_fetch_offset(offset)
             .with_partition_max_bytes(1 << 20);
-        let topic = FetchTopic::default().with_topic(text(topic).into()).with_partitions(vec![partition]);
+        let topic =
+            FetchTopic::default().with_topic(str_bytes(topic).into()).with_partitions(vec![partition]);
         let request = FetchRequest::default().with_isolation_level(READ_COMMITTED).with_topics(vec![topic]);
-        let data = first(first(self.call(leader, &request, 11)?.responses)?.partitions)?;
-        check(data.error_code)?;
+        let response = self.call(leader, &request, FETCH_VERSION)?;
+        let data = first(first(response.responses)?.partitions)?;
+        check_error_code(data.error_code)?;
+        // An open transaction hides the records from the last stable offset on. Return an error that is retried.
         if (data.last_stable_offset..data.high_watermark).contains(&offset) {
             return Err(RequestError::Rejected(ResponseError::OffsetNotAvailable));
         }
@@ -162,6 +180,7 @@ impl Client {
         }
     }
 
+    /// Sends a request to one broker. After a failure it drops the connection, so that the next call reconnects.
     pub(crate) fn call<R: Request>(
         &mut self,
         to: SocketAddr,
@@ -174,16 +193,20 @@ impl Client {
                 entry.insert(Connection::connect(to, self.request_timeout).map_err(unanswered)?)
             }
         };
-        connection
-            .call_at(request, version)
-            .map_err(unanswered)
-            .inspect_err(|_| _ = self.connections.remove(&to))
+        let response = connection.call_at(request, version).map_err(unanswered);
+        if response.is_err() {
+            self.connections.remove(&to);
+        }
+        response
     }
 
     /// Sends a request to a bootstrap server. After each failure, the next server is used.
     fn call_any<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, RequestError> {
-        let next = self.failures.checked_rem(self.bootstrap.len());
-        self.call(self.bootstrap[next.ok_or_else(|| unanswered("no bootstrap address"))?], request, version)
+        if self.bootstrap.is_empty() {
+            return Err(unanswered("no bootstrap address"));
+        }
+        let server = self.bootstrap[self.failures % self.bootstrap.len()];
+        self.call(server, request, version)
     }
 
     pub(crate) fn call_coordinator<R: Request>(
@@ -200,11 +223,10 @@ impl Client {
         if let Some(address) = self.coordinators.get(id) {
             return Ok(*address);
         }
-        let found = self.call_any(
-            &FindCoordinatorRequest::default().with_key(text(id)).with_key_type(TRANSACTION_KEY),
-            2,
-        )?;
-        check(found.error_code)?;
+        let request =
+            FindCoordinatorRequest::default().with_key(str_bytes(id)).with_key_type(TRANSACTION_KEY);
+        let found = self.call_any(&request, FIND_COORDINATOR_VERSION)?;
+        check_error_code(found.error_code)?;
         let address = resolve(&found.host, found.port)?;
         self.coordinators.insert(id.to_owned(), address);
         Ok(address)
@@ -212,10 +234,11 @@ impl Client {
 
     pub(crate) fn leader(&mut self, topic: &str, partition: i32) -> Result<SocketAddr, RequestError> {
         if !self.leaders.contains_key(topic) {
-            let topics = vec![MetadataRequestTopic::default().with_name(Some(text(topic).into()))];
-            let metadata = self.call_any(&MetadataRequest::default().with_topics(Some(topics)), 9)?;
+            let topics = vec![MetadataRequestTopic::default().with_name(Some(str_bytes(topic).into()))];
+            let request = MetadataRequest::default().with_topics(Some(topics));
+            let metadata = self.call_any(&request, METADATA_VERSION)?;
             let found = first(metadata.topics)?;
-            check(found.error_code)?;
+            check_error_code(found.error_code)?;
             let mut leaders = HashMap::new();
             for broker in &metadata.brokers {
                 let address = resolve(&broker.host, broker.port)?;
@@ -239,7 +262,7 @@ fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64,
     aborted.sort_by_key(|transaction| -transaction.first_offset);
     // The producers whose aborted transaction has begun, and has not reached its marker yet.
     let mut aborting = HashSet::new();
-    let mut next = None;
+    let mut next_offset = None;
 
     // A decoding error only ends the loop, because the last batch of a fetch may be incomplete. If that batch is really
     // corrupt, it comes first in the next fetch, which then has no readable record and fails.
@@ -248,7 +271,7 @@ fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64,
             while let Some(transaction) = aborted.pop_if(|next| next.first_offset <= record.offset) {
                 aborting.insert(transaction.producer_id.0);
             }
-            next = Some(record.offset + 1);
+            next_offset = Some(record.offset + 1);
             if record.control {
                 aborting.remove(&record.producer_id);
             } else if !aborting.contains(&record.producer_id) {
@@ -256,22 +279,23 @@ fn filter_committed(data: PartitionData, values: &mut Vec<Bytes>) -> Result<i64,
             }
         }
     }
-    next.ok_or_else(|| unanswered("a fetch returned no readable record"))
+    next_offset.ok_or_else(|| unanswered("a fetch returned no readable record"))
 }
 
 fn resolve(host: &str, port: i32) -> Result<SocketAddr, RequestError> {
     first((host, u16::try_from(port).map_err(unanswered)?).to_socket_addrs().map_err(unanswered)?)
 }
 
+/// The first item of a list that must not be empty, such as the only topic in a response.
 pub(crate) fn first<T>(items: impl IntoIterator<Item = T>) -> Result<T, RequestError> {
     items.into_iter().next().ok_or_else(|| unanswered("a required list is empty"))
 }
 
-pub(crate) fn check(code: i16) -> Result<(), RequestError> {
+pub(crate) fn check_error_code(code: i16) -> Result<(), RequestError> {
     ResponseError::try_from_code(code).map_or(Ok(()), |error| Err(RequestError::Rejected(error)))
 }
 
-pub(crate) fn text(text: &str) -> StrBytes {
+pub(crate) fn str_bytes(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
