@@ -69,7 +69,8 @@ pub(crate) struct Selection {
     /// Compare two redrive executables, which take turns in the scenario binaries, or in as-used if --only names it
     #[arg(long, num_args = 2, value_names = ["OLD", "NEW"], action = clap::ArgAction::Set, conflicts_with_all = ["skip", "log_dir"])]
     pub(crate) binaries: Vec<PathBuf>,
-    /// Whether the run prints the README's table instead of every case. Without `--full`, one broker then loads a generated log instead of three.
+    /// Whether the run prints the README's table instead of every case. Such a run starts a broker on a generated log
+    /// only once instead of three times, unless `--full` is given.
     #[arg(skip)]
     pub(crate) is_for_headlines: bool,
     #[arg(skip)]
@@ -89,7 +90,7 @@ fn peer(name: &str) -> Result<String, &'static str> {
     is_valid.then(|| name.to_owned()).ok_or("use broker:VERSION or none")
 }
 
-/// Runs the selected scenarios. `cache` is cargo's target directory.
+/// Runs the selected scenarios. `default_peer` is the default of `--against`, and `cache` is cargo's target directory.
 pub(crate) fn run(
     flags: SuiteFlags,
     selection: Selection,
@@ -100,7 +101,8 @@ pub(crate) fn run(
     let chosen = selection.scenarios()?;
     let mut options = options(&flags, &selection, default_peer, cache)?;
     if let Some(log_dir) = &selection.log_dir {
-        options.log_dir = Some(read_only(log_dir, flags.out.iter().chain([&data]))?);
+        let outputs = flags.out.iter().chain([&data]);
+        options.log_dir = Some(resolve_log_dir(log_dir, outputs)?);
     }
     // The time that `bench steady --seconds` asks for is added to the time limit.
     let requested = selection.steady.requested_time().saturating_mul(flags.rounds.map_or(1, NonZero::get));
@@ -114,17 +116,23 @@ pub(crate) fn run(
             .map_err(|error| format!("cannot write to {}: {error}; choose another --out", out.display()))?;
     }
     let runner = Runner::new(options, &data, flags.keep_data)?;
-    // Collect a message for each scenario that lacks disk space or memory.
-    let shortages: Vec<_> =
-        chosen.iter().filter_map(|one| Some(runner.check(one).err()?.to_string())).collect();
-    if !shortages.is_empty() {
-        return Err(shortages.join("\n").into());
-    }
+    check_resources(&runner, &chosen)?;
 
     let all = measure(&runner, &chosen, &flags, timeout, selection.is_for_headlines)?;
     print_summary(&all, &flags, selection.is_for_headlines)?;
-    // The exit code is 1 if any scenario has failed.
-    Ok(ExitCode::from(u8::from(all.iter().any(|results| results.error.is_some()))))
+    let has_failure = all.iter().any(|results| results.error.is_some());
+    Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Fails with a line for each scenario that lacks disk space or memory.
+fn check_resources(runner: &Runner, chosen: &[&Benchmark]) -> Outcome {
+    let mut shortages = Vec::new();
+    for benchmark in chosen {
+        if let Err(shortage) = runner.check(benchmark) {
+            shortages.push(shortage.to_string());
+        }
+    }
+    if shortages.is_empty() { Ok(()) } else { Err(shortages.join("\n").into()) }
 }
 
 impl Selection {
@@ -167,9 +175,14 @@ fn options(flags: &SuiteFlags, selection: &Selection, default_peer: &str, cache:
     options.rounds = flags.rounds;
     options.steady = selection.steady.clone();
 
-    let peer = flags.against.as_deref().unwrap_or(if flags.smoke { "none" } else { default_peer });
+    let peer = match flags.against.as_deref() {
+        Some(peer) => peer,
+        None if flags.smoke => "none",
+        None => default_peer,
+    };
     options.kafka = peer.strip_prefix("broker:").map(str::to_owned);
-    options.broker_starts = (selection.is_for_headlines && !flags.full).then_some(NonZero::<u32>::MIN);
+    let starts_broker_once = selection.is_for_headlines && !flags.full;
+    options.broker_starts = starts_broker_once.then_some(NonZero::<u32>::MIN);
 
     options.program = std::env::current_exe()?;
     options.cache = cache.to_owned();
@@ -219,7 +232,8 @@ fn measure(
         })?;
         if let Some(out) = &flags.out {
             save(&results, out)?;
-            // Another scenario's damaged file must not end the run. It is reported at the end.
+            // The report covers every result in the directory, so it fails if another scenario's file is damaged. That
+            // must not end the run. The error is reported at the end, when the report is written again.
             let _ = report::write_html(out);
         }
         if !is_quiet {
@@ -237,19 +251,21 @@ fn times(all: &[Results]) -> String {
     format!("Took {seconds:.0} s: {}.", each.join(", "))
 }
 
-/// Refuses to replace a result with a smaller run, or with one on other data. An earlier result may be replaced if it
-/// failed, has the same size, is a smoke run or names no size. A full run may also replace a default one.
+/// Refuses to replace a result with a smaller run, or with one on other data. `size` names the size of the new run.
 fn check_replaceable(out: &Path, benchmark: &Benchmark, size: &str) -> Outcome {
     let path = out.join(benchmark.name).with_extension("json");
-    match Results::read(&path) {
-        Ok(Results { size: old, error: None, .. })
-            if ![size, "smoke", ""].contains(&&*old) && (&*old, size) != ("default", "full") =>
-        {
-            let problem = format!("a {size} run would replace the {old} result in {}", path.display());
-            Err(format!("{problem}; choose another --out, or delete the earlier results").into())
-        }
-        _ => Ok(()),
+    // A result that is missing, unreadable or failed needs no protection.
+    let Ok(Results { size: old, error: None, .. }) = Results::read(&path) else { return Ok(()) };
+
+    let is_same_size = old == size;
+    let is_smoke_or_unnamed = old == "smoke" || old.is_empty();
+    let is_larger_run = old == "default" && size == "full";
+    if is_same_size || is_smoke_or_unnamed || is_larger_run {
+        return Ok(());
     }
+
+    let problem = format!("a {size} run would replace the {old} result in {}", path.display());
+    Err(format!("{problem}; choose another --out, or delete the earlier results").into())
 }
 
 /// Saves a result. A result that failed or has no case does not replace an earlier good one.
@@ -271,7 +287,7 @@ fn executable(path: &Path) -> Outcome<PathBuf> {
 }
 
 /// Resolves `--log-dir`, and refuses outputs inside it.
-fn read_only<'a>(log_dir: &Path, outputs: impl Iterator<Item = &'a PathBuf>) -> Outcome<PathBuf> {
+fn resolve_log_dir<'a>(log_dir: &Path, outputs: impl Iterator<Item = &'a PathBuf>) -> Outcome<PathBuf> {
     // Fail early if the directory cannot be opened for a replay.
     redrive::replay(log_dir)?;
     let log_dir = log_dir.canonicalize()?;

@@ -78,7 +78,8 @@ pub(crate) enum Command {
 
 /// The names that `flamegraph` accepts: each hot path, and each scenario whose name is not that of a hot path.
 fn profiled() -> PossibleValuesParser {
-    let scenarios = ALL.iter().filter(|one| HotPath::from_str(one.name, false).is_err());
+    let ignore_case = false;
+    let scenarios = ALL.iter().filter(|one| HotPath::from_str(one.name, ignore_case).is_err());
     let paths = HotPath::value_variants().iter().filter_map(ValueEnum::to_possible_value);
     paths.chain(scenarios.map(|one| PossibleValue::new(one.name).help(one.title))).into()
 }
@@ -105,7 +106,8 @@ impl Command {
                 );
             }
             Self::Docs => {
-                for (path, text) in report::generated_files(&Path::new(HARNESS).with_file_name(""))? {
+                let repository = Path::new(HARNESS).with_file_name("");
+                for (path, text) in report::generated_files(&repository)? {
                     fs::write(&path, text).map_err(BenchError::io("write", &path))?;
                     println!("{}", path.display());
                 }
@@ -156,6 +158,7 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
         println!("== {}\n{}", after.scenario, comparison.text());
 
         let verdict = comparison.verdict;
+        // A scenario counts as compared if it has failed in B, or if the two results have a case in common.
         if verdict.is_worse() || !verdict.changes.is_empty() {
             compared += 1;
         }
@@ -164,16 +167,16 @@ fn is_no_worse(a: &Path, b: &Path) -> Outcome<bool> {
         }
     }
 
-    match (compared, &worse[..]) {
-        (0, _) => {
-            return Err(
-                "the two results have no case in common; compare two runs of the same scenarios".into()
-            );
+    if compared == 0 {
+        return Err("the two results have no case in common; compare two runs of the same scenarios".into());
+    }
+    // A single scenario needs no overall verdict, because its own has been printed already.
+    if compared > 1 {
+        if worse.is_empty() {
+            println!("overall: none of {compared} scenarios is worse");
+        } else {
+            println!("overall: worse in {}", worse.join(", "));
         }
-        // The verdict of a single scenario has been printed already.
-        (1, _) => {}
-        (_, []) => println!("overall: none of {compared} scenarios is worse"),
-        _ => println!("overall: worse in {}", worse.join(", ")),
     }
     Ok(worse.is_empty())
 }

@@ -119,17 +119,16 @@ impl Command {
             Self::Queries { scenario, out, repeats, data } => {
                 let program = program()?;
                 let cache = data.unwrap_or_else(|| bench_data(&program));
+                // The hidden `redrive` subcommand runs the CLI. The arguments after `--` start with the program's name.
                 let redrive = || {
                     let mut command = std::process::Command::new(&program);
                     command.args(["redrive", "--", "redrive"]);
                     command
                 };
                 let run = || {
-                    queries::run(
-                        &data::prepare(&Scenario::find(&scenario)?.data, &cache)?.0,
-                        repeats,
-                        redrive,
-                    )
+                    let scenario = Scenario::find(&scenario)?;
+                    let (log_dir, _) = data::prepare(&scenario.data, &cache)?;
+                    queries::run(&log_dir, repeats, redrive)
                 };
                 report("queries", CpuPath::Auto, out.as_deref(), run, queries::text)?;
             }
@@ -205,7 +204,8 @@ fn broker_version(name: &str) -> Result<String, String> {
     }
 }
 
-/// Prints a result, and writes it to a directory as `NAME.json` and `NAME.txt`.
+/// Calls `run`, and prints its result as `text` formats it. If `out` is given, the result is also written to that
+/// directory as `NAME.json` and `NAME.txt`.
 fn report(
     name: &str,
     cpu: CpuPath,
@@ -219,14 +219,14 @@ fn report(
 
     let cpu = resolve_cpu(cpu).map_err(|error| BenchError::Load(error.to_string()))?;
     let result = run()?;
-    let text = format!("{}CPU path: {cpu}\n", text(&result));
-    print!("{text}");
+    let table = format!("{}CPU path: {cpu}\n", text(&result));
+    print!("{table}");
 
     if let Some(out) = out {
         let json = serde_json::to_string_pretty(&OnCpu::new(cpu, result)).unwrap_or_default();
-        for (ending, text) in [("json", json), ("txt", text)] {
-            let path = out.join(name).with_extension(ending);
-            fs::write(&path, text).map_err(BenchError::io("write", &path))?;
+        for (extension, content) in [("json", json), ("txt", table)] {
+            let path = out.join(name).with_extension(extension);
+            fs::write(&path, content).map_err(BenchError::io("write", &path))?;
         }
     }
     Ok(())

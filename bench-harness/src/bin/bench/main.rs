@@ -23,7 +23,9 @@ use redrive_bench::matrix::scenario::Scenario;
 use redrive_bench::suite::{self, Outcome};
 use redrive_bench::{scenarios, shapes};
 
+/// Defaults of `--against`, which names the Kafka to compare with.
 const KAFKA: &str = "broker:4.4.0";
+const NO_KAFKA: &str = "none";
 
 /// Benchmark redrive against hardware baselines and Kafka
 #[derive(Parser)]
@@ -123,11 +125,11 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         }
         Command::Failover(flags) => {
             let selection = all::Selection { only: vec![all::find("failover")?], ..Default::default() };
-            return all::run(flags, selection, "none", target(&program()?));
+            return all::run(flags, selection, NO_KAFKA, target(&program()?));
         }
         Command::Steady { steady, flags } => {
             let selection = all::Selection { only: vec![all::find("steady")?], steady, ..Default::default() };
-            return all::run(flags, selection, "none", target(&program()?));
+            return all::run(flags, selection, NO_KAFKA, target(&program()?));
         }
         Command::Scenario { name, options } if name == MATRIX.name => {
             suite::run_scenario_process(&MATRIX, &options)?
@@ -149,8 +151,8 @@ fn execute(command: Command) -> Outcome<ExitCode> {
         Command::Compat(command) => command.run()?,
         Command::Redrive { arguments } => return Ok(redrive_tools::run(arguments)),
         Command::Analysis(command) => {
-            // The exit code is 1 if the command's check has failed.
-            return Ok(ExitCode::from(u8::from(!command.run(&bench_data(&program()?))?)));
+            let has_passed = command.run(&bench_data(&program()?))?;
+            return Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         Command::MeasureOnce { job } => println!("{}", Job::answer_on_stdout(&job)?),
     }
@@ -159,8 +161,8 @@ fn execute(command: Command) -> Outcome<ExitCode> {
 
 /// Parses `--cpu` and resolves `auto`.
 fn cpu_path(name: &str) -> Result<CpuPath, String> {
-    resolve_cpu(name.parse::<CpuPath>().map_err(|error| error.to_string())?)
-        .map_err(|error| error.to_string())
+    let requested = name.parse::<CpuPath>().map_err(|error| error.to_string())?;
+    resolve_cpu(requested).map_err(|error| error.to_string())
 }
 
 fn program() -> Result<PathBuf, BenchError> {

@@ -58,14 +58,15 @@ pub(crate) struct RunArguments {
     data: Option<PathBuf>,
 }
 
+/// Replaces a setting of the scenario if its flag was given.
+fn set<T>(field: &mut T, given: Option<T>) {
+    if let Some(given) = given {
+        *field = given;
+    }
+}
+
 pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
     let mut scenario = Scenario::find(&arguments.scenario)?;
-
-    fn set<T>(field: &mut T, given: Option<T>) {
-        if let Some(given) = given {
-            *field = given;
-        }
-    }
 
     let measure = &mut scenario.measure;
     set(&mut measure.repeats, arguments.repeats);
@@ -74,7 +75,9 @@ pub(crate) fn run(arguments: RunArguments) -> Outcome<ExitCode> {
     set(&mut measure.identities, arguments.identity);
     set(&mut measure.caches, arguments.cache);
     set(&mut measure.io, arguments.io);
-    if let Some(shape) = arguments.id_shape.map(Named).filter(|shape| *shape != scenario.data.id_shape) {
+    if let Some(shape) = arguments.id_shape.map(Named)
+        && shape != scenario.data.id_shape
+    {
         // The expected digest does not apply to other ids.
         scenario.data.id_shape = shape;
         scenario.answer = None;
