@@ -1,8 +1,9 @@
 //! The single-scenario subcommands, such as `bench store`. Each runs a scenario in this process, at a given size and
 //! in a temporary directory under `dir`, and presents its results as rows of nanoseconds.
 //!
-//! These subcommands are kept for programs that were written against earlier releases. In their format, a row's
-//! baseline is called its *limit*.
+//! These subcommands are kept for programs that were written against earlier releases. A scenario's results consist of
+//! *cases*, each with one sample per round, and of *ratios*, each of which compares a case with a baseline case. The
+//! old format has *rows* instead. A row holds the samples of a case and of its baseline, which it calls the *limit*.
 
 use std::fmt::Write as _;
 use std::num::NonZero;
@@ -20,6 +21,10 @@ use crate::suite::{Bench, Results, Unit};
 
 type Measured = Result<StoreResult, BenchError>;
 
+/// The limit of a row that has no baseline.
+const NO_LIMIT: &str = "";
+
+/// Runs a scenario in a temporary directory under `dir`.
 fn measure(
     dir: &Path,
     repeats: NonZero<u32>,
@@ -29,7 +34,10 @@ fn measure(
     let mut bench = Bench::standalone(scratch.path(), repeats);
     run(&mut bench).map_err(|error| {
         // Pass a `BenchError` on unchanged, and wrap any other error.
-        error.downcast().map_or_else(|other| BenchError::Load(other.to_string()), |own| *own)
+        match error.downcast::<BenchError>() {
+            Ok(own) => *own,
+            Err(other) => BenchError::Load(other.to_string()),
+        }
     })?;
     Ok(bench.finish())
 }
@@ -54,16 +62,16 @@ fn row(results: &Results, name: &str, limit: &str) -> Row {
     }
 }
 
-/// Returns a row for each ratio, and for each case that is in none.
+/// Returns a row for each ratio. A case that is neither side of any ratio gets a row without a baseline.
 fn by_ratio(results: Results) -> StoreResult {
     let mut rows = Vec::new();
     for name in results.cases.iter().map(|case| &case.name) {
-        let ratios = || results.ratios.iter();
-        rows.extend(
-            ratios().filter(|ratio| ratio.case == *name).map(|ratio| row(&results, name, &ratio.baseline)),
-        );
-        if ratios().all(|ratio| ratio.case != *name && ratio.baseline != *name) {
-            rows.push(row(&results, name, ""));
+        for ratio in results.ratios.iter().filter(|ratio| ratio.case == *name) {
+            rows.push(row(&results, name, &ratio.baseline));
+        }
+        let is_in_a_ratio = results.ratios.iter().any(|ratio| ratio.case == *name || ratio.baseline == *name);
+        if !is_in_a_ratio {
+            rows.push(row(&results, name, NO_LIMIT));
         }
     }
     StoreResult { facts: results.machine, rows }
@@ -169,6 +177,9 @@ pub mod store {
 pub mod durable {
     use super::*;
 
+    /// The name of the case that has the 99th percentile of a durable append's latency.
+    const APPEND_P99: &str = scenarios::durable::CASES[8];
+
     /// The size of a run.
     #[derive(Clone, Copy, Debug)]
     pub struct DurableSize {
@@ -182,12 +193,21 @@ pub mod durable {
     pub fn run(dir: &Path, size: &DurableSize) -> Measured {
         use scenarios::durable::{CASES, SYNC};
         let results = measure(dir, size.repeats, |b| scenarios::durable::measure(b, size.row_time))?;
-        // The rows keep their released order. The first is the median sync latency, which is every row's baseline.
-        let mut rows = vec![row(&results, SYNC[0], "")];
-        rows[0].limit_nanos = rows[0].nanos.clone();
-        rows.extend(CASES.map(|case| row(&results, case, SYNC[0])));
-        // The p99 of a durable append appears a second time, against the p99 of a sync.
-        rows.insert(10, row(&results, CASES[8], SYNC[1]));
+        let [sync_p50, sync_p99] = SYNC;
+
+        // The rows keep their released order. The first is the median sync latency, which is the baseline of the cases.
+        // That row names no baseline, but repeats its own samples as those of one.
+        let mut sync_row = row(&results, sync_p50, NO_LIMIT);
+        sync_row.limit_nanos = sync_row.nanos.clone();
+        let mut rows = vec![sync_row];
+
+        for case in CASES {
+            rows.push(row(&results, case, sync_p50));
+            // The p99 of a durable append appears a second time, against the p99 of a sync.
+            if case == APPEND_P99 {
+                rows.push(row(&results, case, sync_p99));
+            }
+        }
         Ok(StoreResult { facts: results.machine, rows })
     }
 
@@ -200,7 +220,9 @@ pub mod durable {
             let _ = write!(text, "{:56} {median:>10.1} {range:>22}", row.name);
 
             let limit = &row.limit;
-            let _ = match row.cost().filter(|_| !limit.is_empty()) {
+            let cost = if limit.is_empty() { None } else { row.cost() };
+            // Without its bounds, a ratio reads "no clear difference from LIMIT", "LIMIT / 4.00" or "3.00 × LIMIT".
+            let _ = match cost {
                 None => writeln!(text),
                 Some(cost) if cost.is_unclear() => {
                     writeln!(text, "   {} from {limit}", cost.text(two_decimals))
@@ -258,10 +280,9 @@ pub mod broker_markers {
         use scenarios::kafka_markers::{self, WORKS};
         let kafka = crate::broker::fetch(version, cache)?;
         let times = [times.warm_up, times.figure];
-        Ok(by_ratio(measure(dir, size.repeats, |b| {
-            kafka_markers::measure(b, &kafka, &WORKS, size.markers, times)
-        })?)
-        .rows)
+        let results =
+            measure(dir, size.repeats, |b| kafka_markers::measure(b, &kafka, &WORKS, size.markers, times))?;
+        Ok(by_ratio(results).rows)
     }
 }
 
@@ -280,7 +301,9 @@ pub mod clean {
 
     /// Runs the benchmark.
     pub fn run(dir: &Path, size: &CleanSize) -> Measured {
-        measure(dir, size.repeats, |b| scenarios::compaction::measure(b, dir, size.log_bytes, true))
+        // On a disk, compaction is also compared with a synced copy.
+        let is_disk = true;
+        measure(dir, size.repeats, |b| scenarios::compaction::measure(b, dir, size.log_bytes, is_disk))
             .map(by_ratio)
     }
 }
@@ -339,8 +362,20 @@ pub mod committed {
             scenarios::committed::measure(b, size.log_bytes, size.chase_bytes)
         })?;
         let StoreResult { facts, rows } = by_ratio(results);
-        // The order of rows is part of the format.
-        Ok(StoreResult { facts, rows: [0, 3, 6, 1, 4, 2, 5].map(|index| rows[index].clone()).into() })
+
+        // The order of rows is part of the format. The scenario has three rows for each batch size: a header scan,
+        // opening against a repeated read, and opening against a first read. Rows 0 to 2 are for batches of 16 KiB,
+        // and rows 3 to 5 for batches of 200 bytes. Row 6 is the `read_committed` scan.
+        let header_scans = [0, 3];
+        let read_committed = [6];
+        let opens_against_repeated_read = [1, 4];
+        let opens_against_first_read = [2, 5];
+        let order = header_scans
+            .into_iter()
+            .chain(read_committed)
+            .chain(opens_against_repeated_read)
+            .chain(opens_against_first_read);
+        Ok(StoreResult { facts, rows: order.map(|index: usize| rows[index].clone()).collect() })
     }
 }
 
@@ -350,9 +385,9 @@ pub mod queries {
 
     /// Runs each query on `root`. `redrive` starts the CLI.
     pub fn run(root: &Path, repeats: NonZero<u32>, redrive: impl Fn() -> std::process::Command) -> Measured {
-        against_first(measure(root.parent().unwrap_or(root), repeats, |b| {
-            scenarios::queries::measure(b, root, |_| redrive())
-        })?)
+        let dir = root.parent().unwrap_or(root);
+        let results = measure(dir, repeats, |b| scenarios::queries::measure(b, root, |_| redrive()))?;
+        against_first(results)
     }
 
     /// Formats the result as a table.
@@ -445,7 +480,8 @@ mod tests {
         let row_time = Duration::from_millis(5);
         let rows = check(13, |dir, repeats| durable::run(dir, &durable::DurableSize { repeats, row_time }));
         for row in &rows {
-            assert_eq!(row.limit_nanos, rows[usize::from(row.limit.ends_with("p99"))].nanos);
+            let sync_row = if row.limit.ends_with("p99") { &rows[1] } else { &rows[0] };
+            assert_eq!(row.limit_nanos, sync_row.nanos);
         }
     }
 
