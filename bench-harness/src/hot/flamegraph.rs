@@ -15,6 +15,13 @@ use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::suite::stdout_of;
 
+/// Sampling frequencies in Hz. A whole scenario runs for longer than a hot path, so it is sampled less often.
+const TRIAL_HERTZ: &str = "99";
+const HOT_PATH_HERTZ: &str = "997";
+const SCENARIO_HERTZ: &str = "199";
+/// The approximate number of records in a hot path's input.
+const RECORDS: u64 = 4_000_000;
+
 /// Writes `out/NAME.svg` and returns a list of the hottest functions.
 ///
 /// `name` is a [`HotPath`], which is profiled without its setup, or any other scenario, which is profiled whole.
@@ -34,42 +41,59 @@ pub fn run(name: &str, out: &Path, scratch: &Path) -> Outcome<String> {
     Ok(format!("{}\n{}", path.display(), hottest(&stacks)))
 }
 
-/// Profiles a hot path or a scenario, and returns its stacks in the folded format: one line per stack, with its number of samples.
+/// Profiles a hot path or a scenario, and returns its stacks in the folded format: one line per stack, with its number
+/// of samples.
 fn record(name: &str, scratch: &Path) -> Outcome<String> {
     let samples = scratch.join("perf.data");
-    let perf = |hertz: &str| {
-        let mut perf = Command::new("perf");
-        // Virtual machines often have no cycle counter. DWARF unwinding needs no special build.
-        perf.args("record -B -N -e cpu-clock -k CLOCK_REALTIME --call-graph dwarf,32768 -F".split(' '));
-        perf.args([hertz, "-o"]).arg(&samples).arg("--");
-        perf
-    };
-    // Try perf on a trivial command first. The argument of `perf` is its sampling frequency in Hz.
-    stdout_of(perf("99").arg("true"))
+    let sections = sample(name, scratch, &samples)?;
+    fold_stacks(&samples, &sections)
+}
+
+/// Returns the start of a `perf record` command line. The caller adds the command to profile.
+fn perf_record(hertz: &str, samples: &Path) -> Command {
+    let mut perf = Command::new("perf");
+    // Virtual machines often have no cycle counter. DWARF unwinding needs no special build.
+    perf.args("record -B -N -e cpu-clock -k CLOCK_REALTIME --call-graph dwarf,32768 -F".split(' '));
+    perf.args([hertz, "-o"]).arg(samples).arg("--");
+    perf
+}
+
+/// Runs a hot path or a scenario under perf, which writes the file `samples`. Returns the *sections*: the time ranges
+/// in which the process did the measured work.
+fn sample(name: &str, scratch: &Path, samples: &Path) -> Outcome<Vec<Section>> {
+    // Try perf on a trivial command first.
+    stdout_of(perf_record(TRIAL_HERTZ, samples).arg("true"))
         .map_err(|error| format!("{error}; install perf and set kernel.perf_event_paranoid to 1"))?;
 
-    // A hot path prints its sections: the time ranges in which it did the measured work. For a scenario, one section
-    // covers all time.
-    let sections = if let Ok(path) = HotPath::from_str(name, false) {
-        let input = path.prepare(scratch, 4_000_000)?;
-        let mut perf = perf("997");
+    let ignore_case = false;
+    if let Ok(path) = HotPath::from_str(name, ignore_case) {
+        let input = path.prepare(scratch, RECORDS)?;
+        let mut perf = perf_record(HOT_PATH_HERTZ, samples);
         let repeats = match path {
             HotPath::CheckpointLoad | HotPath::MarkerAppend => 300,
             HotPath::Window => 20,
             _ => 5,
         };
-        path.under(&mut perf, input.path(), repeats)?;
-        serde_json::from_slice(&stdout_of(&mut perf)?)?
+        path.append_command(&mut perf, input.path(), repeats)?;
+        // A hot path prints its sections.
+        let sections = serde_json::from_slice(&stdout_of(&mut perf)?)?;
+        Ok(sections)
     } else {
         let arguments = ["all", "--only", name, "--rounds=1", "--against=none", "--data"];
-        stdout_of(perf("199").arg(env::current_exe()?).args(arguments).arg(scratch))?;
-        vec![[0.0, f64::MAX]]
-    };
+        stdout_of(
+            perf_record(SCENARIO_HERTZ, samples).arg(env::current_exe()?).args(arguments).arg(scratch),
+        )?;
+        // A scenario is profiled whole, so one section covers all time.
+        Ok(vec![[0.0, f64::MAX]])
+    }
+}
 
-    let mut script = Command::new("perf");
+/// Returns the folded stacks of the samples that perf took during the sections.
+fn fold_stacks(samples: &Path, sections: &[Section]) -> Outcome<String> {
+    let mut perf = Command::new("perf");
     // With inlined frames, perf can report an inlined function in place of the one that really ran.
-    script.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(&samples);
-    let script = within(&String::from_utf8_lossy(&stdout_of(&mut script)?), &sections);
+    perf.args(["script", "-F", "comm,tid,time,event,ip,sym,dso", "--no-inline", "-i"]).arg(samples);
+    let script = within(&String::from_utf8_lossy(&stdout_of(&mut perf)?), sections);
 
     let mut options = inferno::collapse::perf::Options::default();
     let mut folded = Vec::new();
@@ -83,11 +107,12 @@ fn shorten(line: &str) -> Option<String> {
     let (stack, samples) = line.rsplit_once(' ')?;
     let frames: Vec<_> = stack.split(';').map(without_type_arguments).collect();
     // The first frame is the process's name. Start at the first later frame of redrive, if there is one.
-    let first =
-        frames.iter().skip(1).position(|frame| frame.contains("redrive")).map_or(0, |index| index + 1);
+    let first = (1..frames.len()).find(|&index| frames[index].contains("redrive")).unwrap_or(0);
     Some(format!("{} {samples}\n", frames[first..].join(";")))
 }
 
+/// Truncates a frame at its first type arguments, so `f::<u8>` becomes `f`. An `::<impl B>` is part of the path, and
+/// is kept.
 fn without_type_arguments(frame: &str) -> &str {
     let arguments = frame.match_indices("::<").find(|(at, _)| !frame[*at..].starts_with("::<impl "));
     arguments.map_or(frame, |(at, _)| &frame[..at])
@@ -95,6 +120,7 @@ fn without_type_arguments(frame: &str) -> &str {
 
 /// Keeps the samples of `perf script` that were taken during the sections.
 fn within(script: &str, sections: &[Section]) -> String {
+    // A sample is a paragraph. Its time is the first word that is a number followed by a colon, such as "2.5:".
     let is_inside = |sample: &&str| {
         let time = sample.split_whitespace().find_map(|word| word.strip_suffix(':')?.parse::<f64>().ok());
         time.is_some_and(|time| sections.iter().any(|&[start, end]| (start..end).contains(&time)))
@@ -107,15 +133,18 @@ fn hottest(stacks: &str) -> String {
     let mut functions = BTreeMap::new();
     for (stack, samples) in stacks.lines().filter_map(|line| line.rsplit_once(' ')) {
         // Charge a stack to its system call, or else to its outermost kernel frame, or else to its innermost frame.
-        let kernel = stack.split(';').filter(|frame| frame.ends_with("_[k]"));
-        let entry = kernel.clone().find(|frame| frame.contains("_sys_")).or(kernel.clone().next());
-        let function = entry.or(stack.rsplit(';').next()).unwrap_or_default();
+        // The names of kernel frames end in "_[k]".
+        let mut kernel_frames = stack.split(';').filter(|frame| frame.ends_with("_[k]"));
+        let system_call = kernel_frames.clone().find(|frame| frame.contains("_sys_"));
+        let outermost_kernel_frame = kernel_frames.next();
+        let innermost_frame = stack.rsplit(';').next();
+        let function = system_call.or(outermost_kernel_frame).or(innermost_frame).unwrap_or_default();
         *functions.entry(function).or_insert(0.0) += samples.parse().unwrap_or(0.0);
     }
 
     let total: f64 = functions.values().sum();
     let mut functions: Vec<(&str, f64)> = functions.into_iter().collect();
-    functions.sort_by(|a, b| b.1.total_cmp(&a.1));
+    functions.sort_by(|(_, a), (_, b)| b.total_cmp(a));
     functions
         .iter()
         .take(12)

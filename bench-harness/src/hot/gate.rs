@@ -19,7 +19,10 @@ use crate::suite::stdout_of;
 /// The accepted change in either direction. A gain fails too: if it were not recorded in the baseline, a later loss of
 /// the same size would go unnoticed.
 const TOLERANCE: f64 = 0.03;
+/// The version of the baseline file's format.
+const FORMAT: u32 = 1;
 const REPEATS: u32 = 10;
+/// The approximate number of records in a path's input.
 const RECORDS: u64 = 100_000;
 
 /// The action of [`run`].
@@ -54,11 +57,11 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     let build = format!("{}, {}, {}{lto}", facts.rustc, std::env::consts::ARCH, facts.build);
 
     let mut baseline = match mode {
-        Mode::Update => Baseline { format: 1, build: build.clone(), instructions: BTreeMap::new() },
+        Mode::Update => Baseline { format: FORMAT, build: build.clone(), instructions: BTreeMap::new() },
         _ => serde_json::from_slice(&fs::read(file).map_err(BenchError::io("read", file))?)
             .map_err(BenchError::content(file.to_string_lossy()))?,
     };
-    if (baseline.format, &baseline.build) != (1, &build) {
+    if baseline.format != FORMAT || baseline.build != build {
         let problem = format!("{} is for {}, but this is {build}", file.display(), baseline.build);
         return Err(
             format!("{problem}; use that build, or record your own with --update --baseline FILE").into()
@@ -66,7 +69,8 @@ pub fn run(file: &Path, mode: Mode, scratch: &Path) -> Outcome<bool> {
     }
 
     // The self-test runs eleven repeats against the baseline's ten, which is 10% more work.
-    let (repeats, expected) = if mode == Mode::SelfTest { (REPEATS + 1, SLOWER) } else { (REPEATS, OK) };
+    let repeats = if mode == Mode::SelfTest { REPEATS + 1 } else { REPEATS };
+    let expected = if mode == Mode::SelfTest { SLOWER } else { OK };
     let mut has_passed = true;
     for &path in HotPath::value_variants().iter().filter(|path| path.is_counted()) {
         let name = path.to_string();
@@ -92,10 +96,12 @@ const OK: &str = "ok";
 const SLOWER: &str = "SLOWER";
 
 fn verdict(change: f64) -> &'static str {
-    match change {
-        _ if change < -TOLERANCE => "FASTER: record it with --update",
-        ..=TOLERANCE => OK,
-        _ => SLOWER,
+    if change < -TOLERANCE {
+        "FASTER: record it with --update"
+    } else if change <= TOLERANCE {
+        OK
+    } else {
+        SLOWER
     }
 }
 
@@ -110,8 +116,9 @@ fn count(path: HotPath, repeats: u32, scratch: &Path) -> Outcome<u64> {
         "--callgrind-out-file=out",
         "--combine-dumps=yes",
     ]);
+    // A section calls the function `BEGIN` at its start, which resets the count, and `END` at its end, which dumps it.
     valgrind.args([format!("--zero-before={BEGIN}"), format!("--dump-before={END}")]);
-    path.under(&mut valgrind, input.path(), repeats)?;
+    path.append_command(&mut valgrind, input.path(), repeats)?;
 
     let sections: Vec<serde_json::Value> = serde_json::from_slice(&stdout_of(&mut valgrind)?)?;
     let text = fs::read_to_string(dumps.path().join("out"))?;

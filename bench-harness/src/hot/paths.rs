@@ -24,6 +24,8 @@ use crate::scenarios::{checkpoints, committed, compaction, markers, table_logs};
 use crate::suite::{Outcome, Writer, built_in_cli, stdout_of};
 
 const LOG: &str = compaction::LOG;
+/// Logs are opened as after a clean shutdown, so they are not recovered.
+const CLEAN_SHUTDOWN: bool = true;
 
 /// A workload on a warm log, with one thread unless stated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -73,30 +75,46 @@ impl HotPath {
     /// Writes an input of about `records` records into a new directory below `parent`.
     pub(super) fn prepare(self, parent: &Path, records: u64) -> Outcome<TempDir> {
         let dir = tempfile::tempdir_in(parent)?;
-        let generated = |writer, ids| -> Outcome {
-            let mut spec = Spec::new(writer, 1, NOW_MS);
-            // Partitions are as large as those of a log with 10 M ids in 50 partitions.
+        let generate_log = |writer, ids| -> Outcome {
+            let seed = 1;
+            let mut spec = Spec::new(writer, seed, NOW_MS);
             spec.volume = Volume::Ids(ids);
+            // Partitions are as large as those of a log with 10 M ids in 50 partitions.
             spec.partitions = u32::try_from(ids.div_ceil(200_000))?.try_into()?;
             Ok(generate(&spec, dir.path(), &mut ()).map(drop)?)
         };
 
         match self {
-            Self::ReplayDistinct => generated(Writer::Distinct, records)?,
-            Self::ReplayUpdateHeavy | Self::ProfileCommand => generated(Writer::UpdateHeavy, records / 22)?,
+            Self::ReplayDistinct => generate_log(Writer::Distinct, records)?,
+            Self::ReplayUpdateHeavy | Self::ProfileCommand => {
+                let records_per_id = 22;
+                generate_log(Writer::UpdateHeavy, records / records_per_id)?;
+            }
             Self::CheckpointLoad => {
-                generated(Writer::Distinct, records)?;
+                generate_log(Writer::Distinct, records)?;
                 let partitions = redrive::replay(&dir)?.run()?.partitions;
                 for outcome in &partitions {
                     outcome.write_checkpoint(&Checkpoints::Auto, &|_| ControlFlow::Continue(()))?;
+                    // The tail after the checkpoints has 1% of the records, shared evenly among the partitions.
                     checkpoints::append_tail(outcome, records as usize / 100 / partitions.len())?;
                 }
             }
             Self::MarkerAppend | Self::Commit | Self::TableUpdates => {}
-            Self::ReadCommitted => committed::write(dir.path(), LOG, 200, records * 200),
-            Self::Compaction => compaction::write(dir.path(), LOG, records * 160, compaction::VERSIONS),
-            Self::TableLoad => table_logs::write(dir.path(), "producer", 0..records, records)?,
-            // An id leaves four records in the transaction log.
+            Self::ReadCommitted => {
+                let batch_bytes = 200;
+                committed::write(dir.path(), LOG, batch_bytes, records * batch_bytes as u64);
+            }
+            Self::Compaction => {
+                let bytes_per_record = 160;
+                compaction::write(dir.path(), LOG, records * bytes_per_record, compaction::VERSIONS);
+            }
+            Self::TableLoad => {
+                // This value of `compression.type` keeps the batches as the producer wrote them.
+                let codec = "producer";
+                let keys = records;
+                table_logs::write(dir.path(), codec, 0..records, keys)?;
+            }
+            // As in Flink, each transaction has a new id. Each id leaves four records in the transaction log.
             Self::Window => History::flink(records / 4).create(dir.path())?,
             Self::OffsetsLoad => {
                 let mut generate = built_in_cli(&env::current_exe()?);
@@ -109,7 +127,7 @@ impl HotPath {
     }
 
     /// Adds the command that calls [`Self::run`] to a profiler's command line.
-    pub(super) fn under(self, profiler: &mut Command, dir: &Path, repeats: u32) -> Outcome {
+    pub(super) fn append_command(self, profiler: &mut Command, dir: &Path, repeats: u32) -> Outcome {
         profiler
             .arg(env::current_exe()?)
             .args(["hot-path", &self.to_string(), &repeats.to_string()])
@@ -131,20 +149,21 @@ impl HotPath {
             Self::CheckpointLoad => load(dir, Checkpoints::Auto, sections)?,
             Self::MarkerAppend => {
                 let dir = tempfile::tempdir_in(dir)?;
-                let log = logs::open(dir.path(), LOG, true);
+                let log = logs::open(dir.path(), LOG, CLEAN_SHUTDOWN);
                 let request =
                     |producer| MarkerRequest { marker: markers::marker(producer), transaction_version: 0 };
                 let requests: Vec<_> = (0..1024).map(request).collect();
+                let leader_epoch = 0;
 
                 for _ in 0..20 {
                     markers::open_transactions(&log, 0..requests.len());
-                    let appended = section(sections, || log.append_markers(&requests, 0, NOW_MS))?;
+                    let appended = section(sections, || log.append_markers(&requests, leader_epoch, NOW_MS))?;
                     assert!(appended.results.iter().all(Result::is_ok));
                     log.update_high_watermark(log.log_end_offset())?;
                 }
             }
             Self::ReadCommitted => {
-                let log = logs::open(dir, LOG, true);
+                let log = logs::open(dir, LOG, CLEAN_SHUTDOWN);
                 section(sections, || committed::consume(&log, Isolation::ReadCommitted));
                 log.close()?;
             }
@@ -156,8 +175,8 @@ impl HotPath {
                 section(sections, || compaction::pass(&log, &mut cleaner, compaction::VERSIONS));
             }
             Self::TableLoad => {
-                // Without a store, no background thread is counted.
-                let log = logs::open(dir, table_logs::PARTITION, true);
+                // The log is opened without a store, because the store's background threads would be counted too.
+                let log = logs::open(dir, table_logs::PARTITION, CLEAN_SHUTDOWN);
                 log.update_high_watermark(log.log_end_offset())?;
                 let mut settings = TableSettings::default();
                 settings.threads = ONE_THREAD;
@@ -165,8 +184,11 @@ impl HotPath {
                 assert!(!table.is_empty()?);
                 log.close()?;
             }
-            // A restart commits with only the first id, so the size of the history does not matter here.
-            Self::Window => section(sections, || History::flink(1).restart(dir))?.store.close()?,
+            Self::Window => {
+                // A restart commits with only the first id, so a history of one id serves for a store of any size.
+                let restarted = section(sections, || History::flink(1).restart(dir))?;
+                restarted.store.close()?;
+            }
             Self::OffsetsLoad => {
                 let loaded = section(sections, || redrive::replay(dir)?.run_offsets())?;
                 assert!(loaded.is_complete());
@@ -183,6 +205,7 @@ impl HotPath {
     }
 }
 
+/// Replays `dir` on one thread and visits the transactions that await completion, as one measured section.
 fn load(dir: &Path, checkpoints: Checkpoints, sections: &mut Vec<Section>) -> Outcome {
     let loaded = section(sections, || {
         let replay = redrive::replay(dir)?.threads(ONE_THREAD).io(IoChoice::Mmap).checkpoints(checkpoints);
