@@ -1,6 +1,7 @@
 //! The format of `result.json`, which holds every sample of one `bench run`.
 //!
-//! A run measures each configuration once per *round*. A *row* has the samples of one configuration.
+//! A run measures each configuration once per *round*. A *row* has the samples of one configuration. A loader's
+//! *answer* is a digest of the state that it has loaded. The *naive loader* is the simple reference implementation.
 
 use std::fmt;
 use std::fs;
@@ -193,7 +194,7 @@ impl RunResult {
         })
     }
 
-    /// Returns the reference loader's row for `key`.
+    /// Returns the naive loader's row that has the same page cache state as `key`.
     pub fn naive_for(&self, key: &RowKey) -> Option<&Row> {
         self.rows.iter().find(|row| row.key.loader == Loader::Naive && row.key.cache == key.cache)
     }
@@ -216,9 +217,14 @@ impl RunResult {
 
     /// Returns whether all loaders agree with each other and with the scenario's expected digest.
     pub fn is_right(&self) -> bool {
-        let right = self.scenario.answer.as_ref();
-        let answers = self.answers();
-        answers.len() <= 1 && answers.iter().all(|answer| right.is_none_or(|right| answer.sha256 == *right))
+        match self.answers()[..] {
+            [] => true,
+            [answer] => match &self.scenario.answer {
+                Some(expected) => answer.sha256 == *expected,
+                None => true,
+            },
+            _ => false,
+        }
     }
 
     /// Reads `result.json` in a directory, or the file itself.

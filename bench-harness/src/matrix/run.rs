@@ -21,7 +21,8 @@ pub use crate::matrix::settings::Settings;
 use crate::page_cache::Cache;
 use crate::suite::{Bench, Benchmark, Options, Outcome, Runner, alternating};
 
-/// The scenario of the suite that [`run_supervised`] starts. It is not part of `bench all`.
+/// The entry that lets the suite's runner start `bench run` like one of its own benchmarks. [`run_supervised`] uses it.
+/// It is not part of `bench all`.
 #[doc(hidden)]
 pub const BENCHMARK: Benchmark = Benchmark::new(
     "run",
@@ -30,7 +31,8 @@ pub const BENCHMARK: Benchmark = Benchmark::new(
     run_requested,
 );
 
-/// The file that passes the load scenario and the CPU path to the measuring process. Like the result, it is in the run's shared directory.
+/// The file that passes the load scenario and the CPU path to the measuring process. It is in the directory that the
+/// runner shares with that process, and so is the result.
 const REQUEST_FILE: &str = "request.json";
 
 /// A process that is started in each round, and the rows that it fills.
@@ -52,11 +54,13 @@ pub fn run_supervised(scenario: &Scenario, settings: &Settings, cpu: CpuPath) ->
         broker_starts: Some(settings.broker_starts),
         ..Options::default()
     };
-    let runner = Runner::new(options, &settings.data, true)?;
+    let keeps_datasets = true;
+    let runner = Runner::new(options, &settings.data, keeps_datasets)?;
 
     let path = runner.shared().join(REQUEST_FILE);
     fs::write(&path, serde_json::to_vec(&(scenario, cpu.name()))?).map_err(BenchError::io("write", &path))?;
-    match runner.run(&BENCHMARK, Duration::MAX, |_| {})?.error {
+    let timeout = Duration::MAX;
+    match runner.run(&BENCHMARK, timeout, |_| {})?.error {
         Some(error) => Err(error.into()),
         None => Ok(RunResult::read(runner.shared())?),
     }
@@ -105,6 +109,7 @@ pub fn run_on(
     measure(scenario, settings, cpu, Facts::here(&settings.data), &settings.data, progress)
 }
 
+/// Prepares the log, measures all rounds, and then measures the brokers, whose files go below `scratch`.
 fn measure(
     scenario: Scenario,
     settings: &Settings,
@@ -126,12 +131,13 @@ fn measure(
         scenario,
     };
 
-    let steps = steps(&mut result);
-    let threads: Vec<_> = result.scenario.measure.threads.iter().copied().filter(|n| n.get() > 1).collect();
+    let processes = plan_processes(&mut result);
+    let probed_thread_counts: Vec<_> =
+        result.scenario.measure.threads.iter().copied().filter(|n| n.get() > 1).collect();
     let rounds = result.scenario.measure.repeats.get();
     for round in 0..rounds {
         // Probe whether each thread has a core of its own in this round.
-        for &threads in &threads {
+        for &threads in &probed_thread_counts {
             let ratio = cores::ratio(threads);
             progress(&format!(
                 "round {} of {rounds}: {threads} threads do {ratio:.2} × the work of one",
@@ -140,15 +146,16 @@ fn measure(
             result.probes.push(Probe { round, threads, ratio, is_enough: cores::is_enough(ratio, threads) });
         }
 
-        for step in alternating(round, &steps) {
-            // Only the first round digests the answers, because that takes longer than a load.
-            let job = Job { root: root.clone(), work: step.work.clone(), answer: round == 0 };
-            let (measured, mut invalid) = job.sample(&settings.program, cpu, step.cache, totals)?;
+        // The order is reversed in every other round, so that no process always profits from the one before it.
+        for process in alternating(round, &processes) {
+            // Only the first round computes the digest of the loaded state, because that takes longer than a load.
+            let job = Job { root: root.clone(), work: process.work.clone(), answer: round == 0 };
+            let (measured, mut reasons) = job.sample(&settings.program, cpu, process.cache, totals)?;
             if result.machine.build != "release" {
-                invalid.push("not an optimised build".to_owned());
+                reasons.push("not an optimised build".to_owned());
             }
-            let invalid = (!invalid.is_empty()).then(|| invalid.join("; "));
-            record(&mut result, step, round, (measured, invalid), progress);
+            let invalid = if reasons.is_empty() { None } else { Some(reasons.join("; ")) };
+            record(&mut result, process, round, measured, invalid, progress);
         }
     }
 
@@ -165,9 +172,9 @@ fn measure(
 }
 
 /// Returns the processes to start in each round, and adds an empty row to the result for each of their loads.
-fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
+fn plan_processes(result: &mut RunResult) -> Vec<PlannedProcess> {
     let measure = result.scenario.measure.clone();
-    let mut steps: Vec<PlannedProcess> = Vec::new();
+    let mut processes: Vec<PlannedProcess> = Vec::new();
     let mut add = |work: Work, cache: Cache, threads: NonZero<usize>, loaders: Vec<Loader>| {
         let first = result.rows.len();
         result.rows.extend(loaders.into_iter().map(|loader| Row {
@@ -175,7 +182,7 @@ fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
             samples: Vec::new(),
             answer: None,
         }));
-        steps.push(PlannedProcess { work, cache, rows: (first..result.rows.len()).collect() });
+        processes.push(PlannedProcess { work, cache, rows: (first..result.rows.len()).collect() });
     };
 
     let one = NonZero::<usize>::MIN;
@@ -191,14 +198,15 @@ fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
             }
         }
 
-        // A cold load selects its own I/O mode, and cannot be repeated in the same process.
-        let (ios, memories) = match cache {
+        // A warm process loads twice: first with fresh memory, and then with the memory that the first load has freed.
+        // A cold process loads once, because the page cache is emptied only before it starts. It selects its I/O mode.
+        let (io_modes, memories) = match cache {
             Cache::Warm => (&measure.io[..], &[Memory::Fresh, Memory::Reused][..]),
             Cache::Cold => (&[IoName::Auto][..], &[Memory::Fresh][..]),
         };
         for &threads in &measure.threads {
             for &identity in &measure.identities {
-                for &io in ios {
+                for &io in io_modes {
                     let loads = u32::try_from(memories.len()).unwrap_or(u32::MAX);
                     let work = Work::Redrive { threads, identity, io, loads };
                     let loader = |&memory| Loader::Redrive { identity, io, memory };
@@ -211,18 +219,20 @@ fn steps(result: &mut RunResult) -> Vec<PlannedProcess> {
             add(Work::Naive, cache, one, vec![Loader::Naive]);
         }
     }
-    steps
+    processes
 }
 
+/// Adds the measurements of one process to its rows. `invalid` is the reason to exclude them, if there is one.
 fn record(
     result: &mut RunResult,
-    step: &PlannedProcess,
+    process: &PlannedProcess,
     round: u32,
-    (measured, invalid): (Measured, Option<String>),
+    measured: Measured,
+    invalid: Option<String>,
     progress: &mut dyn FnMut(&str),
 ) {
-    for (&row, once) in step.rows.iter().zip(measured.times) {
-        let row = &mut result.rows[row];
+    for (&index, once) in process.rows.iter().zip(measured.times) {
+        let row = &mut result.rows[index];
         let mark = invalid.as_ref().map(|reason| format!(" (invalid: {reason})")).unwrap_or_default();
         progress(&format!("  {}: {:.3} s{mark}", row.key, once.seconds));
         row.samples.push(Sample { round, invalid: invalid.clone(), once });

@@ -138,14 +138,16 @@ impl Scenario {
         SHIPPED.into_iter().map(|(name, text)| Self::parse(name, text)).collect()
     }
 
-    /// A scenario by the name of a shipped one, or by the path of a file.
+    /// A scenario by the name of a shipped one, or by the path of a file. An existing file takes precedence.
     ///
     /// # Errors
     /// [`BenchError::Io`], [`BenchError::Content`].
     pub fn find(name_or_path: &str) -> Result<Self, BenchError> {
         let name = name_or_path.strip_suffix(".toml").unwrap_or(name_or_path);
         let path = Path::new(name_or_path);
-        if let Some((name, text)) = SHIPPED.iter().find(|(shipped, _)| *shipped == name && !path.is_file()) {
+        if let Some((name, text)) = SHIPPED.iter().find(|(shipped, _)| *shipped == name)
+            && !path.is_file()
+        {
             return Self::parse(name, text);
         }
         let text = fs::read_to_string(path).map_err(BenchError::io("read", path))?;

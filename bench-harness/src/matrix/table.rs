@@ -1,4 +1,7 @@
 //! Formats the result of `bench run`: a table with a row for each configuration, and `percentiles.txt`.
+//!
+//! Each row is compared with up to three baselines: a plain read of the same bytes, the *naive loader* (the simple
+//! reference implementation), and a broker. A loader's *answer* is a digest of the state that it has loaded.
 
 use std::fmt::Write as _;
 use std::num::NonZero;
@@ -37,6 +40,7 @@ pub fn table(result: &RunResult) -> String {
     out
 }
 
+/// Formats the cells of a row that follow its name.
 fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     let Some(seconds) = row.seconds() else {
         return "no valid sample".to_owned();
@@ -52,7 +56,7 @@ fn line(result: &RunResult, row: &Row, broker: Option<&Row>) -> String {
     let of_read =
         result.read_for(&row.key).and_then(|read| MedianRatio::of_rounds(row.times_faster_than(read)));
     let of_naive = match row.key.loader {
-        // The reference loader always has one thread and fresh memory, whatever this row has.
+        // The naive loader always has one thread and fresh memory, whatever this row has.
         Loader::Redrive { .. } => {
             result.naive_for(&row.key).and_then(|naive| MedianRatio::of_rounds(row.times_faster_than(naive)))
         }
@@ -88,8 +92,9 @@ fn figure(number: f64) -> String {
 /// Formats the bytes per id of the index, with its peak in parentheses. If the index size is unknown, it formats only
 /// the process's peak.
 fn bytes_per_id(row: &Row) -> String {
-    let Some(once) = row.valid().next().map(|sample| &sample.once).filter(|once| once.ids > 0) else {
-        return "—".to_owned();
+    let once = match row.valid().next() {
+        Some(sample) if sample.once.ids > 0 => &sample.once,
+        _ => return "—".to_owned(),
     };
     let each = |bytes: u64| bytes as f64 / once.ids as f64;
     if once.map_bytes > 0 {
@@ -117,8 +122,10 @@ fn notes(result: &RunResult) -> Vec<String> {
         }
         _ => notes.push(format!("DIFFERENT ANSWERS: {answers:?}")),
     }
-    if let Some(right) = result.scenario.answer.as_ref().filter(|_| !result.is_right()) {
-        notes.push(format!("WRONG ANSWER: sha-256 {right} was expected"));
+    if let Some(expected) = &result.scenario.answer
+        && !result.is_right()
+    {
+        notes.push(format!("WRONG ANSWER: sha-256 {expected} was expected"));
     }
 
     notes.extend(read_note(result));
@@ -128,9 +135,9 @@ fn notes(result: &RunResult) -> Vec<String> {
     }
 
     for row in &result.rows {
-        let reasons = row.samples.iter().filter_map(|sample| sample.invalid.as_deref());
-        if let Some(reason) = reasons.clone().next() {
-            let bad = reasons.count();
+        let reasons: Vec<&str> = row.samples.iter().filter_map(|sample| sample.invalid.as_deref()).collect();
+        if let Some(reason) = reasons.first() {
+            let bad = reasons.len();
             let all = row.samples.len();
             notes.push(format!("INVALID {}: {bad} of {all} repeats: {reason}", row.key));
         }
@@ -146,12 +153,12 @@ fn read_note(result: &RunResult) -> Option<String> {
         .iter()
         .filter(is_read)
         .filter_map(|row| {
-            let of = |number: fn(&crate::job::Once) -> f64| {
+            let spread_of = |number: fn(&crate::job::Once) -> f64| {
                 Spread::of(row.valid().map(|sample| number(&sample.once)))
             };
-            let read = of(|once| once.bytes as f64 / once.seconds / 1e9)?;
-            let first = of(|once| once.bytes as f64 / once.first_touch_seconds / 1e9)?;
-            let copy = of(|once| once.memcpy_bytes_per_second / 1e9)?;
+            let read = spread_of(|once| once.bytes as f64 / once.seconds / 1e9)?;
+            let first = spread_of(|once| once.bytes as f64 / once.first_touch_seconds / 1e9)?;
+            let copy = spread_of(|once| once.memcpy_bytes_per_second / 1e9)?;
             Some(format!(
                 "{:.1} GB/s on {} thread(s) (first touch of the mapping {:.1}, memcpy {:.1})",
                 read.median, row.key.threads, first.median, copy.median
@@ -170,7 +177,10 @@ fn cold_note(result: &RunResult) -> Option<String> {
     Some(format!("direct I/O: {:.2} GB/s, best with {depths:?} reads in flight", rate.median))
 }
 
-/// Reports per-thread efficiency for the rounds in which each thread had a core.
+/// Reports how well each row with this number of threads scales.
+///
+/// Virtual CPUs may share a core, so a *probe* before each round measures whether each thread has a core of its own.
+/// The efficiency is computed only from the *good* rounds, in which that was the case.
 fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
     if threads.get() == 1 {
         return Vec::new();
@@ -191,24 +201,24 @@ fn scaling_notes(result: &RunResult, threads: NonZero<usize>) -> Vec<String> {
     // Compare each row with the same configuration on one thread.
     let is_good_round = |round: u32| probes.iter().any(|probe| probe.round == round && probe.is_enough);
     for row in result.rows.iter().filter(|row| row.key.threads == threads) {
-        let alone = result.rows.iter().find(|alone| {
-            alone.key.threads.get() == 1
-                && alone.key.loader == row.key.loader
-                && alone.key.cache == row.key.cache
+        let one_thread_row = result.rows.iter().find(|other| {
+            other.key.threads.get() == 1
+                && other.key.loader == row.key.loader
+                && other.key.cache == row.key.cache
         });
-        let good = Row {
+        let Some(one_thread_row) = one_thread_row else { continue };
+        let in_good_rounds = Row {
             samples: row.samples.iter().filter(|sample| is_good_round(sample.round)).cloned().collect(),
             ..row.clone()
         };
-        let times = alone.map(|alone| good.times_faster_than(alone)).unwrap_or_default();
-        if let Some(times) = Spread::of(times) {
-            let each = threads.get() as f64;
+        if let Some(speedup) = Spread::of(in_good_rounds.times_faster_than(one_thread_row)) {
+            let thread_count = threads.get() as f64;
             notes.push(format!(
                 "  {}: per-thread efficiency {:.2} ({:.2} … {:.2})",
                 row.key,
-                times.median / each,
-                times.min / each,
-                times.max / each
+                speedup.median / thread_count,
+                speedup.min / thread_count,
+                speedup.max / thread_count
             ));
         }
     }
