@@ -1,8 +1,8 @@
 //! Summarises the ratio of two measured cases: its median, with a 95% confidence interval that assumes no distribution.
 //! Every output uses this method.
 //!
-//! The interval narrows as rounds are added, whereas the range of the samples only widens. So the range is reported only if there are
-//! too few samples for an interval, and then with their number.
+//! The interval narrows as rounds are added, whereas the range of the samples only widens. So the range is reported
+//! only if there are too few samples for an interval, and then with their number.
 
 use super::rank_sum::RankSum;
 use super::spread::Spread;
@@ -50,8 +50,8 @@ impl MedianRatio {
         Some(range.narrowed(&ratios, outside_sign_interval(rounds)))
     }
 
-    /// Summarises `numerators` over `denominators`, for samples that were not taken in the same rounds. The median is that of the
-    /// ratios of all pairs (Hodges–Lehmann). Returns `None` if no pair has a finite ratio.
+    /// Summarises `numerators` over `denominators`, for samples that were not taken in the same rounds. The median is
+    /// that of the ratios of all pairs (Hodges–Lehmann). Returns `None` if no pair has a finite ratio.
     pub(crate) fn of_groups(numerators: &[f64], denominators: &[f64]) -> Option<Self> {
         let pairs = numerators.iter().flat_map(|above| denominators.iter().map(move |below| above / below));
         let ratios = sorted(pairs.filter(|ratio| ratio.is_finite()));
@@ -65,7 +65,7 @@ impl MedianRatio {
         Some(range.narrowed(&ratios, outside_rank_sum_interval(samples)))
     }
 
-    /// Describes a ratio by its range, and the numbers of samples behind it.
+    /// Describes a ratio by its range. `samples` has the numbers of samples of the case and of its baseline.
     pub(crate) fn of_range(Spread { min, median, max }: Spread, samples: [usize; 2]) -> Self {
         Self { median, low: min, high: max, bounds: Bounds::Range { samples } }
     }
@@ -84,7 +84,10 @@ impl MedianRatio {
 
     /// Whether the bounds, as printed, include 1, so that the median's direction may be noise.
     pub(crate) fn is_unclear(&self) -> bool {
-        self.low < self.high && self.low < ROUNDS_TO_ONE && self.high.recip() < ROUNDS_TO_ONE
+        let has_width = self.low < self.high;
+        let reaches_down_to_one = self.low < ROUNDS_TO_ONE;
+        let reaches_up_to_one = self.high.recip() < ROUNDS_TO_ONE;
+        has_width && reaches_down_to_one && reaches_up_to_one
     }
 
     /// Formats the ratio as `1.20 (95% CI 1.10 … 1.30)`, without the median if the bounds include 1.
@@ -96,7 +99,8 @@ impl MedianRatio {
 }
 
 impl Bounds {
-    /// Returns the text that follows a median, such as ` (95% CI ENDS)` or ` (3 samples, range ENDS)`. `ends` is `None` if they are equal.
+    /// Returns the text that follows a median, such as ` (95% CI ENDS)` or ` (3 samples, range ENDS)`. `ends` is the
+    /// formatted lower and upper bound, or `None` if the two bounds are equal.
     pub(crate) fn in_parentheses(self, ends: Option<String>) -> String {
         let samples = match self {
             Self::Interval => return ends.map(|ends| format!(" (95% CI {ends})")).unwrap_or_default(),
@@ -123,7 +127,8 @@ fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
 /// interval that omits the `k` lowest ratios is above the median if at most `k` ratios are below the median. The result
 /// is the largest `k` for which that has a probability of at most `TAIL`.
 fn outside_sign_interval(rounds: usize) -> usize {
-    // The probabilities are kept as logarithms, because 2⁻ⁿ underflows above 1,074 rounds.
+    // The first probability is that of no ratio below the median. Each step computes the probability of one more
+    // such ratio, and `cumulative` adds them up. Logarithms are used because 2⁻ⁿ underflows above 1,074 rounds.
     let mut log_probability = -(rounds as f64) * std::f64::consts::LN_2;
     let mut cumulative = log_probability.exp();
     let mut outside = 0;
@@ -142,8 +147,9 @@ fn outside_rank_sum_interval([first, second]: [usize; 2]) -> usize {
     let distribution = RankSum::new(first, second);
     let pairs = first * second;
 
-    // U, the Mann–Whitney statistic, counts the pairs in which the second group's sample is greater. Find the largest
-    // `count` for which U is rarely that low. U is symmetric, so that is as likely as U of at least `pairs - count`.
+    // U, the Mann–Whitney statistic, counts the pairs in which the second group's sample is greater. The result is
+    // the largest `count` for which the probability of `U <= count` is at most `TAIL`. The distribution of U is
+    // symmetric, so `U >= pairs - count` has the same probability.
     let is_rare = |count: &usize| distribution.at_least(pairs - count) <= TAIL;
     (1..pairs / 2).take_while(is_rare).last().unwrap_or(0)
 }

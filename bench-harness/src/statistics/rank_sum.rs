@@ -36,11 +36,14 @@ impl RankSum {
     /// Returns the one-sided p-value for "the samples of `after` are greater than those of `before`".
     pub(crate) fn p_greater(before: &[f64], after: &[f64]) -> f64 {
         // A tie counts as half a pair. Rounding the sum down errs towards "no difference".
-        let mut halves = 0;
+        let mut halves: usize = 0;
         for earlier in before {
             for later in after {
-                // A greater sample adds two halves, and a tie one.
-                halves += usize::from(later > earlier) + usize::from(later >= earlier);
+                if later > earlier {
+                    halves += 2;
+                } else if later == earlier {
+                    halves += 1;
+                }
             }
         }
         Self::new(before.len(), after.len()).at_least(halves / 2)
@@ -49,8 +52,9 @@ impl RankSum {
 
 /// Counts the orderings of `first` and `second` samples by their U, from 0 to `first * second`.
 fn count_orderings(first: usize, second: usize) -> Vec<f64> {
-    // The counts are built up one sample at a time. `current[n]` has the counts for n samples of the first group and
-    // `of_second` of the second. `previous[n]` has those for one sample fewer in the second group.
+    // The counts are built up one sample at a time. `current[n][u]` is the number of orderings whose U is `u`, for `n`
+    // samples in the first group and `of_second` in the second. `previous` is the same table for `of_second - 1`. If
+    // either group is empty, there is one ordering, and its U is 0.
     let mut previous = vec![vec![1.0]; first + 1];
     for of_second in 1..=second {
         let mut current: Vec<Vec<f64>> = vec![vec![1.0]];
@@ -73,7 +77,8 @@ fn count_orderings(first: usize, second: usize) -> Vec<f64> {
     previous.swap_remove(first)
 }
 
-/// Returns the probability that a standard normal value exceeds `z`, within 10⁻⁷. This is formula 26.2.17 of Abramowitz and Stegun.
+/// Returns the probability that a standard normal value exceeds `z`, within 10⁻⁷. This is formula 26.2.17 of
+/// Abramowitz and Stegun.
 fn normal_tail(z: f64) -> f64 {
     const SCALE: f64 = 0.231_641_9;
     const COEFFICIENTS: [f64; 5] =
