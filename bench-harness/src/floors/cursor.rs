@@ -1,8 +1,10 @@
-//! Reads Kafka's primitive types from the front of a slice. Each method returns `None` if the bytes do not hold its type.
+//! Reads Kafka's primitive types from the front of a slice. Each method returns `None` if the bytes do not hold its
+//! type.
 
 /// The bit of a varint's byte that says that another byte follows.
 const CONTINUES: u8 = 0x80;
 
+/// The bytes that have not been read yet.
 pub(super) struct Cursor<'a>(pub(super) &'a [u8]);
 
 impl<'a> Cursor<'a> {

@@ -16,7 +16,8 @@ const MAGIC: i8 = 2;
 /// Bits of a batch's attributes.
 const CODEC_BITS: i16 = 0x07;
 const CONTROL_BIT: i16 = 0x20;
-/// The header's fields between the last offset delta and the number of records: two timestamps, and the producer's id, epoch and sequence.
+/// The header's fields between the last offset delta and the number of records: two timestamps, and the producer's id,
+/// epoch and sequence.
 const UNUSED_HEADER_BYTES: usize = 8 + 8 + 8 + 2 + 4;
 
 /// The result of one pass over some segments.
@@ -134,7 +135,7 @@ fn parse_record(bytes: &[u8], base_offset: i64) -> Option<RecordView<'_>> {
     let key = record.sized_bytes()?;
     let value = record.sized_bytes()?;
 
-    // All that remains is the number of headers.
+    // All that may remain is the number of headers, which must be 0.
     (record.0 == [0]).then_some(RecordView { offset, key, value })
 }
 
