@@ -35,8 +35,12 @@ use crate::matrix::settings::Settings;
 use crate::page_cache::{self, Cache};
 
 const LOAD_LIMIT: Duration = Duration::from_secs(1200);
+/// The numbers of a partition's loads, in the order in which the broker logs them.
+const FIRST_LOAD: usize = 0;
+const SECOND_LOAD: usize = 1;
 /// Logged by the controller when it fences a broker.
 pub(crate) const FENCING: &str = "because its session has timed out";
+/// The node ids of the cluster's only broker and of its controller.
 pub(crate) const BROKER: i32 = 1;
 pub(crate) const CONTROLLER: i32 = 2;
 
@@ -44,17 +48,20 @@ pub(crate) const CONTROLLER: i32 = 2;
 pub(crate) fn fetch(version: &str, cache: &Path) -> Result<Kafka, BenchError> {
     let kafka = Kafka::fetch(version, cache)
         .map_err(|error| BenchError::Broker(format!("{error}; it needs JDK 17 and Maven")))?;
-    Ok(kafka.with_jvm(Jvm::Production { heap_mib: crate::facts::memory_bytes() >> 21 }))
+    let half_of_memory_mib = (crate::facts::memory_bytes() >> 20) / 2;
+    Ok(kafka.with_jvm(Jvm::Production { heap_mib: half_of_memory_mib }))
 }
 
-/// Runs a broker in `dir` on a copy of `root`, and checks its answers against a replay. Returns the seconds of the
-/// first load and of the load after re-election. If the page cache was not warm, it also returns the reason.
+/// Runs a broker in `dir` on a copy of the log directory `root`, and checks its answers against a replay. Returns the
+/// seconds of the first load and of the load after re-election. If the page cache was not warm, it also returns the
+/// reason.
 pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2], Option<String>)> {
     let expected = Expected::of(root)?;
     let count = format!("transaction.state.log.num.partitions={}", expected.partitions);
-    let settings = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
-    let settings = |_| settings.iter().map(ToString::to_string).collect();
-    let mut cluster = Cluster::start(kafka, dir, 1, Controllers::Dedicated, settings)?;
+    let properties = [&QUIET[..], &[&count, "log.cleaner.enable=false"]].concat();
+    let properties_of_node = |_| properties.iter().map(ToString::to_string).collect();
+    let brokers = 1;
+    let mut cluster = Cluster::start(kafka, dir, brokers, Controllers::Dedicated, properties_of_node)?;
 
     // The broker adopts the copied partitions when it creates the topic.
     let copy = cluster.broker(BROKER).log_dir();
@@ -65,35 +72,40 @@ pub(crate) fn load(kafka: &Kafka, root: &Path, dir: &Path) -> Outcome<([f64; 2],
     let warm_up = || page_cache::bring_and_check(&data::segments(&copy)?, Cache::Warm);
 
     // The first load runs in a new JVM.
-    let cached = warm_up()?;
+    let first_warm_up = warm_up()?;
     cluster.create_transaction_log(None)?;
-    let first = expected.wait_for_load(&mut cluster, 0)?;
+    let first_seconds = expected.wait_for_load(&mut cluster, FIRST_LOAD)?;
 
     // A fenced broker loses its partitions, and loads them again once it is re-elected.
     cluster.broker(BROKER).signal(Signal::SIGSTOP)?;
     cluster.broker(CONTROLLER).wait_for("fencing", LOAD_LIMIT, |log| log.contains(FENCING).then_some(()))?;
-    let cached = cached.and(warm_up()?);
+    let second_warm_up = warm_up()?;
     cluster.broker(BROKER).signal(Signal::SIGCONT)?;
-    Ok(([first, expected.wait_for_load(&mut cluster, 1)?], cached.err()))
+    let second_seconds = expected.wait_for_load(&mut cluster, SECOND_LOAD)?;
+
+    let why_not_warm = first_warm_up.err().or(second_warm_up.err());
+    Ok(([first_seconds, second_seconds], why_not_warm))
 }
 
 /// The state that a broker must load.
 struct Expected {
     partitions: usize,
     ids: u64,
+    /// The ids that are in the state `Ongoing`.
     ongoing: BTreeSet<String>,
 }
 
 impl Expected {
     fn of(root: &Path) -> Outcome<Self> {
         let loaded = redrive::replay(root)?.run()?;
-        let end =
-            loaded.partitions.iter().map(|one| one.topic_partition.partition as usize + 1).max().unwrap_or(0);
+        let numbers = loaded.partitions.iter().map(|one| one.topic_partition.partition as usize);
+        let highest_plus_one = numbers.map(|number| number + 1).max().unwrap_or(0);
+        let has_gaps = highest_plus_one != loaded.partitions.len();
         let ongoing = loaded.maps().flat_map(|map| map.in_states(&[TransactionState::Ongoing]));
         Ok(Self {
             // If the partition numbers have gaps, the directory is from one broker of a cluster, and the real count is
             // unknown. Assume at least Kafka's default of 50.
-            partitions: if end == loaded.partitions.len() { end } else { end.max(50) },
+            partitions: if has_gaps { highest_plus_one.max(50) } else { highest_plus_one },
             ids: loaded.maps().map(|map| map.len() as u64).sum(),
             ongoing: ongoing.map(|entry| Ok(entry?.id().into_owned())).collect::<Outcome<_>>()?,
         })
@@ -102,8 +114,10 @@ impl Expected {
     /// Waits until every partition has finished its `nth` load (from 0), checks the loaded state, and returns the load
     /// time in seconds.
     fn wait_for_load(&self, cluster: &mut Cluster, nth: usize) -> Outcome<f64> {
-        let finished =
-            |log: &str| Some(nth_loads(&loads(log), nth)).filter(|loads| loads.len() == self.partitions);
+        let finished = |log: &str| {
+            let finished_loads = nth_loads(&loads(log), nth);
+            (finished_loads.len() == self.partitions).then_some(finished_loads)
+        };
         let loads = cluster.broker(BROKER).wait_for("the load", LOAD_LIMIT, finished)?;
 
         let ids: u64 = loads.iter().map(|load| load.ids).sum();
@@ -113,7 +127,8 @@ impl Expected {
 
         let request = ListTransactionsRequest::default().with_state_filters(vec!["Ongoing".into()]);
         let list = wait_for("ListTransactions", LOAD_LIMIT, || {
-            Ok(Some(cluster.call(&request)?).filter(|list| list.error_code == 0))
+            let response = cluster.call(&request)?;
+            Ok((response.error_code == 0).then_some(response))
         })?;
         let ongoing =
             list.transaction_states.iter().map(|state| state.transactional_id.to_string()).collect();
@@ -121,12 +136,13 @@ impl Expected {
             return Err(format!("Kafka and redrive disagree on whether {id:?} is Ongoing").into());
         }
 
-        Ok(loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum::<u64>() as f64 / 1e3)
+        let loading_ms: u64 = loads.iter().map(|load| load.ms.saturating_sub(load.scheduler_ms)).sum();
+        Ok(loading_ms as f64 / 1e3)
     }
 }
 
-/// Measures a broker's first load and its load after re-election, once per configured startup. The broker's log must
-/// match `answer`, if given.
+/// Measures a broker's first load and its load after re-election, once per configured startup. `made` describes the
+/// generated log to load. If `answer` is given, a replay of that log must have this digest.
 ///
 /// # Errors
 /// [`BenchError::Broker`] if the broker cannot run or loads the wrong number of ids; [`BenchError::Generate`],
@@ -154,6 +170,7 @@ pub(crate) fn rows_in(
     let (root, _) = data::prepare(&made.data, &settings.data)?;
     check_answer(&root, answer, settings)?;
 
+    // The first row is for the load in a new JVM, and the second for the load after re-election.
     let mut rows = [Memory::Fresh, Memory::Reused].map(|memory| Row {
         key: RowKey {
             loader: Loader::Broker { version: version.to_owned(), memory },
@@ -227,8 +244,9 @@ pub(crate) fn loaded_ids(log: &str) -> Option<u64> {
 
 /// Returns the `nth` load (from 0) of each partition that has been loaded that often.
 fn nth_loads(loads: &[LoggedLoad], nth: usize) -> Vec<LoggedLoad> {
-    let earlier = |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
-    (0..loads.len()).filter(|&at| earlier(at) == nth).map(|at| loads[at].clone()).collect()
+    let earlier_loads_of_partition =
+        |at: usize| loads[..at].iter().filter(|load| load.partition == loads[at].partition).count();
+    (0..loads.len()).filter(|&at| earlier_loads_of_partition(at) == nth).map(|at| loads[at].clone()).collect()
 }
 
 #[cfg(test)]

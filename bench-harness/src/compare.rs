@@ -10,6 +10,8 @@
 //! A regression is a slowdown of at least 2 % with p below 5 %. The interval is not corrected, so among many rows a few
 //! intervals may exclude 1 without a regression. Detecting a regression takes at least 4 repeats per run for one row,
 //! and 5 for up to twelve rows. The verdict names the rows that have too few repeats.
+//!
+//! The runs' *answers* are compared too. An answer is a digest of the state that a loader has read from the log.
 
 use std::fmt::Write as _;
 
@@ -74,17 +76,20 @@ impl Verdict {
         self.text_with(&[])
     }
 
-    /// Formats the result, with the bounds of each change for which `ratios` has them.
+    /// Formats the result. `ratios` is either empty, or has the bounds to print for each change, in the same order.
     fn text_with(&self, ratios: &[MedianRatio]) -> String {
         let mut out = String::new();
         let width = self.changes.iter().map(|change| change.row.len()).max().unwrap_or(0);
         let percent = |ratio: f64| (ratio - 1.0) * 100.0;
         for (number, change) in self.changes.iter().enumerate() {
-            let word = match change {
-                _ if change.is_regression() => "SLOWER",
-                _ if change.is_improvement() => "faster",
-                _ if !change.could_tell => "too few repeats to tell",
-                _ => "within noise",
+            let word = if change.is_regression() {
+                "SLOWER"
+            } else if change.is_improvement() {
+                "faster"
+            } else if change.could_tell {
+                "within noise"
+            } else {
+                "too few repeats to tell"
             };
             let p = change.p_slower.min(change.p_faster);
             let _ = write!(out, "{:width$}  {:+6.1} %  p {p:.3}  {word}", change.row, percent(change.ratio));
@@ -105,13 +110,18 @@ impl Verdict {
 
     fn conclusion(&self) -> String {
         let slower = self.changes.iter().filter(|change| change.is_regression()).count();
-        let silent = self.changes.iter().filter(|change| !change.could_tell).count();
-        match (self.is_other_answer, slower, self.changes.len()) {
-            (true, ..) => "the answers differ".to_owned(),
-            (_, _, 0) => "the runs have no row in common".to_owned(),
-            (_, 0, _) if silent > 0 => format!("no regression seen, but {silent} rows cannot tell"),
-            (_, 0, rows) => format!("no regression in {rows} rows"),
-            (_, slower, rows) => format!("regression in {slower} of {rows} rows"),
+        let undecided = self.changes.iter().filter(|change| !change.could_tell).count();
+        let rows = self.changes.len();
+        if self.is_other_answer {
+            "the answers differ".to_owned()
+        } else if rows == 0 {
+            "the runs have no row in common".to_owned()
+        } else if slower > 0 {
+            format!("regression in {slower} of {rows} rows")
+        } else if undecided > 0 {
+            format!("no regression seen, but {undecided} rows cannot tell")
+        } else {
+            format!("no regression in {rows} rows")
         }
     }
 }
@@ -138,7 +148,8 @@ impl RunComparison {
             }
         }
 
-        let is_relative = [a, b].iter().all(|run| run.rows.iter().any(|row| row.key.loader == Loader::Read));
+        let has_read_baseline = |run: &RunResult| run.rows.iter().any(|row| row.key.loader == Loader::Read);
+        let is_relative = has_read_baseline(a) && has_read_baseline(b);
         let mut rows = Vec::new();
         for row in b.rows.iter().filter(|row| row.key.loader != Loader::Read) {
             if let Some(earlier) = a.rows.iter().find(|earlier| earlier.key == row.key) {
@@ -153,8 +164,10 @@ impl RunComparison {
         let is_same_log = a.data.data == b.data.data && a.data.now_ms == b.data.now_ms;
         let answers_a = a.answers();
         let answers_b = b.answers();
-        let is_same_answer = answers_a.is_empty() || answers_b.is_empty() || answers_a == answers_b;
-        let is_other_answer = answers_b.len() > 1 || is_same_log && !is_same_answer;
+        let both_have_answers = !answers_a.is_empty() && !answers_b.is_empty();
+        let has_answer_changed = is_same_log && both_have_answers && answers_a != answers_b;
+        let loaders_disagree = answers_b.len() > 1;
+        let is_other_answer = loaders_disagree || has_answer_changed;
         Self { verdict: Verdict { changes, differences, is_other_answer, is_relative }, ratios }
     }
 
@@ -198,10 +211,12 @@ fn costs(case: &Case) -> Vec<f64> {
     positive.map(|value| if case.unit.is_rate() { value.recip() } else { value }).collect()
 }
 
+/// Returns a note about `what` if its values in the two runs differ.
 fn differ<T: PartialEq + std::fmt::Debug>(what: &str, a: T, b: T) -> Option<String> {
     (a != b).then(|| format!("{what} differs: {a:?}, then {b:?}"))
 }
 
+/// Returns a note for each difference between the machines or the builds of two runs.
 fn differences(a: &Facts, b: &Facts) -> Vec<String> {
     let all = [
         differ("the CPU", &a.cpu, &b.cpu),
@@ -221,12 +236,19 @@ struct RowTimes {
 
 /// Returns the change and the ratio of each row that has samples in both runs.
 fn test_rows(rows: Vec<RowTimes>) -> (Vec<Change>, Vec<MedianRatio>) {
-    let with_ratio = |row: RowTimes| Some((MedianRatio::of_groups(&row.after, &row.before)?, row));
-    let (ratios, rows): (Vec<_>, Vec<_>) = rows.into_iter().filter_map(with_ratio).unzip();
+    let mut ratios = Vec::new();
+    let mut comparable_rows = Vec::new();
+    for row in rows {
+        if let Some(ratio) = MedianRatio::of_groups(&row.after, &row.before) {
+            ratios.push(ratio);
+            comparable_rows.push(row);
+        }
+    }
 
     let mut changes = Vec::new();
-    for (ratio, RowTimes { name, before, after }) in ratios.iter().zip(rows) {
-        // The p-value is smallest if every sample of one run is above every sample of the other.
+    for (ratio, RowTimes { name, before, after }) in ratios.iter().zip(comparable_rows) {
+        // The p-value is smallest if every sample of one run is above every sample of the other. Holm's correction
+        // multiplies it by up to the number of rows. If that is not significant, the row has too few repeats.
         let smallest_p = RankSum::new(before.len(), after.len()).at_least(before.len() * after.len());
         changes.push(Change {
             row: name,
@@ -245,9 +267,11 @@ fn test_rows(rows: Vec<RowTimes>) -> (Vec<Change>, Vec<MedianRatio>) {
 /// Returns a row's valid times. If `is_relative` is set and the row has a read baseline, each time is a multiple of
 /// that baseline's time in the same round.
 fn times(run: &RunResult, row: &Row, is_relative: bool) -> Vec<f64> {
-    match run.read_for(&row.key).filter(|_| is_relative) {
-        Some(read) => row.times_faster_than(read).into_iter().map(|share| 1.0 / share).collect(),
-        None => row.valid().map(|sample| sample.once.seconds).collect(),
+    match run.read_for(&row.key) {
+        Some(read) if is_relative => {
+            row.times_faster_than(read).into_iter().map(|speed| 1.0 / speed).collect()
+        }
+        _ => row.valid().map(|sample| sample.once.seconds).collect(),
     }
 }
 

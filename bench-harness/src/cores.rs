@@ -20,8 +20,8 @@ const RATIO_PER_THREAD_MIN: f64 = 0.95;
 
 /// Returns the throughput of `threads` threads relative to one.
 pub fn ratio(threads: NonZero<usize>) -> f64 {
-    let alone = best(NonZero::<usize>::MIN);
-    let together = best(threads);
+    let alone = best_time(NonZero::<usize>::MIN);
+    let together = best_time(threads);
     threads.get() as f64 * alone.as_secs_f64() / together.as_secs_f64()
 }
 
@@ -30,13 +30,13 @@ pub fn is_enough(ratio: f64, threads: NonZero<usize>) -> bool {
     ratio >= RATIO_PER_THREAD_MIN * threads.get() as f64
 }
 
-/// Returns the best of several tries of [`together`].
-fn best(threads: NonZero<usize>) -> Duration {
-    (0..TRIES).map(|_| together(threads)).min().unwrap_or_default()
+/// Returns the shortest time of several tries.
+fn best_time(threads: NonZero<usize>) -> Duration {
+    (0..TRIES).map(|_| time_on_threads(threads)).min().unwrap_or_default()
 }
 
 /// Starts the same work on each thread at once, and returns the time of the slowest thread.
-fn together(threads: NonZero<usize>) -> Duration {
+fn time_on_threads(threads: NonZero<usize>) -> Duration {
     let barrier = Barrier::new(threads.get());
     thread::scope(|scope| {
         let work = || {

@@ -20,6 +20,8 @@ use crate::error::{BenchError, Outcome};
 
 /// Maximum age of cached data in ms. Older data is generated again, because a broker expires ids by their timestamps.
 const AGE_MAX_MS: i64 = 14 * 86_400_000;
+/// A copy of more bytes than this is synced.
+const UNSYNCED_COPY_BYTES_MAX: u64 = 1 << 20;
 
 /// The log directory of a scenario, as `redrive generate` makes it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -64,7 +66,8 @@ impl<T: ValueEnum> Serialize for Named<T> {
 impl<'de, T: ValueEnum> Deserialize<'de> for Named<T> {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
-        T::from_str(&name, false).map(Self).map_err(|_| {
+        let ignore_case = false;
+        T::from_str(&name, ignore_case).map(Self).map_err(|_| {
             let variants = T::value_variants().iter().filter_map(T::to_possible_value);
             let names: Vec<String> = variants.map(|value| value.get_name().to_owned()).collect();
             serde::de::Error::custom(format!("unknown value {name:?}; use one of {}", names.join(", ")))
@@ -180,7 +183,8 @@ pub(crate) fn partition_files(root: &Path) -> Result<Vec<PathBuf>, BenchError> {
     Ok(files)
 }
 
-/// Copies files below `from` to the same paths below `to`. Syncs large ones, so that no writeback disturbs a measurement.
+/// Copies files below `from` to the same paths below `to`. Syncs large ones, so that no writeback disturbs a
+/// measurement.
 pub(crate) fn copy(files: &[PathBuf], from: &Path, to: &Path) -> Outcome {
     for file in files {
         let path = to.join(file.strip_prefix(from)?);
@@ -188,11 +192,8 @@ pub(crate) fn copy(files: &[PathBuf], from: &Path, to: &Path) -> Outcome {
             fs::create_dir_all(path.parent().unwrap_or(to))?;
             // Unlike `fs::copy`, this gives a writable copy of a read-only file.
             let mut copy = fs::File::create(&path)?;
-            if std::io::copy(&mut fs::File::open(file)?, &mut copy)? > 1 << 20 {
-                copy.sync_data()
-            } else {
-                Ok(())
-            }
+            let copied_bytes = std::io::copy(&mut fs::File::open(file)?, &mut copy)?;
+            if copied_bytes > UNSYNCED_COPY_BYTES_MAX { copy.sync_data() } else { Ok(()) }
         };
         write().map_err(BenchError::io("copy to", &path))?;
     }
@@ -205,7 +206,11 @@ pub(crate) fn files_below(dir: &Path) -> Result<Vec<PathBuf>, BenchError> {
     for entry in fs::read_dir(dir).map_err(BenchError::io("list", dir))? {
         let entry = entry.map_err(BenchError::io("list", dir))?;
         let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        files.extend(if is_dir { files_below(&entry.path())? } else { vec![entry.path()] });
+        if is_dir {
+            files.extend(files_below(&entry.path())?);
+        } else {
+            files.push(entry.path());
+        }
     }
     files.sort();
     Ok(files)

@@ -52,11 +52,13 @@ impl Facts {
         static COMMIT: LazyLock<String> = LazyLock::new(commit);
         static RUSTC: LazyLock<String> = LazyLock::new(|| output_of("rustc", &["--version"]));
 
-        let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+        let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let field = |name: &str| -> String {
-            let line = cpu.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
-            line.unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
+            let value =
+                cpuinfo.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
+            value.unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
         };
+        // x86 lists its features under "flags", and Arm under "Features".
         let flags = [field("flags"), field("Features")].join(" ");
 
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
@@ -70,13 +72,7 @@ impl Facts {
             processors: thread::available_parallelism().map_or(0, std::num::NonZero::get),
             memory_bytes: memory_bytes(),
             kernel: output_of("uname", &["-sr"]),
-            file_system: output_of("df", &["--output=fstype,source", &data.to_string_lossy()])
-                .lines()
-                .nth(1)
-                .unwrap_or_default()
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" on "),
+            file_system: file_system_of(data),
             transparent_huge_pages: read("/sys/kernel/mm/transparent_hugepage/enabled"),
             load_before: read("/proc/loadavg"),
             commit: COMMIT.clone(),
@@ -84,6 +80,13 @@ impl Facts {
             build: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
         }
     }
+}
+
+/// Returns the type and the device of the file system that holds `dir`, such as `ext4 on /dev/sda1`.
+fn file_system_of(dir: &Path) -> String {
+    let table = output_of("df", &["--output=fstype,source", &dir.to_string_lossy()]);
+    let line_after_heading = table.lines().nth(1).unwrap_or_default();
+    line_after_heading.split_whitespace().collect::<Vec<_>>().join(" on ")
 }
 
 /// Memory of the machine, bytes.
@@ -145,20 +148,20 @@ fn meminfo(field: &str) -> u64 {
     bytes.min(number_after("/sys/fs/cgroup/memory.max", "").unwrap_or(u64::MAX))
 }
 
-/// Returns the number that follows the first `label` in a file.
+/// Returns the number that follows the first `label` in a file. With an empty label, that is the file's first word.
 fn number_after(path: &str, label: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
-    text.split_once(label)?.1.split_whitespace().next()?.parse().ok()
+    let (_, after_label) = text.split_once(label)?;
+    after_label.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the repository's commit, with `+` if the sources have uncommitted changes.
 fn commit() -> String {
     let here = env!("CARGO_MANIFEST_DIR");
     let head = output_of("git", &["-C", here, "rev-parse", "HEAD"]);
-    let differs =
-        !output_of("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"])
-            .is_empty();
-    if differs { head + "+" } else { head }
+    let changed_sources =
+        output_of("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"]);
+    if changed_sources.is_empty() { head } else { head + "+" }
 }
 
 /// Returns a command's trimmed output, which is empty if the command cannot run.

@@ -2,6 +2,10 @@
 //!
 //! A fresh process has no pre-faulted memory or warm allocator. A load is timed from opening the directory until any
 //! id can be looked up, the counts by state are known and the pending completions are listed.
+//!
+//! The parent passes a `Job` as JSON on the command line, and the process prints a `Measured` as JSON. The job is a
+//! load by redrive, or one of two baselines: a plain read of the segments, or a load by the *naive loader*, which is
+//! the simple reference implementation. A load's *answer* is a digest of the state that it has loaded.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -160,7 +164,7 @@ pub struct Once {
     pub depth: usize,
 }
 
-/// A job or result whose JSON also has a `cpu_path` field.
+/// A job or result whose JSON also has a `cpu_path` field: the instruction set that replay uses, such as `avx2`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OnCpu<T> {
     cpu_path: Option<String>,
@@ -180,6 +184,7 @@ impl<T> OnCpu<T> {
 /// # Errors
 /// If this machine does not support `cpu`.
 pub fn resolve_cpu(cpu: CpuPath) -> Result<CpuPath, redrive::Error> {
+    // A replay reports its CPU path, so replay one empty segment in memory.
     let storage = MemoryStorage::new();
     storage.write(format!("/logs/{TOPIC}-0/{:020}.log", 0), Vec::new());
     Ok(Replay::open(Arc::new(storage), ["/logs"])?.cpu(cpu).run()?.cpu)
@@ -202,8 +207,8 @@ impl Job {
             .output()
             .map_err(BenchError::io("start", program))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            return Err(BenchError::Load(format!("{job}: {}: {}", output.status, said.trim())));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            return Err(BenchError::Load(format!("{job}: {}: {}", output.status, stderr.trim())));
         }
         serde_json::from_slice(&output.stdout).map_err(BenchError::content("the answer of a process"))
     }
@@ -217,13 +222,19 @@ impl Job {
         cache: Cache,
         totals: [u64; 3],
     ) -> Result<(Measured, Vec<String>), BenchError> {
-        let mut invalid = Vec::from_iter(bring_and_check(&data::segments(&self.root)?, cache)?.err());
+        let mut invalid = Vec::new();
+        if let Err(wrong_cache_state) = bring_and_check(&data::segments(&self.root)?, cache)? {
+            invalid.push(wrong_cache_state);
+        }
         let measured = self.run_in_on(program, cpu)?;
 
+        // A plain read decodes nothing, so it finds the log's bytes but no ids or records.
+        let [bytes, _ids, _records] = totals;
+        let read_totals = [bytes, 0, 0];
         let (expected, asked_io) = match self.work {
             Work::Redrive { io, loads, .. } => (vec![totals; loads as usize], io.reported()),
             Work::Naive => (vec![totals], None),
-            Work::Read { .. } | Work::ReadDirect => (vec![[totals[0], 0, 0]], None),
+            Work::Read { .. } | Work::ReadDirect => (vec![read_totals], None),
         };
         let found: Vec<_> = measured.times.iter().map(|once| [once.bytes, once.ids, once.records]).collect();
         if found != expected {
@@ -232,7 +243,9 @@ impl Job {
         }
 
         for once in &measured.times {
-            if let Some(asked) = asked_io.filter(|asked| *asked != once.io) {
+            if let Some(asked) = asked_io
+                && asked != once.io
+            {
                 invalid.push(format!("io was {}, not {asked}", once.io));
             }
             if once.bytes as f64 / once.seconds < once.memcpy_bytes_per_second {
@@ -249,8 +262,10 @@ impl Job {
     pub fn answer_on_stdout(job: &str) -> Result<String, BenchError> {
         let OnCpu::<Self> { cpu_path, inner: job } =
             serde_json::from_str(job).map_err(BenchError::content("a job"))?;
-        let cpu =
-            cpu_path.map_or(Ok(CpuPath::Auto), |name| name.parse()).map_err(BenchError::content("a job"))?;
+        let cpu = match cpu_path {
+            Some(name) => name.parse::<CpuPath>().map_err(BenchError::content("a job"))?,
+            None => CpuPath::Auto,
+        };
         serde_json::to_string(&job.run_on(cpu)?).map_err(BenchError::content("an answer"))
     }
 
@@ -293,7 +308,8 @@ impl Job {
                 for _ in 0..*loads {
                     let (once, loaded) = redrive_once(&self.root, *threads, *identity, *io, cpu)?;
                     measured.times.push(once);
-                    if self.answer && measured.times.len() == *loads as usize {
+                    let is_last_load = measured.times.len() == *loads as usize;
+                    if self.answer && is_last_load {
                         measured.answer = Some(answer::of_redrive(&loaded)?);
                     }
                 }
@@ -308,6 +324,7 @@ impl Job {
     }
 }
 
+/// Times one load by redrive, and returns the measurement and the loaded state.
 fn redrive_once(
     root: &Path,
     threads: NonZero<usize>,
@@ -347,11 +364,12 @@ fn redrive_once(
         map_bytes_peak: loaded.peak_map_bytes,
         io: loaded.io.name().to_owned(),
         crc: loaded.crc.to_owned(),
-        ..found(elapsed, by_state, pending.len())
+        ..common_fields(elapsed, by_state, pending.len())
     };
     Ok((once, loaded))
 }
 
+/// Times one load by the naive loader, and returns the measurement and the map of each partition.
 fn naive_once(root: &Path) -> Result<(Once, BTreeMap<i32, NaiveMap>), BenchError> {
     let failed = |error| BenchError::Load(format!("the naive loader: {error}"));
     let started = Instant::now();
@@ -376,13 +394,13 @@ fn naive_once(root: &Path) -> Result<(Once, BTreeMap<i32, NaiveMap>), BenchError
         ids: partitions.values().map(|map| map.entries.len() as u64).sum(),
         records: partitions.values().map(|map| map.records).sum(),
         io: "pread".to_owned(),
-        ..found(elapsed, by_state, pending.len())
+        ..common_fields(elapsed, by_state, pending.len())
     };
     Ok((once, partitions))
 }
 
 /// Fills the fields common to both loaders, outside the timed section.
-fn found(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usize) -> Once {
+fn common_fields(elapsed: Duration, by_state: BTreeMap<&'static str, u64>, pending: usize) -> Once {
     Once {
         seconds: elapsed.as_secs_f64(),
         // Omit the states that have no id, which the two loaders would list differently.

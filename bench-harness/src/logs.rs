@@ -15,6 +15,8 @@ use crate::error::Outcome;
 
 pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
 pub(crate) const ONE_THREAD: NonZero<usize> = NonZero::<usize>::MIN;
+/// The leader epoch of all batches and appends.
+const LEADER_EPOCH: i32 = 0;
 /// A coordinator record that takes about 200 bytes with its batch.
 pub(crate) const RECORD: CoordinatorRecord<'static> =
     CoordinatorRecord { timestamp_ms: NOW_MS, key: &[b'k'; 40], value: Some(&[7; 85]) };
@@ -24,12 +26,15 @@ pub(crate) fn open(dir: &Path, name: &str, clean_shutdown: bool) -> Log {
     let partition = TopicPartition::new(name.split('-').next().unwrap_or(name), 0);
     let state = LogState { clean_shutdown, now_ms: NOW_MS, ..LogState::default() };
     let opened = Log::open(Arc::new(FileSystem), &dir.join(name), partition, LogConfig::default(), &state);
-    opened.expect("the log opens").0
+    let (log, _) = opened.expect("the log opens");
+    log
 }
 
 /// Opens or creates a log directory.
 pub(crate) fn root(dir: &Path) -> LogManager {
-    LogManager::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens").0
+    let (manager, _) =
+        LogManager::open(Arc::new(FileSystem), dir, &options()).expect("the log directory opens");
+    manager
 }
 
 /// Default settings, with one recovery thread.
@@ -45,14 +50,14 @@ pub(crate) fn batch(bytes: usize) -> Outcome<Vec<u8>> {
     let mut builder = BatchBuilder::new(Offset(0));
     builder
         .push(&NewRecord { timestamp: NOW_MS, key: Some(b"k"), value: Some(&value), headers: &[] })?
-        .leader_epoch(0);
+        .leader_epoch(LEADER_EPOCH);
     Ok(builder.build()?)
 }
 
 /// Sets the batch's base offset and appends it as a follower.
 pub(crate) fn append_at(log: &Log, batch: &mut [u8], offset: i64) {
     batch[..8].copy_from_slice(&offset.to_be_bytes());
-    log.append_as_follower(batch, 0, NOW_MS).expect("an append");
+    log.append_as_follower(batch, LEADER_EPOCH, NOW_MS).expect("an append");
 }
 
 /// Lists the files below `dir` with an extension.
@@ -70,11 +75,15 @@ pub(crate) fn fill(log: &Log, bytes: u64) -> Outcome {
         for offset in (log.log_end_offset().0..).take(64) {
             let record =
                 NewRecord { timestamp: NOW_MS + offset, value: Some(&[7; 954]), ..NewRecord::default() };
+            // The producers take turns, one batch each.
+            let producer_id = ProducerId(offset % 16);
+            let producer_epoch = 0;
+            let sequence = (offset / 16) as i32;
             let mut builder = BatchBuilder::new(Offset(offset));
-            builder.producer(ProducerId(offset % 16), 0, (offset / 16) as i32).push(&record)?.leader_epoch(0);
+            builder.producer(producer_id, producer_epoch, sequence).push(&record)?.leader_epoch(LEADER_EPOCH);
             batches.extend(builder.build()?);
         }
-        log.append_as_follower(&batches, 0, NOW_MS)?;
+        log.append_as_follower(&batches, LEADER_EPOCH, NOW_MS)?;
     }
     Ok(())
 }

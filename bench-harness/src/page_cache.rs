@@ -38,8 +38,8 @@ pub(crate) fn files_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Evicts the files of an engine that is running in this process, including the pages that redrive has mapped. Dirty pages stay
-/// cached, as do files that are renamed or removed during the call.
+/// Evicts the files of an engine that is running in this process, including the pages that redrive has mapped. Dirty
+/// pages stay cached, as do files that are renamed or removed during the call.
 pub(crate) fn evict_in_use(dir: &Path) -> std::io::Result<()> {
     for path in files_below(dir).unwrap_or_default() {
         if let Ok(file) = File::open(path) {
@@ -78,7 +78,7 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
             }
             Cache::Cold => {
                 let file = File::open(path).map_err(BenchError::io("open", path))?;
-                // Pages that are not on disk yet could not be dropped.
+                // The kernel cannot drop dirty pages, so sync them first. Below, a length of 0 means the whole file.
                 file.sync_data().map_err(BenchError::io("sync", path))?;
                 posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
                     .map_err(|errno| BenchError::io("drop the cached pages of", path)(errno.into()))?;
@@ -96,11 +96,13 @@ pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
         Cache::Warm => io::Cache::Warm,
         Cache::Cold => io::Cache::Cold,
     };
+    // `cached` looks at a given number of pages. This number makes it look at all of them.
+    let pages_to_sample = usize::MAX;
     for path in files {
         let failed = |error| format!("cannot check the page cache of {}: {error}", path.display());
         let file = FileSystem.open(path).map_err(failed)?;
         let len = file.size().map_err(failed)?;
-        let found = if len == 0 { expected } else { file.cached(len, usize::MAX) };
+        let found = if len == 0 { expected } else { file.cached(len, pages_to_sample) };
         if found != expected {
             return Err(format!(
                 "the page cache of {} was {}, not {}",

@@ -61,24 +61,24 @@ pub struct WarmRead {
 /// # Errors
 /// [`BenchError::Io`].
 pub fn warm(files: &[PathBuf], threads: NonZero<usize>) -> Result<WarmRead, BenchError> {
-    let (blocks, sum, first) = first_pass(files, threads)?;
-    let best = best_of(|| _ = black_box(sum_blocks(&blocks, threads)));
+    let FirstPass { blocks, sum, time } = first_pass(files, threads)?;
+    let best = best_later_pass(&blocks, threads);
     let bytes = blocks.iter().map(|block| block.len() as u64).sum();
-    Ok(WarmRead { bytes, first, best, copied: copy(bytes, threads), sum })
+    Ok(WarmRead { bytes, first: time, best, copied: time_memcpy(bytes, threads), sum })
 }
 
 /// Returns the seconds of a first read through a fresh mapping. No load can be faster, because it takes the same page
 /// faults.
 pub(crate) fn first(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
-    Ok(first_pass(files, threads)?.2.as_secs_f64())
+    Ok(first_pass(files, threads)?.time.as_secs_f64())
 }
 
-/// Returns the seconds that it takes to map segments of `__transaction_state`, follow their batches and check each CRC: the limit for
-/// a load that checks its input. Each segment goes to the next free thread.
+/// Returns the seconds that it takes to map segments of `__transaction_state`, follow their batches and check each CRC.
+/// No load that checks its input can be faster. Each segment goes to the next free thread.
 pub(crate) fn checked(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64, BenchError> {
     let started = Instant::now();
     let next = AtomicUsize::new(0);
-    // As in a load, the time of unmapping does not count.
+    // As in a load, the time of unmapping does not count. So the mappings are kept until the time has been taken.
     let regions = Mutex::new(Vec::new());
     let work = || -> Result<u64, BenchError> {
         let mut bytes = 0;
@@ -90,18 +90,27 @@ pub(crate) fn checked(files: &[PathBuf], threads: NonZero<usize>) -> Result<f64,
         }
         Ok(bytes)
     };
-    black_box(sum_on_threads(threads.get(), work)?);
+    black_box(total_bytes_on_threads(threads.get(), work)?);
     Ok(started.elapsed().as_secs_f64())
 }
 
 /// Returns the seconds of the [`first`] read and of the best later one.
 pub(crate) fn first_and_best(files: &[PathBuf], threads: NonZero<usize>) -> Result<[f64; 2], BenchError> {
-    let (blocks, _, first) = first_pass(files, threads)?;
-    Ok([first, best_of(|| _ = black_box(sum_blocks(&blocks, threads)))].map(|time| time.as_secs_f64()))
+    let pass = first_pass(files, threads)?;
+    let best = best_later_pass(&pass.blocks, threads);
+    Ok([pass.time.as_secs_f64(), best.as_secs_f64()])
 }
 
-/// Maps the files and sums them once. Returns the mapped blocks, their sum and the time.
-fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<(Vec<Region>, u8, Duration), BenchError> {
+/// The result of the first read through a fresh mapping.
+struct FirstPass {
+    /// The mapped files, in blocks of at most `BLOCK_BYTES`.
+    blocks: Vec<Region>,
+    sum: u8,
+    time: Duration,
+}
+
+/// Maps the files and sums them once.
+fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<FirstPass, BenchError> {
     let started = Instant::now();
     let mut blocks = Vec::new();
     for path in files {
@@ -115,7 +124,14 @@ fn first_pass(files: &[PathBuf], threads: NonZero<usize>) -> Result<(Vec<Region>
         }
     }
     let sum = black_box(sum_blocks(&blocks, threads));
-    Ok((blocks, sum, started.elapsed()))
+    Ok(FirstPass { blocks, sum, time: started.elapsed() })
+}
+
+/// Sums the blocks again, now without page faults, and returns the best time.
+fn best_later_pass(blocks: &[Region], threads: NonZero<usize>) -> Duration {
+    best_of(|| {
+        black_box(sum_blocks(blocks, threads));
+    })
 }
 
 fn best_of(mut work: impl FnMut()) -> Duration {
@@ -127,6 +143,7 @@ fn best_of(mut work: impl FnMut()) -> Duration {
     timed.min().unwrap_or_default()
 }
 
+/// Gives each thread an equal share of the blocks to sum. The calling thread takes the first share.
 fn sum_blocks(blocks: &[Region], threads: NonZero<usize>) -> u8 {
     let share = blocks.len().div_ceil(threads.get()).max(1);
     thread::scope(|scope| {
@@ -168,7 +185,7 @@ fn sum_by<S: Simd>(simd: S, bytes: &[u8]) -> u8 {
 }
 
 /// Runs memcpy on about this many bytes, and returns the exact count and the best time.
-fn copy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
+fn time_memcpy(bytes: u64, threads: NonZero<usize>) -> (u64, Duration) {
     let bytes = usize::try_from(bytes).unwrap_or(COPY_BYTES_MAX).clamp(COPY_BYTES_MIN, COPY_BYTES_MAX);
     let from = vec![1_u8; bytes];
     // A vector of zeros would have untouched pages, which would fault during the first copy.
@@ -200,7 +217,7 @@ pub(crate) fn buffered(files: &[PathBuf], threads: NonZero<usize>) -> Result<u64
         }
         Ok(bytes)
     };
-    sum_on_threads(threads.get(), work)
+    total_bytes_on_threads(threads.get(), work)
 }
 
 /// The result of a cold read.
@@ -233,16 +250,16 @@ pub(crate) enum Pages {
 
 /// Like [`cold`], into this kind of memory.
 pub(crate) fn cold_into(files: &[PathBuf], pages: Pages) -> Result<ColdRead, BenchError> {
-    let mut best: Option<ColdRead> = None;
+    let mut fastest: Option<ColdRead> = None;
     for depth in DEPTHS {
         let started = Instant::now();
         let bytes = direct(files, depth, pages)?;
         let elapsed = started.elapsed();
-        if best.is_none_or(|best| elapsed < best.best) {
-            best = Some(ColdRead { bytes, best: elapsed, depth });
+        if fastest.is_none_or(|earlier| elapsed < earlier.best) {
+            fastest = Some(ColdRead { bytes, best: elapsed, depth });
         }
     }
-    best.ok_or_else(|| BenchError::Load("there is nothing to read".to_owned()))
+    fastest.ok_or_else(|| BenchError::Load("there is nothing to read".to_owned()))
 }
 
 /// Reads the files with direct I/O on `depth` threads, and returns the number of bytes.
@@ -253,6 +270,7 @@ fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchErr
         Ok((file, bytes))
     };
 
+    // A piece is the work of one read: the number of a file, and the position in it at which the read starts.
     let mut pieces: Vec<(usize, u64)> = Vec::new();
     let mut opened = Vec::new();
     for (number, path) in files.iter().enumerate() {
@@ -279,10 +297,11 @@ fn direct(files: &[PathBuf], depth: usize, pages: Pages) -> Result<u64, BenchErr
         }
         Ok(bytes)
     };
-    sum_on_threads(depth, work)
+    total_bytes_on_threads(depth, work)
 }
 
-fn sum_on_threads(
+/// Runs `work` on each of `threads` threads, and adds up the numbers of bytes that they return.
+fn total_bytes_on_threads(
     threads: usize,
     work: impl Fn() -> Result<u64, BenchError> + Copy + Send,
 ) -> Result<u64, BenchError> {

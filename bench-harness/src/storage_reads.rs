@@ -45,6 +45,7 @@ impl StorageReads {
     /// Records two cases, named "`subject`, read `span`" and "`subject`, requests `span`". `span` says what the counts
     /// cover, such as "per get". `invalid` is the reason to exclude the samples, if any.
     pub(crate) fn record(self, b: &mut Bench, subject: &str, span: &str, invalid: &Option<String>) {
+        // Recording a sample takes the reason out of `b.invalid`, so the reason is set again for each sample.
         b.invalid.clone_from(invalid);
         b.record(format!("{subject}, read {span}"), Unit::Bytes, self.bytes);
         if let Some(requests) = self.requests {

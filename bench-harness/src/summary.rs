@@ -106,7 +106,8 @@ pub fn table(all: &[Measured]) -> String {
         let slowest = all
             .iter()
             .filter(|other| group(other) == group(measured))
-            .filter_map(|other| Some(other.min_median_max()?.1))
+            .filter_map(Measured::min_median_max)
+            .map(|(_, other_median, _)| other_median)
             .fold(median, f64::max);
 
         let rate = match measured.per_iteration {
