@@ -1,7 +1,8 @@
 //! `Bench`, the context in which a scenario measures.
 //!
 //! A *case* is one measured operation. A scenario runs in *rounds*, and records one sample of each case per round. It
-//! also declares *ratios*, each of which compares a case with another case, its *baseline*.
+//! also declares *ratios*, each of which compares a case with another case, its *baseline*. A *peer* is another system,
+//! such as Kafka, that redrive is compared with.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -85,6 +86,7 @@ pub struct Options {
 impl Options {
     /// Returns the value of [`Results::size`].
     pub fn size_name(&self) -> &'static str {
+        // The flags of `bench steady` make a run custom, but a smoke run keeps its name.
         let is_resized = self.size != Size::Smoke && self.steady != SteadyOptions::default();
         if self.log_dir.is_some() || is_resized {
             "custom"
@@ -99,10 +101,11 @@ impl Options {
 pub struct Bench {
     pub(crate) options: Options,
     results: Results,
+    /// The latencies of each operation, over all valid rounds.
     histograms: BTreeMap<String, Histogram<u64>>,
     /// The case of each sample, in the order of recording.
     recorded: Vec<String>,
-    /// The reason that the next sample is invalid. Recording that sample takes the reason.
+    /// A reason to exclude the next sample, such as a cold page cache. Recording that sample clears the field.
     pub(crate) invalid: Option<String>,
 }
 
@@ -156,7 +159,13 @@ impl Bench {
         }
     }
 
-    /// Returns a fixed number of rounds, for cases that are too slow to reach a confidence interval at the default size.
+    /// Returns just enough rounds for a confidence interval, except in a smoke run or if the user chose a number.
+    pub(crate) fn fewest_rounds(&self) -> Rounds {
+        self.rounds_within(0)
+    }
+
+    /// Returns a fixed number of rounds, for cases that are too slow to reach a confidence interval at the default
+    /// size.
     pub fn rounds(&self) -> Range<u32> {
         self.rounds_or(self.size(1, 3, 6))
     }
@@ -198,17 +207,24 @@ impl Bench {
     pub fn record(&mut self, case: impl Display, unit: Unit, value: f64) -> &mut Case {
         let name = case.to_string();
         let cases = &mut self.results.cases;
-        let index = cases.iter().position(|case| case.name == name).unwrap_or(cases.len());
-        if index == cases.len() {
-            cases.push(Case { name, unit, samples: Vec::new(), invalid: BTreeMap::new(), point: None });
-        }
+        let existing = cases.iter().position(|case| case.name == name);
+        let index = match existing {
+            Some(index) => index,
+            None => {
+                cases.push(Case { name, unit, samples: Vec::new(), invalid: BTreeMap::new(), point: None });
+                cases.len() - 1
+            }
+        };
         let case = &mut cases[index];
         self.recorded.push(case.name.clone());
 
         // A value that is not finite is invalid too. It is stored as 0, because JSON has no such numbers.
-        let invalid =
-            self.invalid.take().or_else(|| (!value.is_finite()).then(|| format!("measured {value}")));
-        case.invalid.extend(invalid.map(|reason| (case.samples.len(), reason)));
+        let round = case.samples.len();
+        if let Some(reason) = self.invalid.take() {
+            case.invalid.insert(round, reason);
+        } else if !value.is_finite() {
+            case.invalid.insert(round, format!("measured {value}"));
+        }
         case.samples.push(if value.is_finite() { value } else { 0.0 });
         case
     }
@@ -232,7 +248,11 @@ impl Bench {
 
     /// Like [`Self::latencies`], for a round that is already in a [`latency_histogram`].
     pub(crate) fn histogram(&mut self, name: impl Display, round: &Histogram<u64>) {
-        let invalid = self.invalid.take().or_else(|| round.is_empty().then(|| "no operation ran".to_owned()));
+        let mut invalid = self.invalid.take();
+        if invalid.is_none() && round.is_empty() {
+            invalid = Some("no operation ran".to_owned());
+        }
+
         for percentile in [50.0, 99.0] {
             self.invalid.clone_from(&invalid);
             let seconds = round.value_at_percentile(percentile) as f64 / 1e9;
@@ -254,13 +274,14 @@ impl Bench {
         let case = case.to_string();
         let baseline = baseline.to_string();
         let ratios = &mut self.results.ratios;
-        let index = ratios
-            .iter()
-            .position(|ratio| ratio.case == case && ratio.baseline == baseline)
-            .unwrap_or(ratios.len());
-        if index == ratios.len() {
-            ratios.push(Ratio::new(case, baseline));
-        }
+        let existing = ratios.iter().position(|ratio| ratio.case == case && ratio.baseline == baseline);
+        let index = match existing {
+            Some(index) => index,
+            None => {
+                ratios.push(Ratio::new(case, baseline));
+                ratios.len() - 1
+            }
+        };
         &mut ratios[index]
     }
 
@@ -310,7 +331,7 @@ impl Bench {
     pub(crate) fn finish(self) -> Results {
         let mut results = self.results;
         let mut ratios = std::mem::take(&mut results.ratios);
-        ratios.retain(|ratio| results.case(&ratio.case).and(results.case(&ratio.baseline)).is_some());
+        ratios.retain(|ratio| results.case(&ratio.case).is_some() && results.case(&ratio.baseline).is_some());
 
         // Samples can be paired by round only if the two cases took turns. They did not if the case has several
         // samples, and all samples of one side were recorded before all samples of the other.
@@ -319,8 +340,8 @@ impl Bench {
         for ratio in &mut ratios {
             let Ratio { case, baseline, .. } = &*ratio;
             let is_repeated = first(case) < last(case);
-            ratio.is_sequential =
-                is_repeated && (last(case) < first(baseline) || last(baseline) < first(case));
+            let is_one_after_the_other = last(case) < first(baseline) || last(baseline) < first(case);
+            ratio.is_sequential = is_repeated && is_one_after_the_other;
         }
         results.ratios = ratios;
 
@@ -336,6 +357,7 @@ impl Bench {
 /// Returns a command for the `redrive` CLI inside a `bench` program.
 pub(crate) fn built_in_cli(program: &Path) -> Command {
     let mut command = Command::new(program);
+    // The first `redrive` is the subcommand of `bench`. The second is the program name that the CLI's parser expects.
     command.args(["redrive", "--", "redrive"]).stdin(Stdio::null());
     command
 }

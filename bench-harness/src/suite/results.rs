@@ -15,7 +15,7 @@ use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
 use crate::statistics::{Bounds, MedianRatio, Spread};
 
-/// Format 1 is [`RunResult`](crate::matrix::result::RunResult).
+/// The version of this format. Version 1 is [`RunResult`](crate::matrix::result::RunResult).
 const FORMAT: u32 = 2;
 
 /// The measurements of one scenario.
@@ -55,6 +55,7 @@ pub struct Results {
 pub(crate) struct Timeline {
     /// The chart's title.
     pub(crate) name: String,
+    /// The line's name in the chart's legend.
     pub(crate) line: String,
     pub(crate) unit: Unit,
     /// The end of each interval in seconds, and its value.
@@ -129,7 +130,7 @@ pub struct Ratio {
     pub required: Option<f64>,
     /// The target to aim for.
     pub goal: Option<f64>,
-    /// One case ran after the other, so that samples at the same position are not from the same round.
+    /// Whether all samples of one case were taken before those of the other, so that they cannot be paired by round.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_sequential: bool,
 }
@@ -223,9 +224,11 @@ impl Results {
             return Vec::new();
         };
         let of_round = |(round, value)| {
-            let base = match ratio.is_paired(case, baseline) {
-                true => baseline.valid().find(|(other, _)| *other == round)?.1,
-                false => baseline.spread()?.median,
+            let base = if ratio.is_paired(case, baseline) {
+                let (_, of_same_round) = baseline.valid().find(|(other, _)| *other == round)?;
+                of_same_round
+            } else {
+                baseline.spread()?.median
             };
             Some(if ratio.divides_by_baseline(case) { value / base } else { base / value })
         };
@@ -243,9 +246,10 @@ impl Results {
         }
         // So far the ratios are against the baseline's median. Widen their range to the baseline's extremes.
         let base = baseline.spread()?;
-        let [low, high] = match ratio.divides_by_baseline(case) {
-            true => [base.median / base.max, base.median / base.min],
-            false => [base.min / base.median, base.max / base.median],
+        let [low, high] = if ratio.divides_by_baseline(case) {
+            [base.median / base.max, base.median / base.min]
+        } else {
+            [base.min / base.median, base.max / base.median]
         };
         let widen = |end: f64, factor: f64| if factor.is_finite() { end * factor } else { end };
         Some(Spread { min: widen(spread.min, low), max: widen(spread.max, high), ..spread })
@@ -259,6 +263,7 @@ impl Results {
             return MedianRatio::of_rounds(self.ratio_by_round(ratio));
         }
 
+        // The samples cannot be paired, so compare them as two independent groups.
         let own = case.valid_values();
         let other = baseline.valid_values();
         let of_groups = if ratio.divides_by_baseline(case) {
@@ -268,7 +273,8 @@ impl Results {
         };
         match of_groups.bounds {
             Bounds::Interval => Some(of_groups),
-            // With so few samples, the quotient of the two printed medians is the figure that a reader can check.
+            // There are too few samples for an interval. Use the quotient of the two cases' medians then, because a
+            // reader can check it against the printed figures.
             Bounds::Range { .. } => {
                 Some(MedianRatio::of_range(self.spread(ratio)?, [own.len(), other.len()]))
             }
@@ -279,7 +285,7 @@ impl Results {
     fn of_rows(StoreResult { facts, rows }: StoreResult) -> Self {
         let mut results = Self { machine: facts, ..Self::new("") };
         for Row { name, nanos, .. } in rows {
-            // A case has one row for each of its baselines.
+            // A case has one row for each of its baselines, so only its first row is converted.
             if results.case(&name).is_none() {
                 let samples = nanos.iter().map(|nanos| nanos / 1e9).collect();
                 results.cases.push(Case {

@@ -1,7 +1,7 @@
 //! How many rounds a comparison takes, and the order of its cases within a round.
 //!
-//! The number of rounds depends only on the clock, never on the ratio so far. Stopping at the first interval that excludes 1 would
-//! report a difference far more often than in 5% of runs.
+//! The number of rounds depends only on the clock, never on the ratio so far. Stopping at the first interval that
+//! excludes 1 would report a difference far more often than in 5% of runs.
 
 use std::time::{Duration, Instant};
 
@@ -37,9 +37,10 @@ impl Rounds {
     fn next_at(&mut self, now: Instant) -> Option<u32> {
         let round = self.next;
 
-        // An odd round runs the cases in reverse. It always follows its even round, so that both orders count equally.
-        let is_due = round < self.min || round % 2 == 1 || now < self.deadline;
-        if !is_due || round >= self.max {
+        // An odd round runs the cases in reverse. It runs even after the deadline, so that both orders count equally.
+        let is_odd = round % 2 == 1;
+        let is_wanted = round < self.min || is_odd || now < self.deadline;
+        if !is_wanted || round >= self.max {
             return None;
         }
         self.next += 1;

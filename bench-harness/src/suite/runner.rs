@@ -2,7 +2,7 @@
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -25,13 +25,21 @@ const RESULT_FILE: &str = "results.json";
 pub struct Runner {
     options: Options,
     root: TempDir,
+    /// Gets a message for each signal that ends the run.
     interrupts: Receiver<()>,
+}
+
+/// The reason that the runner has stopped waiting for a scenario's process.
+enum WaitEnd {
+    Interrupted,
+    Exited(ExitStatus),
+    TimedOut,
 }
 
 /// Returns the signals that end a run.
 fn interrupts() -> SigSet {
-    // The runner blocks these signals and waits for them, and so would get a SIGHUP even though `nohup` ignores it.
-    // Therefore include SIGHUP only if it is not ignored. It is the lowest bit of the `SigIgn` mask.
+    // `nohup` sets SIGHUP to be ignored. But the runner blocks these signals and waits for them, and a blocked signal
+    // is delivered even if it is ignored. So include SIGHUP only if its bit, the lowest of the `SigIgn` mask, is clear.
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -52,19 +60,29 @@ impl Runner {
 
         let (sender, receiver) = mpsc::channel();
         interrupts().thread_block()?;
-        thread::spawn(move || while interrupts().wait().is_ok() && sender.send(()).is_ok() {});
+        thread::spawn(move || {
+            while interrupts().wait().is_ok() {
+                if sender.send(()).is_err() {
+                    break;
+                }
+            }
+        });
         Ok(Self { options, root, interrupts: receiver })
     }
 
     /// Checks that there is enough free disk space and memory for a scenario.
     pub fn check(&self, benchmark: &Benchmark) -> Outcome {
-        let needs = benchmark.needs(self.options.size);
+        let [disk_needed, memory_needed] = benchmark.needs(self.options.size);
         // A scenario's needs include its dataset. If the largest existing dataset is within those needs, assume that
         // the scenario reuses it, and count its bytes as free.
-        let reused = Some(self.largest_dataset_bytes()).filter(|bytes| *bytes < needs[0]);
-        let disk = facts::free_bytes(self.root.path()) + reused.unwrap_or(0);
-        let free = [("disk space under --data", disk), ("memory", facts::available_memory_bytes())];
-        for (needed, (resource, free)) in needs.into_iter().zip(free) {
+        let dataset_bytes = self.largest_dataset_bytes();
+        let reused_bytes = if dataset_bytes < disk_needed { dataset_bytes } else { 0 };
+        let disk_free = facts::free_bytes(self.root.path()) + reused_bytes;
+        let memory_free = facts::available_memory_bytes();
+
+        for (resource, needed, free) in
+            [("disk space under --data", disk_needed, disk_free), ("memory", memory_needed, memory_free)]
+        {
             if needed > free {
                 let name = benchmark.name;
                 let [needed, free] = [needed, free].map(|bytes| bytes as f64 / f64::from(1 << 30));
@@ -86,7 +104,8 @@ impl Runner {
             let files = data::files_below(&dir.path().join("logs")).unwrap_or_default();
             files.iter().flat_map(fs::metadata).map(|file| file.len()).sum()
         };
-        fs::read_dir(&self.options.datasets).into_iter().flatten().flatten().map(bytes).max().unwrap_or(0)
+        let Ok(datasets) = fs::read_dir(&self.options.datasets) else { return 0 };
+        datasets.flatten().map(bytes).max().unwrap_or(0)
     }
 
     /// Runs a scenario, whose failure is reported in [`Results::error`]. Calls `progress` with the elapsed time.
@@ -118,33 +137,50 @@ impl Runner {
             .spawn()
             .map_err(BenchError::io("start", &options.program))?;
 
-        // `ending` is `None` after an interrupt. Otherwise it is the error to report if the process left no result.
-        let ending = loop {
-            // Notices the end of a short scenario soon, and seldom disturbs a long one.
-            let pause = (started.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100));
-            if self.interrupts.recv_timeout(pause).is_ok() {
-                break None;
-            } else if let Some(status) = child.try_wait()? {
-                break Some(format!("the process ended without a result ({status})"));
-            } else if started.elapsed() > timeout {
-                break Some(format!("no result within {} s; raise --timeout", timeout.as_secs()));
-            }
-            progress(started.elapsed());
-        };
+        let end = self.wait(&mut child, started, timeout, progress)?;
 
         // This also ends the brokers and servers of the scenario. It fails if the group has no process left.
         let _ = killpg(Pid::from_raw(child.id().try_into()?), Signal::SIGKILL);
         child.wait()?;
-        let ending = ending.ok_or("interrupted")?;
+        let error_if_no_result = match end {
+            WaitEnd::Interrupted => return Err("interrupted".into()),
+            WaitEnd::Exited(status) => format!("the process ended without a result ({status})"),
+            WaitEnd::TimedOut => format!("no result within {} s; raise --timeout", timeout.as_secs()),
+        };
 
         let mut results = Results::read(&scratch.path().join(RESULT_FILE)).unwrap_or_else(|_| {
             let mut failed = Bench::new(benchmark.name, options).finish();
-            failed.error = Some(ending);
+            failed.error = Some(error_if_no_result);
             failed
         });
         results.cpu_path = job::resolve_cpu(CpuPath::Auto)?.to_string();
         results.seconds = started.elapsed().as_secs_f64();
         Ok(results)
+    }
+
+    /// Polls a scenario's process until it exits, the run is interrupted, or `timeout` has passed since `started`.
+    fn wait(
+        &self,
+        child: &mut Child,
+        started: Instant,
+        timeout: Duration,
+        progress: impl Fn(Duration),
+    ) -> io::Result<WaitEnd> {
+        loop {
+            // The pause grows with the elapsed time. So the end of a short scenario is noticed soon, and a long
+            // scenario is seldom disturbed.
+            let pause = (started.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100));
+            if self.interrupts.recv_timeout(pause).is_ok() {
+                return Ok(WaitEnd::Interrupted);
+            }
+            if let Some(status) = child.try_wait()? {
+                return Ok(WaitEnd::Exited(status));
+            }
+            if started.elapsed() > timeout {
+                return Ok(WaitEnd::TimedOut);
+            }
+            progress(started.elapsed());
+        }
     }
 }
 
@@ -155,7 +191,9 @@ pub fn run_scenario_process(benchmark: &Benchmark, options: &str) -> Outcome {
     let group = Pid::from_raw(std::process::id().try_into()?);
     // Standard input closes if the runner is killed. This thread then kills the scenario's whole process group.
     thread::spawn(move || {
-        io::copy(&mut io::stdin(), &mut io::sink()).map(|_| killpg(group, Signal::SIGKILL))
+        if io::copy(&mut io::stdin(), &mut io::sink()).is_ok() {
+            let _ = killpg(group, Signal::SIGKILL);
+        }
     });
 
     let options: Options = serde_json::from_str(options)?;

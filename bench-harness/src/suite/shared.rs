@@ -97,26 +97,30 @@ impl Bench {
         self.sample(data, work, CpuPath::Auto, cache)
     }
 
-    /// Times one load in a fresh process and checks its counts. If the page cache or the I/O mode was not as asked, the next sample
-    /// is marked invalid.
+    /// Times one load in a fresh process and checks its counts. If the page cache or the I/O mode was not as asked, the
+    /// next sample is marked invalid.
     pub(crate) fn sample(&mut self, data: &Dataset, work: Work, cpu: CpuPath, cache: Cache) -> Outcome<Once> {
         let job = Job { root: data.root.clone(), work, answer: false };
-        let totals = [data.bytes, data.ids, data.records];
-        let (mut measured, mut invalid) = job.sample(&self.options.program, cpu, cache, totals)?;
-        self.invalid = invalid.pop();
+        let expected_totals = [data.bytes, data.ids, data.records];
+        let (mut measured, mut invalid_reasons) =
+            job.sample(&self.options.program, cpu, cache, expected_totals)?;
+        self.invalid = invalid_reasons.pop();
         Ok(measured.times.remove(0))
     }
 
     /// Returns Kafka with the JVM flags of its start scripts, or reports it as skipped.
     pub fn kafka(&mut self) -> Option<Kafka> {
-        let version = self
-            .options
-            .kafka
-            .clone()
-            .ok_or_else(|| self.skip("Kafka", "add --against broker:4.4.0"))
-            .ok()?;
-        let kafka =
-            broker::fetch(&version, &self.options.cache).map_err(|reason| self.skip("Kafka", reason)).ok()?;
+        let Some(version) = self.options.kafka.clone() else {
+            self.skip("Kafka", "add --against broker:4.4.0");
+            return None;
+        };
+        let kafka = match broker::fetch(&version, &self.options.cache) {
+            Ok(kafka) => kafka,
+            Err(reason) => {
+                self.skip("Kafka", reason);
+                return None;
+            }
+        };
         self.note(format!("{KAFKA_VERSION_NOTE}{version}."));
         Some(kafka)
     }
@@ -135,9 +139,10 @@ impl Bench {
     pub(crate) fn kafka_loads(&mut self, data: &Dataset) -> Outcome<Vec<KafkaLoad>> {
         let Some(kafka) = self.kafka() else { return Ok(Vec::new()) };
 
-        // Scenarios run in separate processes, so they share the loads through a file.
-        let path =
-            self.options.shared.join(data::hex(&Sha256::digest(data.root.as_os_str().as_encoded_bytes())));
+        // Scenarios run in separate processes, so they share the loads through a file. Its name is a hash of the
+        // dataset's path.
+        let file_name = data::hex(&Sha256::digest(data.root.as_os_str().as_encoded_bytes()));
+        let path = self.options.shared.join(file_name);
         if let Ok(json) = fs::read(&path) {
             return Ok(serde_json::from_slice(&json)?);
         }

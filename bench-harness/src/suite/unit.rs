@@ -37,6 +37,7 @@ impl Unit {
 
 /// Formats a number with at least three significant digits, without trailing zeros.
 pub(crate) fn figure(value: f64) -> String {
+    // For example, 1.23 has two decimals, 12.3 has one, and 123 has none.
     let decimals = (2.0 - value.abs().log10().floor()).clamp(0.0, 6.0) as usize;
     let text = format!("{value:.decimals$}");
     if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
@@ -44,7 +45,7 @@ pub(crate) fn figure(value: f64) -> String {
 
 /// Returns the divisor and suffix that suit a value.
 pub(crate) fn scale(value: f64, unit: Unit) -> (f64, &'static str) {
-    // `smallest` is the power of 1,000 of the first suffix.
+    // The first suffix stands for 1,000 to the power of `smallest`. Each further suffix is 1,000 times larger.
     let (smallest, suffixes) = match unit {
         Unit::Seconds => (-3, [" ns", " µs", " ms", " s"]),
         Unit::PerSecond => (0, ["/s", " k/s", " M/s", " G/s"]),
