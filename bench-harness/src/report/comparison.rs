@@ -1,5 +1,6 @@
-//! Puts a measured ratio into words, such as `2.5× slower`. Every output uses this style: a factor of at least 1, and a
-//! direction. A ratio compares a *case* with its *baseline*, and its *bounds* are its confidence interval or its range.
+//! Puts a measured ratio into words, such as `2.5× slower`. Every output uses this style: a factor of at least 1,
+//! and a direction. A ratio compares a *case* with its *baseline*, and its *bounds* are its confidence interval or
+//! its range.
 
 use std::fmt;
 
@@ -33,15 +34,21 @@ impl Comparison {
     /// Puts `value` into words. `ratio` says whether it is a cost (the case over the baseline) or a speedup.
     pub(super) fn of(results: &Results, ratio: &Ratio, value: MedianRatio) -> Option<Self> {
         let is_estimate = ratio.case.ends_with(ESTIMATE);
-        let [better, worse] = match results.case(&ratio.case)?.unit {
-            _ if is_estimate => ["too low", "too high"],
-            Unit::Seconds | Unit::PerSecond | Unit::BytesPerSecond => ["faster", "slower"],
-            Unit::Bytes | Unit::Count => ["smaller", "larger"],
+        let unit = results.case(&ratio.case)?.unit;
+        let [better, worse] = if is_estimate {
+            ["too low", "too high"]
+        } else {
+            match unit {
+                Unit::Seconds | Unit::PerSecond | Unit::BytesPerSecond => ["faster", "slower"],
+                Unit::Bytes | Unit::Count => ["smaller", "larger"],
+            }
         };
+
         // A value above 1 is worse for a cost in time or size. It is better for a speedup, and for any ratio of rates.
-        let is_cost = ratio.is_cost && !results.case(&ratio.case)?.unit.is_rate();
-        let is_better = (value.median >= 1.0) != is_cost;
-        let factor = if value.median >= 1.0 { value } else { value.inverse() };
+        let is_higher_worse = ratio.is_cost && !unit.is_rate();
+        let is_high = value.median >= 1.0;
+        let is_better = if is_higher_worse { !is_high } else { is_high };
+        let factor = if is_high { value } else { value.inverse() };
         let (direction, opposite) = if is_better { (better, worse) } else { (worse, better) };
         Some(Self { factor, direction, opposite, is_better, is_estimate })
     }
@@ -67,6 +74,8 @@ fn worded(factor: f64, direction: &str) -> String {
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MedianRatio { low, high, bounds, .. } = self.factor;
+        // The text of the bounds is left out if both read the same. Bounds on both sides of 1 each need their
+        // direction, as in "2× faster to 8× slower". Other bounds share the median's direction, as in "1.5–8".
         let ends = if self.is_unclear() {
             let from = worded(low.recip().max(1.0), self.opposite);
             let to = worded(high, self.direction);
@@ -80,8 +89,8 @@ impl fmt::Display for Comparison {
     }
 }
 
-/// Returns the ratios of a scenario, with each estimate as the case. A result stores an estimate as the baseline if it
-/// was too low, so such ratios are swapped.
+/// Returns the ratios of a scenario, with each estimate as the case. In the stored results, an estimate that was too
+/// low is the baseline of its ratio, so this swaps the two sides of such a ratio.
 pub(super) fn ratios(results: &Results) -> Vec<Ratio> {
     let mut ratios = results.ratios.clone();
     for ratio in ratios.iter_mut().filter(|ratio| ratio.baseline.ends_with(ESTIMATE)) {

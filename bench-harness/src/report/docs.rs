@@ -29,6 +29,12 @@ const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 const NOT_MEASURED: &str = "not measured";
 
+// The positions of the strings in a row.
+const LABEL: usize = 0;
+const SCENARIO: usize = 1;
+const CASE: usize = 2;
+const BASELINE: usize = 3;
+
 /// A block of `figures.toml`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -58,11 +64,12 @@ impl Figures {
 pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut set = ResultSet::read(&repository.join(RESULTS))?;
     let blocks = figures()?;
-    let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(760)?)];
+    let chart_width = 760;
+    let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(chart_width)?)];
 
     // Keep only the scenarios that some row uses, so that the "conditions" block describes only their runs.
     let rows = || blocks.values().flat_map(Figures::all_rows);
-    set.0.retain(|(_, results)| rows().any(|row| row[1] == results.scenario));
+    set.0.retain(|(_, results)| rows().any(|row| row[SCENARIO] == results.scenario));
 
     for page in PAGES {
         let path = repository.join(page);
@@ -76,13 +83,13 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     Ok(files)
 }
 
-/// Replaces the contents of each block of a page by what `block` returns for its name.
-fn replace_blocks(page: &str, block: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+/// Replaces the contents of each block of a page by what `contents_of` returns for its name.
+fn replace_blocks(page: &str, contents_of: impl Fn(&str) -> Option<String>) -> Result<String, String> {
     let (before, blocks) = page.split_once(BEGIN).ok_or(format!("no line starts with {BEGIN:?}"))?;
     let mut text = before.to_owned();
     for part in blocks.split(BEGIN) {
         let (name, rest) = part.split_once(NAME_END).unwrap_or((part, ""));
-        let block = block(name).ok_or(format!("figures.toml has no table {name:?}"))?;
+        let block = contents_of(name).ok_or(format!("figures.toml has no table {name:?}"))?;
         let (_, after) = rest.split_once(END).ok_or(format!("add {END} after the block {name:?}"))?;
         text += &format!("{BEGIN}{name}{NAME_END}\n{block}\n\n{END}{after}");
     }
@@ -116,8 +123,9 @@ fn table(set: &ResultSet, figures: &Figures) -> TextTable {
         let label = label(set, row);
         let mut cells = match measured_cells(set, figures, row) {
             Some(cells) => cells,
-            None => vec![label.unwrap_or_else(|| row[0].clone()), NOT_MEASURED.to_owned()],
+            None => vec![label.unwrap_or_else(|| row[LABEL].clone()), NOT_MEASURED.to_owned()],
         };
+        // A block of running text has no columns, and keeps one cell of each row.
         cells.resize(figures.columns.len().max(1), String::new());
         table.push(cells);
     }
@@ -134,8 +142,8 @@ fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<
         return Some(label.split(" | ").map(str::to_owned).collect());
     }
     let values = match &figures.subjects[..] {
-        [] => against_baseline(set, &row[1..])?,
-        subjects => side_by_side(set, subjects, &row[1..])?,
+        [] => against_baseline(set, &row[SCENARIO..])?,
+        subjects => side_by_side(set, subjects, &row[SCENARIO..])?,
     };
     Some([vec![label], values].concat())
 }
@@ -159,22 +167,25 @@ fn markdown(set: &ResultSet, figures: &Figures, page: &str) -> String {
 fn result_links(set: &ResultSet, rows: &[Vec<String>], page: &str) -> String {
     let to_top = "../".repeat(page.matches('/').count());
     let scenarios = set.iter().map(|results| &results.scenario);
-    let used = scenarios.filter(|scenario| rows.iter().any(|row| row[1] == **scenario));
+    let used = scenarios.filter(|scenario| rows.iter().any(|row| row[SCENARIO] == **scenario));
     let links = used.map(|scenario| format!("[`{scenario}`]({to_top}{RESULTS}/{scenario}.json)"));
     format!("Raw results: {}.", Vec::from_iter(links).join(", "))
 }
 
-/// Returns a row's label with its placeholders filled in. The head of `figures.toml` lists them.
+/// Returns a row's label with its placeholders filled in, or `None` if the results lack a figure.
+///
+/// `{value}` and `{samples}` are the median and the number of samples of the row's case. `{ratio}` compares that case
+/// with the row's baseline. Any other name in braces is a case, and stands for its median.
 fn label(set: &ResultSet, row: &[String]) -> Option<String> {
-    let mut parts = row[0].split('{');
+    let mut parts = row[LABEL].split('{');
     let mut label = parts.next()?.to_owned();
     for part in parts {
         let (placeholder, after) = part.split_once('}')?;
-        let results = set.get(&row[1])?;
+        let results = set.get(&row[SCENARIO])?;
         label += &match placeholder {
-            "value" => median(results, &row[2])?,
-            "samples" => results.case(&row[2])?.valid().count().to_string(),
-            "ratio" => comparison(results, &row[2], row.get(3)?)?.median(),
+            "value" => median(results, &row[CASE])?,
+            "samples" => results.case(&row[CASE])?.valid().count().to_string(),
+            "ratio" => comparison(results, &row[CASE], row.get(BASELINE)?)?.median(),
             case => median(results, case)?,
         };
         label += after;
@@ -195,7 +206,7 @@ fn comparison(results: &Results, case: &str, baseline: &str) -> Option<Compariso
     Comparison::measured(results, &ratio)
 }
 
-/// Returns the median of a case for each subject.
+/// Returns the median of a case for each subject. `row` is without its label.
 fn side_by_side(set: &ResultSet, subjects: &[String], row: &[String]) -> Option<Vec<String>> {
     let [scenario, case] = row else { return None };
     let results = set.get(scenario)?;
@@ -203,16 +214,20 @@ fn side_by_side(set: &ResultSet, subjects: &[String], row: &[String]) -> Option<
     Some(medians.map(|median| median.unwrap_or_else(|| NOT_MEASURED.to_owned())).collect())
 }
 
-/// Returns a case's median, and its baseline's median and their ratio if the row names a baseline.
+/// Returns the cell with a case's median. If the row names a baseline, the baseline's median and the ratio follow as
+/// two more cells. `row` is without its label.
 fn against_baseline(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let [scenario, case, rest @ ..] = row else { return None };
     let results = set.get(scenario)?;
-    let own = median(results, case)?;
+    let case_median = median(results, case)?;
 
-    let [baseline, baseline_label @ ..] = rest else { return Some(vec![own]) };
-    let Some(other) = median(results, baseline) else { return Some(vec![own, NOT_MEASURED.to_owned()]) };
-    let against = [baseline_label, &[other]].concat().join(": ");
-    Some(vec![own, against, comparison(results, case, baseline)?.to_string()])
+    let [baseline, baseline_label @ ..] = rest else { return Some(vec![case_median]) };
+    let Some(baseline_median) = median(results, baseline) else {
+        return Some(vec![case_median, NOT_MEASURED.to_owned()]);
+    };
+    // The cell is "LABEL: MEDIAN", or only the median if the baseline has no label.
+    let baseline_cell = [baseline_label, &[baseline_median]].concat().join(": ");
+    Some(vec![case_median, baseline_cell, comparison(results, case, baseline)?.to_string()])
 }
 
 #[cfg(test)]

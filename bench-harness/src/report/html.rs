@@ -12,7 +12,7 @@ use super::tables::{noise, notes, summary, tables};
 use super::timelines;
 use crate::error::{BenchError, Outcome};
 use crate::statistics::Spread;
-use crate::suite::Results;
+use crate::suite::{Results, Unit};
 
 /// Writes `report.html` from the results in `dir`, and returns its path.
 pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
@@ -21,10 +21,12 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
 
     let lines = summary(set.iter());
     // The first line counts the scenarios. Any further line is a failure or a caveat.
-    let tone = match lines.len() {
-        _ if set.iter().any(|results| results.error.is_some()) => Tone::Bad,
-        1 => Tone::Good,
-        _ => Tone::Warning,
+    let tone = if set.iter().any(|results| results.error.is_some()) {
+        Tone::Bad
+    } else if lines.len() == 1 {
+        Tone::Good
+    } else {
+        Tone::Warning
     };
     page.verdict(
         tone,
@@ -47,7 +49,8 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         }
         line_charts(&mut page, results);
         for table in tables(results) {
-            page.table(&table[0].iter().map(String::as_str).collect::<Vec<_>>(), table[1..].iter().cloned());
+            let header: Vec<_> = table[0].iter().map(String::as_str).collect();
+            page.table(&header, table[1..].iter().cloned());
         }
         page.text(&notes(results).join(" ").replace('`', ""))
             .link("All samples", &format!("{}.json", benchmark.name));
@@ -58,29 +61,40 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
     Ok(path)
 }
 
+/// The contents of one line chart.
+struct ChartLines<'a> {
+    /// The unit of the y axis.
+    unit: Unit,
+    /// The `(x, y)` points of each line, by the line's name.
+    lines: BTreeMap<&'a str, Vec<(f64, f64)>>,
+}
+
 /// Draws the cases that have a position in a line chart.
 fn line_charts(page: &mut Page, results: &Results) {
-    // The key is a chart's title and x label. The value is its unit, and the points of each line by name.
+    // The key is a chart's title and x label.
     let mut charts = BTreeMap::new();
     for case in &results.cases {
         if let (Some(point), Some(spread)) = (&case.point, case.spread()) {
-            let (_, lines) =
-                charts.entry((&point.chart, &point.x_label)).or_insert((case.unit, BTreeMap::new()));
-            lines.entry(&point.line).or_insert_with(Vec::new).push((point.x, spread.median));
+            let empty_chart = ChartLines { unit: case.unit, lines: BTreeMap::new() };
+            let chart = charts.entry((&point.chart, &point.x_label)).or_insert(empty_chart);
+            chart.lines.entry(point.line.as_str()).or_default().push((point.x, spread.median));
         }
     }
 
-    for ((title, x_label), (unit, lines)) in charts {
+    for ((title, x_label), ChartLines { unit, lines }) in charts {
         // Use logarithmic axes if the x values span more than a factor of 20.
-        let is_wide = Spread::of(lines.values().flatten().map(|point| point.0))
-            .is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);
+        let x_spread = Spread::of(lines.values().flatten().map(|(x, _)| *x));
+        let is_wide = x_spread.is_some_and(|x| x.min > 0.0 && x.max > 20.0 * x.min);
         let axes = [Axis::new(html::Unit::Count).title(x_label), Axis::new(unit.in_charts()).title(title)];
         let [x, y] = if is_wide { axes.map(Axis::log) } else { axes };
         let mut chart = Lines::new(x, y);
+
         // Put redrive's lines first. The first line is drawn in blue, which is redrive's colour in the other charts.
-        let mut lines = Vec::from_iter(lines);
-        lines.sort_by_key(|(name, _)| !name.starts_with("redrive"));
-        lines.into_iter().for_each(|(name, points)| _ = chart.line(name, points));
+        let (ours, others): (Vec<_>, Vec<_>) =
+            lines.into_iter().partition(|(name, _)| name.starts_with("redrive"));
+        for (name, points) in ours.into_iter().chain(others) {
+            chart.line(name, points);
+        }
         page.chart(&format!("{title} by {x_label}"), &chart);
     }
 }

@@ -1,7 +1,7 @@
-//! The chart of a scenario's ratios.
+//! The chart of a scenario's ratios. A ratio compares a measured *case* with another case, its *baseline*.
 //!
-//! Its axis is logarithmic around 1, so that "4× slower" is as far to the left as "4× faster" is to the right. Each row has a mark at
-//! the median, on a band from the lower to the upper bound.
+//! Its axis is logarithmic around 1, so that "4× slower" is as far to the left as "4× faster" is to the right.
+//! Each row has a mark at the median, on a band from the lower to the upper bound.
 
 use redrive_tools::html::{self, Axis, Bars, Color};
 
@@ -102,7 +102,7 @@ pub(super) fn ratio_chart(results: &Results) -> Option<Bars> {
 /// Returns a ratio's place on the axis: above 1 for a better case, and for an estimate that is too high.
 fn position(comparison: &Comparison) -> MedianRatio {
     // For an estimate, `is_better` means too low, which belongs on the left.
-    let is_right = comparison.is_better != comparison.is_estimate;
+    let is_right = if comparison.is_estimate { !comparison.is_better } else { comparison.is_better };
     if is_right { comparison.factor } else { comparison.factor.inverse() }
 }
 
@@ -117,7 +117,8 @@ fn mark(comparison: &Comparison) -> (&'static str, Color) {
     }
 }
 
-/// Words a ratio as "A against B (what both have in common)". A case's name is a list of parts, such as `redrive, 1 thread, pread`.
+/// Words a ratio as "A against B (what both have in common)". A case's name is a list of parts, such as
+/// `redrive, 1 thread, pread`.
 fn label(ratio: &Ratio) -> String {
     let case = Vec::from_iter(ratio.case.split(", "));
     let baseline = Vec::from_iter(ratio.baseline.split(", "));
@@ -125,7 +126,8 @@ fn label(ratio: &Ratio) -> String {
     let other = in_words(baseline.iter().filter(|part| !case.contains(part)));
     let common = in_words(case.iter().filter(|part| baseline.contains(part)));
 
-    // If one name has no parts of its own, it is the plain form that the other name varies. Give it a generic name.
+    // A name may have no parts of its own. For example, "1 record" against "redb, 1 record" leaves nothing for the
+    // case. Such a case is called "redrive", and such a baseline "the default".
     let own = own.as_deref().unwrap_or("redrive");
     let other = other.as_deref().unwrap_or("the default");
     match common {
@@ -134,7 +136,7 @@ fn label(ratio: &Ratio) -> String {
     }
 }
 
-/// Joins parts of a name, or returns `None` if there are none.
+/// Joins parts of a name, and replaces those that are in `WORDS`. Returns `None` if there are no parts.
 fn in_words<'a>(parts: impl Iterator<Item = &'a &'a str>) -> Option<String> {
     let worded =
         |part: &&'a str| WORDS.iter().find(|(name, _)| name == part).map_or(*part, |(_, words)| words);

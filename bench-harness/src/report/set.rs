@@ -30,11 +30,15 @@ impl ResultSet {
         let mut set = Vec::new();
         for benchmark in ALL {
             let path = dir.join(benchmark.name).with_extension("json");
-            let results = path.exists().then(|| Results::read(&path)).transpose()?;
-            // Skip a missing file. Skip the file of a single-scenario subcommand too, whose scenario name is empty.
-            set.extend(
-                results.filter(|results| !results.scenario.is_empty()).map(|results| (benchmark, results)),
-            );
+            if !path.exists() {
+                continue;
+            }
+            let results = Results::read(&path)?;
+            // The file of a single-scenario subcommand does not name its scenario.
+            let is_from_subcommand = results.scenario.is_empty();
+            if !is_from_subcommand {
+                set.push((benchmark, results));
+            }
         }
         if set.is_empty() {
             return Err(
@@ -64,6 +68,7 @@ impl ResultSet {
         let mut groups = Vec::from_iter(by_conditions);
         groups.sort_by_key(|(_, scenarios)| Reverse(scenarios.len()));
         let Some(((usual, _), others)) = groups.split_first() else { return String::new() };
+        // An exception reads like "`replay` and `server` ran at full size and at commit 1234567".
         let exceptions = Vec::from_iter(others.iter().map(|(conditions, scenarios)| {
             let differences = conditions.iter().filter(|condition| !usual.contains(condition));
             format!("{} ran {}", listed(scenarios), listed(&Vec::from_iter(differences.cloned())))

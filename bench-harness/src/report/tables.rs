@@ -1,4 +1,6 @@
 //! The tables and notes of a scenario, which every output format shares.
+//!
+//! A *case* is one measured operation, and a *ratio* compares a case with another case, its *baseline*.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +10,15 @@ use crate::scenarios::replay::{SINGLE, SINGLE_AGAIN};
 use crate::statistics::Spread;
 use crate::suite::{Case, KAFKA_VERSION_NOTE, Latency, Ratio, Results, Unit, count, figure, quantity, scale};
 
-/// The prefixes of the cases, and of the note, that come from fitting the model of Kafka's load time. Reports omit
-/// them, so they appear only in the JSON.
-const FITTING: [&str; 2] = ["fitting: ", "A fit to this run"];
+/// The prefix of the cases that come from fitting the model of Kafka's load time. Only the JSON shows them.
+const FITTING_CASE: &str = "fitting: ";
+/// The prefix of the note with the result of that fit, which reports omit too.
+const FITTING_NOTE: &str = "A fit to this run";
 
 /// Rows of cells. The first row is the header.
 pub(super) type TextTable = Vec<Vec<String>>;
 
+/// Formats a median and its range in the given scale, such as `12 ms (11–14)`.
 fn with_range(spread: Spread, (divisor, suffix): (f64, &str)) -> String {
     let [min, median, max] = [spread.min, spread.median, spread.max].map(|value| figure(value / divisor));
     if min == max { median + suffix } else { format!("{median}{suffix} ({min}–{max})") }
@@ -43,23 +47,24 @@ pub(super) fn tables(results: &Results) -> Vec<TextTable> {
 fn case_table(results: &Results) -> TextTable {
     let mut table = vec![["case", "result", "against", "ratio"].map(String::from).to_vec()];
     let ratios = ratios(results);
-    for case in results.cases.iter().filter(|case| !case.name.starts_with(FITTING[0])) {
-        // Only the first of a case's rows has its name and result.
-        let mut own = [case.name.clone(), value(case)];
+    for case in results.cases.iter().filter(|case| !case.name.starts_with(FITTING_CASE)) {
+        let mut case_cells = [case.name.clone(), value(case)];
         for ratio in ratios.iter().filter(|ratio| ratio.case == case.name) {
-            table.push([&std::mem::take(&mut own)[..], &comparison(results, ratio)].concat());
+            table.push([&case_cells[..], &comparison(results, ratio)].concat());
+            // Only the first of a case's rows has its name and result.
+            case_cells = [String::new(), String::new()];
         }
 
         let is_compared = ratios.iter().any(|ratio| ratio.case == case.name || ratio.baseline == case.name);
         if !is_compared && !is_percentile(results, case) {
-            table.push(own.to_vec());
+            table.push(case_cells.to_vec());
         }
     }
 
     // Drop the trailing columns that are empty in every row, as they are in a scenario without ratios.
-    let last = table[1..].iter().filter_map(|row| row.iter().rposition(|cell| !cell.is_empty())).max();
+    let last_column = table[1..].iter().filter_map(|row| row.iter().rposition(|cell| !cell.is_empty())).max();
     for row in &mut table {
-        row.resize(last.unwrap_or(0) + 1, String::new());
+        row.resize(last_column.unwrap_or(0) + 1, String::new());
     }
     table
 }
@@ -85,17 +90,14 @@ fn latency_table(results: &Results) -> TextTable {
 /// Returns the sentences that follow the tables.
 pub(super) fn notes(results: &Results) -> Vec<String> {
     let mut notes = results.notes.clone();
-    notes.retain(|note| !note.starts_with(KAFKA_VERSION_NOTE) && !note.starts_with(FITTING[1]));
+    notes.retain(|note| !note.starts_with(KAFKA_VERSION_NOTE) && !note.starts_with(FITTING_NOTE));
     for Case { name, invalid, samples, .. } in &results.cases {
-        let bad = invalid.len();
-        let all = samples.len();
         // A case with invalid samples gets one note, with the first of their reasons.
-        notes.extend(
-            invalid
-                .values()
-                .next()
-                .map(|why| format!("Excluded {bad} of {all} samples of \"{name}\": {why}.")),
-        );
+        if let Some(why) = invalid.values().next() {
+            let excluded = invalid.len();
+            let all = samples.len();
+            notes.push(format!("Excluded {excluded} of {all} samples of \"{name}\": {why}."));
+        }
     }
     notes.extend(results.skipped.iter().map(|(peer, reason)| format!("Skipped {peer}: {reason}.")));
     notes.extend(results.error.iter().map(|error| format!("FAILED: {error}")));
@@ -155,9 +157,14 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
             caveats.insert("Figures of a smoke run or a debug build are meaningless.".to_owned());
         }
     }
-    let kafka = kafka_version(all.iter().copied()).map(|version| format!(", against Kafka {version}"));
-    let count = all.len();
-    let kafka = kafka.unwrap_or_default();
-    let headline = format!("{} of {count} scenarios completed{kafka}.", count - failures.len());
+
+    // The headline reads like "11 of 12 scenarios completed, against Kafka 4.4.0."
+    let against = match kafka_version(all.iter().copied()) {
+        Some(version) => format!(", against Kafka {version}"),
+        None => String::new(),
+    };
+    let total = all.len();
+    let completed = total - failures.len();
+    let headline = format!("{completed} of {total} scenarios completed{against}.");
     [headline].into_iter().chain(failures).chain(caveats).collect()
 }

@@ -4,7 +4,9 @@
 use super::comparison::Comparison;
 use super::tables::aligned;
 use crate::statistics::MedianRatio;
-use crate::suite::{Results, Status};
+use crate::suite::{Ratio, Results, Status};
+
+const MISSED: &str = "MISSED";
 
 /// Formats each ratio that has a target for a terminal, and counts the required targets that are met.
 pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
@@ -18,27 +20,21 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
         has_default_size |= results.size == "default";
         for ratio in results.ratios.iter().filter(|ratio| ratio.required.or(ratio.goal).is_some()) {
             let measured = results.median_ratio(ratio);
-            // `None` is a ratio without a valid sample. `Some(None)` has missed its goal, and has no required target.
-            let status = match measured.map(|measured| ratio.status(measured.median)) {
-                _ if !results.is_meaningful() => "not checked",
-                None | Some(Some(Status::Missed)) => "MISSED",
-                Some(Some(Status::Met)) => "met",
-                Some(Some(Status::Goal)) => "goal met",
-                Some(None) => "",
-            };
+            let status = if results.is_meaningful() { status_text(ratio, measured) } else { "not checked" };
             if results.is_meaningful() && ratio.required.is_some() {
                 required += 1;
-                met += usize::from(status != "MISSED");
+                if status != MISSED {
+                    met += 1;
+                }
             }
 
             // Word the two targets like the measured ratio, by treating each as the result of a single round.
-            let factors =
-                [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)].map(
-                    |value| {
-                        let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
-                        comparison.map(|comparison| comparison.median()).unwrap_or_default()
-                    },
-                );
+            let values =
+                [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)];
+            let factors = values.map(|value| {
+                let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
+                comparison.map(|comparison| comparison.median()).unwrap_or_default()
+            });
             let names = [&results.scenario, &ratio.case, &ratio.baseline].map(String::clone);
             table.push([&names[..], &factors, &[status.to_owned()]].concat());
         }
@@ -46,4 +42,16 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
 
     let caveat = if has_default_size { " Targets are set for the sizes of --full." } else { "" };
     format!("== targets\n{}\n{met} of {required} required targets are met.{caveat}\n", aligned(&table))
+}
+
+/// Returns a ratio's cell in the status column. A ratio without a valid sample counts as missed.
+fn status_text(ratio: &Ratio, measured: Option<MedianRatio>) -> &'static str {
+    let Some(measured) = measured else { return MISSED };
+    match ratio.status(measured.median) {
+        Some(Status::Missed) => MISSED,
+        Some(Status::Met) => "met",
+        Some(Status::Goal) => "goal met",
+        // The ratio has missed its goal, and has no required target.
+        None => "",
+    }
 }

@@ -48,10 +48,10 @@ pub(super) fn table(timelines: &[Timeline]) -> Vec<Vec<String>> {
 
     let mut table = vec![header];
     for timeline in by_chart(timelines).concat() {
-        // The values in the zero-based parts `after..last`.
-        let values = |after: u32, last: u32| {
+        // Returns the values in the zero-based parts `from..to`.
+        let values = |from: u32, to: u32| {
             let points =
-                timeline.points.iter().filter(move |(at, _)| end_of(after) < *at && *at <= end_of(last));
+                timeline.points.iter().filter(move |(at, _)| end_of(from) < *at && *at <= end_of(to));
             points.map(|(_, value)| *value)
         };
 
@@ -61,7 +61,9 @@ pub(super) fn table(timelines: &[Timeline]) -> Vec<Vec<String>> {
             row.push(peak.map_or("–".to_owned(), |peak| quantity(peak, timeline.unit)));
         }
 
-        let growth = median(values(PARTS * 3 / 4, PARTS)) / median(values(PARTS / 4, PARTS / 2)) - 1.0;
+        let last_quarter = median(values(PARTS * 3 / 4, PARTS));
+        let second_quarter = median(values(PARTS / 4, PARTS / 2));
+        let growth = last_quarter / second_quarter - 1.0;
         row.push(if growth.is_finite() { format!("{:+.0}%", growth * 100.0) } else { "–".to_owned() });
         table.push(row);
     }
