@@ -78,6 +78,7 @@ impl Program<'_> {
     pub(super) fn check_profile(self, b: &Bench, log: &LogFiles) -> Outcome {
         let finished = self.run(b, log, Task::Profile, &["--format=json"])?;
         let json = finished.json()?;
+        // For the offsets log, the counts are in a section of their own.
         let report = json.get("consumerOffsets").unwrap_or(&json);
         finished.check_report(b, log, Task::Profile, report)
     }
@@ -89,13 +90,13 @@ impl Program<'_> {
         };
         command.args(task.arguments(log.workload)).args(flags).arg(log.path());
 
-        let _lock = task.is_broker_running().then(|| log.lock()).transpose()?;
+        let _lock = if task.is_broker_running() { Some(log.lock()?) } else { None };
         let (output, seconds) = timed(|| command.output());
         let Output { status, stdout, stderr } =
             output.map_err(BenchError::io("start", Path::new(command.get_program())))?;
 
         let stdout = String::from_utf8_lossy(&stdout).into_owned();
-        // A profile's verdict may be bad although the log is intact.
+        // `profile` exits with 1 for a bad verdict, which an intact log can get too.
         let is_bad_verdict = task == Task::Profile && status.code() == Some(1);
         if !status.success() && !is_bad_verdict {
             let stderr = String::from_utf8_lossy(&stderr);
@@ -131,6 +132,7 @@ impl Finished {
         }
     }
 
+    /// Checks a JSON report's counts, and its `moving` field, which says whether the command found a running broker.
     fn check_report(&self, b: &Bench, log: &LogFiles, task: Task, report: &Value) -> Outcome {
         for (field, expected) in [("ids", log.totals.ids), ("records", log.totals.records)] {
             b.same_answer(self.subject(field), report[field].as_u64(), Some(expected))?;
@@ -154,6 +156,7 @@ impl Finished {
         serde_json::from_str(&self.stdout).map_err(BenchError::content(self.subject("output")))
     }
 
+    /// Names a part of this command's answer, for an error message.
     fn subject(&self, what: &str) -> String {
         format!("the {what} of {:?}", self.command)
     }

@@ -106,9 +106,12 @@ impl LogFiles {
     /// Generates a log, and rewrites it in small appends.
     pub(super) fn generate(b: &Bench, workload: LogWorkload) -> Outcome<Self> {
         let dir = b.temp_dir()?;
+        // Each `size` picks the value for a smoke, a default or a full run.
+        let divisor = b.size(10_000, 5, 1);
+        let partitions = b.size("2", "50", "50");
         let mut command = b.redrive();
-        command.arg("generate").args(workload.generator_arguments(b.size(10_000, 5, 1)).split(' '));
-        command.args(["--partitions", b.size("2", "50", "50")]);
+        command.arg("generate").args(workload.generator_arguments(divisor).split(' '));
+        command.args(["--partitions", partitions]);
         command.args(["--seed=5", "--format=json", "--out"]).arg(dir.path());
         let totals = serde_json::from_slice(&stdout_of(&mut command)?)?;
 

@@ -1,5 +1,8 @@
 //! Times whole `redrive` commands on five logs, against a plain read of the same files. With `--binaries`, an old and a
 //! new executable take turns. This file has the cases, their order within a round, and their targets.
+//!
+//! A *case* is one measured operation. A target limits the ratio of two cases: either the `cost` of the first as a
+//! multiple of the second, or its `speedup` over the second.
 
 use super::commands::{Program, Task};
 use super::files::{LogFiles, LogWorkload, Writes};
@@ -15,6 +18,7 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
      directory's lock is held. The I/O modes are compared on those files, and after a rewrite in 8 MiB writes.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([1, 2], [1, 4]);
 
 /// The suffix of the old executable's cases.
@@ -24,8 +28,13 @@ const PROFILE_MEAN: &str = "profile, geometric mean";
 const IO_MODES: [(&str, &[&str]); 3] =
     [("default I/O", &[]), ("mmap", &["--io=mmap"]), ("pread", &["--io=pread"])];
 
-/// A program, and the suffix of its cases.
-type Side<'a> = (Program<'a>, &'static str);
+/// One of the programs that are compared.
+#[derive(Clone, Copy)]
+struct Side<'a> {
+    program: Program<'a>,
+    /// Ends the names of this program's cases.
+    suffix: &'static str,
+}
 
 /// One measurement of a round.
 enum Measurement<'a> {
@@ -38,11 +47,15 @@ fn run(b: &mut Bench) -> Outcome {
     let sides = match &executables {
         Some([old, new]) => {
             binaries::note_versions(b, [old.as_path(), new.as_path()])?;
-            vec![(Program::Executable(new), ""), (Program::Executable(old), OLD)]
+            vec![
+                Side { program: Program::Executable(new), suffix: "" },
+                Side { program: Program::Executable(old), suffix: OLD },
+            ]
         }
-        None => vec![(Program::BuiltIn, "")],
+        None => vec![Side { program: Program::BuiltIn, suffix: "" }],
     };
-    let (newest, _) = sides[0];
+    let newest = sides[0].program;
+
     for workload in LogWorkload::ALL {
         let mut log = LogFiles::generate(b, workload)?;
         b.note(format!(
@@ -73,8 +86,8 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
         b.cost(case_name(workload, Task::JsonLoad), case_name(workload, Task::StoppedLoad));
     }
     // This also brings the executables into the page cache.
-    for (program, _) in sides {
-        program.check_profile(b, log)?;
+    for side in sides {
+        side.program.check_profile(b, log)?;
     }
 
     let plain_read = format!("{}, plain read", workload.name());
@@ -82,7 +95,7 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
     for &task in &tasks {
         steps.extend(sides.iter().map(|&side| Measurement::Command(task, side)));
     }
-    for round in b.rounds_within(0) {
+    for round in b.fewest_rounds() {
         for step in alternating(round, &steps) {
             log.warm(b)?;
             match *step {
@@ -91,7 +104,7 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
                     b.same_answer(format!("the bytes of \"{plain_read}\""), bytes?, log.totals.bytes)?;
                     b.record(&plain_read, Unit::Seconds, seconds);
                 }
-                Measurement::Command(task, (program, suffix)) => {
+                Measurement::Command(task, Side { program, suffix }) => {
                     let seconds = program.time(b, log, task, &[])?;
                     b.record(case_name(workload, task) + suffix, Unit::Seconds, seconds);
                 }
@@ -99,9 +112,15 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
         }
     }
 
-    for task in tasks {
+    declare_targets(b, workload, &tasks, &plain_read);
+    Ok(())
+}
+
+/// Compares each task with the plain read of the log, and with the old executable.
+fn declare_targets(b: &mut Bench, workload: LogWorkload, tasks: &[Task], plain_read: &str) {
+    for &task in tasks {
         let case = case_name(workload, task);
-        b.cost(&case, &plain_read).goal(1.5);
+        b.cost(&case, plain_read).goal(1.5);
         // The targets for speedups assume that the old executable is release 0.3.0.
         let speedup = b.speedup(&case, format!("{case}{OLD}"));
         match (workload, task) {
@@ -112,12 +131,11 @@ fn measure_commands(b: &mut Bench, log: &LogFiles, sides: &[Side<'_>]) -> Outcom
             _ => speedup.goal(1.0),
         };
     }
-    Ok(())
 }
 
 fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outcome {
     let case = |mode: &str| format!("{}, {}, {mode}", log.workload.name(), log.writes.name());
-    for round in b.rounds_within(0) {
+    for round in b.fewest_rounds() {
         for (mode, flags) in alternating(round, IO_MODES) {
             log.warm(b)?;
             let seconds = program.time(b, log, Task::StoppedLoad, flags)?;
@@ -136,11 +154,12 @@ fn measure_io_modes(b: &mut Bench, log: &LogFiles, program: Program<'_>) -> Outc
 /// Records each round's geometric mean of the profile times over the five logs. The ratio of the new to the old mean
 /// then equals the geometric mean of the five ratios.
 fn record_profile_means(b: &mut Bench, sides: &[Side<'_>]) {
-    // Without a time budget, every log has had the same number of rounds.
-    for round in b.rounds_within(0) {
-        for &(_, suffix) in sides {
+    // Every log has had this same number of rounds.
+    for round in b.fewest_rounds() {
+        for &Side { suffix, .. } in sides {
             let cases = LogWorkload::ALL.map(|workload| case_name(workload, Task::Profile) + suffix);
             let product: Option<f64> = cases.iter().map(|case| b.valid_sample(case, round)).product();
+            // Setting `invalid` excludes the next sample, so a mean that lacks a log does not count.
             b.invalid = product.is_none().then(|| "the sample of a log was excluded".to_owned());
             let mean = product.unwrap_or(0.0).powf(1.0 / cases.len() as f64);
             b.record(format!("{PROFILE_MEAN}{suffix}"), Unit::Seconds, mean);

@@ -1,4 +1,4 @@
-//! The events, and the reads that every engine offers.
+//! The events that the `event-log` scenario writes to every engine, and the interface through which it reads them.
 
 use std::hint::black_box;
 
@@ -7,6 +7,7 @@ use crate::suite::Outcome;
 /// A key of 16 bytes, and a value of 100 of which half compresses.
 pub(super) type Event = [u8; 116];
 pub(super) const KEY_BYTES: usize = 16;
+/// The length of an event's pseudo-random start. The rest is zeros.
 const RANDOM_BYTES: usize = 64;
 
 /// A bijection that scatters consecutive numbers.
@@ -17,7 +18,8 @@ pub(super) fn scatter(number: u64) -> u64 {
 
 pub(super) fn event(number: u64) -> Event {
     let mut event = [0; _];
-    for (word, index) in event[..RANDOM_BYTES].as_chunks_mut().0.iter_mut().zip(8 * number..) {
+    let (words, _) = event[..RANDOM_BYTES].as_chunks_mut::<8>();
+    for (word, index) in words.iter_mut().zip(8 * number..) {
         *word = scatter(index).to_be_bytes();
     }
     event
@@ -30,8 +32,15 @@ pub(super) fn consume(value: &[u8]) -> u64 {
     1
 }
 
+/// The result of one read.
+pub(super) struct EventsRead {
+    pub(super) count: u64,
+    /// The position at which the next read goes on.
+    pub(super) next: u64,
+}
+
 /// A log that was just opened.
 pub(super) trait EventLog {
-    /// Reads up to `count_max` events from a position. Returns their number, and the position at which to go on.
-    fn read(&self, from: u64, count_max: usize) -> Outcome<(u64, u64)>;
+    /// Reads up to `count_max` events from a position.
+    fn read(&self, from: u64, count_max: usize) -> Outcome<EventsRead>;
 }

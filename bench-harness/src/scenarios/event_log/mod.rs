@@ -11,7 +11,7 @@ mod stores;
 
 use std::path::{Path, PathBuf};
 
-use self::events::{EventLog, consume, scatter};
+use self::events::{EventLog, EventsRead, consume, scatter};
 use self::stores::CommitShape;
 use super::nodes::finish_writeback;
 use crate::floors::{self, FloorPass};
@@ -25,12 +25,14 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      files: one lends each record, and the other also gives it a reference count. Times are per returned record.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([3, 5], [3, 5]);
 
 const PAGE_RECORDS: usize = 100;
 /// Random reads avoid this many offsets at the end of a log, which may have only markers and aborted records.
-const UNSOUGHT_OFFSETS: u64 = 100;
+const END_MARGIN_OFFSETS: u64 = 100;
 
+/// The name of each shape. The codec `producer` means no compression here.
 const SHAPES: [(&str, CommitShape); 6] = [
     ("appends", CommitShape::Appends),
     ("commits of 1", CommitShape::Commits { records: 1, codec: "producer" }),
@@ -50,6 +52,7 @@ const FLOORS: [(&str, Floor); 2] =
 type CaseGroup<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
 
 fn run(b: &mut Bench) -> Outcome {
+    // The sizes are for a smoke, a default and a full run.
     let records = b.size(1000, 500_000, 2_000_000);
     b.record("records", Unit::Count, records as f64);
 
@@ -81,12 +84,18 @@ fn run(b: &mut Bench) -> Outcome {
     #[cfg(feature = "peers")]
     for (name, open) in peers::PEERS {
         let dir = b.temp_dir()?;
-        open(dir.path(), records)?;
-        steps.push(Box::new(move |b| measure_reads(b, name, records, records, &|| open(dir.path(), 0))));
+        let fill_and_close = || open(dir.path(), records).map(drop);
+        fill_and_close()?;
+        // A peer's positions count its events, so the end position is the number of events.
+        let end = records;
+        let events_to_add = 0;
+        steps.push(Box::new(move |b| {
+            measure_reads(b, name, records, end, &|| open(dir.path(), events_to_add))
+        }));
     }
     finish_writeback(b)?;
 
-    for round in b.rounds_within(0) {
+    for round in b.fewest_rounds() {
         for step in alternating(round, &steps) {
             step(b)?;
         }
@@ -119,7 +128,7 @@ fn measure_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcom
     Ok(())
 }
 
-/// Times a case, which must return `records`.
+/// Times a case, and records its time per record. `read` returns the number of records read, which must be `records`.
 fn measure(b: &mut Bench, case: String, records: u64, read: impl FnOnce() -> Outcome<u64>) -> Outcome {
     let (count, seconds) = timed(read);
     b.same_answer(&case, count?, records)?;
@@ -141,17 +150,26 @@ fn measure_reads(
         measure(b, format!("{name}, {case}"), records, || {
             let mut total = 0;
             let mut from = 0;
-            while let (count @ 1.., next) = log.read(from, page)? {
+            loop {
+                let EventsRead { count, next } = log.read(from, page)?;
+                if count == 0 {
+                    return Ok(total);
+                }
                 total += count;
                 from = next;
             }
-            Ok(total)
         })?;
     }
+
     let log = open()?;
     let seeks = records / 100;
     measure(b, format!("{name}, one record"), seeks, || {
-        (0..seeks).map(|number| Ok(log.read(scatter(number) % (end - UNSOUGHT_OFFSETS), 1)?.0)).sum()
+        let mut total = 0;
+        for number in 0..seeks {
+            let position = scatter(number) % (end - END_MARGIN_OFFSETS);
+            total += log.read(position, 1)?.count;
+        }
+        Ok(total)
     })
 }
 

@@ -1,10 +1,11 @@
-//! The same events in redb and fjall, with sequence numbers as keys, and in raft-engine as log entries.
+//! Stores the events of the `event-log` scenario in the engines that redrive is compared with. In redb and fjall, an
+//! event's key is its sequence number. In raft-engine, an event is a log entry.
 
 use std::path::Path;
 
 use redb::{ReadableDatabase, ReadableTable};
 
-use super::events::{EventLog, consume, event};
+use super::events::{EventLog, EventsRead, consume, event};
 use crate::scenarios::raft_engine_peer::{Entries, config};
 use crate::suite::Outcome;
 
@@ -36,13 +37,14 @@ fn open_redb(dir: &Path, records: u64) -> Outcome<Box<dyn EventLog>> {
 }
 
 impl EventLog for redb::Database {
-    fn read(&self, from: u64, count_max: usize) -> Outcome<(u64, u64)> {
+    fn read(&self, from: u64, count_max: usize) -> Outcome<EventsRead> {
         let events = self.begin_read()?.open_table(EVENTS)?;
         let mut count = 0;
         for entry in ReadableTable::range(&events, from..)?.take(count_max) {
-            count += consume(entry?.1.value());
+            let (_, value) = entry?;
+            count += consume(value.value());
         }
-        Ok((count, from + count))
+        Ok(EventsRead { count, next: from + count })
     }
 }
 
@@ -56,12 +58,13 @@ fn open_fjall(dir: &Path, records: u64) -> Outcome<Box<dyn EventLog>> {
 }
 
 impl EventLog for (fjall::Keyspace, fjall::Database) {
-    fn read(&self, from: u64, count_max: usize) -> Outcome<(u64, u64)> {
+    fn read(&self, from: u64, count_max: usize) -> Outcome<EventsRead> {
+        let (events, _database) = self;
         let mut count = 0;
-        for entry in self.0.range(from.to_be_bytes()..).take(count_max) {
+        for entry in events.range(from.to_be_bytes()..).take(count_max) {
             count += consume(&entry.value()?);
         }
-        Ok((count, from + count))
+        Ok(EventsRead { count, next: from + count })
     }
 }
 
@@ -76,21 +79,24 @@ fn open_raft_engine(dir: &Path, records: u64) -> Outcome<Box<dyn EventLog>> {
             Entries::fill(entry, number + 1, &[], &event(number));
         }
         batch.add_entries::<Entries>(RAFT_GROUP, &entries)?;
-        engine.write(&mut batch, false)?;
+        let syncs = false;
+        engine.write(&mut batch, syncs)?;
     }
     Ok(Box::new(engine))
 }
 
 impl EventLog for raft_engine::Engine {
-    fn read(&self, from: u64, count_max: usize) -> Outcome<(u64, u64)> {
+    fn read(&self, from: u64, count_max: usize) -> Outcome<EventsRead> {
         let end = from.saturating_add(count_max as u64).min(self.last_index(RAFT_GROUP).unwrap_or(0));
         let mut entries = Vec::new();
         let mut count = 0;
         for first in (from..end).step_by(RAFT_FETCH_ENTRIES as usize) {
-            let last = end.min(first + RAFT_FETCH_ENTRIES);
-            self.fetch_entries_to::<Entries>(RAFT_GROUP, first + 1, last + 1, None, &mut entries)?;
+            let fetch_end = end.min(first + RAFT_FETCH_ENTRIES);
+            let bytes_max = None;
+            // An event's Raft index is its position plus 1.
+            self.fetch_entries_to::<Entries>(RAFT_GROUP, first + 1, fetch_end + 1, bytes_max, &mut entries)?;
             count += entries.drain(..).map(|entry| consume(Entries::record(&entry))).sum::<u64>();
         }
-        Ok((count, from + count))
+        Ok(EventsRead { count, next: from + count })
     }
 }

@@ -7,7 +7,7 @@ use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord};
 use redrive::types::ProducerId;
 use redrive::{Durability, Store, Topic, TopicConfig};
 
-use super::events::{EventLog, KEY_BYTES, consume, event};
+use super::events::{EventLog, EventsRead, KEY_BYTES, consume, event};
 use crate::logs::{self, NOW_MS};
 use crate::suite::Outcome;
 
@@ -15,6 +15,10 @@ const TOPIC: &str = "events";
 const PRODUCERS: u64 = 64;
 /// The records of an interleaved transaction, each in a batch of its own.
 const TRANSACTION_RECORDS: u64 = 5;
+const LEADER_EPOCH: i32 = 0;
+const PRODUCER_EPOCH: i16 = 0;
+/// The sequence number of a marker.
+const NO_SEQUENCE: i32 = -1;
 
 #[derive(Clone, Copy)]
 pub(super) enum CommitShape {
@@ -72,43 +76,46 @@ impl CommitShape {
 /// Writes the partition's batches directly, as a broker's clients would. A store's own producers could not create this
 /// log, because they do not write the records of a transaction that they abort.
 fn write_interleaved(dir: &Path, records: u64) -> Outcome {
-    let log = logs::open(dir, &format!("{TOPIC}-0"), true);
+    let clean_shutdown = true;
+    let log = logs::open(dir, &format!("{TOPIC}-0"), clean_shutdown);
     let mut committed = 0;
     let mut round = 0;
 
     while committed < records {
-        // In each turn, every producer appends one record. The last turn has their markers.
+        // In a round, every producer has one transaction. The producers append one record each in every turn but the
+        // last, in which they append their markers.
         for turn in 0..=TRANSACTION_RECORDS {
             for producer in 0..PRODUCERS {
-                let commits = !(round + producer).is_multiple_of(10);
+                let producer_id = ProducerId(producer as i64);
+                let will_commit = !(round + producer).is_multiple_of(10);
                 let mut batch = BatchBuilder::new(log.log_end_offset());
-                batch.leader_epoch(0).transactional();
+                batch.leader_epoch(LEADER_EPOCH).transactional();
 
                 if turn == TRANSACTION_RECORDS {
-                    let marker = EndTransactionMarker { committed: commits, coordinator_epoch: 0 };
+                    let marker = EndTransactionMarker { committed: will_commit, coordinator_epoch: 0 };
                     batch
-                        .producer(ProducerId(producer as i64), 0, -1)
+                        .producer(producer_id, PRODUCER_EPOCH, NO_SEQUENCE)
                         .control()
                         .push_marker(NOW_MS, marker)?;
                 } else if committed < records {
                     let event = event(committed);
                     let (key, value) = event.split_at(KEY_BYTES);
-                    batch.producer(
-                        ProducerId(producer as i64),
-                        0,
-                        (round * TRANSACTION_RECORDS + turn) as i32,
-                    );
+                    let sequence = (round * TRANSACTION_RECORDS + turn) as i32;
+                    batch.producer(producer_id, PRODUCER_EPOCH, sequence);
                     batch.push(&NewRecord {
                         timestamp: NOW_MS,
                         key: Some(key),
                         value: Some(value),
                         headers: &[],
                     })?;
-                    committed += u64::from(commits);
+                    if will_commit {
+                        committed += 1;
+                    }
                 } else {
+                    // The log has enough records. Only the markers of this round are still to be written.
                     continue;
                 }
-                log.append_as_follower(&batch.build()?, 0, NOW_MS)?;
+                log.append_as_follower(&batch.build()?, LEADER_EPOCH, NOW_MS)?;
             }
         }
         round += 1;
@@ -131,12 +138,12 @@ pub(super) fn open(dir: &Path) -> Outcome<Topic> {
 }
 
 impl EventLog for Topic {
-    fn read(&self, from: u64, count_max: usize) -> Outcome<(u64, u64)> {
+    fn read(&self, from: u64, count_max: usize) -> Outcome<EventsRead> {
         let mut records = self.read_committed(0, from as i64..)?;
         let mut count = 0;
         for record in records.by_ref().take(count_max) {
             count += consume(record?.value().ok_or("an event has no value")?);
         }
-        Ok((count, records.next_offset() as u64))
+        Ok(EventsRead { count, next: records.next_offset() as u64 })
     }
 }

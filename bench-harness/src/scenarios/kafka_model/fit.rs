@@ -20,6 +20,7 @@ pub(in crate::scenarios) fn fit<const N: usize>(samples: &[([f64; N], f64)]) -> 
 
     // Improve one coefficient at a time, by a Gauss-Newton step, and keep it from becoming negative.
     for i in (0..N).cycle().take(10_000 * N) {
+        // `ln(ratio)` is a sample's error, and `row[i] / ratio` is that error's derivative by this coefficient.
         let mut slope = 0.0;
         let mut weight = 0.0;
         for row in &rows {

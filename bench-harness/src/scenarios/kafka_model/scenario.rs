@@ -21,6 +21,7 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
      the model.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([3, 4], [6, 8]);
 
 const HEAP_MIB: u64 = 6144;
@@ -41,8 +42,9 @@ struct PartitionLoad {
 
 fn run(b: &mut Bench) -> Outcome {
     let shapes = shapes::for_validation();
+    // The values are for a smoke, a default and a full run.
     let is_full = b.size(false, false, true);
-    let logs = write(b, &shapes)?;
+    let logs = write_logs(b, &shapes)?;
     let estimates = estimate(b, logs.path(), HEAP_MIB)?;
     for ((name, _), estimate) in shapes.iter().zip(&estimates) {
         b.record(format!("{name}, estimate"), Unit::Seconds, estimate.seconds);
@@ -63,18 +65,26 @@ fn run(b: &mut Bench) -> Outcome {
     if !is_full {
         return Ok(());
     }
+    compare_in_small_heap(b, &kafka, logs.path(), &estimates)?;
+    drop(logs);
+    refit(b, &kafka)
+}
+
+/// Compares the total load time of all shapes with its estimate, in a heap that they almost fill. `expected` has the
+/// ids that the broker must find in each partition.
+fn compare_in_small_heap(b: &mut Bench, kafka: &Kafka, logs: &Path, expected: &[PartitionLoad]) -> Outcome {
     let name = format!("all five in {SMALL_HEAP_MIB} MiB");
-    let total = |loads: Vec<PartitionLoad>| loads.iter().map(|load| load.seconds).sum();
-    let estimated = total(estimate(b, logs.path(), SMALL_HEAP_MIB)?);
+    let total = |loads: Vec<PartitionLoad>| loads.iter().map(|load| load.seconds).sum::<f64>();
+    let estimated = total(estimate(b, logs, SMALL_HEAP_MIB)?);
     let mut observed = Vec::new();
     for _ in 0..b.kafka_rounds() {
-        observed.push(total(observe(b, &kafka, logs.path(), SMALL_HEAP_MIB, &estimates)?));
+        observed.push(total(observe(b, kafka, logs, SMALL_HEAP_MIB, expected)?));
     }
+
     b.record(format!("{name}, estimate"), Unit::Seconds, estimated);
     compare(b, &name, estimated, observed);
     b.note("The small-heap case helped to set the heap term, so it is not an independent check.");
-    drop(logs);
-    refit(b, &kafka)
+    Ok(())
 }
 
 /// Records Kafka's times, and declares their ratio to the estimate. The longer time is always the numerator, so the
@@ -92,16 +102,22 @@ pub(in crate::scenarios) fn compare(b: &mut Bench, name: &str, estimate: f64, ti
 /// Measures the fitting shapes, and notes the coefficients for this machine.
 fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
     let shapes = shapes::for_fitting();
-    let logs = write(b, &shapes)?;
+    let logs = write_logs(b, &shapes)?;
     let estimates = estimate(b, logs.path(), HEAP_MIB)?;
     let mut samples = Vec::new();
     for _ in b.rounds_up_to(1) {
         for (order, load) in observe(b, kafka, logs.path(), HEAP_MIB, &estimates)?.iter().enumerate() {
-            b.record(format!("fitting: {}", shapes[load.partition].0), Unit::Seconds, load.seconds);
-            // The last term is the JVM's warm-up, which the first load pays.
-            let mut terms = [f64::from(order == 0); TERMS.len() + 1];
+            let (shape_name, _) = shapes[load.partition];
+            b.record(format!("fitting: {shape_name}"), Unit::Seconds, load.seconds);
+
+            // Each quantity is in billions, so that its coefficient comes out in nanoseconds.
+            let mut terms = [0.0_f64; TERMS.len() + 1];
             for (term, name) in terms.iter_mut().zip(TERMS) {
                 *term = estimates[load.partition].work[name].as_f64().ok_or(name)? / 1e9;
+            }
+            // One more term stands for the JVM's warm-up, which delays only the first load.
+            if order == 0 {
+                terms[TERMS.len()] = 1.0;
             }
             samples.push((terms, load.seconds));
         }
@@ -113,10 +129,12 @@ fn refit(b: &mut Bench, kafka: &Kafka) -> Outcome {
     Ok(())
 }
 
-fn write(b: &Bench, shapes: &[(&str, Shape)]) -> Outcome<TempDir> {
+/// Writes a log directory with one partition for each shape.
+fn write_logs(b: &Bench, shapes: &[(&str, Shape)]) -> Outcome<TempDir> {
     let dir = b.temp_dir()?;
+    let shrink = b.size(1000, 1, 1);
     for (partition, (_, shape)) in shapes.iter().enumerate() {
-        shape.write(&dir.path().join(format!("__transaction_state-{partition}")), b.size(1000, 1, 1))?;
+        shape.write(&dir.path().join(format!("__transaction_state-{partition}")), shrink)?;
     }
     Ok(dir)
 }
@@ -124,14 +142,17 @@ fn write(b: &Bench, shapes: &[(&str, Shape)]) -> Outcome<TempDir> {
 /// Runs `redrive profile` and returns the loads at a JSON pointer.
 fn profile(b: &Bench, args: [&OsStr; 2], pointer: &str) -> Outcome<Vec<PartitionLoad>> {
     let stdout = stdout_of(b.redrive().args(["profile", "--runs=0", "--format=json"]).args(args))?;
-    Ok(Vec::deserialize(serde_json::from_slice::<Value>(&stdout)?.pointer(pointer).ok_or(pointer)?)?)
+    let report: Value = serde_json::from_slice(&stdout)?;
+    let loads = report.pointer(pointer).ok_or(pointer)?;
+    Ok(Vec::deserialize(loads)?)
 }
 
 fn estimate(b: &Bench, logs: &Path, heap_mib: u64) -> Outcome<Vec<PartitionLoad>> {
     profile(b, [format!("--broker-heap={heap_mib}M").as_ref(), logs.as_ref()], "/kafka/brokers/0/partitions")
 }
 
-/// Has a new broker load a copy of the logs. Returns the loads in the order in which they ran.
+/// Has a new broker load a copy of the logs, and checks that it found the `expected` ids in each partition. Returns the
+/// loads in the order in which they ran.
 fn observe(
     b: &Bench,
     kafka: &Kafka,
@@ -143,16 +164,19 @@ fn observe(
     let kafka = kafka.clone().with_jvm(Jvm::Production { heap_mib });
     let mut settings = QUIET.map(String::from).to_vec();
     settings.push(format!("transaction.state.log.num.partitions={}", expected.len()));
-    let mut cluster = Cluster::start(&kafka, dir.path(), 1, Controllers::First, |_| settings.clone())?;
+    let brokers = 1;
+    let mut cluster = Cluster::start(&kafka, dir.path(), brokers, Controllers::First, |_| settings.clone())?;
     cluster.create_transaction_log(Some(logs))?;
 
     let broker = cluster.broker(1);
-    broker.wait_for("the load", Duration::from_secs(300), |log| {
+    let ending = broker.wait_for("the load", Duration::from_secs(300), |log| {
         if log.contains("OutOfMemoryError") {
             return Some(Err(format!("Kafka ran out of its {heap_mib} MiB of heap")));
         }
-        (log.matches("Completed loading transaction metadata").count() >= expected.len()).then_some(Ok(()))
-    })??;
+        let completed = log.matches("Completed loading transaction metadata").count();
+        (completed >= expected.len()).then_some(Ok(()))
+    })?;
+    ending?;
     broker.kill();
 
     let loads =

@@ -23,13 +23,23 @@ const OFFSET_FETCH_VERSION: i16 = 7;
 /// The answer to OffsetFetch for a group that has committed nothing.
 pub(super) const NO_POSITION: i64 = -1;
 
+/// The argument with which `Producer::end` commits instead of aborting.
+const COMMIT: bool = true;
+
 /// The application that wrote a history, now over the network.
 pub(super) struct Application {
     pub(super) history: History,
     /// The right answer to its OffsetFetch.
     pub(super) position: i64,
     pub(super) addresses: Vec<SocketAddr>,
+    /// The pause between two attempts of a request.
     pub(super) backoff: Duration,
+}
+
+/// The Unix times, in seconds, at which the client's first requests were answered.
+pub(super) struct ResumeTimes {
+    pub(super) fetched: f64,
+    pub(super) committed: f64,
 }
 
 /// An answer to OffsetFetch that differs from the committed position.
@@ -52,7 +62,8 @@ impl Application {
     pub(super) fn create_topic(&self) -> Outcome {
         let name = self.history.topic_name();
         let mut client = self.client();
-        client.create_topic(name, self.history.partitions, 1, &[])?;
+        let replicas = 1;
+        client.create_topic(name, self.history.partitions, replicas, &[])?;
         // Wait until every partition exists, by reading each of them.
         for partition in 0..self.history.partitions {
             client.read_committed(name, partition)?;
@@ -64,18 +75,18 @@ impl Application {
         Ok(self.client().find_coordinator(&self.history.id(0))?)
     }
 
-    /// Reads the position, and commits a record with the oldest id. Returns the Unix times at which the read and the commit ended.
-    pub(super) fn resume(&self) -> Outcome<[f64; 2]> {
+    /// Reads the position, and commits a record with the oldest id.
+    pub(super) fn resume(&self) -> Outcome<ResumeTimes> {
         self.read_position()?;
         let fetched = now();
         let mut producer = Producer::init(self.client(), &self.history.id(0), Protocol::V2)?;
         producer.send(self.history.topic_name(), &[0], &VALUE)?;
-        producer.end(true)?;
-        Ok([fetched, now()])
+        producer.end(COMMIT)?;
+        Ok(ResumeTimes { fetched, committed: now() })
     }
 
     /// Commits with another id for a while, and leaves its last transaction open.
-    pub(super) fn work(&self, duration: Duration) -> Outcome {
+    pub(super) fn commit_for(&self, duration: Duration) -> Outcome {
         let mut producer = Producer::init(self.client(), &self.history.id(1), Protocol::V2)?;
         let started = Instant::now();
         loop {
@@ -83,7 +94,7 @@ impl Application {
             if started.elapsed() >= duration {
                 return Ok(());
             }
-            producer.end(true)?;
+            producer.end(COMMIT)?;
         }
     }
 

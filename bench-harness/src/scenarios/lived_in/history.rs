@@ -1,7 +1,8 @@
 //! The transactions that fill a store, and the first requests after a restart.
 //!
 //! A *reader* is a consumer group, and a *position* is its committed offset. A transaction's number determines its id,
-//! its reader and its partitions. The number is also the position that the transaction commits.
+//! its reader and its partitions. The number is also the position that the transaction commits. The *fill* is the first
+//! run of transactions, which creates the store's contents.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -75,6 +76,7 @@ impl History {
         }
     }
 
+    /// The transactional id of a transaction.
     pub(super) fn id(&self, number: u64) -> String {
         match self.shape {
             HistoryShape::Flink => format!("orders-enrichment-sink-{}-{}", number % 64, number / 64),
@@ -86,7 +88,7 @@ impl History {
         format!("reader-{}", number % self.readers)
     }
 
-    /// The committed offsets after the fill.
+    /// The number of committed offsets after the fill.
     pub(super) fn offsets(&self) -> u64 {
         self.readers.min(self.transactions) * self.positions().len() as u64
     }
@@ -112,7 +114,8 @@ impl History {
 
     /// Creates and fills a store, and leaves it open.
     pub(super) fn fill(&self, dir: &Path, acknowledged: &Mutex<Acknowledged>) -> Outcome<Store> {
-        // The fill takes seconds instead of days, so it does not wait for syncs, and the cleaner checks for work more often.
+        // The fill takes seconds instead of days, so it does not wait for syncs, and the cleaner checks for work more
+        // often.
         let options = Store::options().durability(Durability::PageCache);
         let store = options.set("log.cleaner.backoff.ms", 1000).open(dir)?;
         store.topic(self.topic_name(), TopicConfig::partitions(self.partitions))?;
@@ -143,7 +146,8 @@ impl History {
         let topic = self.topic(store)?;
         // Only the Streams shape uses an id again, so only its producers are kept.
         let mut reused = HashMap::new();
-        for number in numbers.filter(|number| number % WRITERS as u64 == writer as u64) {
+        let is_own = |number: &u64| number % WRITERS as u64 == writer as u64;
+        for number in numbers.filter(is_own) {
             let (committed, seconds) = timed(|| match reused.entry(self.id(number)) {
                 Entry::Occupied(entry) => self.commit(entry.get(), &topic, number),
                 Entry::Vacant(entry) => {
@@ -168,7 +172,8 @@ impl History {
     fn commit(&self, producer: &Producer, topic: &Topic, number: u64) -> Outcome {
         let mut txn = producer.begin()?;
         for record in 0..self.records_per_transaction() {
-            txn.send(topic, ((number + record) % self.partitions as u64) as i32, "key", VALUE)?;
+            let partition = ((number + record) % self.partitions as u64) as i32;
+            txn.send(topic, partition, "key", VALUE)?;
         }
         let reader = self.reader(number);
         for partition in self.positions() {
@@ -194,13 +199,14 @@ impl History {
 
     /// Fails if the store lacks an acknowledged commit. It must follow [`Self::restart`], which has added one record.
     ///
-    /// It then sets the acknowledged records to the number in the store. A kill can leave commits that were never
-    /// acknowledged, and if those stayed uncounted, they could hide a later loss.
+    /// It then sets `acknowledged.records` to the number of records in the store. A kill can leave commits that were
+    /// never acknowledged, and if those stayed uncounted, they could hide a later loss.
     pub(super) fn check(&self, store: &Store, acknowledged: &mut Acknowledged) -> Outcome {
         let topic = self.topic(store)?;
         for &number in acknowledged.last.iter().flatten() {
             let reader = self.reader(number);
             let position = store.position(&reader, &topic, 0)?;
+            // A missing position fails too, because `None` is less than any `Some`.
             if position < Some(number.try_into()?) {
                 return Err(format!("{reader} committed position {number}, but has {position:?}").into());
             }
@@ -228,7 +234,9 @@ pub(crate) struct Restarted {
     pub(crate) store: Store,
     /// The position of the first reader in partition 0.
     pub(super) position: i64,
+    /// The time that `Store::open` took.
     pub(super) open_seconds: f64,
+    /// The time from before `Store::open` until the first commit returned.
     pub(super) seconds: f64,
 }
 

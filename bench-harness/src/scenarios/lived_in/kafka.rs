@@ -12,10 +12,10 @@ use std::{fs, thread};
 use redrive_kafka::{Broker, Cluster, Controllers, Kafka, QUIET, output};
 use tempfile::TempDir;
 
-use super::client::{Application, NO_POSITION, WrongPosition};
+use super::client::{Application, NO_POSITION, ResumeTimes, WrongPosition};
 use super::history::{History, HistoryShape};
 use super::launch::{BACKOFF, Conditions, EMPTY, KAFKA, Launch, work_before_kill};
-use super::restarts::{Used, bulk};
+use super::restarts::{FilledStore, dominant_items};
 use crate::broker::{BROKER, CONTROLLER, FENCING, loaded_ids};
 use crate::data;
 use crate::scenarios::nodes::{KAFKA_ELECTED, WAIT_LIMIT};
@@ -29,11 +29,12 @@ const SETTINGS: [&str; 4] = [
     "broker.session.timeout.ms=3000",
 ];
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(300);
+/// The most restarts that are tried in order to get one valid sample.
 const SAMPLE_ATTEMPTS: usize = 10;
-/// Ends the line that Kafka 4 logs at the end of a load whose group coordinator was already answering.
+/// Kafka 4 ends a log line with this when it ignores a finished load, because the group coordinator is already serving.
 const IGNORED_LOAD: &str = "because context is in ACTIVE state";
 
-/// One broker and its controller.
+/// The Kafka cluster that redrive is compared with: one broker and its controller.
 pub(super) struct Peer {
     cluster: Cluster,
     is_running: bool,
@@ -67,36 +68,38 @@ impl Peer {
         Ok(())
     }
 
-    pub(super) fn measure(&mut self, b: &mut Bench, used: &Used) -> Outcome {
-        let application = self.application(used.history, used.position)?;
-        // Each sample takes up to half a minute, so the default size repeats only the kills of the Flink store.
-        let all = b.kafka_rounds() as u32;
-        let few = b.size(1, 1, all);
-        let kills = match used.history.shape {
-            HistoryShape::Flink => all,
-            HistoryShape::Streams => b.size(0, 0, all),
+    /// Gives the broker a copy of a store, and times its restarts under each of the conditions.
+    pub(super) fn measure(&mut self, b: &mut Bench, filled: &FilledStore) -> Outcome {
+        let application = self.application(filled.history, filled.position)?;
+        // Each sample takes up to half a minute, so only a full run takes every sample several times. Each `size` picks
+        // the value for a smoke, a default or a full run.
+        let usual_rounds = b.kafka_rounds() as u32;
+        let clean_rounds = b.size(1, 1, usual_rounds);
+        let kill_rounds = match filled.history.shape {
+            HistoryShape::Flink => usual_rounds,
+            HistoryShape::Streams => b.size(0, 0, usual_rounds),
         };
 
-        // Create the topic only once. `create_topic` also reads it, and would wait for the transaction that earlier
-        // restarts have left open.
-        if !self.broker().log_dir().join(format!("{}-0", used.history.topic_name())).exists() {
+        // Call `create_topic` only if the topic is missing. That function also reads the topic, and so would wait for a
+        // transaction that an earlier restart has left open.
+        if !self.broker().log_dir().join(format!("{}-0", filled.history.topic_name())).exists() {
             application.create_topic()?;
         }
         self.shut_down()?;
-        replace_logs(used.dir.path(), &self.broker().log_dir())?;
+        replace_logs(filled.dir.path(), &self.broker().log_dir())?;
 
         for (conditions, rounds) in [
-            (Conditions::CLEAN, few),
-            (Conditions::KILLED, kills),
-            (Conditions::COLD_KILLED, kills),
-            (Conditions::COLD_CLEAN, kills.min(few)),
+            (Conditions::CLEAN, clean_rounds),
+            (Conditions::KILLED, kill_rounds),
+            (Conditions::COLD_KILLED, kill_rounds),
+            (Conditions::COLD_CLEAN, kill_rounds.min(clean_rounds)),
         ] {
             for round in 0..rounds {
-                self.restart(b, &application, used.history, conditions, round)?;
+                self.restart(b, &application, filled.history, conditions, round)?;
                 let ids = loaded_ids(&self.broker().log()?);
-                b.same_answer("the ids of Kafka and of the store", ids, Some(used.ids))?;
+                b.same_answer("the ids of Kafka and of the store", ids, Some(filled.ids))?;
                 if conditions.cache == Cache::Warm {
-                    self.measure_heap(b, &application, used)?;
+                    self.measure_heap(b, &application, filled)?;
                 }
             }
         }
@@ -115,9 +118,14 @@ impl Peer {
     /// Like [`Application::resume`], but returns `None` if Kafka answered before it had loaded, so that the times are
     /// not valid.
     ///
-    /// After two quick elections, Kafka can answer with an old position, and later logs that it ignored a load. So an
-    /// old position is tolerated only if the log comes to show more than `ignored_before` ignored loads.
-    fn resume(&mut self, application: &Application, mut ignored_before: usize) -> Outcome<Option<[f64; 2]>> {
+    /// After two quick elections, Kafka can answer with an old position, and later logs that it ignored a load. So
+    /// after an old position, this waits for such a line and then tries again. It fails if no such line appears.
+    /// `ignored_before` is the number of those lines that the broker's log already had.
+    fn resume(
+        &mut self,
+        application: &Application,
+        mut ignored_before: usize,
+    ) -> Outcome<Option<ResumeTimes>> {
         let mut is_first_answer = true;
         loop {
             let error = match application.resume() {
@@ -126,11 +134,16 @@ impl Peer {
             };
 
             // Only a position that is too old can come from an early answer.
-            if error.downcast_ref::<WrongPosition>().is_none_or(|wrong| wrong.found > wrong.expected) {
+            let wrong_position = error.downcast_ref::<WrongPosition>();
+            let is_too_old = wrong_position.is_some_and(|wrong| wrong.found <= wrong.expected);
+            if !is_too_old {
                 return Err(error);
             }
-            let more_ignored =
-                |log: &str| Some(log.matches(IGNORED_LOAD).count()).filter(|count| *count > ignored_before);
+
+            let more_ignored = |log: &str| {
+                let ignored = log.matches(IGNORED_LOAD).count();
+                (ignored > ignored_before).then_some(ignored)
+            };
             let explanation = format!("the ignored load that would explain why {error}");
             ignored_before = self.broker().wait_for(&explanation, WAIT_LIMIT, more_ignored)?;
             eprintln!("      Kafka answered before it had loaded: {error}");
@@ -151,19 +164,19 @@ impl Peer {
         Ok(())
     }
 
-    /// Kills the broker during a transaction, and waits for its fencing. A broker that restarts earlier replays metadata in
-    /// which it still leads, so it is elected twice and loads twice.
+    /// Kills the broker during a transaction, and waits for its fencing. A broker that restarts earlier replays
+    /// metadata in which it still leads, so it is elected twice and loads twice.
     fn kill(&mut self, b: &Bench, application: &Application, round: u32) -> Outcome {
         let fencings = self.cluster.broker(CONTROLLER).log()?.matches(FENCING).count();
-        application.work(work_before_kill(b, round))?;
+        application.commit_for(work_before_kill(b, round))?;
         self.broker().kill();
         self.is_running = false;
         let is_fenced = |log: &str| (log.matches(FENCING).count() > fencings).then_some(());
         Ok(self.cluster.broker(CONTROLLER).wait_for("the fencing", WAIT_LIMIT, is_fenced)?)
     }
 
-    /// Ends the process as the conditions demand, and times a new one until the client's first commit. Repeats that if the
-    /// broker was elected twice, or answered before it had loaded.
+    /// Ends the process as the conditions demand, and times a new one until the client's first commit. Repeats that if
+    /// the broker was elected twice, or answered before it had loaded.
     fn restart(
         &mut self,
         b: &mut Bench,
@@ -183,8 +196,11 @@ impl Peer {
             self.broker().restart()?;
             self.is_running = true;
 
-            // Each start of the broker has a new log file, so no ignored load precedes this one.
-            let Some([_, committed]) = self.resume(application, 0)? else { continue };
+            // Each start of the broker has a new log file, which has no ignored load yet.
+            let ignored_before = 0;
+            let Some(ResumeTimes { committed, .. }) = self.resume(application, ignored_before)? else {
+                continue;
+            };
             if self.broker().log()?.matches(KAFKA_ELECTED).count() == 1 {
                 launch.record(b, contents, KAFKA, self.broker().pid(), committed);
                 return Ok(());
@@ -194,13 +210,14 @@ impl Peer {
         Err(format!("none of {SAMPLE_ATTEMPTS} restarts of Kafka had a single election and load").into())
     }
 
-    fn measure_heap(&mut self, b: &mut Bench, application: &Application, used: &Used) -> Outcome {
+    /// Records the broker's heap per id or offset, as the baseline for the store's.
+    fn measure_heap(&mut self, b: &mut Bench, application: &Application, filled: &FilledStore) -> Outcome {
         let ignored_loads = self.ignored_loads()?;
         if let Some((bytes, empty)) = self.heap_bytes(b).zip(self.empty_heap_bytes) {
-            let (item, items) = bulk(used.history, used.ids);
-            let baseline = format!("{}, {KAFKA}, heap per {item}", used.history);
+            let (item, items) = dominant_items(filled.history, filled.ids);
+            let baseline = format!("{}, {KAFKA}, heap per {item}", filled.history);
             b.record(&baseline, Unit::Bytes, (bytes - empty) / items);
-            b.speedup(format!("{}, heap per {item}", used.history), baseline);
+            b.speedup(format!("{}, heap per {item}", filled.history), baseline);
         }
 
         // Measuring the heap forces a full garbage collection, which may have outlasted the broker's session and so
@@ -219,7 +236,13 @@ impl Peer {
                 histogram.lines().find_map(|line| line.strip_prefix("Total")?.split_whitespace().nth(1));
             Ok(bytes.ok_or("jcmd printed no total")?.parse()?)
         };
-        total().map_err(|error| b.skip("Kafka's heap", error)).ok()
+        match total() {
+            Ok(bytes) => Some(bytes),
+            Err(error) => {
+                b.skip("Kafka's heap", error);
+                None
+            }
+        }
     }
 }
 

@@ -1,11 +1,11 @@
-//! Times a restart from the launch of the process to the client's first commit. `redrive-server` and Kafka share this
-//! code, so that both sides have the same conditions and case names.
+//! Times a restart from the launch of the process to the client's first commit. `redrive-server` and Kafka, the two
+//! *sides*, share this code, so that both have the same conditions and case names.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::restarts::{CLEAN, KILLED, SPAN, prepare_cache, random_delay, record_cold};
+use super::restarts::{CLEAN, KILLED, UNTIL_COMMIT, prepare_cache, random_delay, record_cold};
 use crate::facts::storage_read_bytes_of;
 use crate::scenarios::nodes::now;
 use crate::storage_reads::StorageReads;
@@ -18,8 +18,10 @@ pub(super) const EMPTY: &str = "empty";
 /// The client's pause between attempts. A shorter one would take processor time from Kafka's load.
 pub(super) const BACKOFF: Duration = Duration::from_millis(10);
 
-/// The time for which the client commits before a kill. It varies, so that the kill finds checkpoints of different ages.
+/// The time for which the client commits before a kill. It varies, so that the kill finds checkpoints of different
+/// ages.
 pub(super) fn work_before_kill(b: &Bench, round: u32) -> Duration {
+    // Each `size` picks the milliseconds for a smoke, a default or a full run.
     Duration::from_millis(b.size(0, 1000, 1000)) + random_delay(round, b.size(20, 2000, 2000))
 }
 
@@ -36,6 +38,7 @@ impl Conditions {
     pub(super) const COLD_CLEAN: Self = Self { is_killed: false, cache: Cache::Cold };
     pub(super) const COLD_KILLED: Self = Self { is_killed: true, cache: Cache::Cold };
 
+    /// Returns a case's name, such as `Flink, Kafka, cold clean restart`.
     fn case(self, contents: &impl Display, side: &str) -> String {
         let cold = if self.cache == Cache::Cold { "cold " } else { "" };
         let kind = if self.is_killed { KILLED } else { CLEAN };
@@ -47,8 +50,10 @@ impl Conditions {
 pub(super) struct Launch {
     conditions: Conditions,
     dir: PathBuf,
+    /// The reason to exclude the sample, if the page cache did not reach the state that the conditions demand.
     invalid: Option<String>,
     reads_before: Option<StorageReads>,
+    /// The Unix time of the launch, in seconds.
     started: f64,
 }
 
@@ -76,7 +81,7 @@ impl Launch {
 
         record_cold(b, &case, seconds, self.reads(pid), self.invalid);
         for what in ["read", "requests"] {
-            b.speedup(format!("{server}, {what} {SPAN}"), format!("{kafka}, {what} {SPAN}"));
+            b.speedup(format!("{server}, {what} {UNTIL_COMMIT}"), format!("{kafka}, {what} {UNTIL_COMMIT}"));
         }
     }
 

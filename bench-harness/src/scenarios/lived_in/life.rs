@@ -63,9 +63,10 @@ pub(super) struct Restart {
     pub(super) phases: Vec<(String, f64)>,
     /// The reads until the first commit, if the kernel counts them.
     pub(super) reads: Option<StorageReads>,
-    /// This field, `ids` and `position` are taken after the first commit.
+    /// The process's anonymous memory. Like `ids` and `position`, it is taken after the first commit.
     pub(super) heap_bytes: f64,
     pub(super) ids: u64,
+    /// The committed offset of the first consumer group in partition 0.
     pub(super) position: i64,
     /// The commits that were acknowledged by the end of the process.
     pub(super) acknowledged: Acknowledged,
@@ -75,8 +76,9 @@ impl Life {
     /// Runs the task in a new process, and returns its reply.
     pub(super) fn spawn<T: DeserializeOwned>(&self, b: &Bench) -> Outcome<T> {
         let output = b.child(&[&serde_json::to_string(self)?]).output()?;
-        let has_ended = output.status.success() || output.status.signal() == Some(Signal::SIGKILL as i32);
-        if !has_ended || output.stdout.is_empty() {
+        let is_killed = output.status.signal() == Some(Signal::SIGKILL as i32);
+        let has_ended_as_planned = output.status.success() || is_killed;
+        if !has_ended_as_planned || output.stdout.is_empty() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(
                 format!("the {} store failed ({}): {}", self.history, output.status, stderr.trim()).into()
@@ -143,7 +145,8 @@ impl Life {
         }
     }
 
-    /// Commits on other threads, and kills the process as soon as `wait` returns.
+    /// Commits on other threads, from transaction number `first` on. As soon as `wait` returns, it replies with
+    /// `restart` and kills the process.
     fn write_and_die(
         &self,
         store: &Store,
@@ -160,7 +163,7 @@ impl Life {
         });
 
         wait()?;
-        // Only an error ends a writer.
+        // The writers never run out of transactions, so a writer that has finished has failed.
         for writer in writers.into_iter().filter(thread::JoinHandle::is_finished) {
             writer.join().map_err(|_| "a writer panicked")??;
         }
@@ -171,8 +174,8 @@ impl Life {
 }
 
 fn compact(store: &Store) -> Outcome {
-    // Compact the transaction log last. The kill then follows at once, before the store can replace the index
-    // checkpoint, which still describes the old segments.
+    // Compact the transaction log last, so that the kill follows its compaction at once. The store then has no time to
+    // replace its index checkpoint, and the restart finds a checkpoint that describes the old segments.
     for name in [CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC] {
         store.get_topic(name).ok_or(format!("the store has no {name}"))?.compact()?;
     }

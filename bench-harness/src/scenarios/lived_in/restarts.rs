@@ -2,6 +2,9 @@
 //!
 //! A `History` defines the store's transactions, and a `Life` is one process that opens the store. The processes form a
 //! chain: the way in which each ends decides which kind of restart the next one measures.
+//!
+//! A *cold* restart begins with the store's files evicted from the page cache. Each `b.size` picks a value for a smoke,
+//! a default or a full run. Setting `b.invalid` to a reason excludes the next sample that is recorded.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,19 +23,20 @@ use crate::{data, logs, page_cache};
 pub(super) const CLEAN: &str = "clean restart";
 pub(super) const KILLED: &str = "restart after a kill";
 /// Ends the names of the cases that count a cold restart's reads.
-pub(super) const SPAN: &str = "until the first commit";
+pub(super) const UNTIL_COMMIT: &str = "until the first commit";
 const COMPACTED: &str = "restart after a compaction and a kill";
 
 /// A closed store, and the answers that a server must give on a copy of it.
-pub(super) struct Used {
+pub(super) struct FilledStore {
     pub(super) history: History,
     pub(super) dir: TempDir,
     pub(super) ids: u64,
-    /// The position of the first reader in partition 0.
+    /// The committed offset of the first consumer group in partition 0.
     pub(super) position: i64,
 }
 
-pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
+/// Fills a store, and times the chain of restarts that `endings` defines.
+pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<FilledStore> {
     let dir = b.temp_dir()?;
     let life = |task| Life { dir: dir.path().to_owned(), history, task };
     let (fill, seconds) = timed(|| life(Task::Fill).spawn::<Fill>(b));
@@ -47,8 +51,8 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
     let mut last = None;
     for ((ending, next_cache), number) in endings(b).into_iter().zip(1_u64..) {
         let invalid = prepare_cache(b, dir.path(), cache)?;
-        // Each process numbers its transactions in a range of its own, because a killed process may have begun any in its range.
-        let task = Task::Restart { acknowledged: Box::new(acknowledged), first: number << 32, ending };
+        let first = first_transaction(number);
+        let task = Task::Restart { acknowledged: Box::new(acknowledged), first, ending };
         let restart: Restart = life(task).spawn(b)?;
 
         if cache == Cache::Warm && invalid.is_none() {
@@ -81,7 +85,13 @@ pub(super) fn measure(b: &mut Bench, history: History) -> Outcome<Used> {
         count(ids as f64),
         quantity(bytes as f64, Unit::Bytes)
     ));
-    Ok(Used { history, dir, ids, position })
+    Ok(FilledStore { history, dir, ids, position })
+}
+
+/// Returns the number of a restarted process's first transaction. Each process has a range of numbers of its own,
+/// because a killed process may have begun any transaction in its range.
+fn first_transaction(process_number: u64) -> u64 {
+    process_number << 32
 }
 
 /// Measures a store with a tenth of the transactions, to show how a restart grows with the store. It is the baseline
@@ -94,13 +104,14 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
     let mut number = 0_u64;
     let mut restart = |b: &Bench, ending| -> Outcome<Restart> {
         number += 1;
-        let task =
-            Task::Restart { acknowledged: Box::new(acknowledged.clone()), first: number << 32, ending };
+        let first = first_transaction(number);
+        let task = Task::Restart { acknowledged: Box::new(acknowledged.clone()), first, ending };
         let restarted: Restart = life(task).spawn(b)?;
         acknowledged = restarted.acknowledged.clone();
         Ok(restarted)
     };
 
+    // The fill has ended with a kill. Close the store once, so that the next restart is a clean one.
     restart(b, Ending::Close)?;
     let case = format!("{history} with a tenth of the ids, cold {CLEAN}");
     for _ in b.rounds() {
@@ -108,11 +119,12 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
         let restarted = restart(b, Ending::Close)?;
         record_cold(b, &case, restarted.seconds, restarted.reads, invalid);
     }
-    b.cost(format!("{history}, cold {CLEAN}, read {SPAN}"), format!("{case}, read {SPAN}"))
+    b.cost(format!("{history}, cold {CLEAN}, read {UNTIL_COMMIT}"), format!("{case}, read {UNTIL_COMMIT}"))
         .required(2.0)
         .goal(1.0);
 
-    // The kills come last and after little work, because their writers add ids to the store.
+    // The writers add ids until each kill. The kills therefore come last and after short delays, so that the store
+    // stays near a tenth of the size.
     let longest_ms = b.size(20, 1500, 1500);
     restart(b, Ending::Kill(Duration::from_millis(longest_ms)))?;
     let case = format!("{history} with a tenth of the ids, {KILLED}");
@@ -126,8 +138,8 @@ pub(super) fn measure_tenth(b: &mut Bench, history: History) -> Outcome {
     Ok(())
 }
 
-/// How each process ends, and the page cache that the next one finds. The forced compactions come late, so that the other
-/// restarts find the logs as the cleaner keeps them.
+/// How each process ends, and the page cache that the next one finds. The forced compactions come late, so that the
+/// other restarts find the logs as the cleaner keeps them.
 fn endings(b: &Bench) -> Vec<(Ending, Cache)> {
     // The kills must find checkpoints of every age. At the default size, the longest delay spans the interval between
     // recovery checkpoints. At the full size, it spans the interval of every kind of checkpoint.
@@ -148,28 +160,30 @@ pub(super) fn random_delay(round: u32, longest_ms: u64) -> Duration {
     Duration::from_millis(scramble(round.into()) % longest_ms)
 }
 
-/// Waits for the writeback of earlier work, and then caches or evicts only the files below `dir`. Returns the reason if the page
-/// cache did not reach that state.
+/// Waits for the writeback of earlier work, and then caches or evicts only the files below `dir`. Returns the reason if
+/// the page cache did not reach that state.
 pub(super) fn prepare_cache(b: &Bench, dir: &Path, cache: Cache) -> Outcome<Option<String>> {
     finish_writeback(b)?;
     let mut files = data::files_below(dir)?;
     if cache == Cache::Warm {
         // Skip sparse files. A kill leaves gigabytes of padding in the index files, which no restart reads.
-        files.retain(|file| file.metadata().is_ok_and(|it| it.blocks() * 512 >= it.len()));
+        let is_fully_allocated = |metadata: std::fs::Metadata| metadata.blocks() * 512 >= metadata.len();
+        files.retain(|file| file.metadata().is_ok_and(is_fully_allocated));
     }
     Ok(page_cache::bring_and_check(&files, cache)?.err())
 }
 
 /// Returns the name and the number of the items that dominate a store's size: ids for Flink, and offsets for Streams.
-pub(super) fn bulk(history: History, ids: u64) -> (&'static str, f64) {
+pub(super) fn dominant_items(history: History, ids: u64) -> (&'static str, f64) {
     match history.shape {
         HistoryShape::Flink => ("id", ids as f64),
         HistoryShape::Streams => ("offset", history.offsets() as f64),
     }
 }
 
+/// Records the figures of the fill, which took `seconds`.
 fn record_fill(b: &mut Bench, history: History, fill: &Fill, seconds: f64) {
-    let (item, items) = bulk(history, history.transactions);
+    let (item, items) = dominant_items(history, history.transactions);
     b.record(format!("{history}, {item}s"), Unit::Count, items);
     b.record(format!("{history}, fill"), Unit::Seconds, seconds);
     b.record(format!("{history}, fill, longest commit"), Unit::Seconds, fill.acknowledged.longest_seconds);
@@ -180,7 +194,7 @@ fn record_fill(b: &mut Bench, history: History, fill: &Fill, seconds: f64) {
 }
 
 fn record_restart(b: &mut Bench, history: History, kind: &str, restart: &Restart, invalid: Option<String>) {
-    let (item, items) = bulk(history, restart.ids);
+    let (item, items) = dominant_items(history, restart.ids);
     b.record(format!("{history}, heap per {item}"), Unit::Bytes, restart.heap_bytes / items);
 
     let case = format!("{history}, {kind}");
@@ -201,7 +215,7 @@ pub(super) fn record_cold(
     invalid: Option<String>,
 ) {
     if let Some(reads) = reads {
-        reads.record(b, case, SPAN, &invalid);
+        reads.record(b, case, UNTIL_COMMIT, &invalid);
     }
     b.invalid = invalid;
     b.record(case, Unit::Seconds, seconds);

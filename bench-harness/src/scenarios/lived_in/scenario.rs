@@ -20,12 +20,17 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
      and its requests those that the whole device has served.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([5, 20], [5, 12])
 .child(child);
 
 fn run(b: &mut Bench) -> Outcome {
-    let flink = History::flink(b.size(200, 500_000, 2_000_000));
-    let streams = History::streams(b.size(64, 30_000, 30_000), b.size(4, 100, 100));
+    // Each `size` picks the value for a smoke, a default or a full run.
+    let flink_ids = b.size(200, 500_000, 2_000_000);
+    let streams_groups = b.size(64, 30_000, 30_000);
+    let streams_partitions = b.size(4, 100, 100);
+    let flink = History::flink(flink_ids);
+    let streams = History::streams(streams_groups, streams_partitions);
     b.note(format!(
         "In Flink's shape, each id commits once: a record to one of {} partitions, and a position. In that of Streams, {} \
          ids commit {} records at a time, and a group's positions in all {} partitions. The fills do not sync, and the \
@@ -41,18 +46,18 @@ fn run(b: &mut Bench) -> Outcome {
     let mut stores = Vec::new();
     for history in [flink, streams] {
         eprintln!("      {history}: fill and restarts");
-        let used = restarts::measure(b, history)?;
+        let filled = restarts::measure(b, history)?;
         if history.shape == HistoryShape::Flink {
             restarts::measure_tenth(b, history)?;
             servers::empty_restarts(b, history)?;
         }
         eprintln!("      {history}: servers");
-        servers::restarts(b, &used)?;
-        servers::failovers(b, &used)?;
+        servers::restarts(b, &filled)?;
+        servers::failovers(b, &filled)?;
         if history.shape == HistoryShape::Streams {
-            servers::first_fetches(b, &used)?;
+            servers::first_fetches(b, &filled)?;
         }
-        stores.push(used);
+        stores.push(filled);
     }
 
     let Some(kafka) = b.kafka() else { return Ok(()) };
@@ -65,14 +70,15 @@ fn run(b: &mut Bench) -> Outcome {
     let mut peer = Peer::start(b, &kafka)?;
     eprintln!("      {EMPTY}: Kafka");
     peer.measure_empty(b, flink)?;
-    for used in &stores {
-        eprintln!("      {}: Kafka", used.history);
-        peer.measure(b, used)?;
+    for filled in &stores {
+        eprintln!("      {}: Kafka", filled.history);
+        peer.measure(b, filled)?;
     }
     Ok(())
 }
 
-/// Takes a [`Life`] as JSON, or the flags of a server.
+/// The body of a child process. It runs either a [`Life`] (one process of a store), which it gets as JSON, or a server
+/// with the given flags.
 fn child(arguments: &[String]) -> Outcome {
     match arguments {
         [life] => serde_json::from_str::<Life>(life)?.run(),

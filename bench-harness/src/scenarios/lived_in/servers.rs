@@ -1,6 +1,8 @@
 //! Times restarts and failovers of `redrive-server`, on copies of a store that the scenario has filled.
 //!
-//! After each, a client reads a *position* (a group's committed offset) with OffsetFetch, and commits a record.
+//! After each, a client reads a *position* (a group's committed offset) with OffsetFetch, and commits a record. A
+//! *history* is the transactions that have filled a store. Each `b.size` picks a value for a smoke, a default or a full
+//! run.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -12,24 +14,24 @@ use nix::unistd::Pid;
 use redrive_kafka::Process;
 use tempfile::TempDir;
 
-use super::client::{Application, NO_POSITION};
+use super::client::{Application, NO_POSITION, ResumeTimes};
 use super::history::History;
 use super::launch::{BACKOFF, Conditions, EMPTY, Launch, SERVER, work_before_kill};
 use super::life::{Life, Task};
-use super::restarts::{Used, prepare_cache, random_delay};
+use super::restarts::{FilledStore, prepare_cache, random_delay};
 use crate::data;
 use crate::scenarios::nodes::{ELECTED, Nodes, finish_writeback, first_logged, now};
 use crate::scenarios::server;
 use crate::suite::{Bench, Cache, Outcome, Unit};
 
-const WINDOW: &str = "election to first commit";
-const FETCH: &str = "election to first OffsetFetch";
-const OUTAGE: &str = "leader's kill to first commit";
+const ELECTION_TO_COMMIT: &str = "election to first commit";
+const ELECTION_TO_FETCH: &str = "election to first OffsetFetch";
+const KILL_TO_COMMIT: &str = "leader's kill to first commit";
 
-fn application(used: &Used, addresses: &[SocketAddr]) -> Application {
+fn application(filled: &FilledStore, addresses: &[SocketAddr]) -> Application {
     Application {
-        history: used.history,
-        position: used.position,
+        history: filled.history,
+        position: filled.position,
         addresses: addresses.to_vec(),
         backoff: Duration::from_millis(2),
     }
@@ -58,7 +60,7 @@ impl Server {
         round: u32,
     ) -> Outcome {
         if conditions.is_killed {
-            self.application.work(work_before_kill(b, round))?;
+            self.application.commit_for(work_before_kill(b, round))?;
             self.process.0.kill()?;
             self.process.0.wait()?;
         } else {
@@ -67,7 +69,7 @@ impl Server {
 
         let launch = Launch::begin(b, dir, conditions)?;
         *self = Self::start(b, dir, self.application.history, self.application.position)?;
-        let [_, committed] = self.application.resume()?;
+        let ResumeTimes { committed, .. } = self.application.resume()?;
         launch.record(b, contents, SERVER, self.process.0.id(), committed);
         Ok(())
     }
@@ -79,23 +81,23 @@ fn stop(b: &Bench, process: &mut Process) -> Outcome {
     b.same_answer("the server's exit code", process.0.wait()?.code(), Some(0))
 }
 
-fn copy(b: &Bench, used: &Used) -> Outcome<TempDir> {
+fn copy(b: &Bench, filled: &FilledStore) -> Outcome<TempDir> {
     let dir = b.temp_dir()?;
-    data::copy(&data::files_below(used.dir.path())?, used.dir.path(), dir.path())?;
+    data::copy(&data::files_below(filled.dir.path())?, filled.dir.path(), dir.path())?;
     Ok(dir)
 }
 
 /// Restarts a single node under the same conditions, and in the same order, as Kafka.
-pub(super) fn restarts(b: &mut Bench, used: &Used) -> Outcome {
-    let dir = copy(b, used)?;
-    // The first start adopts the directory, and is not timed.
-    let mut server = Server::start(b, dir.path(), used.history, used.position)?;
+pub(super) fn restarts(b: &mut Bench, filled: &FilledStore) -> Outcome {
+    let dir = copy(b, filled)?;
+    // The first start is not timed, because the server must first make the copied directory its own.
+    let mut server = Server::start(b, dir.path(), filled.history, filled.position)?;
     server.application.read_position()?;
 
     for conditions in [Conditions::CLEAN, Conditions::KILLED, Conditions::COLD_KILLED, Conditions::COLD_CLEAN]
     {
         for round in b.rounds() {
-            server.restart(b, dir.path(), used.history, conditions, round)?;
+            server.restart(b, dir.path(), filled.history, conditions, round)?;
         }
     }
     Ok(())
@@ -114,10 +116,10 @@ pub(super) fn empty_restarts(b: &mut Bench, history: History) -> Outcome {
 }
 
 /// Kills the leader of three nodes in each round.
-pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
-    let history = used.history;
-    let mut nodes = Nodes::start(b, used.dir.path(), &[])?;
-    let application = application(used, &nodes.addresses);
+pub(super) fn failovers(b: &mut Bench, filled: &FilledStore) -> Outcome {
+    let history = filled.history;
+    let mut nodes = Nodes::start(b, filled.dir.path(), &[])?;
+    let application = application(filled, &nodes.addresses);
     let mut slowest = 0_f64;
     let mut stopped = None;
     for round in b.rounds_or(b.size(1, 5, 15)) {
@@ -126,7 +128,7 @@ pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
         }
         application.read_position()?;
         finish_writeback(b)?;
-        application.work(random_delay(round, b.size(20, 300, 2000)))?;
+        application.commit_for(random_delay(round, b.size(20, 300, 2000)))?;
         let leader = application.leader()?;
         let victim = nodes.addresses.iter().position(|address| *address == leader).ok_or("unknown leader")?;
 
@@ -136,40 +138,43 @@ pub(super) fn failovers(b: &mut Bench, used: &Used) -> Outcome {
         nodes.wait_for_exit(victim)?;
         stopped = Some(victim);
 
-        let [fetched, committed] = application.resume()?.map(|time| time - killed);
+        // The next three times are in seconds since the kill.
+        let times = application.resume()?;
+        let fetched = times.fetched - killed;
+        let committed = times.committed - killed;
         let elected = first_logged(&nodes.logs, ELECTED, killed, fetched)?;
 
-        b.record(format!("{history}, {OUTAGE}"), Unit::Seconds, committed);
-        b.record(format!("{history}, {FETCH}"), Unit::Seconds, fetched - elected);
-        b.record(format!("{history}, {WINDOW}"), Unit::Seconds, committed - elected);
+        b.record(format!("{history}, {KILL_TO_COMMIT}"), Unit::Seconds, committed);
+        b.record(format!("{history}, {ELECTION_TO_FETCH}"), Unit::Seconds, fetched - elected);
+        b.record(format!("{history}, {ELECTION_TO_COMMIT}"), Unit::Seconds, committed - elected);
         slowest = slowest.max(committed - elected);
     }
-    b.record(format!("{history}, slowest {WINDOW}"), Unit::Seconds, slowest);
+    b.record(format!("{history}, slowest {ELECTION_TO_COMMIT}"), Unit::Seconds, slowest);
     Ok(())
 }
 
 /// Compares the first OffsetFetch with a replay of the offsets: on a single node that starts, and after a failover.
-pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
-    let history = used.history;
-    let dir = copy(b, used)?;
+pub(super) fn first_fetches(b: &mut Bench, filled: &FilledStore) -> Outcome {
+    let history = filled.history;
+    let dir = copy(b, filled)?;
     let start_and_fetch = |b: &Bench| -> Outcome<f64> {
         let started = now();
         let (mut process, address) = server::start(b, dir.path(), &[])?;
-        application(used, &[address]).read_position()?;
+        application(filled, &[address]).read_position()?;
         let seconds = now() - started;
         stop(b, &mut process)?;
         Ok(seconds)
     };
 
-    // The first start is not timed, because only that start has to adopt the directory.
+    // The first start is not timed, because the server must first make the copied directory its own.
     start_and_fetch(b)?;
 
-    let cold = format!("{history}, server start to first OffsetFetch");
+    let start_to_fetch = format!("{history}, server start to first OffsetFetch");
     let replay = format!("{history}, replay of the offsets");
     for _ in b.rounds() {
         b.invalid = prepare_cache(b, dir.path(), Cache::Warm)?;
         let seconds = start_and_fetch(b)?;
-        b.record(&cold, Unit::Seconds, seconds);
+        b.record(&start_to_fetch, Unit::Seconds, seconds);
 
         b.invalid = prepare_cache(b, dir.path(), Cache::Warm)?;
         let life = Life { dir: dir.path().to_owned(), history, task: Task::ReplayOffsets };
@@ -177,7 +182,7 @@ pub(super) fn first_fetches(b: &mut Bench, used: &Used) -> Outcome {
         b.same_answer("the number of offsets", offsets, history.offsets())?;
         b.record(&replay, Unit::Seconds, seconds);
     }
-    b.cost(cold, &replay).required(1.5).goal(0.1);
-    b.cost(format!("{history}, {FETCH}"), replay).required(0.2).goal(0.02);
+    b.cost(start_to_fetch, &replay).required(1.5).goal(0.1);
+    b.cost(format!("{history}, {ELECTION_TO_FETCH}"), replay).required(0.2).goal(0.02);
     Ok(())
 }

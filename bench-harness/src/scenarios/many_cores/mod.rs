@@ -1,6 +1,7 @@
 //! A simulation of replay on more cores than the machine has.
 //!
-//! `trace` records the CPU time of each task of a real load, and `simulation` schedules those tasks on any number of cores.
+//! `trace` records the CPU time of each task of a real load, and `simulation` schedules those tasks on any number of
+//! cores.
 
 mod simulation;
 mod trace;
@@ -23,6 +24,7 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      only as far as this machine has them.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([1, 7], [2, 8])
 .child(load);
 
@@ -36,6 +38,7 @@ struct Times {
 }
 
 fn run(b: &mut Bench) -> Outcome {
+    // The sizes are for a smoke, a default and a full run.
     let ids = b.size(2_000, 2_000_000, 10_000_000);
     // The skewed log has half of its ids in partitions 0 to 48, and the other half in partition 49.
     let skewed = b.temp_dir()?;
@@ -50,53 +53,65 @@ fn run(b: &mut Bench) -> Outcome {
     for (shape, root) in &shapes {
         for _ in b.rounds() {
             b.cache(root, Cache::Warm)?;
-            let load = |b: &Bench, threads: usize| {
-                b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()])
-            };
-
-            // Check the simulation itself: with this machine's number of cores, it must predict the measured time.
-            let one = load(b, 1)?;
-            let real = load(b, b.threads().get())?;
-            let [simulated, measured] =
-                ["simulated", "measured"].map(|how| format!("{shape}, this machine, {how}"));
-            b.record(&simulated, Unit::Seconds, real.simulated);
-            b.record(&measured, Unit::Seconds, real.measured);
-            b.cost(measured, simulated).required(1.15).goal(1.05);
-            b.record(format!("{shape}, work of one thread"), Unit::Seconds, one.work);
-
-            for cores in [16, 64] {
-                let Times { simulated, work, .. } = load(b, cores)?;
-                let [case, ideal, total] =
-                    ["", ", ideal", ", work"].map(|what| format!("{shape}, {cores} cores{what}"));
-                let efficiency = b.pair([case, ideal], Unit::Seconds, [simulated, work / cores as f64]);
-                if cores == 16 {
-                    efficiency.required(0.7).goal(0.9);
-                }
-                b.record(&total, Unit::Seconds, work);
-                b.speedup(format!("{shape}, {cores} cores"), format!("{shape}, work of one thread"));
-                b.cost(total, format!("{shape}, work of one thread"));
-            }
+            measure_round(b, shape, root)?;
         }
     }
     Ok(())
 }
 
-/// Hard-links the partitions of a dataset into `to`. If `number` is given, the dataset has one partition, which gets that number.
+/// Traces loads of the log in `root` with several numbers of threads, and records their times.
+fn measure_round(b: &mut Bench, shape: &str, root: &Path) -> Outcome {
+    let load =
+        |b: &Bench, threads: usize| b.in_child::<Times>(&[&root.to_string_lossy(), &threads.to_string()]);
+    let one_thread = load(b, 1)?;
+    let this_machine = load(b, b.threads().get())?;
+
+    // Check the simulation itself: with this machine's number of cores, it must predict the measured time.
+    let [simulated, measured] = ["simulated", "measured"].map(|how| format!("{shape}, this machine, {how}"));
+    b.record(&simulated, Unit::Seconds, this_machine.simulated);
+    b.record(&measured, Unit::Seconds, this_machine.measured);
+    b.cost(measured, simulated).required(1.15).goal(1.05);
+
+    let one_thread_case = format!("{shape}, work of one thread");
+    b.record(&one_thread_case, Unit::Seconds, one_thread.work);
+
+    for cores in [16, 64] {
+        let times = load(b, cores)?;
+        let case = format!("{shape}, {cores} cores");
+        let ideal_case = format!("{case}, ideal");
+        let work_case = format!("{case}, work");
+
+        let ideal = times.work / cores as f64;
+        let efficiency = b.pair([&case, &ideal_case], Unit::Seconds, [times.simulated, ideal]);
+        if cores == 16 {
+            efficiency.required(0.7).goal(0.9);
+        }
+        b.record(&work_case, Unit::Seconds, times.work);
+        b.speedup(&case, &one_thread_case);
+        b.cost(&work_case, &one_thread_case);
+    }
+    Ok(())
+}
+
+/// Hard-links the partitions of a dataset into `to`. If `number` is given, the dataset has one partition, which gets
+/// that number.
 fn link(from: &Path, to: &Path, number: Option<u32>) -> Outcome {
     for file in files_below(from)? {
         let Some((partition, name)) = file.strip_prefix(from)?.to_str().and_then(|path| path.split_once('/'))
         else {
             continue;
         };
-        let partition =
-            to.join(number.map_or(partition.to_owned(), |number| format!("__transaction_state-{number}")));
-        fs::create_dir_all(&partition)?;
-        fs::hard_link(&file, partition.join(name))?;
+        let directory = match number {
+            Some(number) => to.join(format!("__transaction_state-{number}")),
+            None => to.join(partition),
+        };
+        fs::create_dir_all(&directory)?;
+        fs::hard_link(&file, directory.join(name))?;
     }
     Ok(())
 }
 
-/// The traced process.
+/// The body of the child process. It traces one load, simulates it, and prints the `Times` as JSON.
 fn load(arguments: &[String]) -> Outcome {
     let [root, threads] = arguments else {
         return Err("expected a log directory and a number of threads".into());

@@ -25,18 +25,25 @@ pub(super) enum Step {
     AwaitTurn,
     /// Runs under the shared lock of the partition's table.
     Apply(f64),
-    /// Takes that lock exclusively.
+    /// Takes the table's lock exclusively.
     Lock,
     Unlock,
-    /// Work that idle cores, and those that wait for a table, may share.
+    /// The times of pieces of work. Idle cores, and cores that wait for a table's lock, may run some of them.
     Pieces(Vec<f64>),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct TracedChunk {
+    /// Whether it is the first chunk of its segment, and so has no other chunk to wait for.
+    pub(super) starts_segment: bool,
+    pub(super) steps: Vec<Step>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Partition {
     pub(super) open: Vec<Step>,
-    /// In log order, each with whether it is the first of its segment.
-    pub(super) chunks: Vec<(bool, Vec<Step>)>,
+    /// In log order.
+    pub(super) chunks: Vec<TracedChunk>,
     pub(super) finish: Vec<Step>,
 }
 
@@ -44,6 +51,7 @@ pub(super) struct Partition {
 pub(super) struct TracedLoad {
     /// The time before the workers start, without the listings.
     pub(super) serial: f64,
+    /// The time that it takes to list each directory.
     pub(super) listings: Vec<f64>,
     /// In the order in which they are claimed.
     pub(super) partitions: Vec<Partition>,
@@ -58,9 +66,12 @@ enum Task {
 
 #[derive(Clone, Debug, Default)]
 struct Core {
+    /// This core's clock, in seconds since the start of the load.
     now: f64,
+    /// The partition of the current or the last task.
     partition: usize,
     task: Option<Task>,
+    /// The steps that the task has left.
     steps: VecDeque<Step>,
     /// The pieces of work that this core has offered, and that no core has taken yet.
     pieces: Vec<f64>,
@@ -73,48 +84,55 @@ struct Core {
 #[derive(Clone, Debug, Default)]
 struct PartitionProgress {
     is_open: bool,
-    claimed: usize,
-    done: usize,
+    /// The number of chunks that some core has started.
+    claimed_chunks: usize,
+    done_chunks: usize,
     /// By chunk, whether it has had its turn.
-    turns: Vec<bool>,
+    had_turn: Vec<bool>,
+    /// Whether a core holds the table's lock exclusively.
     is_locked: bool,
     /// When the last holder of the shared lock releases it.
-    applied: f64,
+    applies_end: f64,
 }
 
 struct Simulation<'a> {
     partitions: &'a [Partition],
     progress: Vec<PartitionProgress>,
     cores: Vec<Core>,
-    claimed: usize,
-    finished: usize,
+    claimed_partitions: usize,
+    finished_partitions: usize,
 }
 
 impl TracedLoad {
+    /// The time until the last directory is listed. Each listing goes to the thread that is free first.
+    fn listing_seconds(&self, cores: usize) -> f64 {
+        let threads = cores.min(self.listings.len() / LISTINGS_PER_THREAD).max(1);
+        let mut free_at = vec![0.0_f64; threads];
+        for seconds in &self.listings {
+            free_at.sort_by(f64::total_cmp);
+            free_at[0] += seconds;
+        }
+        free_at.into_iter().fold(0.0, f64::max)
+    }
+
     /// The time until the last partition is finished.
     pub(super) fn seconds_on(&self, cores: usize) -> f64 {
-        // Each listing goes to the thread that is free first.
-        let mut listers = vec![0.0_f64; cores.min(self.listings.len() / LISTINGS_PER_THREAD).max(1)];
-        for seconds in &self.listings {
-            listers.sort_by(f64::total_cmp);
-            listers[0] += seconds;
-        }
-        let mut now = self.serial + listers.into_iter().fold(0.0, f64::max);
+        let mut now = self.serial + self.listing_seconds(cores);
 
         let progress = |partition: &Partition| PartitionProgress {
-            turns: vec![false; partition.chunks.len()],
+            had_turn: vec![false; partition.chunks.len()],
             ..PartitionProgress::default()
         };
         let mut simulation = Simulation {
             partitions: &self.partitions,
             progress: self.partitions.iter().map(progress).collect(),
             cores: vec![Core { now, ..Core::default() }; cores],
-            claimed: 0,
-            finished: 0,
+            claimed_partitions: 0,
+            finished_partitions: 0,
         };
 
         // The core whose clock is earliest takes the next step.
-        while simulation.finished < self.partitions.len() {
+        while simulation.finished_partitions < self.partitions.len() {
             let by_time = |one: &usize, other: &usize| {
                 simulation.cores[*one].now.total_cmp(&simulation.cores[*other].now)
             };
@@ -148,26 +166,30 @@ impl Simulation<'_> {
             Some(Step::Run(seconds)) => core.now += *seconds,
             Some(Step::AwaitTurn) => {
                 let Some(Task::Chunk(chunk)) = core.task else { unreachable!("only chunks take turns") };
-                // A chunk waits for the previous one, unless it is the first of its segment.
-                if !self.partitions[core.partition].chunks[chunk].0 && !progress.turns[chunk - 1] {
+                let starts_segment = self.partitions[core.partition].chunks[chunk].starts_segment;
+                let is_its_turn = starts_segment || progress.had_turn[chunk - 1];
+                if !is_its_turn {
                     core.now += POLL;
                     core.waited += POLL;
                     return;
                 }
-                if std::mem::take(&mut core.waited) > SLEEP {
+
+                let has_fallen_asleep = core.waited > SLEEP;
+                core.waited = 0.0;
+                if has_fallen_asleep {
                     core.now += WAKE_UP;
                     return;
                 }
-                progress.turns[chunk] = true;
+                progress.had_turn[chunk] = true;
             }
             Some(Step::Apply(_) | Step::Lock) if progress.is_locked => return self.help(number),
             Some(Step::Apply(seconds)) => {
                 core.now += *seconds;
-                progress.applied = progress.applied.max(core.now);
+                progress.applies_end = progress.applies_end.max(core.now);
             }
             Some(Step::Lock) => {
                 progress.is_locked = true;
-                core.now = core.now.max(progress.applied);
+                core.now = core.now.max(progress.applies_end);
             }
             Some(Step::Unlock) => progress.is_locked = false,
             Some(Step::Pieces(pieces)) => core.pieces = std::mem::take(pieces),
@@ -178,56 +200,72 @@ impl Simulation<'_> {
     /// Runs a piece of another core, or waits.
     fn help(&mut self, number: usize) {
         let now = self.cores[number].now;
-        let mut owners = self.cores.iter_mut();
-        let piece = owners.find_map(|owner| {
-            owner.pieces.pop().inspect(|seconds| owner.pieces_end = owner.pieces_end.max(now + seconds))
-        });
-        self.cores[number].now += piece.unwrap_or(POLL);
+        let mut busy_seconds = POLL;
+        for owner in &mut self.cores {
+            if let Some(seconds) = owner.pieces.pop() {
+                owner.pieces_end = owner.pieces_end.max(now + seconds);
+                busy_seconds = seconds;
+                break;
+            }
+        }
+        self.cores[number].now += busy_seconds;
     }
 
-    /// Ends a core's task and picks its next. A core works through its own partition and then claims a new one. Once all are claimed,
-    /// it helps with the last partition that has chunks left.
+    /// Ends a core's task and picks its next. A core works through its own partition and then claims a new one.
     fn next_task(&mut self, number: usize) {
-        let Core { partition: own, task: done, .. } = self.cores[number];
-        match done {
+        let own = self.cores[number].partition;
+        let ended = self.cores[number].task.take();
+        match ended {
             Some(Task::Open) => self.progress[own].is_open = true,
             Some(Task::Chunk(chunk)) => {
-                self.progress[own].turns[chunk] = true;
-                self.progress[own].done += 1;
+                self.progress[own].had_turn[chunk] = true;
+                self.progress[own].done_chunks += 1;
             }
-            Some(Task::Finish) => self.finished += 1,
+            Some(Task::Finish) => self.finished_partitions += 1,
             None => {}
         }
 
-        let has_chunks =
-            |partition: usize| self.progress[partition].claimed < self.partitions[partition].chunks.len();
-        let is_at_work = matches!(done, Some(Task::Open | Task::Chunk(_)));
-        self.cores[number].task = None;
-        let (partition, task) = if is_at_work && self.progress[own].done == self.partitions[own].chunks.len()
-        {
-            (own, Task::Finish)
-        } else if is_at_work && has_chunks(own) {
-            (own, Task::Chunk(self.progress[own].claimed))
-        } else if self.claimed < self.partitions.len() {
-            self.claimed += 1;
-            (self.claimed - 1, Task::Open)
+        let is_loading_own = matches!(ended, Some(Task::Open | Task::Chunk(_)));
+        let are_all_chunks_done = self.progress[own].done_chunks == self.partitions[own].chunks.len();
+        if is_loading_own && are_all_chunks_done {
+            self.start(number, own, Task::Finish);
+        } else if is_loading_own && self.has_unclaimed_chunks(own) {
+            self.start_next_chunk(number, own);
+        } else if self.claimed_partitions < self.partitions.len() {
+            let partition = self.claimed_partitions;
+            self.claimed_partitions += 1;
+            self.start(number, partition, Task::Open);
         } else {
-            match (0..self.partitions.len()).rfind(|partition| has_chunks(*partition)) {
-                Some(latest) if self.progress[latest].is_open => {
-                    (latest, Task::Chunk(self.progress[latest].claimed))
-                }
-                // That partition is still being opened, so look again later.
-                Some(_) => return self.cores[number].now += POLL,
-                None => return self.help(number),
-            }
-        };
+            self.join_other_partition(number);
+        }
+    }
 
+    /// Once all partitions are claimed, lets an idle core work on the last partition that has chunks left.
+    fn join_other_partition(&mut self, number: usize) {
+        let last = (0..self.partitions.len()).rfind(|partition| self.has_unclaimed_chunks(*partition));
+        match last {
+            Some(partition) if self.progress[partition].is_open => self.start_next_chunk(number, partition),
+            // That partition is still being opened, so look again later.
+            Some(_) => self.cores[number].now += POLL,
+            None => self.help(number),
+        }
+    }
+
+    fn has_unclaimed_chunks(&self, partition: usize) -> bool {
+        self.progress[partition].claimed_chunks < self.partitions[partition].chunks.len()
+    }
+
+    fn start_next_chunk(&mut self, number: usize, partition: usize) {
+        let chunk = self.progress[partition].claimed_chunks;
+        self.progress[partition].claimed_chunks += 1;
+        self.start(number, partition, Task::Chunk(chunk));
+    }
+
+    /// Gives a core a task and its steps.
+    fn start(&mut self, number: usize, partition: usize, task: Task) {
         let steps = match task {
             Task::Open => &self.partitions[partition].open,
-            Task::Chunk(chunk) => {
-                self.progress[partition].claimed += 1;
-                &self.partitions[partition].chunks[chunk].1
-            }
+            Task::Chunk(chunk) => &self.partitions[partition].chunks[chunk].steps,
             Task::Finish => &self.partitions[partition].finish,
         };
         let core = &mut self.cores[number];
@@ -244,7 +282,11 @@ mod tests {
 
     /// Milliseconds of one partition whose chunks have these steps, on four cores.
     fn on_four_cores(chunks: &[&[Step]]) -> f64 {
-        let chunks = chunks.iter().enumerate().map(|(number, steps)| (number == 0, steps.to_vec())).collect();
+        let chunks = chunks
+            .iter()
+            .enumerate()
+            .map(|(number, steps)| TracedChunk { starts_segment: number == 0, steps: steps.to_vec() })
+            .collect();
         let partition = Partition { open: vec![Run(0.001)], chunks, finish: vec![Run(0.002)] };
         (TracedLoad { partitions: vec![partition], ..TracedLoad::default() }.seconds_on(4) * 1000.0).round()
             - 3.0
@@ -264,8 +306,8 @@ mod tests {
 
     #[test]
     fn one_core_takes_the_total_of_all_tasks() {
-        let chunks =
-            vec![(true, vec![Run(1.0), AwaitTurn, Apply(2.0), Lock, Pieces(vec![4.0, 8.0]), Unlock])];
+        let steps = vec![Run(1.0), AwaitTurn, Apply(2.0), Lock, Pieces(vec![4.0, 8.0]), Unlock];
+        let chunks = vec![TracedChunk { starts_segment: true, steps }];
         let partition = Partition { open: vec![Run(16.0)], chunks, finish: vec![Run(32.0)] };
         let load = TracedLoad { serial: 64.0, listings: vec![128.0; 2], partitions: vec![partition; 2] };
         assert_eq!(load.seconds_on(1), 2.0 * 63.0 + 64.0 + 256.0);

@@ -1,5 +1,9 @@
 //! Records the engine's trace spans with the CPU time of their threads. It then turns the spans into the tasks of a
 //! load, which the simulation schedules on more cores.
+//!
+//! After the spans `prepare` and `list`, each partition has an `open` span, a `chunk` span for each part of a segment,
+//! and a `finish` span. Within a chunk, `turn` waits for the previous chunk, and `apply` updates the partition's hash
+//! table. `grow` enlarges that table under an exclusive lock, and `pieces` is work that other threads may share.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,14 +15,20 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 
-use super::simulation::{Partition, Step, TracedLoad};
+use super::simulation::{Partition, Step, TracedChunk, TracedLoad};
 use crate::suite::Outcome;
+
+/// The position of the partition in a span's `numbers`.
+const PARTITION: usize = 0;
+/// In a chunk's `numbers`, the partition is followed by the segment, and then by the chunk's index in that segment.
+const INDEX_IN_SEGMENT: usize = 2;
 
 #[derive(Debug, Default)]
 struct Span {
     name: &'static str,
     /// The values of its fields, such as the partition, segment and chunk.
     numbers: Vec<i64>,
+    /// The positions of its child spans in the trace.
     children: Vec<usize>,
     /// CPU time, without that of the spans that its thread entered within it.
     seconds: f64,
@@ -67,7 +77,9 @@ impl Trace {
         let now =
             ClockId::CLOCK_THREAD_CPUTIME_ID.now().map_or(0.0, |time| Duration::from(time).as_secs_f64());
         ENTERED.with_borrow_mut(|(entered, since)| {
-            entered.last().inspect(|span| self.spans()[**span].seconds += now - *since);
+            if let Some(&innermost) = entered.last() {
+                self.spans()[innermost].seconds += now - *since;
+            }
             *since = now;
             change(entered);
         });
@@ -88,15 +100,18 @@ impl Trace {
             steps
         };
 
-        // A span's numbers are its partition and, for a chunk, its segment and its index in that segment. Sorting by
-        // them puts the chunks in log order.
         let partition = |open: &Span| {
-            let own = |span: &&Span| span.numbers[0] == open.numbers[0];
+            let own = |span: &&Span| span.numbers[PARTITION] == open.numbers[PARTITION];
+            // Sorting the chunks by their numbers puts them in log order.
             let chunks: BTreeMap<_, _> =
                 named("chunk").filter(own).map(|chunk| (&chunk.numbers, chunk)).collect();
+            let traced = |chunk: &Span| TracedChunk {
+                starts_segment: chunk.numbers[INDEX_IN_SEGMENT] == 0,
+                steps: steps(chunk),
+            };
             Partition {
                 open: steps(open),
-                chunks: chunks.into_iter().map(|(numbers, chunk)| (numbers[2] == 0, steps(chunk))).collect(),
+                chunks: chunks.into_values().map(traced).collect(),
                 finish: named("finish").filter(own).flat_map(steps).collect(),
             }
         };
@@ -109,7 +124,8 @@ impl Trace {
     }
 }
 
-/// Adds the steps of a span and its children. Time spent waiting is left out, because the simulation decides which core waits.
+/// Adds the steps of a span and its children. Time spent waiting is left out, because the simulation decides which core
+/// waits.
 fn add_steps(spans: &[Span], span: &Span, steps: &mut Vec<Step>) {
     let children = span.children.iter().map(|child| &spans[*child]);
     match span.name {
@@ -122,7 +138,9 @@ fn add_steps(spans: &[Span], span: &Span, steps: &mut Vec<Step>) {
     }
     children.for_each(|child| add_steps(spans, child, steps));
     // The table's growth holds the lock until its child spans have ended.
-    steps.extend((span.name == "grow").then_some(Step::Unlock));
+    if span.name == "grow" {
+        steps.push(Step::Unlock);
+    }
 }
 
 impl Subscriber for Trace {
@@ -140,7 +158,9 @@ impl Subscriber for Trace {
 
         let mut spans = self.spans();
         let own = spans.len();
-        parent.inspect(|parent| spans[*parent].children.push(own));
+        if let Some(parent) = parent {
+            spans[parent].children.push(own);
+        }
         spans.push(span);
         Id::from_u64(own as u64 + 1)
     }

@@ -23,14 +23,15 @@ impl Window {
     /// without a pause until the caller has caught up. Each item is the end of the current interval, in seconds.
     pub(super) fn ticks(self, period: Duration) -> impl Iterator<Item = f64> {
         let interval = self.length / INTERVALS;
-        let mut due = Duration::ZERO;
+        // The time of the next tick. Like `now`, it counts from the start of the window.
+        let mut scheduled = Duration::ZERO;
         std::iter::from_fn(move || {
-            thread::sleep(due.min(self.length).saturating_sub(self.start.elapsed()));
+            thread::sleep(scheduled.min(self.length).saturating_sub(self.start.elapsed()));
             // The first tick always counts as on time, so that even a thread that starts late measures something.
-            let now = if due.is_zero() { due } else { self.start.elapsed() };
-            due += period;
-            let intervals = now.div_duration_f64(interval) as u32 + 1;
-            (now < self.length).then(|| (interval * intervals).as_secs_f64())
+            let now = if scheduled.is_zero() { Duration::ZERO } else { self.start.elapsed() };
+            scheduled += period;
+            let intervals_begun = now.div_duration_f64(interval) as u32 + 1;
+            (now < self.length).then(|| (interval * intervals_begun).as_secs_f64())
         })
     }
 }
@@ -39,8 +40,9 @@ impl Window {
 pub(super) struct Latencies {
     /// The histogram of the whole window: nanoseconds, and the number of requests that took them.
     buckets: Vec<(u64, u64)>,
-    /// For each interval in which a request began: its end and the latency, in seconds.
+    /// For each interval in which a request began: the interval's end and its 99th percentile, both in seconds.
     pub(super) p99: Vec<(f64, f64)>,
+    /// Like `p99`, with each interval's highest latency.
     pub(super) longest: Vec<(f64, f64)>,
 }
 
@@ -65,8 +67,8 @@ impl Latencies {
             wait = latency.saturating_sub(period);
             interval.saturating_record(latency.as_nanos() as u64);
             whole.saturating_record(latency.as_nanos() as u64);
-            // This was the last request of its interval.
-            if ticks.peek() != Some(&end) {
+            let is_last_of_interval = ticks.peek() != Some(&end);
+            if is_last_of_interval {
                 latencies.p99.push((end, interval.value_at_percentile(99.0) as f64 / 1e9));
                 latencies.longest.push((end, interval.max() as f64 / 1e9));
                 interval.reset();

@@ -28,7 +28,7 @@ use crate::suite::{Bench, EngineName, Outcome};
 pub(super) const GET_PERIOD: Duration = Duration::from_millis(1);
 const SAMPLE_PERIOD: Duration = Duration::from_millis(100);
 
-/// One case.
+/// The settings of one case, which the child processes get as JSON.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Life {
     pub(super) dir: PathBuf,
@@ -88,11 +88,11 @@ impl Life {
     /// Fills the table, measures it, checks every key and then kills the process.
     fn run(&self) -> Outcome {
         let model = Model::new(self.workload);
-        let own_heap = anonymous_bytes()?;
+        let heap_before_open = anonymous_bytes()?;
         let engine = engines::open(self.engine, &self.dir, Layout::one_topic(self.partitions))?;
         self.workload.fill(&*engine)?;
         model.check_read(0, |key| engine.get(key))?;
-        let measured = self.measure(&*engine, &model, own_heap)?;
+        let measured = self.measure(&*engine, &model, heap_before_open)?;
 
         // Keep writing until the kill, because an idle engine would finish its background work and so restart sooner.
         // If checking all keys takes more than half the run's length, pause the writer until the check is done, so that
@@ -101,28 +101,33 @@ impl Life {
         let endless = Window { start: Instant::now(), length: Duration::MAX };
         let may_write = || is_checked.load(Ordering::Relaxed) || endless.start.elapsed() < self.length / 2;
         let mut ticks = endless.ticks(self.commit_period).filter(|_| may_write());
+        let keep_writing = || ticks.try_for_each(|_| commit(&*engine, &model).map(drop));
+        let check_key = |number: u64| model.check_read(number, |key| engine.get(key));
+
         thread::scope(|scope| {
-            scope.spawn(|| or_exit(|| ticks.try_for_each(|_| commit(&*engine, &model).map(drop))));
-            or_exit(|| {
-                (0..self.workload.keys).try_for_each(|number| model.check_read(number, |key| engine.get(key)))
-            });
+            scope.spawn(|| or_exit(keep_writing));
+            or_exit(|| (0..self.workload.keys).try_for_each(check_key));
             is_checked.store(true, Ordering::Relaxed);
             or_exit(|| self.reply_and_die(&model, &measured));
         });
         Ok(())
     }
 
-    fn measure(&self, engine: &dyn Engine, model: &Model, own_heap: f64) -> Outcome<SteadyFigures> {
+    /// Runs the measured time. One thread commits, one reads, one may evict files, and this one samples the resources.
+    fn measure(&self, engine: &dyn Engine, model: &Model, heap_before_open: f64) -> Outcome<SteadyFigures> {
         let written_before = written_bytes();
         let storage_before = storage_written_bytes();
-        let reads_before = self.eviction_period.map(|_| StorageReads::now(&self.dir)).transpose()?;
+        let has_evictions = self.eviction_period.is_some();
+        let reads_before = if has_evictions { Some(StorageReads::now(&self.dir)?) } else { None };
         let growth = |before: Option<f64>, after: Option<f64>| Some(after? - before?);
 
         let window = Window { start: Instant::now(), length: self.length };
-        let period = self.commit_period;
         thread::scope(|scope| {
             let writer = scope.spawn(|| {
-                or_exit(|| Latencies::measure(window.ticks(period), period, || commit(engine, model)))
+                or_exit(|| {
+                    let ticks = window.ticks(self.commit_period);
+                    Latencies::measure(ticks, self.commit_period, || commit(engine, model))
+                })
             });
             let reader = scope.spawn(|| or_exit(|| self.read(window, engine, model)));
             if let Some(period) = self.eviction_period {
@@ -131,7 +136,8 @@ impl Life {
                 });
             }
 
-            let resources = or_exit(|| Resources::measure(window.ticks(SAMPLE_PERIOD), &self.dir, own_heap));
+            let resources =
+                or_exit(|| Resources::measure(window.ticks(SAMPLE_PERIOD), &self.dir, heap_before_open));
             let commits = writer.join().map_err(|_| "the writer panicked")?;
             let (gets, get_cpu_max) = reader.join().map_err(|_| "the reader panicked")?;
 
@@ -189,6 +195,7 @@ impl Life {
     /// Opens the engine after the kill, checks every key, and prints the seconds until the first `get` returned.
     fn restart(&self, acknowledged: u64) -> Outcome {
         let model = Model::new(self.workload);
+        // A commit's number determines its records, so the count alone brings the model to its state at the kill.
         (0..acknowledged).for_each(|_| model.acknowledge());
 
         let started = Instant::now();

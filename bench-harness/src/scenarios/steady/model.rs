@@ -1,7 +1,8 @@
 //! The reference model of a key-value table: the records of each commit, and the values that a read may return.
 //!
-//! Keys are numbered from 0, and commits from 1. A commit's number determines its keys and values. Each value starts
-//! with the number of its commit, which is called its *version*. The initial fill writes version 0 of every key.
+//! Keys are numbered from 0, and commits from 1. In this file, `number` is always that of a key. A commit's number
+//! determines its keys and values. Each value starts with the number of its commit, which is called its *version*. The
+//! initial fill writes version 0 of every key.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -73,7 +74,7 @@ impl Model {
         Self { workload, versions, acknowledged: Mutex::new(0) }
     }
 
-    /// The number of acknowledged commits. While the guard is held, only the next one can be in flight.
+    /// The number of acknowledged commits. While the guard is held, only the commit after those can be in flight.
     pub(super) fn acknowledged(&self) -> MutexGuard<'_, u64> {
         self.acknowledged.lock().expect("no holder panics")
     }
@@ -102,25 +103,31 @@ impl Model {
         number: u64,
         get: impl FnOnce(&Key) -> Outcome<Option<Vec<u8>>>,
     ) -> Outcome {
-        let oldest = self.version(number);
+        let version_before = self.version(number);
         let found = get(&key(number))?;
 
-        let is_concurrent = |version: &u64| {
-            *version > oldest
-                && *version <= *self.acknowledged() + 1
-                && self.workload.updated_by(*version).any(|updated| updated == number)
+        // A concurrent commit is one that updates this key, and is at most the commit that is in flight now.
+        let is_concurrent = |version: u64| {
+            version > version_before
+                && version <= *self.acknowledged() + 1
+                && self.workload.updated_by(version).any(|updated| updated == number)
         };
 
-        let concurrent = found.as_deref().and_then(version_of).filter(is_concurrent);
-        self.check_value(number, concurrent.unwrap_or(oldest), found)
+        let expected_version = match found.as_deref().and_then(version_of) {
+            Some(version) if is_concurrent(version) => version,
+            _ => version_before,
+        };
+        self.check_value(number, expected_version, found)
     }
 
     /// Checks every key after a kill. The commit that was in flight must be there completely or not at all.
     pub(super) fn check_recovered(self, get: impl Fn(&Key) -> Outcome<Option<Vec<u8>>>) -> Outcome {
-        // One key of the commit in flight shows whether the commit survived. The check of all keys then covers its other keys.
+        // One key of the commit in flight shows whether the commit survived. The check of all keys then covers its
+        // other keys.
         let in_flight = *self.acknowledged() + 1;
         let probe = self.workload.updated_by(in_flight).next().expect("a commit has records");
-        if get(&key(probe))?.as_deref().and_then(version_of) == Some(in_flight) {
+        let probe_version = get(&key(probe))?.as_deref().and_then(version_of);
+        if probe_version == Some(in_flight) {
             self.acknowledge();
         }
 

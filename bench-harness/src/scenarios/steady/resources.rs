@@ -22,24 +22,31 @@ pub(super) struct Resources {
 }
 
 impl Resources {
-    /// Takes a sample at each tick. `own_heap` is the memory that the process had before it opened the engine.
-    pub(super) fn measure(ticks: impl Iterator<Item = f64>, dir: &Path, own_heap: f64) -> Outcome<Self> {
+    /// Takes a sample at each tick. `heap_before_open` is the memory that the process had before it opened the engine.
+    pub(super) fn measure(
+        ticks: impl Iterator<Item = f64>,
+        dir: &Path,
+        heap_before_open: f64,
+    ) -> Outcome<Self> {
         let mut resources = Self::default();
         let mut disk = DiskUse::new(dir)?;
         for end in ticks {
-            for (points, sample) in [
-                (&mut resources.disk, disk.bytes()? as f64),
-                (&mut resources.heap, (anonymous_bytes()? - own_heap).max(0.0)),
-                (&mut resources.mapped, mapped_bytes()?),
-                (&mut resources.descriptors, fs::read_dir(DESCRIPTORS)?.count() as f64),
-            ] {
-                match points.last_mut() {
-                    Some((last_end, peak)) if *last_end == end => *peak = peak.max(sample),
-                    _ => points.push((end, sample)),
-                }
-            }
+            let disk_bytes = disk.bytes()? as f64;
+            let heap_bytes = (anonymous_bytes()? - heap_before_open).max(0.0);
+            add_sample(&mut resources.disk, end, disk_bytes);
+            add_sample(&mut resources.heap, end, heap_bytes);
+            add_sample(&mut resources.mapped, end, mapped_bytes()?);
+            add_sample(&mut resources.descriptors, end, fs::read_dir(DESCRIPTORS)?.count() as f64);
         }
         Ok(resources)
+    }
+}
+
+/// Adds a sample to the point of the interval that ends at `end`. A point keeps only its highest sample.
+fn add_sample(points: &mut Vec<(f64, f64)>, end: f64, sample: f64) {
+    match points.last_mut() {
+        Some((last_end, peak)) if *last_end == end => *peak = peak.max(sample),
+        _ => points.push((end, sample)),
     }
 }
 
@@ -72,8 +79,9 @@ impl DiskUse {
         // Add the files that are still open, which may have been unlinked.
         for link in fs::read_dir(DESCRIPTORS)?.flatten().map(|entry| entry.path()) {
             let is_inside = fs::read_link(&link).is_ok_and(|path| path.starts_with(&self.dir));
-            if let Some(metadata) =
-                fs::metadata(&link).ok().filter(|metadata| is_inside && metadata.is_file())
+            if let Ok(metadata) = fs::metadata(&link)
+                && is_inside
+                && metadata.is_file()
             {
                 self.add(&metadata);
             }

@@ -1,5 +1,8 @@
 //! The `steady` scenario: updates and reads a table at fixed rates, for each engine and value size. This file chooses
 //! the sizes and records the figures. A `Life` is one such case, which runs in processes of its own.
+//!
+//! A *subject* is an engine with its number of partitions, and the *peers* are the engines other than redrive. Each
+//! `b.size` picks a value for a smoke, a default or a full run.
 
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ pub(crate) const BENCHMARK: Benchmark = Benchmark::new(
      mapped. Each run ends with a kill, and every value is checked against a model.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([3, 6], [2, 2])
 .child(child);
 
@@ -37,13 +41,16 @@ const TARGETS: [(&str, f64, f64); 5] = [
 fn run(b: &mut Bench) -> Outcome {
     let options = b.options.steady.clone();
     let mut subjects = options.subjects();
-    if !cfg!(feature = "peers") && subjects.iter().any(|(engine, _)| *engine != EngineName::Redrive) {
+    let selects_a_peer = subjects.iter().any(|(engine, _)| *engine != EngineName::Redrive);
+    if selects_a_peer && !cfg!(feature = "peers") {
+        // A peer that the user has named is an error. A peer that is only selected by default is skipped.
         if !options.engine.is_empty() {
             return Err(format!("--engine names a peer; {NEEDS_PEERS}").into());
         }
         b.skip("redb and fjall", NEEDS_PEERS);
         subjects.retain(|(engine, _)| *engine == EngineName::Redrive);
     }
+
     let default_length = Duration::from_millis(b.size(120, 40_000, 160_000));
     let length = options.seconds.map_or(default_length, |seconds| Duration::from_secs(seconds.into()));
     let commit_period = Duration::from_secs(1) / options.commits_per_second.unwrap_or(125);
@@ -124,7 +131,8 @@ fn measure(b: &mut Bench, life: &Life) -> Outcome {
     record_resources(b, life, &measured);
     record_latencies(b, life, &measured);
     if let Some(reads) = measured.reads {
-        reads.record(b, &name, "in the run", &None);
+        let invalid = None;
+        reads.record(b, &name, "in the run", &invalid);
     }
 
     finish_writeback(b)?;
@@ -143,13 +151,14 @@ fn measure(b: &mut Bench, life: &Life) -> Outcome {
 
 fn record_writes(b: &mut Bench, life: &Life, measured: &SteadyFigures) {
     let name = name(life);
-    let committed = life.workload.bytes(measured.commits.histogram().len() * life.workload.commit_records);
+    let commits = measured.commits.histogram().len();
+    let committed = life.workload.bytes(commits * life.workload.commit_records);
     b.record(format!("{name}, write rate"), Unit::BytesPerSecond, committed / life.length.as_secs_f64());
     for (what, bytes) in [
         ("write amplification", measured.written_bytes),
         ("write amplification in storage", measured.storage_bytes),
     ] {
-        // A tmpfs has no storage.
+        // On a tmpfs, no bytes reach storage, and the figure is left out.
         if let Some(bytes) = bytes.filter(|bytes| *bytes > 0.0) {
             b.record(format!("{name}, {what}"), Unit::Count, bytes / committed);
         }
@@ -186,7 +195,8 @@ fn record_latencies(b: &mut Bench, life: &Life, measured: &SteadyFigures) {
         plot(b, life, &format!("p99 of {request}s"), Unit::Seconds, &latencies.p99);
         plot(b, life, &format!("longest {request}"), Unit::Seconds, &latencies.longest);
 
-        let served = histogram.len() as f64 / life.length.div_duration_f64(period);
+        let scheduled = life.length.div_duration_f64(period);
+        let served = histogram.len() as f64 / scheduled;
         if served < SUSTAINED {
             b.note(format!(
                 "\"{name}\" did not sustain the rate: it served {}% of the scheduled {request}s, whose latencies measure the backlog.",

@@ -1,8 +1,8 @@
 //! Runs each workload on each engine, and checks that no increment was lost.
 //!
-//! Each engine holds the keys in one partition, keyspace or table. redrive gives each thread a transactional id of its own. "With locks",
-//! the program holds a mutex from its read until the commit returns. fjall repeats an optimistic transaction until it has no conflict,
-//! and redb runs one write transaction at a time.
+//! Each engine holds the keys in one partition, keyspace or table. redrive gives each thread a transactional id of its
+//! own. "With locks", the program holds a mutex from its read until the commit returns. fjall repeats an optimistic
+//! transaction until it has no conflict, and redb runs one write transaction at a time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,6 +21,7 @@ pub(in crate::scenarios) const BENCHMARK: Benchmark = Benchmark::new(
      write transactions. The hot counter is such a write to one key in every request. Each round loads every engine in turn.",
     run,
 )
+// Disk space and then memory, each at the default and at the full size.
 .gib([2, 2], [2, 2]);
 
 const REDRIVE: &str = "redrive";
@@ -47,7 +48,7 @@ fn case(engine: &str, workload: YcsbWorkload, threads: usize) -> String {
     format!("{engine}, {}, {threads} thread{}", workload.name(), if threads == 1 { "" } else { "s" })
 }
 
-/// Each workload with each number of threads.
+/// Each workload with one thread and with the most threads. The hot counter runs only with the most.
 fn loads() -> impl Iterator<Item = (YcsbWorkload, usize)> {
     let all = WORKLOADS.into_iter().flat_map(|workload| [(workload, 1), (workload, THREADS_MAX)]);
     all.filter(|load| *load != (YcsbWorkload::HotCounter, 1))
@@ -57,11 +58,14 @@ fn run(b: &mut Bench) -> Outcome {
     if PEERS.is_empty() {
         b.skip("fjall and redb", NEEDS_PEERS);
     }
-    let data = Data::new(b.size(100, 100_000, 100_000));
-    for round in b.rounds_within(0) {
+    // The sizes are for a smoke, a default and a full run.
+    let key_count = b.size(100, 100_000, 100_000);
+    let data = Data::new(key_count);
+    for round in b.fewest_rounds() {
         for (engine, open) in alternating(round, OURS.iter().chain(PEERS)) {
             measure(b, &data, engine, *open)?;
         }
+        // The better of the two peers' rates in this round is a case of its own, which serves as a baseline.
         for (workload, threads) in loads() {
             let rates =
                 PEERS.iter().filter_map(|(peer, _)| b.valid_sample(&case(peer, workload, threads), round));
@@ -103,7 +107,9 @@ fn measure(b: &mut Bench, data: &Data, engine: &str, open: Open) -> Outcome {
         }
         if workload.increments() {
             let added = data.sum_counters(subject)?.wrapping_sub(before);
-            b.same_answer(format!("the increments of {name}"), added, done.write_latencies.len() as u64)?;
+            // Every write has left one latency, and must have added exactly 1 to a counter.
+            let writes = done.write_latencies.len() as u64;
+            b.same_answer(format!("the increments of {name}"), added, writes)?;
         }
         if workload == YcsbWorkload::HotCounter {
             b.latencies(&name, done.write_latencies);

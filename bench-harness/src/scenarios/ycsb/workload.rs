@@ -13,7 +13,8 @@ const VALUE_BYTES: usize = 1000;
 const LOAD_BATCH: usize = 1000;
 /// The exponent of YCSB's Zipfian distribution.
 const SKEW: f64 = 0.99;
-/// The sequence of requests has this many for each key, on average. The threads divide that sequence and repeat it.
+/// The length of the sequence of requests, divided by the number of keys. Each thread repeats its part of that
+/// sequence.
 const REQUESTS_PER_KEY: usize = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,10 +95,11 @@ impl Data {
         let request_count = key_count * REQUESTS_PER_KEY;
         let requests_per_weight = request_count as f64 / (0..key_count).map(weight).sum::<f64>();
         let mut requests = Vec::with_capacity(request_count);
-        let mut due = 0.0;
+        // The number of requests for all keys up to the current one. It keeps the fractions, so that they add up.
+        let mut requests_wanted = 0.0;
         for (rank, number) in by_popularity.into_iter().enumerate() {
-            due += weight(rank) * requests_per_weight;
-            while (requests.len() as f64) < due {
+            requests_wanted += weight(rank) * requests_per_weight;
+            while (requests.len() as f64) < requests_wanted {
                 let percentile = (scramble("kind", requests.len()) % 100) as u8;
                 requests.push((scramble("order", requests.len()), Request { key: keys[number], percentile }));
             }
@@ -157,17 +159,23 @@ impl Data {
         let mut now = Instant::now();
         for Request { key, percentile } in share.iter().cycle() {
             let is_write = *percentile < workload.write_percent();
-            match workload {
-                _ if !is_write => drop(black_box(subject.read(key)?)),
-                YcsbWorkload::F => subject.increment(thread, key)?,
-                YcsbWorkload::HotCounter => subject.increment(thread, &self.keys[0])?,
-                _ => subject.write(thread, &[(*key, self.value(done.requests as usize))])?,
+            if is_write {
+                match workload {
+                    YcsbWorkload::F => subject.increment(thread, key)?,
+                    YcsbWorkload::HotCounter => subject.increment(thread, &self.keys[0])?,
+                    _ => subject.write(thread, &[(*key, self.value(done.requests as usize))])?,
+                }
+            } else {
+                drop(black_box(subject.read(key)?));
             }
 
-            let started = std::mem::replace(&mut now, Instant::now());
+            // A request starts when the previous one has ended, so the clock is read only once per request.
+            let started = now;
+            now = Instant::now();
             done.requests += 1;
-            // Only the latencies of writes are kept.
-            done.write_latencies.extend(is_write.then(|| now - started));
+            if is_write {
+                done.write_latencies.push(now - started);
+            }
             if now >= end {
                 break;
             }
