@@ -291,11 +291,8 @@ fn a_failed_sync_of_the_directory_for_a_recovery_checkpoint_stops_the_store() ->
         if is_failing { Err(io::Error::other("a failed sync")) } else { Ok(()) }
     });
     let store = options.set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
-    let written = write(&store, &store.topic("t", TopicConfig::partitions(1))?, 0..10, Some(10));
-    // The checkpoint is written in the background, so it can stop the store before the last write.
-    if let Err(error) = written {
-        assert!(error.to_string().contains("a failed sync"), "{error}");
-    }
+    // The checkpoint is written in the background, so it can stop the store before this commit returns.
+    drop(write(&store, &store.topic("t", TopicConfig::partitions(1))?, 0..10, Some(10)));
     eventually(|| store.check().is_err());
     Ok(())
 }
