@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::segments::Segments;
 use super::state::SnapshotState;
 use super::tail::scan_layer;
 use crate::batch::BatchFrame;
