@@ -377,7 +377,7 @@ impl<'a> BatchFrame<'a> {
 
     /// Whether the records need decompression. A header-only batch never does.
     #[inline]
-    pub(crate) fn is_packed(&self) -> bool {
+    pub(crate) fn needs_decompression(&self) -> bool {
         self.attributes() & layout::CODEC != 0 && self.records_count() != 0
     }
 

@@ -164,7 +164,7 @@ impl<'a> Batch<'a> {
         let stored = &self.frame().bytes()[HEADER_LEN..];
         let compression = self.frame().compression().map_err(RecordsError::UnknownCodec)?;
         // A batch is packed if it is compressed and has records.
-        let bytes: &'b [u8] = if self.frame().is_packed() {
+        let bytes: &'b [u8] = if self.frame().needs_decompression() {
             decompressor.decompress(compression, stored, limits)?
         } else {
             stored

@@ -434,7 +434,7 @@ impl<L: Liveness> GroupCompactor<'_, L> {
             config: self.config,
             high_watermark: self.high_watermark,
             last_records: self.log.last_records()?,
-            drops_markers: self.log.reclaim().drops_markers,
+            drops_markers: self.log.reclaim_settings().drops_markers,
         };
 
         let group_bytes: u64 = group.iter().map(|segment| segment.size()).sum();

@@ -112,7 +112,7 @@ pub(super) enum Forecast {
 impl DeadData {
     /// Whether the rule for dead data applies to a log. It neither waits for appends nor does I/O.
     pub(super) fn applies_to(log: &Log) -> bool {
-        log.reclaim().compacts_dead_data && written_bytes(&log.view()) >= BYTES_MIN.get()
+        log.reclaim_settings().compacts_dead_data && written_bytes(&log.view()) >= BYTES_MIN.get()
     }
 
     /// Forgets the logs that were deleted.

@@ -54,7 +54,8 @@ pub(crate) struct StoreCleaner {
     dead_data: DeadData,
     /// Whether [`after_crash`](Self::after_crash) has yet to run.
     awaits_crash_handling: AtomicBool,
-    /// Whether a log has taken a share of the allowed dead bytes since [`take_crowded`](Self::take_crowded) last ran.
+    /// Whether a log has taken a share of the allowed dead bytes since
+    /// [`take_logs_with_smaller_share`](Self::take_logs_with_smaller_share) last ran.
     have_shares_shrunk: AtomicBool,
 }
 
@@ -163,7 +164,7 @@ impl StoreCleaner {
 
     /// The logs that need a [`step`](Self::step) although they have not changed, because another log has reduced their
     /// share of dead bytes.
-    pub(crate) fn take_crowded(&self) -> Vec<Arc<Log>> {
+    pub(crate) fn take_logs_with_smaller_share(&self) -> Vec<Arc<Log>> {
         let have_shares_shrunk = self.have_shares_shrunk.swap(false, Ordering::AcqRel);
         if have_shares_shrunk { self.dead_data.larger_than_share() } else { Vec::new() }
     }
@@ -376,7 +377,7 @@ impl StoreCleaner {
 
     /// Blocks each [`step`](Self::step) until [`after_crash`](Self::after_crash) has run. Otherwise `after_crash` could
     /// have to wait for a throttled step.
-    pub(crate) fn expect_catch_up(&self) {
+    pub(crate) fn expect_after_crash(&self) {
         self.awaits_crash_handling.store(true, Ordering::Release);
     }
 

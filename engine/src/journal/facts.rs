@@ -1,7 +1,7 @@
 //! A log's *facts*: the journal's copy of those values of the log that are stored without a checksum elsewhere.
 //!
 //! Kafka's small files have no checksum, and a broker can rely on its replicas. A store has only one copy, and these
-//! values decide which records are shown or deleted. `log/vouch.rs` records them, and
+//! values decide which records are shown or deleted. `log/facts.rs` records them, and
 //! `log_dir/journal_recovery/repairs.rs` uses them.
 
 use std::collections::BTreeMap;

@@ -508,7 +508,7 @@ impl JournaledLog {
 
     /// Queues a *fact*, a value of the log that has no checksum elsewhere, unless the journal already has it. Returns
     /// whether it was queued.
-    pub(crate) fn vouch(&self, fact: Fact) -> bool {
+    pub(crate) fn queue_fact(&self, fact: Fact) -> bool {
         let queue = &mut *self.journal.queue.lock();
         let Some(slot) = queue.logs.get_mut(&self.slot) else { return false };
         let is_new = slot.facts.set(fact.clone());

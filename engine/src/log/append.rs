@@ -4,7 +4,7 @@
 //!
 //! 1. It validates the batches, and checks them against the state of their producers. The result is an *analysis*: the
 //!    changes to the producer state, not yet applied. The size, offsets and timestamp of each batch are collected in
-//!    `writer.facts`.
+//!    `writer.batch_facts`.
 //! 2. It rolls the active segment if needed, stores any new leader epoch, and writes the batches.
 //! 3. It applies the analysis, and publishes the new log end offset to readers.
 //!
@@ -250,8 +250,8 @@ impl Log {
                 }));
             }
 
-            writer.facts.clear();
-            writer.facts.push(BatchFacts::of(&frame));
+            writer.batch_facts.clear();
+            writer.batch_facts.push(BatchFacts::of(&frame));
             writer.set_append_epoch(leader_epoch);
             self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
                 producers.apply_analysis(analysis, log_end)
@@ -301,7 +301,7 @@ impl Log {
             crate::batch::coordinator::CoordinatorBatches::new(first_offset, leader_epoch),
         );
         batches.restart(first_offset, leader_epoch);
-        writer.facts.clear();
+        writer.batch_facts.clear();
 
         let mut max_timestamp = NO_TIMESTAMP;
         for record in records {
@@ -316,7 +316,7 @@ impl Log {
                 return Err(AppendRejection::BatchTooLarge { size, most }.into());
             }
             max_timestamp = max_timestamp.max(record.timestamp_ms);
-            writer.facts.push(BatchFacts {
+            writer.batch_facts.push(BatchFacts {
                 size: size as u32,
                 base_offset,
                 last_offset: base_offset,
@@ -497,23 +497,27 @@ impl Log {
         now_ms: i64,
     ) -> Result<Option<AppendInfo>, AppendError> {
         let log_end_offset = self.log_end_offset();
-        let Writer { config, stored, facts, producers, .. } = &mut *writer;
+        let Writer { config, epoch_batches, batch_facts, producers, .. } = &mut *writer;
         let bytes_max = bytes_max.unwrap_or(config.segment_bytes);
-        // The scan fills `stored` with one entry for each batch that is to be appended.
-        let scan =
-            FollowerAppend { config, log_end_offset, leader_epoch }.scan_up_to(bytes_max, bytes, stored)?;
+        // The scan fills `epoch_batches` with one entry for each batch that is to be appended.
+        let scan = FollowerAppend { config, log_end_offset, leader_epoch }.scan_up_to(
+            bytes_max,
+            bytes,
+            epoch_batches,
+        )?;
         let bytes = &bytes[..scan.valid_bytes];
-        let (Some(first), Some(last)) = (stored.first().copied(), stored.last().copied()) else {
+        let (Some(first), Some(last)) = (epoch_batches.first().copied(), epoch_batches.last().copied())
+        else {
             return Ok(None);
         };
 
         // Analyse all batches before any is written, so that a rejection leaves the log unchanged.
-        facts.clear();
+        batch_facts.clear();
         let mut analysis = producers.begin_analysis(ProducerAppendOrigin::Replication);
-        for batch in &*stored {
+        for batch in &*epoch_batches {
             let StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch } =
                 *batch;
-            facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
+            batch_facts.push(BatchFacts { size: size as u32, base_offset, last_offset, max_timestamp });
             // Only message formats 0 and 1 lack a leader epoch, and they have no producer to check either.
             if let Some(epoch) = leader_epoch {
                 self.check_epoch(epoch)?;
@@ -524,7 +528,8 @@ impl Log {
             }
         }
 
-        let max_timestamp = stored.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
+        let max_timestamp =
+            epoch_batches.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP);
         self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
             producers.apply_analysis(analysis, log_end)
         })?;
@@ -545,9 +550,9 @@ impl Log {
         if epoch < 0 { Err(NegativeEpoch { epoch, start_offset }) } else { Ok(()) }
     }
 
-    /// Writes validated batches. `writer.facts` must describe all of them, and `writer.stored` those that may start a
-    /// leader epoch. `bypass` says whether a large append may skip a store's journal. `apply` updates the producer
-    /// state after the write, and returns the transactions that the batches have ended.
+    /// Writes validated batches. `writer.batch_facts` must describe all of them, and `writer.epoch_batches` those that
+    /// may start a leader epoch. `bypass` says whether a large append may skip a store's journal. `apply` updates the
+    /// producer state after the write, and returns the transactions that the batches have ended.
     pub(super) fn write(
         &self,
         writer: &mut Writer,
@@ -561,7 +566,7 @@ impl Log {
     }
 
     /// Like [`write`](Self::write), but also accepts a *run*: consecutive markers of `marker_size` bytes each. For a
-    /// run, `writer.facts` has a single entry that covers all the markers.
+    /// run, `writer.batch_facts` has a single entry that covers all the markers.
     pub(super) fn write_run(
         &self,
         writer: &mut Writer,
@@ -571,12 +576,19 @@ impl Log {
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
-        let (Some(first), Some(last)) = (writer.facts.first().copied(), writer.facts.last().copied()) else {
+        let (Some(first), Some(last)) =
+            (writer.batch_facts.first().copied(), writer.batch_facts.last().copied())
+        else {
             return Ok(());
         };
         let incoming = Incoming {
             bytes: bytes.len() as u64,
-            max_timestamp: writer.facts.iter().map(|batch| batch.max_timestamp).max().unwrap_or(NO_TIMESTAMP),
+            max_timestamp: writer
+                .batch_facts
+                .iter()
+                .map(|batch| batch.max_timestamp)
+                .max()
+                .unwrap_or(NO_TIMESTAMP),
             last_offset: last.last_offset,
         };
         if writer.active().should_roll(&incoming, now_ms)?.is_some() {
@@ -595,22 +607,22 @@ impl Log {
 
         let Some(active) = &mut writer.active else { return Ok(()) };
         if let Some(size) = marker_size {
-            // Give each marker that gets an index entry its own entry in `facts`.
-            active.split_run(&mut writer.facts, size);
+            // Give each marker that gets an index entry its own entry in `batch_facts`.
+            active.split_run(&mut writer.batch_facts, size);
         }
         writer.savepoints.before_append(&writer.producers, bytes.len());
-        match self.append_to(active, bytes, &writer.facts, bypass, writer.coalesces) {
+        match self.append_to(active, bytes, &writer.batch_facts, bypass, writer.coalesces) {
             Ok(()) => Ok(self.publish_append(writer, last.last_offset.next(), apply)?),
             // Nothing was written. Spread the batches over as many segments as their index entries need.
             Err(
                 SegmentAppendError::Index(IndexRefusal::Full { .. }) | SegmentAppendError::OffsetOverflow(_),
-            ) if writer.facts.len() > 1 => {
+            ) if writer.batch_facts.len() > 1 => {
                 if let Some(size) = marker_size {
-                    // Here every marker needs its own entry in `facts`.
+                    // Here every marker needs its own entry in `batch_facts`.
                     let marker_at =
                         |offset| BatchFacts { size, base_offset: offset, last_offset: offset, ..first };
                     let offsets = (first.base_offset.0..=last.last_offset.0).map(Offset);
-                    writer.facts = offsets.map(marker_at).collect();
+                    writer.batch_facts = offsets.map(marker_at).collect();
                 }
                 // A transient error, such as a lack of descriptors, normally does not poison the log, because nothing
                 // has changed. Here it must poison the log if part of the append is already written.
@@ -627,13 +639,13 @@ impl Log {
         }
     }
 
-    /// Records the leader epochs that the batches in `writer.stored` start. A new epoch is written to its file before
-    /// its first batch, unless that write may be deferred because recovery can rebuild the entry.
+    /// Records the leader epochs that the batches in `writer.epoch_batches` start. A new epoch is written to its file
+    /// before its first batch, unless that write may be deferred because recovery can rebuild the entry.
     #[inline(always)]
     fn assign_append_epochs(&self, writer: &mut Writer) -> Result<(), AppendError> {
         let mut is_file_stale = writer.are_epochs_dirty;
         let may_defer = writer.may_defer_epochs();
-        for batch in &writer.stored {
+        for batch in &writer.epoch_batches {
             let has_changed = match batch.leader_epoch {
                 Some(epoch) => writer.epochs.assign(epoch, batch.base_offset)?,
                 // Message formats 0 and 1 have no leader epochs.
@@ -699,7 +711,7 @@ impl Log {
     fn write_one_by_one(&self, writer: &mut Writer, bytes: &[u8], now_ms: i64) -> Result<(), AppendError> {
         let mut rest = bytes;
         let mut at = 0;
-        while let Some(facts) = writer.facts.get(at).copied() {
+        while let Some(facts) = writer.batch_facts.get(at).copied() {
             let BatchFacts { size, base_offset, last_offset, max_timestamp } = facts;
             let incoming = Incoming { bytes: size.into(), max_timestamp, last_offset };
             if writer.active().should_roll(&incoming, now_ms)?.is_some() {

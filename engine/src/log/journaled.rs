@@ -174,7 +174,7 @@ impl Log {
         let mut next_offset = first_offset;
         let mut max_timestamp = NO_TIMESTAMP;
         let mut position = 0;
-        writer.facts.clear();
+        writer.batch_facts.clear();
         while position < batch.len() {
             let mut header = MutableBatch::parse(&mut batch[position..]).map_err(frame_error)?;
             header.set_base_offset(next_offset).set_partition_leader_epoch(leader_epoch);
@@ -185,7 +185,7 @@ impl Log {
             next_offset = facts.last_offset.next();
             max_timestamp = max_timestamp.max(facts.max_timestamp);
             position += facts.size as usize;
-            writer.facts.push(facts);
+            writer.batch_facts.push(facts);
         }
 
         // Check the first batch against its producer's state. The later batches continue it.

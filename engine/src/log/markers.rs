@@ -182,9 +182,9 @@ impl Log {
 
         // One entry describes all the markers, because they have the same size and timestamp.
         let base_offset = Offset(batches.next_offset().0 - batches.len() as i64);
-        writer.facts.clear();
+        writer.batch_facts.clear();
         let last_offset = Offset(batches.next_offset().0 - 1);
-        writer.facts.push(BatchFacts {
+        writer.batch_facts.push(BatchFacts {
             size: bytes.len() as u32,
             base_offset,
             last_offset,

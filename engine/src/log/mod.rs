@@ -89,7 +89,7 @@
 
 // To read this directory, start with `log`, whose state is in `writer` (under the writer lock) and `core` (shared).
 // Writes are in `append`, `markers` and `roll`, and reads in `view`, `fetch` and `records`. `truncate`, `retention` and
-// `replace` remove data. `journaled`, `vouch`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
+// `replace` remove data. `journaled`, `facts`, `upkeep` and `store_guard` serve a `Store`, and `recovery` opens a log.
 
 mod abort_counts;
 mod addresses;
@@ -103,6 +103,7 @@ pub mod config;
 pub(crate) mod core;
 mod directory_storage;
 pub mod epochs;
+mod facts;
 mod fetch;
 mod journaled;
 pub(crate) mod leader_epoch_file;
@@ -127,7 +128,6 @@ mod truncate;
 mod upkeep;
 pub mod validate;
 mod view;
-mod vouch;
 mod watermarks;
 mod writer;
 

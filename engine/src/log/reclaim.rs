@@ -99,7 +99,7 @@ impl Log {
     }
 
     /// Returns the log's settings for giving disk space back early.
-    pub(crate) fn reclaim(&self) -> Reclaim {
+    pub(crate) fn reclaim_settings(&self) -> Reclaim {
         *self.core.reclaim.lock()
     }
 

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use super::core::{SegmentList, Syncing, TruncationKind};
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
-use super::recovery::{Extent, forget_cleaned, forget_cleaned_in_snapshots, rebuild_producers};
+use super::recovery::{
+    Extent, drop_compacted_transactions, drop_compacted_transactions_in_snapshots, rebuild_producers,
+};
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
@@ -247,8 +249,8 @@ impl Log {
         offset: Offset,
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
-        forget_cleaned_in_snapshots(storage, &writer.directory, segments, offset)?;
-        writer.savepoints.iter_mut().try_for_each(|state| forget_cleaned(state, segments))?;
+        drop_compacted_transactions_in_snapshots(storage, &writer.directory, segments, offset)?;
+        writer.savepoints.iter_mut().try_for_each(|state| drop_compacted_transactions(state, segments))?;
         // The recovery checkpoint is only a cache, so it is removed instead of corrected.
         writer.recovery_checkpoint.truncate(storage, &writer.directory, WHOLE_LOG)
     }

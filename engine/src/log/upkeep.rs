@@ -52,15 +52,15 @@ impl Log {
         self.view().version().change_since(earlier, applied)
     }
 
-    /// Registers `listener`, which is then called at the first change after each [`take_change`](Self::take_change). A
-    /// change is a new offset, a new list of segments, or a failure. The listener may run under the log's locks. Only
+    /// Registers `listener`, which is then called at the first change after each [`arm_listener`](Self::arm_listener).
+    /// A change is a new offset, a new list of segments, or a failure. The listener may run under the log's locks. Only
     /// the first registration has an effect.
     pub(crate) fn listen(&self, listener: impl Fn() + Send + Sync + 'static) {
         let _ = self.core.listener.set(Listener::new(listener));
     }
 
     /// Arms the listener for the next change. Call it before looking at the log, so that no change is missed.
-    pub(crate) fn take_change(&self) {
+    pub(crate) fn arm_listener(&self) {
         if let Some(listener) = self.core.listener.get() {
             listener.rearm();
         }

@@ -83,9 +83,9 @@ pub(super) struct Writer {
     pub(super) batches: CoordinatorBatches,
     pub(super) markers: MarkerGroup,
     /// The batches of the current append whose leader epochs may be new.
-    pub(super) stored: Vec<StoredBatch>,
+    pub(super) epoch_batches: Vec<StoredBatch>,
     /// The sizes, offsets and timestamps of the current append's batches.
-    pub(super) facts: Vec<BatchFacts>,
+    pub(super) batch_facts: Vec<BatchFacts>,
     /// Segments renamed to `.deleted`, each with the Unix time in ms at which its files may be removed.
     pub(super) deleted: Vec<(Arc<Segment>, i64)>,
     /// The offset of the newest producer snapshot. It can also be an offset that needs no snapshot, such as the log
@@ -110,16 +110,17 @@ impl Writer {
         self.active.as_mut().expect("a log that is not closed has a last segment")
     }
 
-    /// Fills `stored` for an append whose batches all have one leader epoch. Only the first batch can start that epoch,
-    /// so it gets the only entry.
+    /// Fills `epoch_batches` for an append whose batches all have one leader epoch. Only the first batch can start that
+    /// epoch, so it gets the only entry.
     pub(super) fn set_append_epoch(&mut self, epoch: i32) {
-        self.stored.clear();
-        if let Some(&BatchFacts { size, base_offset, last_offset, max_timestamp }) = self.facts.first() {
+        self.epoch_batches.clear();
+        if let Some(&BatchFacts { size, base_offset, last_offset, max_timestamp }) = self.batch_facts.first()
+        {
             let position = 0;
             let size = size as usize;
             let leader_epoch = Some(epoch);
             let first = StoredBatch { position, size, base_offset, last_offset, max_timestamp, leader_epoch };
-            self.stored.push(first);
+            self.epoch_batches.push(first);
         }
     }
 
@@ -128,10 +129,10 @@ impl Writer {
         self.active.as_ref().map_or(Ok(()), |active| active.segment().write_buffered())
     }
 
-    /// Whether the leader epochs of `stored` may be written to their file after the batches. That is safe only if they
-    /// do not decrease, because recovery rebuilds only increasing epochs from the batches.
+    /// Whether the leader epochs of `epoch_batches` may be written to their file after the batches. That is safe only
+    /// if they do not decrease, because recovery rebuilds only increasing epochs from the batches.
     pub(super) fn may_defer_epochs(&self) -> bool {
-        let appended = self.stored.iter().map(|batch| batch.leader_epoch);
+        let appended = self.epoch_batches.iter().map(|batch| batch.leader_epoch);
         self.defers_epochs
             && !self.are_epochs_dirty
             && std::iter::once(self.epochs.latest_epoch()).chain(appended).is_sorted()

@@ -75,7 +75,7 @@ impl CheckedBatch {
         });
 
         // An uncompressed batch is read from the log, so only a compressed one needs a copy of its records.
-        let decompressed = if frame.is_packed() { records } else { &[] };
+        let decompressed = if frame.needs_decompression() { records } else { &[] };
         is_valid.then(|| Self { decompressed: decompressed.to_vec(), blocks })
     }
 

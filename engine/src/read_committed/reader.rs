@@ -533,7 +533,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     #[cold]
     fn find_cached(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
         // A small uncompressed batch is never cached. A small compressed one may have large records.
-        if !frame.is_packed() && frame.size() < LARGE_BATCH_BYTES.get() {
+        if !frame.needs_decompression() && frame.size() < LARGE_BATCH_BYTES.get() {
             return None;
         }
         let cached = self.segment.as_ref()?.large_batches.get(frame)?;
@@ -646,7 +646,7 @@ fn records_of<'r>(
     cached: Option<&'r CheckedBatch>,
     decompressor: &'r Decompressor,
 ) -> &'r [u8] {
-    if !frame.is_packed() {
+    if !frame.needs_decompression() {
         return &frame.bytes()[HEADER_LEN..];
     }
     cached.map_or_else(|| decompressor.decompressed(), |cached| &cached.decompressed)

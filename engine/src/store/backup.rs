@@ -126,7 +126,7 @@ impl Store {
         for source in &moment.sources {
             let synced = source.log.sync();
             // This stops the store if the sync has poisoned the log.
-            context.watch(&source.log);
+            context.stop_if_poisoned(&source.log);
             match synced {
                 // The log's topic has been deleted since the view was taken.
                 Err(Error::Closed { .. }) if context.check().is_ok() => {}

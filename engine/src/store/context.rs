@@ -242,7 +242,7 @@ impl Context {
     }
 
     /// Waits until the journal has space. The caller must not hold `roles`.
-    pub(crate) fn admit(&self) -> Result<()> {
+    pub(crate) fn wait_for_journal_space(&self) -> Result<()> {
         self.check_process()?;
         match &self.journal {
             Some(journal) => self.stop_on(journal.admit()),
@@ -268,7 +268,7 @@ impl Context {
     }
 
     /// Stops the store if `log` has failed, because its transactions could never complete.
-    pub(crate) fn watch(&self, log: &Log) {
+    pub(crate) fn stop_if_poisoned(&self, log: &Log) {
         if let Err(error) = log.check_not_poisoned() {
             self.stopped.set(StoreError::from_log(log, error));
         }

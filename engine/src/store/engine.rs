@@ -182,7 +182,7 @@ impl Engine {
         let needs_catch_up =
             !root.was_clean() && !context.options.is_broker() && !context.options.is_read_only;
         if needs_catch_up {
-            self.cleaner.expect_catch_up();
+            self.cleaner.expect_after_crash();
         }
         self.cleaner.add_root(root);
 
@@ -262,7 +262,7 @@ impl Engine {
         let context = self.context();
         // These calls stop the store if its directory is gone or a log is poisoned.
         context.watch_directory();
-        self.catalog().partitions().iter().for_each(|partition| context.watch(partition.log()));
+        self.catalog().partitions().iter().for_each(|partition| context.stop_if_poisoned(partition.log()));
         context.check()?;
         // The journal also stores values such as log start offsets. Such a write can fail without poisoning any log.
         if let Some(journal) = &context.journal {
@@ -367,7 +367,9 @@ impl Engine {
     /// checkpoints. `refused` has the partitions of `__transaction_state` whose load or log has failed.
     fn checkpoint_ids_and_logs(&self, partitions: &[Partition], refused: &BTreeMap<i32, String>) {
         for partition in partitions {
-            if partition.is_state() && !refused.contains_key(&partition.topic_partition().partition) {
+            if partition.is_transaction_state()
+                && !refused.contains_key(&partition.topic_partition().partition)
+            {
                 self.run_last(partition, Work::CheckpointIds);
             }
             let log = partition.log();
@@ -383,7 +385,7 @@ impl Engine {
         let context = self.context();
         let journal = context.journal.as_ref();
         // Have the journal record the values of each log that have no checksum elsewhere, such as its start offset.
-        let values_queued = journal.map_or(Ok(()), |_| root.vouch());
+        let values_queued = journal.map_or(Ok(()), |_| root.queue_facts());
         let logs_synced =
             journal.map_or(Ok(()), |journal| journal.sync_logs(context.settings.recovery_threads));
         let close_journal = || journal.map_or(Ok(()), |journal| journal.close());

@@ -61,13 +61,13 @@ pub(crate) fn apply_retention(
 pub(crate) fn removal_due(log: &Log, next_removal_ms: Option<i64>) -> Option<Due> {
     let due_ms = next_removal_ms?;
     // A store may skip the delay, because its readers hold their files open and so are not affected by an unlink.
-    Some(if log.reclaim().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
+    Some(if log.reclaim_settings().skips_delete_delay { Due::Now } else { Due::WallClock(due_ms) })
 }
 
 /// Unlinks the files of the deleted segments that are due, and leaves freeing their disk space to another job.
 pub(crate) fn remove_segments(context: &Context, log: &Log) -> Result<Option<Due>, Error> {
     // Without a delay, use a time at which every deleted segment is due.
-    let now_ms = if log.reclaim().skips_delete_delay { i64::MAX } else { context.now_ms() };
+    let now_ms = if log.reclaim_settings().skips_delete_delay { i64::MAX } else { context.now_ms() };
     let mut unlinked = Vec::new();
     let result = log.unlink_deleted(now_ms, &mut unlinked);
     for segment in unlinked {
@@ -99,7 +99,7 @@ pub(crate) fn is_expiration_due(partition: &Partition) -> bool {
     let step =
         (log.size() / EXPIRATION_BYTES_PER_RECORD).next_power_of_two().max(EXPIRATION_RECORDS_MIN.get());
     let steps_to = |offset: Offset| offset.0.unsigned_abs() / step;
-    partition.is_state() && steps_to(log.log_end_offset()) > steps_to(partition.opened_at())
+    partition.is_transaction_state() && steps_to(log.log_end_offset()) > steps_to(partition.opened_at())
 }
 
 /// Removes the partitions whose `file.delete.delay.ms` has passed at `now_ms`.

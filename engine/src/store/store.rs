@@ -189,7 +189,7 @@ impl Store {
         }
         let partitions = self.0.catalog().partitions();
         partitions.iter().for_each(|partition| partition.log().start_writeback());
-        partitions.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
+        partitions.iter().try_for_each(|partition| partition.check_write(partition.log().sync()))?;
         maintenance::checkpoint(self.0.catalog())
     }
 

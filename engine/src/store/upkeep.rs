@@ -218,7 +218,7 @@ impl Upkeep {
         let step = self.cleaner.step(partition.log());
         // All logs share one allowance for *dead* bytes, those of superseded records. This log may have reduced the
         // share of other logs, so schedule compaction for each log that is now larger than its share.
-        for log in self.cleaner.take_crowded() {
+        for log in self.cleaner.take_logs_with_smaller_share() {
             let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
             context.scheduler.schedule(&job, Due::Now);
         }
@@ -236,12 +236,12 @@ impl Upkeep {
     fn follow(&self, partition: &Partition) {
         let context = self.context();
         // Arm the log's listener first, so that any later change schedules this job again.
-        partition.log().take_change();
-        context.watch(partition.log());
+        partition.log().arm_listener();
+        context.stop_if_poisoned(partition.log());
         if context.check().is_err() {
             return;
         }
-        if partition.is_state() {
+        if partition.is_transaction_state() {
             self.follow_ids(partition);
         } else if partition.topic_partition().topic == CONSUMER_OFFSETS_TOPIC {
             self.requests.offsets.follow(partition);

@@ -151,7 +151,7 @@ impl ReadBatch {
         };
 
         let frame = BatchFrame::already_parsed(&stored);
-        let records = if frame.is_packed() {
+        let records = if frame.needs_decompression() {
             match frame.without_crc_check().records(decompressor, &segments.limits) {
                 Ok(records) => Region::from(records.rest().to_vec()),
                 Err(fault) => return Err(Reason::from_records(fault).map_or_else(unsupported, corrupt)),

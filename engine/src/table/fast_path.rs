@@ -112,7 +112,7 @@ impl Candidates for KeyCandidates {
 
         // A batch that is not in the window may have been converted from an old format. Its records could then not be
         // read in place in the log, so they count as packed.
-        let is_packed = frame.is_packed() || in_window.is_none();
+        let is_packed = frame.needs_decompression() || in_window.is_none();
         match read {
             Ok(()) => scan.found.end_batch(frame, batch_address, is_packed, counts),
             Err(_) => scan.found.discard_batch(),
@@ -170,7 +170,7 @@ impl Work for ReadTableBatches<'_, '_> {
             }
 
             fault_ahead(window, at);
-            let is_packed = frame.is_packed();
+            let is_packed = frame.needs_decompression();
             let records_start = at + HEADER_LEN;
             // `counts` is `None` if a record is malformed.
             let counts = if frame.is_control() {

@@ -214,7 +214,7 @@ impl TableSnapshot {
         while !rest.is_empty() {
             let frame = BatchFrame::new(rest).ok()?;
             // Only a scan decompresses or converts a batch.
-            if frame.is_packed() {
+            if frame.needs_decompression() {
                 return None;
             }
             let records = &frame.bytes()[HEADER_LEN..];

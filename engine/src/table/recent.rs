@@ -111,7 +111,7 @@ fn list_records(state: &SnapshotState, known: Option<&RecentRecords>, end: Offse
 
     while position < bytes.len() {
         let frame = BatchFrame::new(&bytes[position..]).ok()?;
-        if frame.is_packed() || frame.base_offset() < next_offset || frame.verify().is_err() {
+        if frame.needs_decompression() || frame.base_offset() < next_offset || frame.verify().is_err() {
             return None;
         }
         if !frame.is_control() {

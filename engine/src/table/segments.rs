@@ -180,7 +180,7 @@ impl Segments {
         // The point is at the start of a batch. If that is plain, move the point past its records below the offset.
         let found = part.find_batch(Target::Position(position), Some(position), Pattern::Scan)?;
         if let Frame::Batch(frame) = found.frame
-            && !frame.is_packed()
+            && !frame.needs_decompression()
         {
             let is_valid = all_spans(&frame, &frame.bytes()[HEADER_LEN..], |span| {
                 let record_offset = frame.base_offset().0.wrapping_add(span.offset_delta.into());

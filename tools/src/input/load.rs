@@ -300,7 +300,7 @@ pub fn end_on_interrupt() -> Result<(), Failure> {
 
 /// Warns about a running broker and turns SIGBUS into exit status 3. Reading a mapped segment raises that signal
 /// if the broker has truncated the file.
-pub(crate) fn end_on_lost_pages(console: &mut Console) -> Result<(), Failure> {
+pub(crate) fn exit_on_sigbus(console: &mut Console) -> Result<(), Failure> {
     console.say(
         Style::Warning,
         format!(

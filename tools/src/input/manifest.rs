@@ -141,7 +141,7 @@ impl Manifest {
 
 /// Returns the manifest of each topic that `dir` mirrors.
 pub(crate) fn read_manifests(dir: &Path) -> Result<Manifests, Failure> {
-    let mut manifests = read_named(dir)?;
+    let mut manifests = read_user_topic_manifests(dir)?;
     for coordinator in Coordinator::ALL {
         if let Some(manifest) = Manifest::read(dir, coordinator)? {
             manifests.insert(coordinator.topic().to_owned(), manifest);
@@ -151,7 +151,7 @@ pub(crate) fn read_manifests(dir: &Path) -> Result<Manifests, Failure> {
 }
 
 /// Returns the manifests of the topics other than the coordinators'.
-pub(crate) fn read_named(dir: &Path) -> Result<Manifests, Failure> {
+pub(crate) fn read_user_topic_manifests(dir: &Path) -> Result<Manifests, Failure> {
     let path = dir.join(TOPICS_FILE);
     let Some(Topics { topics, .. }) = read_file(&path)? else { return Ok(Manifests::new()) };
     for (topic, manifest) in &topics {

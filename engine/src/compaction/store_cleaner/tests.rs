@@ -145,7 +145,7 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
 fn the_background_leaves_a_log_alone_until_a_start_after_a_crash_has_caught_up() {
     let run = ProgramRun::start(&storage(), NOW);
     run.update(20);
-    run.cleaner.expect_catch_up();
+    run.cleaner.expect_after_crash();
     assert_eq!(run.cleaner.step(&run.log), Step::Blocked);
     run.cleaner.after_crash(&[Arc::clone(&run.log)]);
     assert_eq!(run.cleaner.step(&run.log), Step::Compacted);

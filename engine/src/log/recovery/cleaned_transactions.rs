@@ -24,7 +24,7 @@ use crate::types::{Offset, ProducerId};
 /// is, if the log has a sign of compaction before the producer's next batch. Otherwise it stays open, as in Kafka.
 ///
 /// The batches after the end offset of `producers` need not have been recovered yet.
-pub(crate) fn forget_cleaned(
+pub(crate) fn drop_compacted_transactions(
     producers: &mut ProducerStateManager,
     segments: &[Arc<Segment>],
 ) -> Result<(), Error> {
@@ -35,11 +35,11 @@ pub(crate) fn forget_cleaned(
     Ok(())
 }
 
-/// Like [`forget_cleaned`], but durably, in the snapshots up to `offset`. Call it before a truncation to `offset`,
-/// which can remove the offset gap that shows that a transaction has ended.
+/// Like [`drop_compacted_transactions`], but durably, in the snapshots up to `offset`. Call it before a truncation to
+/// `offset`, which can remove the offset gap that shows that a transaction has ended.
 ///
 /// Cost: reads those snapshots, and for each transaction that is open in them the batch headers up to its next batch.
-pub(crate) fn forget_cleaned_in_snapshots(
+pub(crate) fn drop_compacted_transactions_in_snapshots(
     storage: &dyn Storage,
     directory: &Path,
     segments: &[Arc<Segment>],

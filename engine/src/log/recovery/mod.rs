@@ -18,7 +18,9 @@ mod split;
 mod temporary_files;
 
 pub(super) use checkpoint_source::RecoveryCheckpointHealth;
-pub(super) use cleaned_transactions::{forget_cleaned, forget_cleaned_in_snapshots};
+pub(super) use cleaned_transactions::{
+    drop_compacted_transactions, drop_compacted_transactions_in_snapshots,
+};
 pub use log_state::LogState;
 pub(crate) use log_state::Opener;
 pub use producer_state::ProducerReport;

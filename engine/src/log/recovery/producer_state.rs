@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::cleaned_transactions::{forget_cleaned, segments_from};
+use super::cleaned_transactions::{drop_compacted_transactions, segments_from};
 use crate::batch::BatchFrame;
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
@@ -72,7 +72,7 @@ pub(crate) fn rebuild_producers(
         producers.restore(savepoint);
     }
     // That state may list open transactions whose records and marker the cleaner has removed since.
-    forget_cleaned(producers, segments)?;
+    drop_compacted_transactions(producers, segments)?;
 
     for (offset, _) in &report.unusable {
         remove_snapshot(storage, directory, *offset)?;
@@ -126,7 +126,7 @@ pub(crate) fn producers_at(
     let newest_first = snapshots.range(..=extent.snapshot_max).rev().copied();
     let candidates = newest_first.take_while(|offset| *offset > replayed_up_to);
     load(storage, directory, producers, candidates, now_ms)?;
-    forget_cleaned(producers, segments)?;
+    drop_compacted_transactions(producers, segments)?;
     let before = segments.partition_point(|segment| segment.base_offset() < extent.end);
     replay(producers, &segments[..before], extent, |_, _, _| Ok(()))?;
     Ok(())

@@ -114,7 +114,7 @@ impl JournalRecovery {
 
     /// Like [`plan`](Self::plan), for a store. It expects nothing of the `ignored` partitions, which are being
     /// deleted. It uses up to `threads` threads.
-    pub(crate) fn plan_without(
+    pub(crate) fn plan_for_store(
         dir: &LogDir,
         resumes: bool,
         ignored: &[TopicPartition],
@@ -240,7 +240,7 @@ impl JournalRecovery {
     }
 
     /// Whether the journal shows that the logs agree with each other.
-    pub(crate) fn is_vouched(&self) -> bool {
+    pub(crate) fn shows_logs_agree(&self) -> bool {
         self.findings.logs_agree
     }
 

@@ -2,7 +2,7 @@
 //! checkpoint files.
 //!
 //! The logs of a *store*, this crate's embedded database, also share a write-ahead *journal*. It keeps a copy of their
-//! log start and cleaner offsets, each called a *fact*. `Log::vouch` queues a fact for the journal, and
+//! log start and cleaner offsets, each called a *fact*. `Log::queue_fact` queues a fact for the journal, and
 //! `Log::sync_facts` makes it durable. For a log without a journal, both do nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -542,7 +542,7 @@ impl LogManager {
             // If the log needs no entry, the journal may keep an older log start offset. That is harmless, because the
             // first segment starts at or after that offset.
             if let Some(start) = self.log_start_entry(log, log_start) {
-                let is_new = log.vouch(Fact::LogStart(Some(start)));
+                let is_new = log.queue_fact(Fact::LogStart(Some(start)));
                 if is_new {
                     log_with_new_fact = Some(log);
                 }
@@ -572,11 +572,11 @@ impl LogManager {
 
     /// Queues each log's offsets, leader epochs and index digests in the journal. Call it before the journal starts or
     /// closes.
-    pub(crate) fn vouch(&self) -> Result<(), Error> {
+    pub(crate) fn queue_facts(&self) -> Result<(), Error> {
         for log in self.logs() {
-            log.vouch(Fact::LogStart(self.log_start_entry(&log, log.log_start_offset())));
-            log.vouch(Fact::CleanerOffset(self.cleaner_offset(log.topic_partition())));
-            log.vouch_for_files()?;
+            log.queue_fact(Fact::LogStart(self.log_start_entry(&log, log.log_start_offset())));
+            log.queue_fact(Fact::CleanerOffset(self.cleaner_offset(log.topic_partition())));
+            log.queue_file_facts()?;
         }
         Ok(())
     }
@@ -599,7 +599,7 @@ impl LogManager {
         // the offset only after this call has stored it.
         let file = log.unless_truncated(truncations, || self.checkpoints.cleaner_offsets.lock());
         let Some(mut file) = file else { return Ok(false) };
-        log.vouch(Fact::CleanerOffset(Some(offset)));
+        log.queue_fact(Fact::CleanerOffset(Some(offset)));
         log.sync_facts()?;
         file.entries.insert(log.topic_partition().clone(), offset);
         file.is_outdated = true;

@@ -73,7 +73,7 @@ impl Broker {
     /// Returns all partitions. Those of `__transaction_state` come last, which is the best order for elections.
     pub fn partitions(&self) -> Vec<Partition> {
         let mut partitions = self.engine.catalog().partitions();
-        partitions.cold_sort_by_key(Partition::is_state);
+        partitions.cold_sort_by_key(Partition::is_transaction_state);
         partitions
     }
 
@@ -121,7 +121,7 @@ impl Broker {
     ) -> Result<()> {
         for (topic, number) in partitions.iter() {
             match self.partition(&String::from_utf8_lossy(topic), number) {
-                Ok(partition) if partition.is_state() => {
+                Ok(partition) if partition.is_transaction_state() => {
                     self.engine.context().check()?;
                     return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
                 }

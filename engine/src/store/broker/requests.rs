@@ -181,7 +181,7 @@ impl Requests {
         let context = &self.catalog.context;
         if let Ok(partition) = self.catalog.partition(TRANSACTION_STATE_TOPIC, state_partition) {
             // This stops the store if the log has failed.
-            context.watch(partition.log());
+            context.stop_if_poisoned(partition.log());
         }
         context.stopped.get().or_else(|| self.refusal(state_partition)).unwrap_or(error.into())
     }

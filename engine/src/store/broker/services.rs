@@ -160,7 +160,7 @@ impl MarkerSender for LocalServices {
         match self.catalog.partition(&name.topic, name.partition) {
             Err(_) => PartitionLeader::Deleted,
             Ok(partition) if partition.leader_epoch().is_none() => PartitionLeader::Unknown,
-            Ok(partition) if partition.is_state() => PartitionLeader::Broker(0),
+            Ok(partition) if partition.is_transaction_state() => PartitionLeader::Broker(0),
             Ok(_) => {
                 PartitionLeader::Broker((self.requests.load(Ordering::Relaxed) % MARKER_CHANNELS) as i32)
             }
@@ -311,7 +311,7 @@ fn append_markers(partition: Partition, markers: &[MarkerRequest]) -> Result<App
     let role = partition.role();
     let epoch = partition.check_writable()?;
     let now_ms = partition.0.context.now_ms();
-    let appended = partition.watch(partition.log().append_markers_unguarded(markers, epoch, now_ms))?;
+    let appended = partition.check_write(partition.log().append_markers_unguarded(markers, epoch, now_ms))?;
     if let Some(ticket) = appended.ticket {
         // Call the user's `on_append` now, and raise the high watermark once the markers are durable.
         partition.announce();

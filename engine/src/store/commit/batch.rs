@@ -125,7 +125,7 @@ impl<'a> CommitBatch<'a> {
     /// Waits until the journal has space.
     pub(crate) fn new(requests: &'a Requests) -> Result<Self> {
         let context = &*requests.catalog.context;
-        context.admit()?;
+        context.wait_for_journal_space()?;
         context.check()?;
         let journal = context.journal.as_deref().ok_or(StoreError::Closed)?;
         Ok(Self { requests, context, journal, now_ms: context.now_ms() })
@@ -353,7 +353,7 @@ impl<'a> CommitBatch<'a> {
     fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<RefusedCommit>> {
         match self.begin_transaction(&commit) {
             Ok(transaction) => {
-                let batch_count = commit.writes.iter().map(|write| write.batches.len()).sum();
+                let batch_count = commit.writes.iter().map(|write| write.runs.len()).sum();
                 Ok(BegunCommit {
                     transaction,
                     batch_count,
@@ -387,7 +387,7 @@ impl<'a> CommitBatch<'a> {
     /// Appends markers to one partition, and returns the offset after the last. A deleted partition gets no markers.
     fn queue_markers_in(&self, partition: &Partition, markers: &[MarkerRequest]) -> Result<Option<Offset>> {
         let Some(epoch) = partition.leader_epoch() else { return Ok(None) };
-        let results = partition.watch(partition.log().queue_markers(markers, epoch, self.now_ms))?;
+        let results = partition.check_write(partition.log().queue_markers(markers, epoch, self.now_ms))?;
 
         let mut end = None;
         for (result, request) in results.into_iter().zip(markers) {
@@ -414,7 +414,7 @@ impl<'a> CommitBatch<'a> {
             let shard = Arc::clone(&transactions[0].shard);
             let partition = self.state_partition(shard.partition())?;
             let bytes_max = partition.0.config.load().batch_bytes_max();
-            let end = partition.watch(shard.queue_ordered(transactions, bytes_max, self.now_ms))?;
+            let end = partition.check_write(shard.queue_ordered(transactions, bytes_max, self.now_ms))?;
             ends.push(QueuedEnd { partition, end });
         }
         Ok(ends)
@@ -431,7 +431,7 @@ impl NewCommit {
     pub(crate) fn seal(&mut self) {
         for write in &mut self.writes {
             let mut sequence = 0;
-            for index in 0..write.batches.len() {
+            for index in 0..write.runs.len() {
                 let batch = write.seal(index, self.producer, sequence);
                 sequence = increment_sequence(sequence, batch.count);
             }
@@ -487,9 +487,9 @@ fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
 }
 
 /// Queues the record batches of one commit for one partition, and adds their offsets to `placed`.
-fn queue_write(Write { partition, batches, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
-    for batch in batches {
-        let info = partition.queue_built(&mut batch.bytes, now_ms)?;
+fn queue_write(Write { partition, runs, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
+    for run in runs {
+        let info = partition.queue_built(&mut run.bytes, now_ms)?;
         placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
     }
     Ok(())

@@ -49,7 +49,7 @@ pub(crate) struct Write {
     /// The topic's settings at the time when the first record was added.
     config: Arc<LogConfig>,
     /// The runs of batches, in their order.
-    pub(crate) batches: Vec<BatchRun>,
+    pub(crate) runs: Vec<BatchRun>,
 }
 
 /// Consecutive batches that are appended with one write.
@@ -114,7 +114,7 @@ pub(crate) fn partition_set(writes: &[Write]) -> PartitionSet {
 
 impl Write {
     pub(crate) fn new(partition: Partition) -> Self {
-        Self { config: partition.0.config.load_full(), partition, batches: Vec::new() }
+        Self { config: partition.0.config.load_full(), partition, runs: Vec::new() }
     }
 
     /// Fails for a record that no batch can hold.
@@ -143,7 +143,7 @@ impl Write {
         let is_last_batch_full =
             |run: &BatchRun| !is_compressed && run.bytes.len() - run.last.start >= BATCH_BYTES.get();
         // Whether the record starts another batch in the last run.
-        let mut needs_header = self.batches.last().is_some_and(is_last_batch_full);
+        let mut needs_header = self.runs.last().is_some_and(is_last_batch_full);
         let size = size_bound(record) + if needs_header { HEADER_LEN } else { 0 };
         let limit = self.config.batch_bytes_max();
 
@@ -154,23 +154,23 @@ impl Write {
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
 
         // Start a new run if there is none, or if the record would make the last run too large for one append.
-        let needs_run = self.batches.last().is_none_or(|last| last.bytes.len() + size > limit);
+        let needs_run = self.runs.last().is_none_or(|last| last.bytes.len() + size > limit);
         if needs_run {
             // Give back the full run's unused capacity, but only beyond a sixteenth of its size. glibc reuses a freed
             // block only for a request that is no larger, so a slightly shrunk block could not serve a later run.
-            if let Some(BatchRun { bytes, .. }) = self.batches.last_mut() {
+            if let Some(BatchRun { bytes, .. }) = self.runs.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
             let mut bytes = Vec::with_capacity(HEADER_LEN + size);
             bytes.resize(HEADER_LEN, 0);
             let last = BufferedBatch::new(0, timestamp);
-            self.batches.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
+            self.runs.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
             // The new run already has space for its first header.
             needs_header = false;
         }
 
-        let index = self.batches.len() - 1;
-        let run = &mut self.batches[index];
+        let index = self.runs.len() - 1;
+        let run = &mut self.runs[index];
         let len = run.bytes.len();
         if len + size > run.bytes.capacity() {
             // The extra capacity is `spare`, but at least a sixteenth and at most three times the current size.
@@ -192,7 +192,7 @@ impl Write {
 
     /// The locations of all records, in the order in which they were added.
     pub(crate) fn locations(&self) -> impl Iterator<Item = RecordLocation> {
-        (0..).zip(&self.batches).flat_map(move |(index, run)| {
+        (0..).zip(&self.runs).flat_map(move |(index, run)| {
             run.full.iter().chain([&run.last]).flat_map(move |batch| {
                 let mut byte = (batch.start + HEADER_LEN) as u32;
                 (0..batch.count).map(move |_| {
@@ -205,7 +205,7 @@ impl Write {
     }
 
     pub(crate) fn record_at(&self, location: RecordLocation) -> BufferedRecord<'_> {
-        let run = &self.batches[location.run as usize];
+        let run = &self.runs[location.run as usize];
         debug_assert!(run.codec.is_none(), "a sealed batch may be compressed");
         let batch = run.batch_at(location.byte as usize);
         // Without the batch's header, the parsed record's timestamp is its delta from the batch's base timestamp.
@@ -256,7 +256,7 @@ impl Write {
         producer: ProducerIdAndEpoch,
         mut sequence: i32,
     ) -> &mut BatchRun {
-        let run = &mut self.batches[index];
+        let run = &mut self.runs[index];
         if run.codec.is_none() {
             run.compress(&self.config, self.partition.log().limits().decompressed_bytes_max);
         }

@@ -57,14 +57,14 @@ impl Checker {
 
     /// Records a commit's sealed batches, which are not in their logs yet, for the later checks.
     pub(super) fn add(&mut self, writes: &[Write]) {
-        for Write { partition, batches, .. } in writes {
+        for Write { partition, runs, .. } in writes {
             if !self.topics.contains(&partition.0.topic_serial) {
                 continue;
             }
 
             self.written_partitions.insert(partition.0.serial);
             let written = self.written.entry(partition.0.topic_serial).or_default();
-            for frame in batches.iter().flat_map(BatchRun::frames) {
+            for frame in runs.iter().flat_map(BatchRun::frames) {
                 let batch = frame.without_crc_check();
                 let records = batch.records(&mut self.decompressor, &Limits::default());
                 for record in records.expect("this process has sealed the small batch") {

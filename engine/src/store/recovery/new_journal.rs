@@ -1,7 +1,7 @@
 //! Starts the journal that takes over from the one of the previous run.
 //!
 //! Besides records, the journal stores *facts*: copies or checksums of small files, with which recovery checks those
-//! files. The `vouch` functions queue such facts for the journal.
+//! files.
 //!
 //! The *witness* is an empty file that any other program deletes when it opens the log. If the next open still finds
 //! the witness, no other program has written to the logs, so the journal is up to date.
@@ -24,8 +24,8 @@ const NO_TOPIC_ID: [u8; 16] = [0; 16];
 /// Queues the facts, starts the journal, and puts the witness file in place. All logs must already be attached to the
 /// journal.
 pub(crate) fn start(journal: &Journal, root: &LogManager, settings: &ConfigFile) -> Result<(), Error> {
-    root.vouch()?;
-    policies::vouch(root, settings);
+    root.queue_facts()?;
+    policies::queue_facts(root, settings);
     journal.start()?;
 
     let logs = root.logs();
@@ -48,7 +48,7 @@ pub(crate) fn write_closed(
         let id = topic_id(&log.topic_partition().topic).map_or(NO_TOPIC_ID, |id| id.0);
         log.attach(&journal, id)?;
         // The first partition that was added to an existing topic has a small file that records when.
-        additions::vouch(&log);
+        additions::copy_to_journal(&log);
     }
     start(&journal, root, settings)?;
 

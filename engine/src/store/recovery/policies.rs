@@ -1,5 +1,5 @@
 //! Records in the journal the settings that delete records or expire ids, so that the next open can detect a damaged
-//! settings file before it acts on it. The journal calls such a record a *fact*, and `vouch` queues one.
+//! settings file before it acts on it. The journal calls such a record a *fact*.
 
 use crate::journal::Fact;
 use crate::log_dir::{LogManager, expirations, policy_checksum};
@@ -14,14 +14,14 @@ pub(crate) fn checksum(config: &TopicConfig) -> u32 {
 
 /// Queues the store's expiration times, and the checksum of every topic in the settings file. A topic's checksum is
 /// stored with its partition 0.
-pub(crate) fn vouch(root: &LogManager, file: &ConfigFile) {
+pub(crate) fn queue_facts(root: &LogManager, file: &ConfigFile) {
     if let Some(state) = root.logs().iter().find(|log| log.topic_partition().topic == TRANSACTION_STATE_TOPIC)
     {
-        state.vouch(Fact::Expirations(expirations(&file.properties)));
+        state.queue_fact(Fact::Expirations(expirations(&file.properties)));
     }
     for (name, config) in &file.topics {
         if let Some(log) = root.log(&TopicPartition::new(&**name, 0)) {
-            log.vouch(Fact::Policy(Some(checksum(config))));
+            log.queue_fact(Fact::Policy(Some(checksum(config))));
         }
     }
 }

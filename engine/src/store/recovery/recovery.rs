@@ -18,7 +18,7 @@
 //! | [`JournalRecovery::check_repairable`] | malformed log start offsets, of which the journal has no copy | no |
 //! | [`topics::missing_partitions`] | a stored topic that lacks a partition | no |
 //! | [`LogDir::missing_records`] | a log that lacks flushed records, according to Kafka's own files | no |
-//! | [`JournalRecovery::plan_without`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
+//! | [`JournalRecovery::plan_for_store`] | a damaged journal, or logs that do not match it; `log_dir/journal_recovery/case.rs` has the cases | no |
 //! | [`log_start::check_copied_in`] | a partition that was copied in without its log start offset | no |
 //! | [`consistency::check`] | a data log ahead of `__transaction_state`, where the journal cannot rule that out | no |
 //! | [`JournalRecovery::check_recovered`] | a log that crash recovery has truncated below the journal's end | yes |
@@ -386,7 +386,7 @@ fn prepare(
     let threads =
         settings.recovery_threads.get().min(dir.partitions().len() / PARTITIONS_PER_CHECKING_THREAD);
     let mut plan =
-        JournalRecovery::plan_without(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
+        JournalRecovery::plan_for_store(dir, settings.has_checkpoints(), &interrupted.partitions, threads)?;
     if !options.accepts_data_loss {
         plan.check_repairable()?;
     }
@@ -471,7 +471,7 @@ fn check_directory(
     let has_own_ids = exists(&**dir.storage(), &ids).map_err(Error::io("read", &ids))?;
     // Compare the data logs with `__transaction_state`, unless the journal already shows that they agree. That works
     // only if the logs have all of the journal's records, and if this store is their only coordinator.
-    let logs_are_known_to_agree = plan.is_vouched();
+    let logs_are_known_to_agree = plan.shows_logs_agree();
     if !logs_are_known_to_agree && plan.is_applied() && has_own_ids && coordinates_alone(options) {
         consistency::check(dir, &partitions)
     } else {

@@ -322,7 +322,7 @@ fn read_journal(dir: &LogDir) -> Result<Option<Contents>, Error> {
 
     // Another program has opened the logs, so use the journal only if they still match it.
     let resumes_at_checkpoints = false;
-    let matches_logs = JournalRecovery::plan(dir, resumes_at_checkpoints)?.is_vouched();
+    let matches_logs = JournalRecovery::plan(dir, resumes_at_checkpoints)?.shows_logs_agree();
     Ok(matches_logs.then_some(contents))
 }
 

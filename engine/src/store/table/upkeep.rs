@@ -320,8 +320,8 @@ impl TablePartition {
 
         if !self.partition.0.context.options.durability.is_synced() {
             // Sync the log first, or a power loss could keep the checkpoint, but lose the records that it points to.
-            // `watch` stops the store if a failed sync has poisoned the log.
-            self.partition.watch(self.partition.log().sync())?;
+            // `check_write` stops the store if a failed sync has poisoned the log.
+            self.partition.check_write(self.partition.log().sync())?;
         }
         written.snapshot.write_checkpoint_with(file, written.placement)?;
 

@@ -72,7 +72,7 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
     drop(roles);
 
     // Make those offsets durable. If a power loss shortened a log, later records would get offsets below them.
-    earlier.iter().try_for_each(|partition| partition.watch(partition.log().sync()))?;
+    earlier.iter().try_for_each(|partition| partition.check_write(partition.log().sync()))?;
 
     let path = first_new.directory().join(FILE);
     let text = OffsetCheckpoint { entries, repeated: Vec::new() }.encode();
@@ -82,11 +82,13 @@ pub(crate) fn write(context: &Context, earlier: &[Partition], first_new: &Log) -
 
 /// Gives the journal a copy of the addition that is stored in this log, because the file has no checksum. An unreadable
 /// file is ignored here, because only the topic's tables need it, and they report the error.
-pub(crate) fn vouch(log: &Log) {
+pub(crate) fn copy_to_journal(log: &Log) {
     if log.topic_partition().partition > 0
         && let Ok(Some(ends)) = read(log)
     {
-        log.vouch(Fact::Addition(ends.entries.iter().map(|(name, end)| (name.partition, *end)).collect()));
+        log.queue_fact(Fact::Addition(
+            ends.entries.iter().map(|(name, end)| (name.partition, *end)).collect(),
+        ));
     }
 }
 

@@ -120,7 +120,7 @@ impl Topic {
     fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {
         let context = self.engine.context();
         let admission = &self.engine.commits.admission;
-        context.admit()?;
+        context.wait_for_journal_space()?;
         let roles = context.roles.read();
         // Check this while holding `roles`. A transaction that gets an exclusive claim after the check has to take that
         // lock before it flushes the log, and so waits until this append is in the log.
@@ -129,7 +129,7 @@ impl Topic {
         }
         drop(roles);
         let claim = block_on(admission.claim(Access::Small, Topics::from([self.state.serial])));
-        context.admit()?;
+        context.wait_for_journal_space()?;
         Ok((Some(claim), context.roles.read()))
     }
 

@@ -9,7 +9,7 @@
 //! 3. The record from step 1 is removed.
 //!
 //! The store's journal keeps copies and checksums of small files, so that recovery can detect damage to them. Such an
-//! entry is a `Fact`, and `Log::vouch` queues one for the journal's next write.
+//! entry is a `Fact`, and `Log::queue_fact` queues one for the journal's next write.
 //!
 //! The *reserve* is a file that sets disk space aside, so that a deletion works on a full disk. `reserve::retry` runs
 //! an operation, and if the disk is full, removes that file and runs the operation again.
@@ -292,7 +292,7 @@ impl Catalog {
         let old_checksum = directory.file.topics.get(name).map(policies::checksum);
         let new_checksum = Some(policies::checksum(&config));
         if old_checksum != new_checksum {
-            let is_queued = first_log.vouch(Fact::Policy(None));
+            let is_queued = first_log.queue_fact(Fact::Policy(None));
             if is_queued {
                 first_log.sync_facts()?;
             }
@@ -311,7 +311,7 @@ impl Catalog {
             context.scheduler.schedule(&Job::RemoveTopics, Due::Now);
         }
         let topic = self.publish(name, config, logs, &directory.syncer)?;
-        first_log.vouch(Fact::Policy(new_checksum));
+        first_log.queue_fact(Fact::Policy(new_checksum));
         if has_grown {
             // Sync the journal's copy of the offsets at which the partitions were added. Nothing else could restore
             // them if their file were damaged.
@@ -415,7 +415,7 @@ impl Catalog {
             let number = log.topic_partition().partition;
             log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
             if let Ok(partition) = topic.partition(number) {
-                log.vouch_for_topic_id(topic_id);
+                log.record_topic_id(topic_id);
                 partition.config_changed();
                 continue;
             }
@@ -424,7 +424,7 @@ impl Catalog {
             self.prepare_log(&log, topic_id, syncer)?;
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
-            if partition.is_state() {
+            if partition.is_transaction_state() {
                 self.context
                     .coordinator()?
                     .follow(Arc::clone(partition.log()), &self.context.settings.standby)?;
@@ -467,7 +467,7 @@ impl Catalog {
         }
         if let Some(journal) = &self.context.journal {
             log.attach(journal, topic_id)?;
-            additions::vouch(log);
+            additions::copy_to_journal(log);
         }
         Ok(())
     }

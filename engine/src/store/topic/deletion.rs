@@ -108,7 +108,7 @@ impl Store {
         if !options.durability.is_synced() {
             for group_partition in block_on(broker.group_partitions())? {
                 let partition = group_partition.partition();
-                partition.watch(partition.log().sync())?;
+                partition.check_write(partition.log().sync())?;
             }
         }
         Ok(())

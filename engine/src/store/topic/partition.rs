@@ -220,7 +220,7 @@ impl Partition {
         guard: Option<VerificationGuard>,
     ) -> Result<Ack> {
         let context = &self.0.context;
-        context.admit()?;
+        context.wait_for_journal_space()?;
         let _roles = context.roles.read();
         let role = self.role();
         let epoch = self.check_writable()?;
@@ -230,7 +230,7 @@ impl Partition {
             verification_guard: guard,
             ..LeaderRequest::new(epoch, context.now_ms())
         };
-        let appended = self.watch(self.log().append_as_leader_unguarded(batch, &request))?;
+        let appended = self.check_write(self.log().append_as_leader_unguarded(batch, &request))?;
         let Some(appended) = appended else {
             // The log found nothing to append. Parse the bytes again to tell the caller why.
             return Err(match BatchFrame::parse(batch) {
@@ -244,7 +244,7 @@ impl Partition {
     /// Appends a batch that this store has built.
     pub(crate) fn append_built(&self, batch: &mut [u8], verified: Verified) -> Result<Ack> {
         let context = &self.0.context;
-        context.admit()?;
+        context.wait_for_journal_space()?;
         let _roles = context.roles.read();
         self.append_admitted(batch, verified)
     }
@@ -255,7 +255,7 @@ impl Partition {
         let role = self.role();
         let epoch = self.check_writable()?;
         let now_ms = self.append_time(self.0.context.now_ms());
-        let appended = self.watch(self.log().append_built(batch, verified, epoch, now_ms))?;
+        let appended = self.check_write(self.log().append_built(batch, verified, epoch, now_ms))?;
         Ok(self.finish_append(appended.ok_or(CoordinatorError::InvalidRequest)?, role))
     }
 
@@ -271,7 +271,7 @@ impl Partition {
     /// and then [`confirm`](Self::confirm).
     pub(crate) fn queue_built(&self, batch: &mut [u8], now_ms: i64) -> Result<AppendInfo> {
         let epoch = self.check_writable()?;
-        let info = self.watch(self.log().queue_built(batch, epoch, self.append_time(now_ms)))?;
+        let info = self.check_write(self.log().queue_built(batch, epoch, self.append_time(now_ms)))?;
         self.0.clock.observe(info.max_timestamp);
         Ok(info)
     }
@@ -281,11 +281,11 @@ impl Partition {
     /// [`sync_bypassed`](Self::sync_bypassed) and the next flush of the journal.
     pub(crate) fn queue_or_bypass(&self, batch: &mut [u8]) -> Result<AppendInfo> {
         let context = &self.0.context;
-        context.admit()?;
+        context.wait_for_journal_space()?;
         let _roles = context.roles.read();
         let epoch = self.check_writable()?;
         let now_ms = self.append_time(context.now_ms());
-        let info = self.watch(self.log().queue_or_bypass(batch, epoch, now_ms))?;
+        let info = self.check_write(self.log().queue_or_bypass(batch, epoch, now_ms))?;
         self.0.clock.observe(info.max_timestamp);
         self.announce();
         Ok(info)
@@ -297,7 +297,7 @@ impl Partition {
         // wait for the sync, and every later append would wait for that thread.
         let synced = self.log().sync_bypassed();
         let _roles = self.0.context.roles.read();
-        self.check_writable().and(self.watch(synced))
+        self.check_writable().and(self.check_write(synced))
     }
 
     /// Makes all appends durable, and raises the high watermark over them. The caller holds `roles` exclusively, and
@@ -310,7 +310,7 @@ impl Partition {
         let context = &self.0.context;
         context.check()?;
         tracing::trace!("flushed appends for a reader");
-        self.watch(self.log().sync_bypassed())?;
+        self.check_write(self.log().sync_bypassed())?;
         context.stop_on(context.journal.as_ref().expect("the caller has checked it").flush())?;
         // Do not use `Self::confirm` here. It would run the user's `on_append` while `roles` is held exclusively. The
         // thread of each append calls `on_append` itself.
@@ -499,7 +499,7 @@ impl Partition {
     }
 
     /// Whether this is a partition of `__transaction_state`.
-    pub(crate) fn is_state(&self) -> bool {
+    pub(crate) fn is_transaction_state(&self) -> bool {
         self.topic_partition().topic == TRANSACTION_STATE_TOPIC
     }
 
@@ -525,7 +525,7 @@ impl Partition {
             )));
         }
         self.set_role(Some(epoch));
-        if self.is_state() {
+        if self.is_transaction_state() {
             let leadership = Leadership { epoch, ..context.settings.leadership };
             context.coordinator()?.promote(name.partition, leadership)?;
         } else if name.topic == CONSUMER_OFFSETS_TOPIC {
@@ -537,7 +537,7 @@ impl Partition {
     /// Like `become_follower`, also in a store that is not replicated.
     pub(crate) fn resign(&self) {
         let _roles = self.0.context.roles.write();
-        if self.is_state()
+        if self.is_transaction_state()
             && let Ok(coordinator) = self.0.context.coordinator()
         {
             coordinator.resign(self.topic_partition().partition, None);
@@ -581,7 +581,7 @@ impl Partition {
     /// Returns the leader epoch if clients may append.
     pub(crate) fn check_writable(&self) -> Result<i32> {
         self.0.context.check()?;
-        if self.is_state() {
+        if self.is_transaction_state() {
             return Err(StoreError::coordinator_only(TRANSACTION_STATE_TOPIC));
         }
         let role = self.role();
@@ -609,7 +609,7 @@ impl Partition {
         if self.leader_epoch().is_some() {
             return Err(StoreError::NotFollower(self.topic_partition().clone()));
         }
-        self.watch(change(self.log(), self.0.context.now_ms()))
+        self.check_write(change(self.log(), self.0.context.now_ms()))
     }
 
     /// Lowers the replicated offset to `offset`, so that records that replace truncated ones do not count as
@@ -639,8 +639,8 @@ impl Partition {
     }
 
     /// Converts the result of a write, and stops the store if the write has poisoned the log.
-    pub(crate) fn watch<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
-        self.0.context.watch(self.log());
+    pub(crate) fn check_write<T>(&self, result: Result<T, impl Into<StoreError>>) -> Result<T> {
+        self.0.context.stop_if_poisoned(self.log());
         result.map_err(|error| StoreError::from_log(self.log(), error))
     }
 
@@ -663,7 +663,7 @@ impl Partition {
     /// Raises the high watermark over the records that are both durable and replicated.
     pub(crate) fn advance(&self) {
         let Replica { context, log, .. } = &*self.0;
-        context.watch(log);
+        context.stop_if_poisoned(log);
         let end =
             if context.options.durability.is_synced() { log.durable_offset() } else { log.log_end_offset() };
         if end <= log.high_watermark() {
@@ -682,7 +682,7 @@ impl Partition {
         drop(replicated);
 
         self.notify();
-        if self.is_state()
+        if self.is_transaction_state()
             && let Ok(coordinator) = context.coordinator()
         {
             coordinator.wake();

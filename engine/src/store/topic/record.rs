@@ -114,7 +114,7 @@ impl Fields {
     /// `region_address` is the memory address of the region that an uncompressed record will share.
     #[inline(always)]
     fn new(frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan, region_address: usize) -> Self {
-        let is_copy = frame.is_packed();
+        let is_copy = frame.needs_decompression();
         // `start` is the record's position in the bytes that it will refer to. A copy has only this record.
         let start = if is_copy { 0 } else { records.as_ptr().addr() - region_address + span.start };
         // The span's positions are relative to `records`, so convert them.
@@ -189,7 +189,7 @@ impl RecordSink for DecodedRecords {
 
     #[inline(always)]
     fn push(&mut self, frame: &BatchFrame<'_>, records: &[u8], span: &RecordSpan) {
-        if frame.is_packed() {
+        if frame.needs_decompression() {
             self.copies.push_back(copy(&records[span.start..span.end]));
         }
         self.records.push(Fields::new(frame, records, span, self.segment_address));

@@ -183,7 +183,7 @@ impl Topic {
                 let reason = format!("topic {} is not compacted; set cleanup.policy=compact", self.name());
                 return Err(StoreError::InvalidConfig(reason));
             }
-            partition.watch(self.engine.cleaner.clean_now(partition.log()))
+            partition.check_write(self.engine.cleaner.clean_now(partition.log()))
         })
     }
 
@@ -220,9 +220,9 @@ impl Topic {
 
         // If the deletion does not become durable, its error is stored here, and fails the commits that read the topic.
         let mut failed_deletion = partition.0.failed_deletion.lock();
-        partition.watch(log.increment_log_start_offset(Offset(before)))?;
+        partition.check_write(log.increment_log_start_offset(Offset(before)))?;
         // Flush the log up to its new start first, because a checkpoint stores no start offset beyond the flushed part.
-        let flushed = partition.watch(log.flush(log.log_start_offset()));
+        let flushed = partition.check_write(log.flush(log.log_start_offset()));
         let saved = flushed.and_then(|()| maintenance::checkpoint(self.engine.catalog()));
         *failed_deletion = saved.clone().err();
         drop(failed_deletion);

@@ -1,4 +1,4 @@
-//! A checkpoint that is too large to be checked by the load, and the log that it vouches for.
+//! A checkpoint that is too large to be checked by the load, and the log whose checksums it records.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

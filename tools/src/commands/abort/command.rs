@@ -24,7 +24,7 @@ use super::refusal::{Refusal, Wanted};
 use super::{json, text};
 use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
+use crate::input::load::{Format, end_on_interrupt, exit_on_sigbus};
 use crate::input::partition::PartitionArgs;
 use crate::input::preflight::{preflight, within_file_limit};
 use crate::input::values::LimitFlags;
@@ -255,7 +255,7 @@ fn abort(
     let dirs = dirs.collect::<Result<Vec<_>, _>>()?;
     // A `--coordinator` directory may belong to a running broker, which can truncate a file while it is mapped here.
     if dirs.iter().any(LogDir::is_held) {
-        end_on_lost_pages(console)?;
+        exit_on_sigbus(console)?;
     }
     let replicas = check_only_replica(partition, &dirs)?;
     let name = &partition.topic_partition;

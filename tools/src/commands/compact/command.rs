@@ -23,7 +23,7 @@ use super::work::CompactionPhases;
 use super::{json, text};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, end_on_lost_pages};
+use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, exit_on_sigbus};
 use crate::input::partition::open_root;
 use crate::input::paths::is_inside;
 use crate::input::values::{LimitFlags, parse_size};
@@ -114,7 +114,7 @@ pub(crate) fn run_with(
     };
     // A running broker may truncate a file that this process has mapped. Exit with a message if it does.
     if dir.is_held() {
-        end_on_lost_pages(console)?;
+        exit_on_sigbus(console)?;
     }
     let partitions = args.choose(&dir)?;
     let (threads, dedupe_buffer_bytes) = args.fit_in_memory(&dir, &partitions);

@@ -15,11 +15,11 @@ pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: 
     let tool = format!("kafka-consumer-groups.sh {kafka}");
     let mut steps = Vec::new();
     if let Some(groups) = consumer_groups {
-        steps.push(Step::run(
+        steps.push(Step::with_command(
             "save the offsets that the coordinators hold",
             format!("{tool} {groups} --describe > offsets.txt"),
         ));
-        steps.push(Step::run(
+        steps.push(Step::with_command(
             format!("stop the groups' consumers, {COMMIT_AGAIN}"),
             format!("{tool} {groups} {RESET}"),
         ));
@@ -39,7 +39,7 @@ pub(super) fn steps(kafka: &str, consumer_groups: Option<&str>, streams_groups: 
             true => format!("stop the Streams applications, {COMMIT_AGAIN}"),
             false => "do the same for any groups with group.protocol=streams (Kafka 4.1 or newer)".to_owned(),
         };
-        steps.push(Step::run(action, command));
+        steps.push(Step::with_command(action, command));
     }
     steps
 }

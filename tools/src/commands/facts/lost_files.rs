@@ -123,7 +123,10 @@ impl LostFiles {
     pub(crate) fn steps(&self, connection: &Connection) -> Vec<Step> {
         let verify = CommandLine::new("verify").paths(&self.roots);
         if !self.is_running {
-            return vec![Step::run("before you start the broker, apply the remedy that this prints", verify)];
+            return vec![Step::with_command(
+                "before you start the broker, apply the remedy that this prints",
+                verify,
+            )];
         }
 
         let mut steps = self.save_steps(connection);
@@ -131,7 +134,7 @@ impl LostFiles {
             steps.push(Step::new(RESTART));
             steps.extend(self.restore_steps(connection));
         } else {
-            steps.push(Step::run(
+            steps.push(Step::with_command(
                 "then go on with the remedy that this prints, and restart only as part of it",
                 verify,
             ));
@@ -143,7 +146,7 @@ impl LostFiles {
     pub(crate) fn save_steps(&self, connection: &Connection) -> Vec<Step> {
         match self.of {
             Coordinator::Transaction => vec![
-                Step::run(
+                Step::with_command(
                     "restart no broker yet; save the list of ids that the coordinators hold",
                     format!("kafka-transactions.sh {} list > transactional-ids.txt", connection.kafka()),
                 ),
@@ -163,11 +166,11 @@ impl LostFiles {
                 let save =
                     format!("{export} --list-groups > groups.txt && {export} --format csv > offsets.csv");
                 vec![
-                    Step::run(
+                    Step::with_command(
                         "restart no broker yet; save the offsets from the cluster, which still reads the files",
                         &save,
                     ),
-                    Step::run(
+                    Step::with_command(
                         "stop the consumers of every group in groups.txt, save their last commits, and go on only if \
                          that succeeds",
                         save,
@@ -185,21 +188,24 @@ impl LostFiles {
             .option("--wait-for", "serving");
         match self.of {
             Coordinator::Transaction => vec![
-                Step::run(
+                Step::with_command(
                     "wait for the load, then start the producers, which registers their ids again",
                     wait_for_load,
                 ),
-                Step::run("check that no transaction was left open", connection.redrive("find-hanging")),
+                Step::with_command(
+                    "check that no transaction was left open",
+                    connection.redrive("find-hanging"),
+                ),
             ],
             Coordinator::Group => vec![
-                Step::run(
+                Step::with_command(
                     "wait for the load, and commit the saved offsets again; that drops their leader epochs and metadata",
                     format!(
                         "{wait_for_load} && {EACH_GROUP} kafka-consumer-groups.sh {} --reset-offsets --from-file offsets.csv --execute",
                         connection.kafka()
                     ),
                 ),
-                Step::run(
+                Step::with_command(
                     "start the consumers once this prints no row, because Kafka's tool can fail with exit code 0",
                     format!("{} --format csv | grep -vxFf - offsets.csv", connection.redrive("offsets")),
                 ),

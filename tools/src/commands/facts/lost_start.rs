@@ -278,14 +278,17 @@ impl LostStart {
         for prefix in &self.accepted_prefixes {
             check = check.option("--accept-lost-ids", prefix);
         }
-        steps.push(Step::run("restart a broker only once this check of both coordinators passes", check));
+        steps.push(Step::with_command(
+            "restart a broker only once this check of both coordinators passes",
+            check,
+        ));
         steps
     }
 
     fn save_ids(&self, kafka: &str) -> [Step; 3] {
         let expiration = self.id_expiration.map_or_else(|| "by default 7 days".to_owned(), duration);
         [
-            Step::run(
+            Step::with_command(
                 "save the list of ids that the coordinators hold",
                 format!("kafka-transactions.sh {kafka} list > transactional-ids.txt"),
             ),

@@ -61,7 +61,7 @@ impl Connection {
     }
 
     fn abort(&self, action: &str, name: &TopicPartition, start: Offset) -> Step {
-        Step::run(
+        Step::with_command(
             format!("{action} ({ABORT_TERMS}{})", self.note),
             format!("kafka-transactions.sh {} abort {} --start-offset {start}", self.kafka, selection(name)),
         )
@@ -75,7 +75,7 @@ impl Connection {
     /// The step that turns off retention for a coordinator's topic, so that the topic is only compacted.
     pub(crate) fn stop_retention(&self, topic: &str) -> Step {
         let topic = shell_word(topic.as_ref());
-        Step::run(
+        Step::with_command(
             format!("stop the topic's retention{}", self.note),
             format!(
                 "kafka-configs.sh {} --alter --topic {topic} --add-config cleanup.policy=compact",
@@ -91,7 +91,7 @@ impl Connection {
                 "if its application has stopped and can be restored, such as a Flink job from its checkpoint, restore it \
                  before the timeout ends: only it can commit these records",
             ),
-            Step::run(
+            Step::with_command(
                 format!(
                     "otherwise fence its producer, which aborts it and discards its records in every partition (needs the \
                      tools of Kafka 4.1 or newer{})",
@@ -132,14 +132,14 @@ pub(super) fn live_advice(finding: &TransactionFinding, connection: &Connection)
     match (finding.kind, history) {
         (FindingKind::Hanging, history) => vec![
             match history {
-                Some(history) => Step::run(format!("{loss}; first check how it ended"), history),
+                Some(history) => Step::with_command(format!("{loss}; first check how it ended"), history),
                 None => Step::new(loss),
             },
             connection.abort("to unblock consumers, abort it", partition, transaction.first_offset),
         ],
         (FindingKind::LongRunning, _) => running_advice(finding, connection),
-        (FindingKind::Late, Some(history)) => vec![Step::run(CHECK_COORDINATOR, history)],
-        _ => vec![Step::run(
+        (FindingKind::Late, Some(history)) => vec![Step::with_command(CHECK_COORDINATOR, history)],
+        _ => vec![Step::with_command(
             "do not abort it yet; remove the cause, then check again",
             connection.find_hanging(partition),
         )],
@@ -188,7 +188,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             .option("--from", transaction.first_offset.to_string());
         let filter = format!("grep '\"producerId\":{},'", transaction.producer_id);
         steps.push(Step::new(warning));
-        steps.push(Step::run(
+        steps.push(Step::with_command(
             "first save its records, so that you can produce them again",
             format!("{read} --format ndjson | {filter}"),
         ));
@@ -204,7 +204,7 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
             };
             steps.push(connection.abort(action, name, transaction.first_offset));
             if let Some(action) = offline_abort_action(open, dirs) {
-                steps.push(Step::run(action, offline_abort_command(open, &coordinator_dirs)));
+                steps.push(Step::with_command(action, offline_abort_command(open, &coordinator_dirs)));
             }
         }
         (Verdict::Coordinated, Some(owner)) => {
@@ -213,9 +213,9 @@ pub(crate) fn advice(open: &Diagnosis, dirs: &[LogDir]) -> Vec<Step> {
                 describe = describe.option("--log-dir", dir);
             }
             let describe = describe.option("--transactional-id", &*decode_utf8(&owner.id)).arg("--history");
-            steps.push(Step::run(CHECK_COORDINATOR, describe));
+            steps.push(Step::with_command(CHECK_COORDINATOR, describe));
         }
-        _ => steps.push(Step::run(
+        _ => steps.push(Step::with_command(
             "pass intact log directories of all brokers, copied at the same time, or ask the running cluster",
             connection.find_hanging(name),
         )),

@@ -23,8 +23,8 @@ use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
-use crate::input::load::{Format, end_on_interrupt, end_on_lost_pages};
-use crate::input::manifest::{Manifest, read_named};
+use crate::input::load::{Format, end_on_interrupt, exit_on_sigbus};
+use crate::input::manifest::{Manifest, read_user_topic_manifests};
 use crate::input::paths::has_unapplied_journal;
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
@@ -90,7 +90,7 @@ fn check_directories(
         return Err(Failure::Input(format!("nothing was checked: {cause}")));
     }
     if inspector.is_live() {
-        end_on_lost_pages(console)?;
+        exit_on_sigbus(console)?;
     }
 
     let select = |name: &TopicPartition| args.selects(name);
@@ -147,7 +147,7 @@ fn check_directories(
 
 /// Whether `dir` is a mirror of topics that were named with `redrive mirror --topic`.
 fn mirrors_named_topics(dir: &LogDir) -> bool {
-    read_named(dir.root()).is_ok_and(|topics| !topics.is_empty())
+    read_user_topic_manifests(dir.root()).is_ok_and(|topics| !topics.is_empty())
 }
 
 /// Whether `dir` is a mirror of a coordinator's log.

@@ -22,8 +22,8 @@ impl Step {
         Self { action: action.into(), command: None }
     }
 
-    /// Creates a step that tells the user to run `command`. It runs nothing itself.
-    pub(crate) fn run(action: impl Into<String>, command: impl Display) -> Self {
+    /// Creates a step that tells the user to run `command`.
+    pub(crate) fn with_command(action: impl Into<String>, command: impl Display) -> Self {
         Self { action: action.into(), command: Some(command.to_string()) }
     }
 

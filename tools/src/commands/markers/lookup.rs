@@ -12,7 +12,7 @@ use redrive::replay::TransactionEntry;
 use redrive::transaction_log::TransactionState;
 
 use crate::failure::Failure;
-use crate::input::load::{Load, end_on_lost_pages};
+use crate::input::load::{Load, exit_on_sigbus};
 use crate::output::console::{Console, Style};
 use crate::output::markers::{Marker, PartitionMarkers, count_by_partition};
 use crate::progress::Bar;
@@ -70,7 +70,7 @@ impl Markers {
         let inspector = Inspector::new(load.replay.directories()?).cancel(load.cancel.clone());
         // A running broker can truncate a file while it is mapped here.
         if inspector.is_live() {
-            end_on_lost_pages(console)?;
+            exit_on_sigbus(console)?;
         }
         let bar = Bar::new("markers", console.shows_progress);
         let found = inspector

@@ -162,7 +162,7 @@ pub(crate) fn run_with(args: &ReadArgs, flags: &ReadFlags, console: &mut Console
     let start = resolve_start(from, &partition, &mut coverage)?;
     let isolation = Isolation::from(args.isolation);
     // For `read_committed`, this notes the offsets that an open transaction hides.
-    coverage.isolate(isolation, partition.copy.log.offsets());
+    coverage.add_open_transaction_gap(isolation, partition.copy.log.offsets());
     let status = match isolation {
         Isolation::ReadCommitted => check_transaction_indexes(&partition, start, console),
         Isolation::ReadUncommitted => Status::Fine,

@@ -302,7 +302,7 @@ impl LatestPrinter<'_> {
         let log = &partition.copy.log;
         log.set_limits(self.request.limits.clone());
         let may_cache = coverage.status() == Status::Fine && !coverage.has(Reason::NotGiven);
-        coverage.isolate(self.request.isolation, log.offsets());
+        coverage.add_open_transaction_gap(self.request.isolation, log.offsets());
         let (table, status) = load(partition, &self.settings(partition), may_cache, console);
         self.raise(status);
         self.has_uncommitted |= self.request.isolation == Isolation::ReadUncommitted && has_uncommitted(log);

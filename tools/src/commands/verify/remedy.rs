@@ -52,7 +52,7 @@ pub(super) fn remedy(finding: &Finding, files: &VerifyReport, inputs: &Directori
     let dirs = inputs.dirs.iter().filter(|dir| path.starts_with(dir.root()));
     let Some(dir) = dirs.max_by_key(|dir| dir.root()) else { return Vec::new() };
     let check_access = |path: &Path| {
-        vec![Step::run(
+        vec![Step::with_command(
             "check the permissions and the disk, then verify again",
             format!("ls -ld {}", quoted(path)),
         )]
@@ -79,7 +79,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
     let name = finding.topic_partition.as_ref();
 
     match (&finding.kind, remedy.origin) {
-        (Kind::DiskFull(_), _) => vec![Step::run(
+        (Kind::DiskFull(_), _) => vec![Step::with_command(
             "enlarge the volume, or delete files on it that are not Kafka's, then start the broker; delete no segment by \
              hand, and lower the retention once it runs",
             format!("df -h {0} && df -i {0}", quoted(path)),
@@ -90,14 +90,14 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::TornTail { .. }, Origin::Broker)
             if !dir.is_held() && !is_metadata(finding) && !has_damaged_log(files, dir) =>
         {
-            vec![Step::run(
+            vec![Step::with_command(
                 "if the broker exited with a CorruptRecordException for this file, start it again: that exit counts as a \
                  crash, so it now truncates these bytes; or truncate them first",
                 format!("redrive recover {} --in-place", quoted(dir.root())),
             )]
         }
         (Kind::TornTail { .. }, _) => Vec::new(),
-        (Kind::UncertainEnd { .. }, Origin::Broker) => vec![Step::run(
+        (Kind::UncertainEnd { .. }, Origin::Broker) => vec![Step::with_command(
             "if another broker leads the partition, and this one is in neither Isr nor Elr, start this one: it fetches \
              what it lacks; otherwise start or compare the other replicas first, and move this one away before you \
              restore a backup",
@@ -106,7 +106,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::UncertainEnd { .. }, _) => Vec::new(),
         // `redrive recover --in-place`, the usual remedy for a journal error, refuses the next two cases.
         (Kind::Journal(text), _) if text.contains("one copy of the store was written over another") => {
-            vec![Step::run(
+            vec![Step::with_command(
                 "copy the store again into an empty directory, or use rsync --delete; if the source is gone, see what a salvage keeps",
                 format!("redrive recover {} --dry-run --accept-data-loss", quoted(dir.root())),
             )]
@@ -114,23 +114,23 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         (Kind::Journal(text), _) if text.starts_with("a store does not open: partition ") => {
             vec![Step::new("restore the partition, or take one of the other steps that the error names")]
         }
-        (Kind::Journal(_), _) => vec![Step::run(
+        (Kind::Journal(_), _) => vec![Step::with_command(
             "copy the directory, then restore its logs and small files from the journal; this refuses if records are lost",
             format!("redrive recover {} --in-place", quoted(dir.root())),
         )],
-        (Kind::MaxTimestamp { .. }, _) => vec![Step::run(
+        (Kind::MaxTimestamp { .. }, _) => vec![Step::with_command(
             "only lookups by time and retention are affected; identify the producer",
             CommandLine::new("dump").path(path),
         )],
         (Kind::GroupLoad(_), _) => vec![
-            Step::run(
+            Step::with_command(
                 "every replica has this record, so another leader fails too; save the partition's offsets",
                 format!("{} > offsets.csv", export_offsets(path.parent().unwrap_or(path)).arg("--lenient")),
             ),
             Step::new("then follow \"Group coordinator cannot load\" in the runbook"),
         ],
         (Kind::MissingMetadataLog(_), _) => vec![
-            Step::run(
+            Step::with_command(
                 "do not start the node; mount the disk that has the metadata log, correct metadata.log.dir, or restore that \
                  directory from a backup",
                 format!("ls -ld {}", quoted(path)),
@@ -142,7 +142,7 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
         ],
         (Kind::MisplacedGroup { .. }, _) => remedy.restore_misplaced_groups(),
         (Kind::ForeignName | Kind::MisleadingName | Kind::InactiveReplica(_), _) => {
-            vec![Step::run(
+            vec![Step::with_command(
                 "before the next startup, move it out of the log directory",
                 remedy.move_out(&quoted(path)),
             )]
@@ -155,12 +155,12 @@ fn choose_steps(remedy: &Remedy<'_>) -> Vec<Step> {
 fn steps_by_origin(remedy: &Remedy<'_>) -> Vec<Step> {
     let &Remedy { finding, files, inputs, dir, origin, .. } = remedy;
     match origin {
-        Origin::Mirror => vec![Step::run(
+        Origin::Mirror => vec![Step::with_command(
             "the cluster is not affected; make a new mirror",
             "redrive mirror --bootstrap-server HOST:PORT --out \"${NEW_DIR:?}\"",
         )],
         Origin::Server => {
-            let replace = Step::run(
+            let replace = Step::with_command(
                 "in a cluster whose other nodes are up to date and stay running, stop this node and move its directory \
                  away; restarted on its initial contents (usually none), it copies the data from the leader",
                 remedy.move_out(&quoted(dir.root())),
@@ -224,11 +224,11 @@ impl Remedy<'_> {
         let number = self.finding.topic_partition.as_ref().map_or(0, |name| name.partition);
         let file = format!("offsets-{number}.csv");
         vec![
-            Step::run(
+            Step::with_command(
                 "a group moves when partitions are added to the topic, which must never be done; save the offsets of these groups",
                 format!("{save} > {file}"),
             ),
-            Step::run(
+            Step::with_command(
                 "stop the groups and restore the offsets once, leaving out any group that has committed since the \
                  change; this error remains until the old offsets expire",
                 format!("{restore} --reset-offsets --from-file {file} --execute"),
@@ -274,13 +274,13 @@ impl Remedy<'_> {
             || report.findings.iter().all(|one| is_after_last_batch(one) || !is_log_damaged(one));
         match kind {
             Kind::Identity(_) | Kind::MissingFile => vec![
-                Step::run("set TOPIC_ID from another partition.metadata of the topic, or from the cluster", describe_topic(topic)),
+                Step::with_command("set TOPIC_ID from another partition.metadata of the topic, or from the cluster", describe_topic(topic)),
                 self.offline(
                     "rewrite the file before the next startup",
                     format!("printf 'version: 0\\ntopic_id: %s' \"${{TOPIC_ID:?}}\" > {}", quoted(path)),
                 ),
             ],
-            Kind::ReplicaDiverges(_) if self.has_several_topic_ids() => vec![Step::run(
+            Kind::ReplicaDiverges(_) if self.has_several_topic_ids() => vec![Step::with_command(
                 "the topic was deleted and created again; delete nothing, because at startup a broker renames a \
                  partition without the current TopicId to -stray",
                 describe_topic(topic),
@@ -307,7 +307,7 @@ impl Remedy<'_> {
         let describe_quorum = "kafka-metadata-quorum.sh --bootstrap-server HOST:PORT describe --status";
         match kind {
             Kind::QuorumState(_) => vec![
-                Step::run(
+                Step::with_command(
                     "unless this is the only controller, confirm that the quorum has a leader; a voter forgets its last \
                      vote with this file",
                     describe_quorum,
@@ -325,7 +325,7 @@ impl Remedy<'_> {
                 ]
             }
             _ => vec![
-                Step::run(
+                Step::with_command(
                     "confirm that the quorum has a leader and that this node is not one of its voters; a voter that \
                      loses its log can make the quorum lose committed metadata",
                     describe_quorum,
@@ -368,7 +368,7 @@ impl Remedy<'_> {
         let path = &self.finding.path;
         match &self.finding.kind {
             Kind::DuplicatePartition { other } => vec![
-                Step::run(
+                Step::with_command(
                     format!(
                         "if they belong to different brokers, include each meta.properties and change nothing; \
                          otherwise set STALE to the one that ends earlier{}",
@@ -387,7 +387,7 @@ impl Remedy<'_> {
                     quoted(path)
                 ),
             )],
-            Kind::NodeConflict(_) => vec![Step::run(
+            Kind::NodeConflict(_) => vec![Step::with_command(
                 "if a disk is mounted in the wrong place, was cloned, or is listed in the wrong order in log.dirs, correct \
                  that before the next startup; delete nothing until you know which copy is current",
                 format!("ls -ld {} && cat {}", quoted(path), quoted(&self.dir.root().join(META_PROPERTIES))),
@@ -408,7 +408,7 @@ impl Remedy<'_> {
             _ => {
                 let name = path.file_name().unwrap_or_default().to_string_lossy();
                 vec![
-                    Step::run(
+                    Step::with_command(
                         "if another broker leads the partition, and this one is in neither Isr nor Elr, start this \
                          one: it fetches the partition again",
                         describe_topic(name.rsplit_once('-').map_or(&name, |(topic, _)| topic)),
@@ -454,7 +454,7 @@ impl Remedy<'_> {
         if has_no_intact_replica && is_broker && report.topic_partition.topic == CONSUMER_OFFSETS_TOPIC {
             // The offsets that are still readable are newer than those of any backup.
             return vec![
-                Step::run(
+                Step::with_command(
                     "no intact replica is known; save the offsets that are still readable",
                     format!("{} > offsets.csv", export_offsets(&report.path).arg("--lenient")),
                 ),
@@ -472,19 +472,19 @@ impl Remedy<'_> {
                         self.move_out(&partition)
                     ),
                 ),
-                Step::run(
+                Step::with_command(
                     "without a backup, delete nothing; save the records that are still readable",
                     format!("{} {partition}/*.log", CommandLine::new("dump").arg("--print-data-log")),
                 ),
             ];
         }
         vec![
-            Step::run(
+            Step::with_command(
                 "stop this broker, and confirm that another one leads the partition and that this one is in neither Isr \
                  nor Elr; otherwise this may be the only complete replica, so restore it from a backup instead",
                 describe_topic(&report.topic_partition.topic),
             ),
-            Step::run(
+            Step::with_command(
                 "then move this replica away; after startup the broker fetches it again, and is done when it is back in Isr",
                 self.move_out(&partition),
             ),
@@ -505,7 +505,7 @@ impl Remedy<'_> {
             Origin::Server => "on a single node after a clean shutdown",
             _ => "with the store closed",
         };
-        Step::run(format!("{condition}, {action}"), command)
+        Step::with_command(format!("{condition}, {action}"), command)
     }
 
     /// The command that moves `source` into a new directory beside the log directory. It cannot stay inside, because an

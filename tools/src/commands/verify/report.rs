@@ -217,11 +217,11 @@ impl Report {
         let remedy = match &finding.kind {
             InconsistencyKind::Hanging(open) => hanging_remedy(open, &self.inputs),
             _ if severity == Severity::Note => Vec::new(),
-            InconsistencyKind::MisplacedId { .. } => vec![Step::run(
+            InconsistencyKind::MisplacedId { .. } => vec![Step::with_command(
                 "the partition count must never change; check this partition for transactions that will now hang",
                 CommandLine::new("list").path(path).option("--state", "Ongoing"),
             )],
-            _ => vec![Step::run(
+            _ => vec![Step::with_command(
                 "no consumer is blocked; find out whether a tool wrote the marker or the transaction log lost records",
                 CommandLine::new("describe-producers").path(path),
             )],

@@ -44,7 +44,7 @@ pub(super) fn save_first(
         // For a data topic, records can be saved only if their files were deleted, and not corrupted.
         let copy = own_losses.iter().all(|loss| loss.is_deleted).then(|| {
             let mirror = connection.redrive("mirror").option("--topic", &name.topic);
-            Step::run(
+            Step::with_command(
                 "the broker reads deleted files until it stops, so first copy the topic from the cluster",
                 format!("{mirror} --out \"${{NEW_DIR:?}}\""),
             )

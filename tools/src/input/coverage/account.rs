@@ -166,7 +166,7 @@ impl Coverage {
     }
 
     /// For `read_committed`, adds a gap from the last stable offset to the high watermark.
-    pub(crate) fn isolate(&mut self, isolation: Isolation, offsets: LogOffsets) {
+    pub(crate) fn add_open_transaction_gap(&mut self, isolation: Isolation, offsets: LogOffsets) {
         let LogOffsets { last_stable_offset: stable, high_watermark: end, .. } = offsets;
         if isolation == Isolation::ReadUncommitted || stable >= end {
             return;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::{LogLoader, SegmentOutcome};
 use crate::error::Error;
-use crate::log::recovery::cleaned_transactions::forget_cleaned;
+use crate::log::recovery::cleaned_transactions::drop_compacted_transactions;
 use crate::log::recovery::producer_state::{self, Extent};
 use crate::log::recovery::report::{RecoveryReason, SegmentRecovery};
 use crate::log::state_files::write_producers;
@@ -159,7 +159,7 @@ impl LogLoader {
             // The cleaner may have removed the markers of transactions that are open in this state. It never compacts
             // the active segment, though.
             if !is_active {
-                forget_cleaned(&mut producers, &self.segments)?;
+                drop_compacted_transactions(&mut producers, &self.segments)?;
             }
             return Ok(ScanStart { resume: Some(point), scan, producers });
         }

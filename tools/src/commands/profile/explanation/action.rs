@@ -68,7 +68,7 @@ impl Action {
 
 impl Step {
     /// A step that asks the operator to run `command`.
-    pub(super) fn run(text: impl Into<String>, command: impl ToString) -> Self {
+    pub(super) fn with_command(text: impl Into<String>, command: impl ToString) -> Self {
         Self { command: Some(command.to_string()), ..Self::note(text) }
     }
 

@@ -140,14 +140,14 @@ impl Advisor<'_> {
         if changes.is_empty() {
             let text = "The topic's compaction settings are already right. If the log does not shrink, look for the \
                         cleaner's errors in each broker's application logs.";
-            return Step::run(text, CLEANER_ERRORS);
+            return Step::with_command(text, CLEANER_ERRORS);
         }
         let text = match reach {
             Reach::ClosedSegments => "Have the cleaner compact the topic sooner.",
             Reach::ActiveSegment => "Have the topic roll and compact its segments sooner.",
             Reach::Tombstones => "Have the topic roll, compact and drop tombstones sooner.",
         };
-        Step::run(text, self.alter_topic(&changes.join(",")))
+        Step::with_command(text, self.alter_topic(&changes.join(",")))
     }
 
     /// The step that has the closed segments compacted.
@@ -163,7 +163,7 @@ impl Advisor<'_> {
     fn configure_brokers(lines: &str) -> Step {
         let text = "Change each broker's configuration, and do a rolling restart. The restart causes the loads that \
                     this report estimates.";
-        Step::run(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
+        Step::with_command(text, format!(r"printf '\n%s\n' {lines} >> server.properties"))
     }
 
     /// The action for state that a coordinator holds only in memory, because its log has lost the records.
@@ -194,12 +194,15 @@ impl Advisor<'_> {
             let wait = "Wait for a compaction pass, which takes minutes or, for hundreds of GB, hours. Then profile again, \
                         and go on only if the replica has not shrunk.";
             let verify = CommandLine::new("verify LOG_DIR").option("--topic", self.topic);
-            steps.push(Step::run(wait, self.redrive("profile")));
-            steps.push(Step::run(
+            steps.push(Step::with_command(wait, self.redrive("profile")));
+            steps.push(Step::with_command(
                 format!("Look in the application logs of {broker} for its cleaner's error."),
                 CLEANER_ERRORS,
             ));
-            steps.push(Step::run("Check its log directories for corruption, and apply the remedy.", verify));
+            steps.push(Step::with_command(
+                "Check its log directories for corruption, and apply the remedy.",
+                verify,
+            ));
             format!(
                 "If the cleaner of {broker} is off or has failed, enable it and restart only that broker."
             )
@@ -242,7 +245,7 @@ impl Advisor<'_> {
         }
         let search = "Look in the broker's application logs for the cleaner's error, or for the setting that turns it off.";
         Self::revive_cleaner(
-            [Step::run(search, CLEANER_ERRORS), self.check_for_corruption(), self.compact_closed()],
+            [Step::with_command(search, CLEANER_ERRORS), self.check_for_corruption(), self.compact_closed()],
             Delay::Restart,
         )
     }
@@ -253,7 +256,7 @@ impl Advisor<'_> {
         let search = "If the log has not shrunk after a few minutes, look in the broker's application logs for the \
                       cleaner's error, or for the setting that turns it off.";
         Self::revive_cleaner(
-            [self.compact_closed(), Step::run(search, CLEANER_ERRORS), self.check_for_corruption()],
+            [self.compact_closed(), Step::with_command(search, CLEANER_ERRORS), self.check_for_corruption()],
             Delay::MinutesOrRestart,
         )
     }
@@ -261,7 +264,10 @@ impl Advisor<'_> {
     fn check_for_corruption(&self) -> Step {
         let verify =
             if self.has_directories { self.redrive("verify") } else { CommandLine::new("verify LOG_DIR") };
-        Step::run("Check for corruption, and apply the remedy.", verify.option("--topic", self.topic))
+        Step::with_command(
+            "Check for corruption, and apply the remedy.",
+            verify.option("--topic", self.topic),
+        )
     }
 
     /// An action of `first_steps`, followed by a step that enables the cleaner and restarts the broker.
@@ -281,7 +287,7 @@ impl Advisor<'_> {
 
     /// The action for a cleaner whose I/O limit is too low.
     pub(crate) fn throttled_cleaner(&self) -> Action {
-        let raise = Step::run(
+        let raise = Step::with_command(
             "Raise the cleaner's limit on every broker.",
             format!(
                 "kafka-configs.sh {} --alter --entity-type brokers --entity-default --add-config \
@@ -336,7 +342,7 @@ impl Advisor<'_> {
             "no producer is idle or down for {}: its id would expire, and a Flink job that restores later can lose data",
             duration(expiration)
         ));
-        let check = Step::run(
+        let check = Step::with_command(
             "Look for failed tombstone writes in each broker's application logs, and check that \
              transaction.remove.expired.transaction.cleanup.interval.ms is at most an hour.",
             "grep 'Failed to remove expired transactionalId' server.log",
@@ -373,7 +379,7 @@ impl Advisor<'_> {
             false => "Find the application from its ids' names and times; no remaining record lists a topic.",
         };
         let steps = [
-            Step::run(find, self.history(&group.example)),
+            Step::with_command(find, self.history(&group.example)),
             Step::note(
                 "Give each producer a stable transactional.id. For Flink, use the Kafka sink's POOLING naming \
                  strategy, or checkpoint less often.",
@@ -399,7 +405,7 @@ impl Advisor<'_> {
     /// The action for a few partitions that take most of the load time. `busiest` is a transactional id.
     pub(crate) fn partition_skew(&self, busiest: &str) -> Action {
         let steps = [
-            Step::run("Find the busiest producer from the topics that it writes.", self.history(busiest)),
+            Step::with_command("Find the busiest producer from the topics that it writes.", self.history(busiest)),
             Step::note(
                 "Have the busiest producers commit less often (commit.interval.ms in Kafka Streams) or use fewer ids. Never \
                  change the topic's partition count.",
@@ -416,7 +422,7 @@ impl Advisor<'_> {
     /// assumes.
     pub(crate) fn wide_transactions(&self, widest: &str, narrow: u64) -> Action {
         let steps = [
-            Step::run("Find the producer from the topics that it writes.", self.history(widest)),
+            Step::with_command("Find the producer from the topics that it writes.", self.history(widest)),
             Step::note(format!(
                 "Kafka rewrites the whole list whenever a partition is added. Route the data so that each producer writes to \
                  fewer partitions (the saving assumes {narrow}), or commit less often."
@@ -434,7 +440,7 @@ impl Advisor<'_> {
     /// id of each producer for which it is known.
     pub(crate) fn blocked_cleaner(&self, blocking: &[OpenCommit], owners: &Owners) -> Action {
         let Self { connection, topic, .. } = *self;
-        let check = Step::run(
+        let check = Step::with_command(
             "Check that no coordinator will complete the transaction.",
             format!("redrive find-hanging {connection} --topic {topic}"),
         );
@@ -458,7 +464,7 @@ impl Advisor<'_> {
                 let command = format!(
                     "kafka-transactions.sh {connection} abort --topic {topic} --partition {partition} --start-offset {first_offset}"
                 );
-                steps.push(Step::run(text, command).only_if(discards));
+                steps.push(Step::with_command(text, command).only_if(discards));
             }
         }
         steps.push(self.compact(Reach::ActiveSegment));
@@ -469,7 +475,7 @@ impl Advisor<'_> {
     pub(crate) fn frequent_commits(&self, busiest: &str) -> Action {
         let group = shell_word(busiest.as_ref());
         let steps = [
-            Step::run(
+            Step::with_command(
                 "Find the application from its topics and hosts.",
                 format!("kafka-consumer-groups.sh {} --describe --group={group}", self.connection),
             ),
@@ -494,7 +500,7 @@ impl Advisor<'_> {
     pub(crate) fn frequent_rebalances(&self, largest: &str) -> Action {
         let group = shell_word(largest.as_ref());
         let steps = [
-            Step::run(
+            Step::with_command(
                 "Find the application from its members' hosts and client ids.",
                 format!("kafka-consumer-groups.sh {} --describe --members --group={group}", self.connection),
             ),
@@ -523,19 +529,19 @@ impl Advisor<'_> {
         let hours = ABANDONED_AFTER.as_secs() / 3600;
         let idle = format!("redrive offsets groups --idle {hours}h");
         let steps = [
-            Step::run(
+            Step::with_command(
                 "Make a fresh copy of the log.",
                 format!("redrive mirror {connection} --coordinator group --out groups"),
             ),
-            Step::run(
+            Step::with_command(
                 "List the groups, and remove from the file those that will return.",
                 format!("{idle} --list-groups > abandoned.txt"),
             ),
-            Step::run(
+            Step::with_command(
                 "Save their offsets, for kafka-consumer-groups.sh --reset-offsets --from-file.",
                 format!("{idle} --format csv > abandoned.csv"),
             ),
-            Step::run(
+            Step::with_command(
                 "Delete the groups in the list; the tool prints failures, but can still exit with 0. Give their applications a stable group.id or turn off their commits.",
                 format!(
                     r"test -s abandoned.csv && sed 's/^/--group=/' abandoned.txt | tr '\n' '\0' | xargs -0 -r -n {groups_max} kafka-consumer-groups.sh {connection} --delete"
@@ -575,7 +581,7 @@ impl Advisor<'_> {
             self.coordinator.choose("ids", "groups")
         );
         Action::new(
-            [Step::run(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))
+            [Step::with_command(text, format!("export KAFKA_HEAP_OPTS='-Xms{gibibytes}g -Xmx{gibibytes}g'"))
                 .only_if("the machine or container has that much memory, and more for the page cache")],
             Delay::Restart,
             "At each broker's restart.",
@@ -587,7 +593,7 @@ impl Advisor<'_> {
         let bytes = SEGMENT_BYTES.max(append_bytes.saturating_mul(2)).min(i32::MAX as u64);
         Action::new(
             [
-                Step::run(
+                Step::with_command(
                     "Let a segment hold the largest append.",
                     self.alter_topic(&format!("segment.bytes={bytes}")),
                 ),

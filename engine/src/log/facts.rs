@@ -1,7 +1,7 @@
 //! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
 //!
 //! Some of a log's files have no checksum. So a store copies their content, or a digest of it, to its journal, and
-//! recovery checks the files against those copies. Such a copy is a *fact*, and `vouch` queues one for the journal.
+//! recovery checks the files against those copies. Such a copy is a *fact*.
 //!
 //! If a file and the journal differ, recovery trusts the journal. So each fact must be durable in the journal before
 //! anything depends on it:
@@ -22,8 +22,8 @@ use crate::segment::segment::Segment;
 
 impl Log {
     /// Queues a fact for the journal's next frame, and returns whether it is new.
-    pub(crate) fn vouch(&self, fact: Fact) -> bool {
-        self.core.journal.get().is_some_and(|log| log.vouch(fact))
+    pub(crate) fn queue_fact(&self, fact: Fact) -> bool {
+        self.core.journal.get().is_some_and(|log| log.queue_fact(fact))
     }
 
     /// Makes the queued facts durable.
@@ -32,14 +32,14 @@ impl Log {
     }
 
     /// Records the id of a topic that had none when the log joined the journal.
-    pub(crate) fn vouch_for_topic_id(&self, topic_id: [u8; 16]) {
+    pub(crate) fn record_topic_id(&self, topic_id: [u8; 16]) {
         if let Some(log) = self.core.journal.get() {
             log.set_topic_id(topic_id);
         }
     }
 
     /// Queues the leader epochs and the digests of all transaction indexes.
-    pub(crate) fn vouch_for_files(&self) -> Result<(), Error> {
+    pub(crate) fn queue_file_facts(&self) -> Result<(), Error> {
         let writer = self.lock();
         self.queue_epochs(&writer);
         for segment in &self.core.view.load_full().segments {
@@ -58,7 +58,7 @@ impl Log {
 
     fn queue_epochs(&self, writer: &Writer) {
         let epochs = writer.epochs.entries().iter().map(|entry| (entry.epoch, entry.start_offset));
-        self.vouch(Fact::Epochs(epochs.collect()));
+        self.queue_fact(Fact::Epochs(epochs.collect()));
     }
 
     /// Adds the new entries of a segment's transaction index to the digest of that index, and queues the digest.
@@ -67,11 +67,11 @@ impl Log {
         let Some(log) = self.core.journal.get() else { return Ok(false) };
         let known = log.aborts(segment.base_offset());
         let digest = segment.aborted_after(known.count as usize)?.fold(known, AbortDigest::with);
-        Ok(log.vouch(Fact::Aborts(segment.base_offset(), digest)))
+        Ok(log.queue_fact(Fact::Aborts(segment.base_offset(), digest)))
     }
 
     /// Drops the digest of a segment that is being deleted or replaced.
     pub(super) fn clear_abort_digest(&self, segment: &Segment) {
-        self.vouch(Fact::Aborts(segment.base_offset(), AbortDigest::default()));
+        self.queue_fact(Fact::Aborts(segment.base_offset(), AbortDigest::default()));
     }
 }
