@@ -101,8 +101,8 @@ pub(crate) fn push_cut(out: &mut String, text: &str, chars_max: usize) {
 /// Quotes and escapes bytes, with invalid UTF-8 as `\x…`. The result is unambiguous unless it exceeds
 /// `chars_max` characters; then it is truncated and followed by the length.
 pub fn quoted(bytes: &[u8], chars_max: usize) -> String {
-    // A character has four bytes at most.
-    let head = &bytes[..bytes.len().min(chars_max.saturating_mul(4))];
+    // A character has four bytes at most. One more byte shows whether anything follows the last character that fits.
+    let head = &bytes[..bytes.len().min(chars_max.saturating_mul(4).saturating_add(1))];
     let mut shown = String::with_capacity(head.len() + 2);
     for chunk in head.utf8_chunks() {
         shown.push_str(&escape(chunk.valid()).replace('"', "\\\""));
@@ -287,6 +287,7 @@ mod tests {
         assert_eq!(quoted(b"", 20), r#""""#);
         assert_eq!(quoted(b"abcd", 3), r#""abc…" (4 bytes)"#);
         assert_eq!(quoted("xéé€€€€".as_bytes(), 7), r#""xéé€€€€""#);
+        assert_eq!(quoted("😀😀😀x".as_bytes(), 3), r#""😀😀😀…" (13 bytes)"#);
         assert_eq!(
             quoted("x\u{1f600}\u{1f600}\u{1f600}".as_bytes(), 3),
             "\"x\u{1f600}\u{1f600}…\" (13 bytes)"
