@@ -56,6 +56,9 @@ impl Segment {
     /// The position after the batches that end below `limit`. `limit` must not exceed the log end offset, so appends
     /// cannot change the result. Consecutive reads usually have the same limit, so the last result is cached.
     pub(crate) fn position_of_limit(&self, limit: Offset) -> Result<u64, Error> {
+        if limit <= self.base_offset() {
+            return Ok(0);
+        }
         let relative = limit.0.abs_diff(self.base_offset().0);
         // The cache has the relative limit in its upper 32 bits, and the position in its lower 32.
         let cached = self.read_limit.load(Ordering::Relaxed);
