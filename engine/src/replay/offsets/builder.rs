@@ -44,8 +44,8 @@ fn table_count(listing: &LogListing, context: &LoadContext<'_>) -> usize {
 pub(crate) struct OffsetsBuilder {
     tables: Vec<Mutex<OffsetTable>>,
     /// The memory of all tables, in bytes.
-    /// The number of keys in all tables.
     bytes: AtomicUsize,
+    /// The number of keys in all tables.
     keys: AtomicUsize,
     /// The transactions that the chunks so far leave undecided.
     transactions: Mutex<TransactionSpans>,
