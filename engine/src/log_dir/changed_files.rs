@@ -18,8 +18,8 @@ use crate::io::{Entry, FileId, FileLock, Region, Storage, StorageFile, WritableF
 use crate::machine::crc::crc32c;
 use crate::machine::sync::Mutex;
 
-/// A larger file is not compared, and so counts as changed by any write. The indexes of a segment of 1 GiB are smaller.
-const COMPARED_BYTES_MAX: usize = 4 << 20;
+/// A larger file is not compared, and so counts as changed by any write. Kafka's default limit for an index is 10 MiB.
+const COMPARED_BYTES_MAX: usize = 16 << 20;
 
 /// What has happened to a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -157,10 +157,15 @@ fn needless_salvage(
     root: &Path,
     options: &RecoverOptions<'_>,
 ) -> Option<StoreRecovery> {
+    // An overlay takes two paths of one directory for two directories.
+    let root = &storage.resolve(root).ok()?;
     let dir = LogDir::open_root_for_store(Arc::clone(storage), root).ok()?;
-    if !dir.is_clean_shutdown() {
+    let is_as_closed =
+        dir.is_clean_shutdown() && has_witness(&dir).ok()? && read_journal(&dir).ok()?.is_some();
+    if !is_as_closed {
         return None;
     }
+
     // A new journal is a real repair if an open refuses the old one. These checks also keep damaged segments, whose
     // replacements would be large, out of memory.
     refuse_damaged(&dir).ok()?;
