@@ -250,6 +250,7 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     for (export, reason) in [
         (first_page.clone(), "its last page has a nextToken"),
         (stream_page(&events, "b/1"), "lacks the empty page"),
+        (stream_page(&events, "b/1") + &stream_page(&events, "b/1"), "lacks the empty page"),
         (split_times, "the time of some cannot be parsed"),
         (
             json!({"hits": {"total": {"value": 500}, "hits": events}}).to_string(),

@@ -144,15 +144,20 @@ impl Entries {
             return Ok((self.kept, timeline.last));
         }
 
-        // Each entry now needs a time. Lines that are out of order must be sorted. An export has dropped or renamed the
-        // broker's times, and without them loads that overlap would count as separate, shorter windows. A time taken from
-        // the preceding line is valid only if the file is in the order in which the broker wrote it.
+        // Each entry now needs a time. Lines that are out of order must be sorted by it. And in an export without times,
+        // loads that overlap would count as separate, shorter windows. A time taken from the preceding line is valid
+        // only if the file is in the order in which the broker wrote it.
         let is_undated = |entry: &LogEntry| {
             let has_own_time = entry.source != TimeSource::EarlierLine;
             let has_valid_earlier_time = entry.stamp.time.is_some() && timeline.is_oldest_first();
             matches!(entry.message, Message::Coordinator { .. }) && !has_own_time && !has_valid_earlier_time
         };
-        if self.kept.iter().any(is_undated) {
+        // The last record of a log that is being written may be cut off before its time.
+        let complete = match self.kept.split_last() {
+            Some((_, earlier)) if is_in_order => earlier,
+            _ => &self.kept[..],
+        };
+        if complete.iter().any(is_undated) {
             return Err(io::Error::other(
                 "the order of its lines is unknown, because the time of some cannot be parsed; export it with Unix or ISO 8601 times",
             ));

@@ -1,8 +1,6 @@
 //! Detects an export from a log service that has only some pages of its search result. With lines missing, the loads
 //! would seem shorter than they were.
 
-use std::collections::BTreeSet;
-
 /// What the responses of a log service say about their own size, summed over all files.
 #[derive(Default)]
 pub(super) struct Pages {
@@ -14,11 +12,10 @@ pub(super) struct Pages {
     event_lists: u64,
     /// The number of responses that point to a further page. In a complete export, the last response does not.
     next_tokens: u64,
-    /// The tokens of CloudWatch's GetLogEvents, whose every response has them. The end of a stream is an empty page that
-    /// repeats a token.
-    stream_tokens: BTreeSet<String>,
-    has_repeated_token: bool,
-    has_empty_page: bool,
+    /// The last response of GetLogEvents in the current file.
+    stream_page: StreamPage,
+    /// Whether a file of GetLogEvents' responses ends before its stream does.
+    lacks_stream_end: bool,
     /// Whether Elasticsearch says that its search has timed out, or failed on a shard.
     has_failed_search: bool,
     /// Whether a field `status` has a value that Logs Insights gives a query that is not complete.
@@ -27,19 +24,40 @@ pub(super) struct Pages {
     has_query_results: bool,
 }
 
+/// A response of CloudWatch's GetLogEvents. Each has a token for either direction, even if no more events follow. The
+/// end of a stream is an empty page that repeats a token of the page before it.
+#[derive(Default)]
+struct StreamPage {
+    forward: StreamToken,
+    backward: StreamToken,
+    is_empty: bool,
+}
+
+#[derive(Default)]
+struct StreamToken {
+    text: String,
+    is_repeated: bool,
+}
+
+impl StreamToken {
+    fn set(&mut self, text: &str) {
+        self.is_repeated = self.text == text;
+        text.clone_into(&mut self.text);
+    }
+}
+
 impl Pages {
     /// Notes the value of the field `key`. `outer_key` is the name of the enclosing object, or empty if it has none.
     pub(super) fn add_value(&mut self, outer_key: &str, key: &str, value: &str) {
+        let is_present = !["", "null"].contains(&value);
         match (outer_key, key) {
             ("hits", "total") | ("total", "value") | ("statistics", "recordsMatched") => {
                 // Logs Insights writes a count with a fraction.
                 self.matches = self.matches.max(value.parse::<f64>().unwrap_or(0.0) as u64);
             }
-            ("", "nextToken" | "NextToken") if !["", "null"].contains(&value) => self.next_tokens += 1,
-            ("", "nextForwardToken" | "nextBackwardToken") => {
-                let is_new = self.stream_tokens.insert(value.to_owned());
-                self.has_repeated_token |= !is_new;
-            }
+            ("", "nextToken" | "NextToken") if is_present => self.next_tokens += 1,
+            ("", "nextForwardToken") if is_present => self.stream_page.forward.set(value),
+            ("", "nextBackwardToken") if is_present => self.stream_page.backward.set(value),
             ("", "timed_out") => self.has_failed_search |= value == "true",
             ("_shards", "failed") => self.has_failed_search |= value != "0",
             ("", "status") => {
@@ -57,10 +75,18 @@ impl Pages {
             "hits" | "results" => self.results += length,
             "events" => {
                 self.event_lists += 1;
-                self.has_empty_page |= length == 0;
+                self.stream_page.is_empty = length == 0;
             }
             _ => {}
         }
+    }
+
+    /// Ends a file. A token does not name its stream, so each file must have the end of its own.
+    pub(super) fn end_file(&mut self) {
+        let StreamPage { forward, backward, is_empty } = std::mem::take(&mut self.stream_page);
+        let has_tokens = !forward.text.is_empty() || !backward.text.is_empty();
+        let is_stream_end = is_empty && (forward.is_repeated || backward.is_repeated);
+        self.lacks_stream_end |= has_tokens && !is_stream_end;
     }
 
     /// Describes what is known to be missing.
@@ -74,10 +100,9 @@ impl Pages {
         if self.has_unfinished_status && self.has_query_results {
             return Some("the status of its query is not Complete".to_owned());
         }
-        let has_stream_end = self.has_repeated_token && self.has_empty_page;
-        if !self.stream_tokens.is_empty() && !has_stream_end {
+        if self.lacks_stream_end {
             return Some(
-                "it lacks the empty page that ends a get-log-events (filter-log-events fetches every page itself)".to_owned(),
+                "a file lacks the empty page that ends a get-log-events (filter-log-events fetches every page itself)".to_owned(),
             );
         }
         let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;

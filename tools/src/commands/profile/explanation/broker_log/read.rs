@@ -139,6 +139,7 @@ fn read_file(
     pages: &mut Pages,
 ) -> io::Result<()> {
     let (entries, end) = read_entries(path, pages)?;
+    pages.end_file();
     for LogEntry { message, stamp, .. } in entries {
         if let Message::Cleaner(event) = message {
             cleaner.add(event, stamp.order);
