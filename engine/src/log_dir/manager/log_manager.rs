@@ -251,23 +251,8 @@ impl LogManager {
         remove_clean_shutdown_marker(&*storage, &path)?;
 
         let mut offsets = CheckpointedOffsets { recovery_points, log_starts, high_watermarks };
-        let state_of = |partition: &TopicPartition| LogState {
-            clean_shutdown: was_clean,
-            recovery_point: offsets.recovery_point(partition),
-            log_start_offset: offsets.log_start(partition),
-            high_watermark: offsets.high_watermark(partition),
-            may_reset: options.may_reset,
-            now_ms: options.now_ms,
-        };
-        let results = open_all(found.partitions(), options, |partition| {
-            let PartitionDir { topic_partition: name, path } = partition;
-            refuse_symlink(&*storage, path)?;
-            check(partition)?;
-            let config = (options.config)(name);
-            let opener = opener.keeping(acknowledged.get(name).copied());
-            Log::open_as(opener, Arc::clone(&storage), path, name.clone(), config, &state_of(name))
-        });
-        let OpenedLogs { logs, reports, failed, remote_starts } = OpenedLogs::new(results, &state_of);
+        let OpenedLogs { logs, reports, failed, remote_starts } =
+            Self::open_partitions(&storage, &found, options, check, opener, &acknowledged, &offsets);
 
         // Only the entries of partitions that are not open are kept. The open logs supply their own.
         for entries in offsets.files_mut() {
@@ -314,6 +299,36 @@ impl LogManager {
             log.set_checkpoint_owner(Arc::clone(&manager.checkpoints) as _);
         }
         Ok((manager, LogDirRecovery { was_clean, partitions: reports }))
+    }
+
+    /// Opens and recovers each partition of `found` that passes `check`, starting from its checkpointed `offsets`.
+    fn open_partitions(
+        storage: &Arc<dyn Storage>,
+        found: &LogDir,
+        options: &OpenOptions<'_>,
+        check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+        opener: Opener,
+        acknowledged: &AcknowledgedEnds,
+        offsets: &CheckpointedOffsets,
+    ) -> OpenedLogs {
+        let was_clean = found.is_clean_shutdown();
+        let state_of = |partition: &TopicPartition| LogState {
+            clean_shutdown: was_clean,
+            recovery_point: offsets.recovery_point(partition),
+            log_start_offset: offsets.log_start(partition),
+            high_watermark: offsets.high_watermark(partition),
+            may_reset: options.may_reset,
+            now_ms: options.now_ms,
+        };
+        let results = open_all(found.partitions(), options, |partition| {
+            let PartitionDir { topic_partition: name, path } = partition;
+            refuse_symlink(&**storage, path)?;
+            check(partition)?;
+            let config = (options.config)(name);
+            let opener = opener.keeping(acknowledged.get(name).copied());
+            Log::open_as(opener, Arc::clone(storage), path, name.clone(), config, &state_of(name))
+        });
+        OpenedLogs::new(results, &state_of)
     }
 
     /// The canonical path of the log directory.

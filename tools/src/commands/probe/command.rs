@@ -339,30 +339,45 @@ impl Probe<'_> {
                 }
             }
 
-            let load = update.slowest_load.as_ref();
-            // Until a coordinator has answered, `--timeout` applies instead of `--duration`.
-            let limit = if update.has_answers { args.duration } else { Some(client.timeout()) };
-            match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
-                Some(obstacle) if self.started.elapsed() >= client.timeout() => {
-                    let limit = duration(client.timeout());
-                    let reason = with_time_left(obstacle, load);
-                    console.say(Style::Bad, format!("not ready after {limit} (--timeout): {reason}"));
-                    return Ok(());
-                }
-                Some(obstacle) => messages.say(obstacle, load, console),
-                None if update.is_locked_out && polling_since.elapsed() >= client.timeout() => {
-                    return Err(Failure::Input(client.timed_out("cannot log in to every coordinator")));
-                }
-                None if self.has_covered && limit.is_some_and(|limit| polling_since.elapsed() >= limit) => {
-                    return Ok(());
-                }
-                None => {}
+            if self.has_timed_out(&update, polling_since, &mut messages, console)? {
+                return Ok(());
             }
             client.sleep(TICK);
         }
 
         // An interrupted gate must not look open.
         if self.gate.is_some() { Err(Failure::Interrupted) } else { Ok(()) }
+    }
+
+    /// Returns whether `--timeout` or `--duration` ends the probe. While a gate still waits, says why it is closed.
+    /// Fails if a login is still missing after `--timeout`.
+    fn has_timed_out(
+        &self,
+        update: &Update,
+        polling_since: Instant,
+        messages: &mut WaitingMessages,
+        console: &mut Console,
+    ) -> Result<bool, Failure> {
+        let Self { args, client, .. } = *self;
+        let load = update.slowest_load.as_ref();
+        // Until a coordinator has answered, `--timeout` applies instead of `--duration`.
+        let limit = if update.has_answers { args.duration } else { Some(client.timeout()) };
+        match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
+            Some(obstacle) if self.started.elapsed() >= client.timeout() => {
+                let limit = duration(client.timeout());
+                let reason = with_time_left(obstacle, load);
+                console.say(Style::Bad, format!("not ready after {limit} (--timeout): {reason}"));
+                Ok(true)
+            }
+            Some(obstacle) => {
+                messages.say(obstacle, load, console);
+                Ok(false)
+            }
+            None if update.is_locked_out && polling_since.elapsed() >= client.timeout() => {
+                Err(Failure::Input(client.timed_out("cannot log in to every coordinator")))
+            }
+            None => Ok(self.has_covered && limit.is_some_and(|limit| polling_since.elapsed() >= limit)),
+        }
     }
 
     /// Updates the gate, and takes what is new from the state.

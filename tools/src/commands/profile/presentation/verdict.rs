@@ -220,6 +220,42 @@ impl Remarks {
     }
 }
 
+impl OpenLoads<'_> {
+    /// The windows of `log` that are no longer in progress.
+    fn closed_windows<'log>(&self, log: &'log BrokerLog) -> Vec<&'log Window> {
+        let closed = log.windows.iter().enumerate().filter(|(index, _)| !self.windows.contains(index));
+        closed.map(|(_, window)| window).collect()
+    }
+}
+
+/// Whether a partition is damaged or cannot be loaded, or the broker log ends during a lockout.
+fn has_partition_fault(report: Option<&Report>, faults: &LogFaults) -> bool {
+    // A load also fails when the heap runs out. Such a lockout is not a fault of the partition, because its cure is a
+    // smaller log and not a repair.
+    let lacks_heap = report.is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
+    let has_lockout_fault = faults.lasting_lockout.is_some() && !lacks_heap;
+    report.is_some_and(Report::has_fault) || has_lockout_fault
+}
+
+/// The sentence that compares the window with `--max-window`. A bad verdict does not mention that the limit is met.
+fn max_window_sentence(
+    max_window: Option<Duration>,
+    is_exceeded: bool,
+    is_undecided: bool,
+    level: Tone,
+) -> Option<String> {
+    let max = duration(max_window?);
+    if is_exceeded {
+        Some(format!("This exceeds --max-window ({max})."))
+    } else if is_undecided {
+        Some(format!("--max-window ({max}) cannot be confirmed."))
+    } else if level != Tone::Bad {
+        Some(format!("This is within --max-window ({max})."))
+    } else {
+        None
+    }
+}
+
 impl Section {
     /// Builds the verdict. It starts from the assessment of the window alone. What the broker log shows, and then
     /// `--max-window`, can make the level worse and add sentences.
@@ -236,8 +272,7 @@ impl Section {
             None => observed(coordinator, &log.windows, max_window),
         };
 
-        let closed = log.windows.iter().enumerate().filter(|(index, _)| !open.windows.contains(index));
-        let closed: Vec<_> = closed.map(|(_, window)| window).collect();
+        let closed = open.closed_windows(&log);
         let faults = LogFaults::find(coordinator, &log, &closed, max_window);
         let remarks = Remarks::find(analysis, &log, &closed, max_window);
         if level != Tone::Bad
@@ -246,12 +281,7 @@ impl Section {
             let topic = coordinator.topic();
             headline = format!("Partition {partition} of {topic} failed to load on {}", broker_name(broker));
         }
-
-        // A load also fails when the heap runs out. Such a lockout is not a fault of the partition, because its cure is
-        // a smaller log and not a repair.
-        let lacks_heap = analysis.is_some_and(|analysis| analysis.kafka.is_heap_exceeded());
-        let has_lockout_fault = faults.lasting_lockout.is_some() && !lacks_heap;
-        let has_fault = report.as_ref().is_some_and(Report::has_fault) || has_lockout_fault;
+        let has_fault = has_partition_fault(report.as_ref(), &faults);
 
         // An estimate covers the rest of a load in progress. Without one, the window so far is only a lower bound.
         let is_lower_bound = !open.windows.is_empty() && report.is_none();
@@ -276,15 +306,7 @@ impl Section {
 
         let max_window_exceeded = is_over(seconds, max_window);
         let is_undecided = max_window.is_some() && has_unended_load;
-        if let Some(max) = max_window.map(duration) {
-            if max_window_exceeded {
-                before_cause.push(format!("This exceeds --max-window ({max})."));
-            } else if is_undecided {
-                before_cause.push(format!("--max-window ({max}) cannot be confirmed."));
-            } else if level != Tone::Bad {
-                before_cause.push(format!("This is within --max-window ({max})."));
-            }
-        }
+        before_cause.extend(max_window_sentence(max_window, max_window_exceeded, is_undecided, level));
         if max_window_exceeded || is_undecided {
             level = Tone::Bad;
         }
@@ -292,26 +314,8 @@ impl Section {
         let log_warnings =
             early_answers.iter().chain(&faults.unknown_ends).chain(&faults.minor_failure).cloned().collect();
         let is_healthy = level == Tone::Good && report.is_some();
-        before_cause.extend(faults.unknown_ends);
-        before_cause.extend(remarks.replica_warnings);
-        if is_healthy {
-            before_cause.push("The log is healthy.".to_owned());
-        }
-        before_cause.extend(remarks.dead_cleaner);
-        before_cause.extend(detail);
-        let after_cause = [
-            analysis.and_then(|analysis| slow_takeover(&analysis.kafka)),
-            analysis.and_then(|analysis| analysis.harmless_loss.clone()),
-            remarks.longest_observed,
-            faults.minor_failure,
-            remarks.no_loads,
-        ];
-        let sentences = Sentences {
-            load_in_progress: open.current.map(|load| format!("{}: {}.", load.headline(), load.time_left())),
-            before_cause,
-            first_cause,
-            after_cause: after_cause.into_iter().flatten().collect(),
-        };
+        let mut sentences = Sentences::new(open.current, before_cause, first_cause);
+        sentences.add_findings(faults, remarks, detail, analysis, is_healthy);
 
         let verdict = Verdict {
             level,
@@ -352,6 +356,35 @@ impl Section {
 }
 
 impl Sentences {
+    fn new(load: Option<&LoadProgress>, before_cause: Vec<String>, first_cause: Option<String>) -> Self {
+        let load_in_progress = load.map(|load| format!("{}: {}.", load.headline(), load.time_left()));
+        Self { load_in_progress, before_cause, first_cause, after_cause: Vec::new() }
+    }
+
+    /// Adds the remaining sentences. Those that matter most go before the first cause, and the others after it.
+    fn add_findings(
+        &mut self,
+        faults: LogFaults,
+        remarks: Remarks,
+        detail: Option<String>,
+        analysis: Option<&Analysis>,
+        is_healthy: bool,
+    ) {
+        self.before_cause.extend(faults.unknown_ends);
+        self.before_cause.extend(remarks.replica_warnings);
+        if is_healthy {
+            self.before_cause.push("The log is healthy.".to_owned());
+        }
+        self.before_cause.extend(remarks.dead_cleaner);
+        self.before_cause.extend(detail);
+
+        self.after_cause.extend(analysis.and_then(|analysis| slow_takeover(&analysis.kafka)));
+        self.after_cause.extend(analysis.and_then(|analysis| analysis.harmless_loss.clone()));
+        self.after_cause.extend(remarks.longest_observed);
+        self.after_cause.extend(faults.minor_failure);
+        self.after_cause.extend(remarks.no_loads);
+    }
+
     fn join_all(&self) -> String {
         let Self { load_in_progress, before_cause, first_cause, after_cause } = self;
         [load_in_progress.as_slice(), before_cause.as_slice(), first_cause.as_slice(), after_cause.as_slice()]
