@@ -1,8 +1,8 @@
 //! Times durable commits through `Store`, against redb, fjall and raft-engine. Those three are the *peers*, which only
 //! a build with the `peers` feature has.
 //!
-//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
-//! confidence interval.
+//! The functions get the benchmark's context as `b`. `b.size` picks a value for a smoke, default or full run.
+//! `b.rounds_within(0)` gives just enough rounds for a confidence interval.
 
 use std::path::Path;
 use std::thread;
@@ -66,6 +66,7 @@ fn run(b: &mut Bench) -> Outcome {
     }
     let one = |records| CommitShape { producers: 1, partitions: 1, records };
     // Each pair is the required ratio and the goal against one of `PEERS`, in order. The last peers have no targets.
+    // The order is redb, fjall, raft-engine. A lower ratio is better.
     for (name, shape, targets) in [
         ("1 record", one(1), &[(1.0, 0.3), (2.0, 0.9), (1.2, 0.9)][..]),
         ("100 records", one(100), &[(1.0, 0.3), (2.0, 0.7), (1.3, 0.9)][..]),

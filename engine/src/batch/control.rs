@@ -85,7 +85,7 @@ pub struct EndTransactionMarker {
 pub struct ControlRecord<'a> {
     /// The record's type.
     pub kind: ControlRecordType,
-    /// The value as stored, for the types that are not decoded here.
+    /// The value as stored, for every type. Only a marker's value is also decoded.
     pub value: Option<&'a [u8]>,
     /// Set for COMMIT and ABORT.
     pub marker: Option<EndTransactionMarker>,

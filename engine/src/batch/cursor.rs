@@ -1,4 +1,4 @@
-//! Iteration over consecutive batches of any message format.
+//! Iteration over consecutive batches of any message format. A *frame* is a view of one batch's bytes.
 
 use super::frame::{BatchFrame, CrcMismatch, FrameError, FramePrefix};
 use super::legacy::LegacyMessage;

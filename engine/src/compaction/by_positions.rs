@@ -101,6 +101,8 @@ impl<'a> ByPositions<'a> {
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
 
+        // A *mark* says what the pass does with one record, and is unrelated to transaction markers. All of these
+        // marks are final. The rules decide what becomes of the batch, and the sweep writes the records that stay.
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), mapped_end: ALL_FINAL };
         let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);

@@ -57,8 +57,8 @@ impl Cleaner {
     /// After an I/O error before the first rename, the output is deleted. A failed sync of the directory, or any error
     /// from the first rename on, [poisons](Log::is_poisoned) the log.
     ///
-    /// Cost: one read of the log up to the end of the range, then batch headers and retained data. Memory: the key map,
-    /// 2 bits per dirty record and up to 20 MiB.
+    /// Cost: one read of the log up to the end of the range, then a second read of batch headers and retained data.
+    /// Memory: the key map, 2 bits per dirty record and up to 20 MiB.
     /// Disk space: the old and the new copy of one group of segments.
     ///
     /// # Errors

@@ -1,5 +1,10 @@
 //! The cleaner's estimate of a log's live bytes, and the file that keeps it across restarts.
 //!
+//! The estimate is the sum of two parts. The *sample* follows the latest records of some of the keys, and extrapolates
+//! the live bytes of the whole log from them. The *correction* is the sample's error on the part of the log that is
+//! already compacted, whose real size is known. A log is *neglected* if its store was closed before the cleaner had
+//! dealt with it.
+//!
 //! ```text
 //! "RDRVCLNR" │ version u32 │ CRC-32C of the rest u32
 //! size when neglected u64, or 0 │ time of the last pass i64
@@ -34,7 +39,7 @@ pub(super) struct CleanerState {
     /// `None` if the log is not neglected.
     pub(super) neglected_bytes: Option<u64>,
     /// The Unix time in ms of the last pass, or `i64::MIN` if none is known. If a tombstone had expired before then and
-    /// still exists, that pass had to keep it.
+    /// still exists, that pass had to keep it. Its expiry is then no reason for another pass.
     pub(super) compacted_ms: i64,
     pub(super) estimate: Option<Estimate>,
 }
@@ -44,12 +49,13 @@ pub(super) struct CleanerState {
 pub(super) struct Estimate {
     /// The offset at which the last pass ended.
     pub(super) first_dirty: Offset,
+    /// Its `bytes()` are the estimated live bytes of the batches that it has read.
     pub(super) sample: LiveSample,
-    /// The size of the batches that the sample has read.
+    /// The total size, live or dead, of the batches that the sample has read. It reveals a log that has changed.
     pub(super) sampled_bytes: u64,
-    /// The real size of the compacted part of the log, minus the sample's figure for it. With this correction, data
-    /// that the last pass had to keep, such as unexpired markers, never counts as dead and cannot cause another pass.
-    /// `None` until the compacted part has been read.
+    /// The real size of the compacted part of the log, minus the sample's estimate of that part's live bytes. With this
+    /// correction, data that the last pass had to keep, such as unexpired markers, never counts as dead and cannot
+    /// cause another pass. `None` until the compacted part has been read.
     correction: Option<i64>,
 }
 
@@ -171,7 +177,7 @@ pub(super) fn bytes_below(view: &LogView, offset: Offset) -> Result<u64, Error> 
     written_below(view, offset.min(view.offsets().last_stable_offset))
 }
 
-/// The size of the batches below `offset`.
+/// The size of the batches below `offset`. Unlike `bytes_below`, it does not stop at the last stable offset.
 fn written_below(view: &LogView, offset: Offset) -> Result<u64, Error> {
     let segments = view.pinned_segments();
     let count = segments.partition_point(|segment| segment.base_offset() <= offset);

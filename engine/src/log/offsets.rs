@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use crate::machine::sync::{AtomicI64, AtomicU64};
 use crate::types::Offset;
 
-/// A consistent set of a log's offsets. The fields are in ascending order.
+/// A consistent set of a log's offsets. Each field's value is at most that of the next field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogOffsets {
     /// The smallest offset that may be read.
@@ -54,7 +54,8 @@ impl PublishedOffsets {
         let mut spins = 0_u32;
         loop {
             let stamp = self.stamp.load(Ordering::Acquire);
-            // With `Acquire`, the second load of the stamp comes after these loads, and sees any change that one of them saw.
+            // With `Acquire`, the second load of the stamp comes after these loads. So if one of them reads a value
+            // from a concurrent update, that second load finds a changed stamp.
             let offsets = LogOffsets {
                 log_start_offset: Offset(self.log_start.load(Ordering::Acquire)),
                 last_stable_offset: Offset(self.last_stable.load(Ordering::Acquire)),

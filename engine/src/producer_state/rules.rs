@@ -62,6 +62,7 @@ pub(super) enum BatchContent {
     Marker(Marker),
     /// A control batch whose marker was compacted away. The cleaner keeps this header because it may be the only
     /// batch with its producer's epoch. Kafka ignores it, and so lets a fenced producer write again after a rebuild.
+    /// This crate deliberately differs, and applies the epoch.
     EmptyControl {
         producer_epoch: i16,
         timestamp: i64,

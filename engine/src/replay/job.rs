@@ -63,7 +63,7 @@ pub(super) struct PartitionJob<'a, C> {
     pub(super) origin: LogOrigin<'a>,
     /// Opens only the files that were listed.
     pub(super) storage: Arc<dyn Storage>,
-    /// The start of the log whose state is already known, and which the scan skips.
+    /// The prefix of the log whose state is already known, and which the scan skips.
     pub(super) covered: C,
     pub(super) topic_partition: TopicPartition,
     pub(super) directory: PathBuf,

@@ -17,7 +17,7 @@ pub(crate) struct ScanStart {
     pub(crate) stats: PartitionStats,
 }
 
-/// Where a scan enters a segment.
+/// The point of entry at which a scan starts to read a segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SegmentEntry {
     /// The byte position of the first batch to scan.

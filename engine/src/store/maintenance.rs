@@ -29,7 +29,8 @@ const ALL_TAILS_FACTOR: Threshold<u64> = Threshold::new(16, &[1]);
 const SHORT_TAIL_DIVISOR: u64 = 4;
 /// The most early checkpoints that one run of `checkpoint_longest_logs` writes, which bounds the syncs that they add.
 const EARLY_CHECKPOINTS_MAX: usize = 32;
-/// The fewest records in a partition of `__transaction_state` between two closes that expire transactional ids.
+/// Closing a store can expire transactional ids. It does so again only after a partition of `__transaction_state` has
+/// gained at least this many records.
 const EXPIRATION_RECORDS_MIN: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A close that expires ids may read the whole log. So between two such closes, the log must also gain one record for
 /// every this many of its bytes.
@@ -110,6 +111,7 @@ pub(crate) fn remove_deleted_topics(
 ) -> Result<Option<Due>, Error> {
     // The `-delete` directories may have been left by a broker, and are then not the store's to remove. They stay until
     // the user has configured every topic, or has deleted a topic through this store.
+    // The settings file lists the configured topics, so equal counts mean that every topic is configured.
     let may_belong_to_broker =
         !directory.has_deleted && directory.file.topics.len() != catalog.topics.read().len();
     if may_belong_to_broker {
@@ -179,7 +181,7 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
                     total_bytes -= bytes;
                 }
             }
-            // The log's topic was deleted.
+            // Deleting a topic closes the compaction of its logs, so this log's topic was deleted.
             Err(_) if log.compaction.is_closed() => {}
             Err(error) => failure = failure.or(Some(error)),
         }

@@ -21,7 +21,7 @@ use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, encode
 
 use crate::scratch::ScratchDirectory;
 
-/// The copy repeats at most this many records, drawn evenly from the input.
+/// The copy repeats about this many records at most, drawn evenly from the input. Each partition may add one more.
 const SAMPLES_MAX: usize = 100_000;
 /// Kafka's default for `transaction.state.log.num.partitions`.
 const DEFAULT_PARTITIONS: u32 = 50;
@@ -113,7 +113,7 @@ fn write_ids(
     Ok(written)
 }
 
-/// Returns a sample of the input's live records, and the number of partitions of its topic.
+/// Returns the samples, and the number of partitions of the input's topic.
 fn draw_samples(input: &Loaded) -> Result<(Vec<TransactionEntry>, NonZero<u32>), Box<dyn Error>> {
     let ids: usize = input.maps().map(|map| map.len()).sum();
     if ids == 0 {

@@ -78,6 +78,7 @@ fn bound_from_option(limit: u64) -> (u64, String) {
 /// Like `bound_from_option`, for the container's free memory. Returns `None` outside a container.
 fn bound_from_container() -> Option<(u64, String)> {
     let free = free_container_memory()?;
+    // This is the free memory minus a reserve for a broker, not the container's own limit.
     let limit = memory_limit()?;
     let advice = format!(
         "the container has {} free, and a broker in it needs a reserve; run this elsewhere, select fewer partitions, \

@@ -24,7 +24,7 @@ use crate::threshold::Threshold;
 use crate::transaction_log::TransactionState::Ongoing;
 use crate::types::Offset;
 
-/// Maximum key and value bytes in one append.
+/// Maximum key and value bytes in one append. A `Threshold` has a default, and then the values that tests may use.
 const APPEND_BYTES_MAX: Threshold<usize> = Threshold::new(256 << 10, &[100]);
 /// Maximum records acknowledged per lock acquisition.
 const ACKNOWLEDGED_AT_ONCE: Threshold<usize> = Threshold::new(512, &[2]);

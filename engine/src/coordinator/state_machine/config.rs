@@ -45,7 +45,7 @@ impl TransactionVersion {
     }
 
     /// Returns the client's transaction version for an AddPartitionsToTxn request version. AddOffsetsToTxn always uses
-    /// version 0.
+    /// transaction version 0.
     pub const fn of_add_partitions_to_txn(request_version: i16) -> Self {
         if request_version < 4 { Self::V0 } else { Self::V2 }
     }

@@ -5,7 +5,7 @@
 //! | File | Checks |
 //! |---|---|
 //! | `.log` | lengths, CRCs, header fields, records, control records, leader epochs; offsets increase and fit their batch and segment |
-//! | `.index`, `.timeindex` | each entry matches its batch; entry order; preallocation versus corruption |
+//! | `.index`, `.timeindex` | each entry matches its batch; entry order; whether unused space is preallocated or corrupt |
 //! | `.txnindex` | each entry matches its marker; each transaction aborted in the segment has an entry |
 //! | `.snapshot` | format, CRC and offset range; producer state matches a replay of the log |
 //! | `leader-epoch-checkpoint` | format and order; epochs match the batches |

@@ -1,4 +1,4 @@
-//! The names of partition directories, with the suffixes of those that a broker does not serve.
+//! The names of partition directories. A suffix such as `-delete` marks a directory that a broker does not serve.
 
 use crate::types::TopicPartition;
 

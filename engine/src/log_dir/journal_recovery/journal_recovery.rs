@@ -5,9 +5,15 @@
 //! small files. The *witness file* is a sentinel that any other program removes when it opens the directory. So while
 //! that file exists, only the store has written to the logs, and the journal's facts are current.
 //!
-//! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery therefore
-//! renames or removes the witness file before it syncs any segment. The next attempt then writes all of the journal's
-//! bytes again, even those that a segment seems to have.
+//! The witness file has three states. It is in place, or renamed while a store is opening, or removed. Recovery also
+//! removes it, if it accepts a loss or runs for a program that will not keep the journal.
+//!
+//! A *patch* has the journal's bytes for the end of one segment, in two consecutive parts. The segment has the
+//! `suspect` bytes, but a failed sync may have left them in the page cache only. It lacks the `missing` bytes.
+//!
+//! A failed sync leaves pages that look written but are not durable, and later syncs skip them. Recovery's own syncs
+//! can fail too, so it renames or removes the witness file before it syncs any segment. That tells the next attempt
+//! not to trust the segments: it writes all of the journal's bytes again, even those that a segment seems to have.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -49,7 +55,8 @@ pub(crate) struct JournalRecovery {
     /// `None` if there is no journal or it is unreadable.
     contents: Option<Contents>,
     witness: Witness,
-    /// Whether the journal still describes the logs after recovery: a store is opening, and has accepted no loss.
+    /// Whether the journal still describes the logs after recovery. It starts as true if the journal is readable.
+    /// `take_over_as` and `distrust_logs` clear it, so it stays true only for a store that accepts no loss.
     keeps_witness: bool,
     /// Whether the directory has the marker of a clean shutdown.
     was_clean: bool,
@@ -89,8 +96,8 @@ impl LogDir {
         JournalRecovery::plan(&whole, resumes).map(Some)
     }
 
-    /// Adds what the journal of a crashed [`Store`](crate::Store) still can to the logs, and removes it, even if
-    /// acknowledged data is missing. Recover the directory next.
+    /// Copies the usable records from the journal of a crashed [`Store`](crate::Store) to the logs. Then removes the
+    /// journal, even if acknowledged data is missing. Recover the directory next.
     ///
     /// # Errors
     /// [`Error::HeldByBroker`]; [`Error::Config`] for a damaged topic policy; [`Error::Io`]
@@ -106,7 +113,7 @@ impl LogDir {
 
 impl JournalRecovery {
     /// Compares a directory with its journal, and changes nothing. `resumes` says that crash recovery is going to start
-    /// at the recovery checkpoints.
+    /// at each log's recovery checkpoint. If it is false, recovery starts at the recovery point, as in Kafka.
     pub(crate) fn plan(dir: &LogDir, resumes: bool) -> Result<Self, Error> {
         let threads = 1;
         Self::plan_as(Caller::Reader, dir, resumes, &[], threads)
@@ -144,6 +151,8 @@ impl JournalRecovery {
             StoredJournal::Readable(contents) if is_current(contents, &witness) => Some(contents),
             _ => None,
         };
+        // Without a witness file, the directory may be a broker's, and only a store repairs it. A manager still refuses
+        // a malformed checkpoint.
         let repairs = match caller {
             Caller::Reader if !witness.exists() => Repairs::default(),
             Caller::Manager if !witness.exists() => Repairs::check_only(dir)?,
@@ -239,7 +248,7 @@ impl JournalRecovery {
         self.witness.exists()
     }
 
-    /// Whether the journal shows that the logs agree with each other.
+    /// Whether the journal accounts for all that is in the logs, which shows that they are from the same moment.
     pub(crate) fn shows_logs_agree(&self) -> bool {
         self.findings.logs_agree
     }
@@ -310,7 +319,8 @@ impl JournalRecovery {
                 self.write(patch, patch.position, &patch.suspect)?;
                 self.sync(patch)?;
             } else if !patch.is_written() {
-                // The segment had all the bytes already, but perhaps only in the page cache.
+                // `apply` has neither written nor synced this segment. It had all the bytes already, but perhaps only
+                // in the page cache.
                 self.sync(patch)?;
             }
         }
@@ -360,9 +370,9 @@ impl JournalRecovery {
 
         for patch in &self.findings.patches {
             match self.write(patch, patch.position, &patch.suspect) {
-                // A reader in this process still holds those bytes, so they cannot be overwritten. Skipping them is
-                // safe: if their sync has failed, the partition has a marker that makes crash recovery copy the whole
-                // file.
+                // `InvalidInput` means that a reader in this process still holds those bytes, so they cannot be
+                // overwritten. Skipping them is safe: if their sync has failed, the partition has a marker file that
+                // makes crash recovery copy the whole segment.
                 Err(Error::Io { source, .. }) if source.kind() == ErrorKind::InvalidInput => {}
                 written => written?,
             }
@@ -394,7 +404,7 @@ impl JournalRecovery {
     fn sync(&self, Patch { directory, path, .. }: &Patch) -> Result<(), Error> {
         let file = self.storage.open_writable(path).map_err(Error::io("open", path))?;
         // The file may also have batches that bypassed the journal. If the sync fails, the journal cannot restore
-        // those, so a marker in the partition tells crash recovery to rewrite them.
+        // those, so a marker file in the partition tells crash recovery to rewrite them.
         file.sync_data()
             .map_err(|error| note_if_failed_sync(&*self.storage, directory, Error::sync(path)(error)))
     }

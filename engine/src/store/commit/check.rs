@@ -15,8 +15,9 @@
 //! | belongs to an earlier commit of this batch | that commit's buffers |
 //!
 //! A record of an open transaction counts as a change, because it would take effect at its offset, before this commit.
-//! Only a broker's client can have a transaction open during the check, since [admission](super::admission) makes large
-//! commits wait.
+//! A large commit appends records before its check, and so is an open transaction too. But
+//! [admission](super::admission) makes large commits wait, so only a broker's client can have another transaction open
+//! during the check.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::{ControlFlow, Range};
@@ -104,6 +105,9 @@ impl Checker {
         // The table does not show the records after a log's last stable offset, so search those in the log first. The
         // last stable offset only rises. So when the table is read afterwards, it has every record that the search did
         // not cover.
+        //
+        // A partition is *unsettled* if it has records that the table cannot show yet, or a deletion of records that a
+        // crash could undo. The check fails on such a deletion.
         for partition in &table.unsettled_partitions()? {
             partition.check_deletions_are_durable()?;
             partition.flush_appends()?;

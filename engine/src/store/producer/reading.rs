@@ -53,14 +53,14 @@ impl Transaction {
     /// |---|---|
     /// | any writer sends or deletes the key, even with the same value or in another partition | yes |
     /// | retention or [`Topic::delete_records`] removes its value, or its topic is deleted | yes |
-    /// | the key has a record in a transaction that a [`Broker`](crate::Broker) client keeps open, or hidden by one | yes |
+    /// | the key has a record in or after a transaction that a [`Broker`](crate::Broker) client keeps open | yes |
     /// | other keys are written, a transaction aborts, the log is compacted or the index rebuilt | no |
     ///
     /// If the transaction reads a key from one partition and sends it to another, the record gets a timestamp that
     /// makes it the [newest](Table#keys-in-several-partitions). That needs the default `CreateTime`, and a record
     /// without a timestamp of its own. A key that is sent without being read is not checked. So if writers send one key
-    /// to different partitions, or partitions are added before the commit, read the key first. Otherwise the time of
-    /// each `send` decides, not the order of the commits.
+    /// to different partitions, or partitions are added before the commit, read the key first. Without that read, the
+    /// time of each `send` decides which record is the newest, not the order of the commits.
     ///
     /// A commit does not wait until retention is durable. After a crash, an expired key that it found absent can be
     /// back until retention runs again.

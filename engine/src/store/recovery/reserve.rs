@@ -13,6 +13,7 @@ use crate::store::error::{Result, StoreError};
 use crate::threshold::Threshold;
 
 const NAME: &str = "redrive-reserve";
+/// The smallest reserve. A `Threshold` has a default, and then the values that tests may use.
 const BYTES_MIN: Threshold<u64> = Threshold::new(256 << 10, &[1, 100, 4096]);
 const BYTES_MAX: u64 = 64 << 20;
 /// Recovery may need a new block in each of a partition's six files.

@@ -40,7 +40,7 @@ const ERROR_CODES: [&str; 8] = [
     "unsupported_grant_type",
 ];
 
-/// A request for a token.
+/// A whole request for a token, named after the grant that it presents.
 #[derive(Default)]
 struct Grant {
     /// The client's `id:secret`, for HTTP Basic authentication.
@@ -71,6 +71,7 @@ pub(super) fn from_endpoint(
         _ => Grant::as_kafka(settings, is_jwt_bearer)?,
     };
     let (mut tls, truststore) = tls_settings(settings);
+    // Like curl, accept a certificate chain that does not end in a self-signed CA.
     let peer = Peer { name: "the token endpoint", truststore, needs_root: false };
     // librdkafka calls the endpoint with curl. Java ignores the environment's proxy.
     let uses_proxy = settings.file.is_librdkafka;
@@ -121,7 +122,8 @@ impl Grant {
         let encodes = file.take_choice("sasl.oauthbearer.header.urlencode", &["false", "true"])? == "true";
         let assertion = file.take(ASSERTION_FILE).map(|path| Stored::File { key: ASSERTION_FILE, path });
         if assertion.is_none() {
-            // With this grant or this claim, and without a file, Kafka's handler would sign an assertion itself.
+            // Without a file, Kafka's handler would sign an assertion itself if the grant is a JWT bearer grant or an
+            // issuer claim is set.
             let must_sign = is_jwt_bearer || file.take("sasl.oauthbearer.assertion.claim.iss").is_some();
             if must_sign {
                 return Err(format!(

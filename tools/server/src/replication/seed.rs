@@ -55,8 +55,8 @@ pub(super) fn load(store: &Store, dir: &Path, node_id: NodeId, voters: BTreeSet<
     if is_usable {
         Ok(saved)
     } else if saved.is_clean && saved.seed.voters.len() == 1 {
-        // This was a single node, so no replica can disagree with a change. Other programs may therefore use the
-        // directory between runs, and it is adopted again.
+        // This was a single node, so no replica can disagree with a change. The directory is adopted again, whether
+        // another program has modified it or the node's id or voters have changed.
         adopt(store, dir, node_id, voters, saved.state.next_producer_id)
     } else if is_same_node {
         Err(refusal(dir, "was modified while the node was stopped; undo the change"))
@@ -74,7 +74,7 @@ fn refusal(dir: &Path, reason: &str) -> Error {
     Error::Invalid(format!("{dir:?} {reason}, or see \"Replacing a node\" in docs/embedding/server.md"))
 }
 
-/// Whether the store has exactly the partitions of `state`, each with the end offset that `state` records.
+/// Whether the store has exactly the partitions (`slots`) of `state`, each with the end offset that `state` records.
 pub(super) fn is_unchanged(store: &Store, state: &State) -> bool {
     let broker = store.broker();
     let has_end = |slot: &Slot| {
@@ -112,10 +112,12 @@ fn adopt(
             state.ends.push(range.end);
             partition.set_high_watermark(log.log_end_offset())?;
             let used = max_producer_id(log)?;
+            // The directory's previous writers may still hold blocks of higher ids, so leave a gap.
             if used >= 0 {
                 state.next_producer_id = state.next_producer_id.max(used.saturating_add(PRODUCER_ID_GAP));
             }
             base_epoch = base_epoch.max(max_epoch(log)?);
+            // The hash shows whether the nodes start with the same data. A single node has no other to compare with.
             if voters.len() > 1 {
                 batches::for_each(&log.view(), range, |frame| hash.write(frame.bytes()))?;
             }

@@ -80,7 +80,8 @@ impl Facts {
         replica_bytes > leader_bytes.saturating_add(self.settings.segment_bytes()).saturating_mul(2)
     }
 
-    /// Like [`Self::is_far_larger`], with the settings of the replica's broker.
+    /// Like [`Self::is_far_larger`], but the log may grow by the factor that the settings of the replica's broker
+    /// allow, instead of doubling.
     pub(crate) fn is_oversized(&self, broker: Option<i32>, replica_bytes: u64, leader_bytes: u64) -> bool {
         let compacted_bytes = leader_bytes.saturating_add(self.settings.segment_bytes());
         replica_bytes as f64 > compacted_bytes as f64 * self.settings.growth_on(broker)
@@ -102,7 +103,8 @@ impl PartitionFacts {
         *known = start.max(*known);
     }
 
-    /// The node ids of the replicas, with repeats. A service that hides the assignment still shows the leader.
+    /// The node ids of the replicas, with repeats. A managed Kafka service may hide the assignment, but still shows the
+    /// leader.
     pub(super) fn hosts(&self) -> impl Iterator<Item = i32> {
         self.replicas.assigned.iter().copied().chain(self.leader)
     }

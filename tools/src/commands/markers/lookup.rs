@@ -78,9 +78,12 @@ impl Markers {
             .progress(move |done, total| bar.partitions(done, total))
             .markers(&pending)?;
 
-        let markers = found.into_iter().zip(pending).map(|(found, metadata)| {
+        let markers = found.into_iter().zip(pending).map(|(by_partition, metadata)| {
             let is_commit = metadata.state == TransactionState::PrepareCommit;
-            found.into_iter().map(|(partition, found)| Marker { partition, found, is_commit }).collect()
+            by_partition
+                .into_iter()
+                .map(|(partition, found)| Marker { partition, found, is_commit })
+                .collect()
         });
         Ok(Self { by_record: records.into_iter().zip(markers).collect() })
     }

@@ -113,7 +113,8 @@ impl Fetcher<'_> {
         });
 
         while !topics.is_empty() && started.elapsed() < ROUND {
-            // The topics divide the wait for new records among them. No topic waits while another has a backlog.
+            // The topics divide the wait for new records among them. No topic waits while another has a backlog, which
+            // a share of 0 stands for.
             let is_following = topics.iter().flatten().all(|copy| copy.has_caught_up);
             let wait_share = if is_following { 1.0 / topics.len() as f64 } else { 0.0 };
             for topic in &mut topics {
@@ -240,20 +241,23 @@ impl Fetcher<'_> {
             // has records, the size limit may be why this one has none. If none has, the limit is not the reason,
             // because a broker returns the first batch that it finds even if that exceeds the limit (KIP-74).
             bytes += data.records.as_ref().map_or(0, |records| records.len() as u64);
-            let is_empty = bytes == 0;
+            let is_empty_so_far = bytes == 0;
             let is_behind = data.error_code == 0 && copy.log.log_end_offset().0 < data.high_watermark;
-            if is_empty && is_behind && is_throttled {
+            if is_empty_so_far && is_behind && is_throttled {
                 copy.fail(throttled(copy))?;
                 continue;
             }
 
-            let ends_in_gap =
-                if is_empty && is_behind { has_compacted_tail(broker, copy, compaction)? } else { false };
+            let ends_in_gap = if is_empty_so_far && is_behind {
+                has_compacted_tail(broker, copy, compaction)?
+            } else {
+                false
+            };
             let context = FetchContext {
                 sent_ms,
                 compaction,
                 started_ms: self.started_ms,
-                is_empty,
+                is_empty: is_empty_so_far,
                 ends_in_gap,
                 has_topic_id,
             };

@@ -13,7 +13,7 @@ use crate::output::json::base64;
 use crate::output::text::{aligned, count, percent, quoted, size};
 
 const LARGEST_COUNT: usize = 10;
-/// The longest key in text, in characters.
+/// The text output shows at most this many characters of a key.
 const KEY_CHARS_MAX: usize = 80;
 
 /// The summary of one partition, or the sum of several.

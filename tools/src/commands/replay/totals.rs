@@ -1,4 +1,4 @@
-//! Sums the figures of a load over its partitions, for both outputs of `redrive replay`.
+//! Sums the figures of a load over its partitions, for the text and JSON outputs of `redrive replay`.
 
 use redrive::replay::{Loaded, StateCounts};
 
@@ -18,7 +18,9 @@ pub(crate) struct Totals {
     pub(crate) control_batches: u64,
     /// The values that are readable, but not as Kafka writes them.
     pub(crate) odd_values: u64,
+    /// The number of offset gaps between batches, as compaction leaves them.
     pub(crate) gaps: u64,
+    /// The total number of offsets missing in those gaps.
     pub(crate) gap_offsets: u64,
     /// The number of ids in each of the eight states, in the order of their codes.
     pub(crate) by_state: Vec<(&'static str, u64)>,

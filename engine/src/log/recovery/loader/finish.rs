@@ -3,6 +3,15 @@
 //!
 //! The *recovery checkpoint* is a file with the producer state at a flushed offset, whose blocks are read on demand. A
 //! *store* is a set of logs with a shared journal.
+//!
+//! These fields of the loader say how the log was found:
+//!
+//! - `state.clean_shutdown`: the log was closed cleanly, and no sync has failed.
+//! - `is_found_synced`: in addition, the log is opened as part of a log directory and not alone. The directory's clean
+//!   shutdown marker then shows that every file and file name is synced.
+//! - `resume`: the position of the recovery checkpoint, if recovery uses one.
+//! - `is_resumed`: the scan of the active segment started at that position.
+//! - `is_state_from_checkpoint`: the producer state at the log end was derived from that checkpoint.
 
 use std::sync::Arc;
 
@@ -34,8 +43,9 @@ impl LogLoader {
         let log_start = self.log_start().min(end);
         self.fit_epochs(log_start, end)?;
 
-        // A snapshot omits the transactions that have ended, even if their markers are not replicated yet. The producer
-        // state must therefore start from a snapshot at or below the high watermark. Without a checkpointed high
+        // A transaction holds back the last stable offset until its marker is below the high watermark. But a snapshot
+        // omits every transaction that has ended, even if its marker is not replicated yet. To find those transactions,
+        // the producer state must start from a snapshot at or below the high watermark. Without a checkpointed high
         // watermark, any snapshot may be used, but no record counts as committed.
         let checkpointed = self.state.high_watermark.map(|offset| offset.max(log_start).min(end));
         let snapshot_max = checkpointed.unwrap_or(end);
@@ -92,8 +102,8 @@ impl LogLoader {
     }
 
     /// Updates the recorded number of aborted transactions for each recovered segment, since recovery may have changed
-    /// it. The active segment is skipped if its scan has resumed at the recovery checkpoint, because its transaction
-    /// index is then not flushed.
+    /// it. That number reveals a transaction index that has lost entries. The active segment is skipped if its scan has
+    /// resumed at the recovery checkpoint, because its transaction index is then not flushed.
     fn update_abort_counts(&mut self) -> Result<(), Error> {
         let unflushed =
             if self.is_resumed { self.segments.last().map(|active| active.base_offset()) } else { None };
@@ -126,6 +136,7 @@ impl LogLoader {
 
     /// Makes the leader epochs cover the offsets from `log_start` to `end`, and writes them if they have changed.
     fn fit_epochs(&mut self, log_start: Offset, end: Offset) -> Result<(), Error> {
+        // After a crash, the epochs may start later than the log does. The batch headers supply the missing ones.
         if !self.state.clean_shutdown
             && let Some(epochs) = with_first_epochs(&self.writer.epochs, &self.segments, log_start)?
         {
@@ -149,9 +160,9 @@ impl LogLoader {
         let Extent { log_start, end, .. } = extent;
         let active = &self.segments[self.segments.len() - 1];
 
-        // A damaged block of the recovery checkpoint is rebuilt from a snapshot. If the steps below may delete that
-        // snapshot, read all blocks now. They belong to the savepoints, which are copies of the producer state in
-        // memory.
+        // The savepoints are copies of the producer state in memory, which read their *idle* producers from the
+        // recovery checkpoint on demand. If a block of that file turns out to be damaged, it is rebuilt from a
+        // snapshot. The steps below may delete that snapshot, and in that case all blocks are read now.
         let newest_snapshot = self.snapshots.last().copied();
         if let Some(point) = self.resume
             && !can_leave_unread(&point, active.base_offset(), newest_snapshot, log_start)
@@ -192,6 +203,7 @@ impl LogLoader {
         let durable_offset = if is_durable { end } else { recovery_point };
 
         let view = SegmentList::new(self.directory, self.segments);
+        // The directory's file names may not be durable, so the next sync of records must also sync the directory.
         if !self.is_found_synced || self.directory_storage.has_changed() {
             self.directory_storage.require_sync();
         }

@@ -1,16 +1,22 @@
 //! Fills the index of transactional ids, and decides its size and its [`Form`].
 //!
 //! The index's slots hold no ids. So when two hashes match, it needs something to compare the new id with. The form
-//! says what that is. The faster forms keep a *note* for each slot: either the position of a copy of the id in a buffer
-//! called the *arena*, or a digest of the id.
+//! says what that is:
 //!
-//! - If the log stays mapped, the index starts by comparing with the older key in the log. Notes are then *optional*:
-//!   it adds them if most records are updates, and gives them up if they take too much memory.
-//! - If the log does not stay mapped, the index starts with a list of copies of the ids. It adds notes once the
-//!   searches of that list have cost more than writing the notes would. With little memory, or with digests, it has
-//!   notes from the start.
+//! - `InLog`: the key of the older record, in the mapped log.
+//! - `Listed`: a copy of the id, which is found by searching a list by the record's address.
+//! - `Arena`: a copy of the id in a buffer called the *arena*. The slot's *note* points to it, which saves the search.
+//! - `ByHash`: a digest of the id, which is the slot's note. It replaces `Arena` if the load's hasher makes digests.
 //!
-//! The input is *candidates*: the records that a thread has scanned, each of which may be the newest of its id.
+//! The two forms with notes are faster, but need memory for a note beside each slot.
+//!
+//! - If the log stays mapped, the index starts as `InLog`. Notes are then *optional*: it adds them if most records are
+//!   updates, and gives them up if they take too much memory.
+//! - If the log does not stay mapped, the index starts as `Listed`. It adds notes once the searches of the list have
+//!   cost more than writing the notes would. With little memory, or with digests, it has notes from the start.
+//!
+//! The input is *candidates*: the records that a thread has scanned, each of which may be the newest of its id. They
+//! arrive in a `CandidateList`, whatever the form. The *free budget* is the memory that the load may still use.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -153,6 +159,7 @@ impl MapBuilder for IndexBuilder {
 
     fn finish(mut self, partition: &PartitionContext<'_>) -> Result<BuiltIndex, Error> {
         let index = memory::trim(&partition.charge, self.index.into_inner(), &mut self.side)?;
+        // Tell the budget how many ids this much log had, to help it size the tables of later partitions.
         partition.context.budget.loaded(index.len(), partition.start.remaining(partition.listing));
         // A resumed load takes the live bytes from its checkpoint.
         let sizes =
@@ -176,12 +183,14 @@ impl IndexBuilder {
         }
 
         let candidates = &mut list.slots[..list.len];
+        // Candidates are in log order, unless the scan has merged a record into an earlier candidate of its id.
         let is_sorted = !list.may_have_merged || candidates.is_sorted_by_key(|candidate| candidate.newest);
-        // Sorting is a cost that notes would avoid.
+        // The index stays `Listed` until the work that notes would have avoided exceeds the cost of writing them.
+        // Sorting is such work, so it is added to that total.
         //
-        // Candidates with side entries are charged the same cost, to make sure that the list ends. Their updates never
-        // search the list, so a log of such batches would otherwise add no cost at all. The list would then stay, and
-        // grow with the number of records instead of ids.
+        // Candidates with side entries never search the list, and may need no sorting. A log of such batches would add
+        // nothing to the total, so the list would stay, and grow with the number of records instead of ids. To prevent
+        // that, they are charged as if they had to be sorted.
         let cost = if is_sorted && !has_side_entries { 0 } else { NOTES_PER_SORTED * candidates.len() };
         let needs_notes = self.index.read().add_list_cost(cost);
         if needs_notes {

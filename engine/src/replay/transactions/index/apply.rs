@@ -44,6 +44,7 @@ impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
         self.identity.locate(slot, candidate)
     }
 
+    /// A fast comparison for the usual kind of id. True means that the ids are equal. After false, `is_key` decides.
     #[inline(always)]
     fn is_common_key(
         &self,
@@ -80,6 +81,7 @@ impl<I: IdComparison> UpsertRules for IdRules<'_, I> {
     fn update(&mut self, words: &mut impl Words, candidate: &IdCandidate, slot: ProbedSlot) -> Option<()> {
         // `raise` stores the later of the two records, and returns the one that the slot had before.
         let former = NewestRecord(slot.raise(words, candidate.newest.0));
+        // Free the side entry of the older of the two records, if it has one.
         self.side.supersede(former, candidate.newest);
         // Move the id from the count of the slot's former record to the count of the record that won.
         let winner = former.max(candidate.newest);

@@ -30,7 +30,7 @@ impl ReplayedPartition {
         if records.pinned.get().is_some() {
             return Ok(());
         }
-        // No segment was replaced since the load began, so their base offsets are all that needs checking.
+        // No segment was replaced since the load began, so the checks that `pin_if` makes itself are enough.
         records.pin_if(segments, &|_, _| true)
     }
 

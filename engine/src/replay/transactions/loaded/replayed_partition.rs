@@ -1,5 +1,8 @@
 //! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for
 //! all of them.
+//!
+//! In this file, to *decode* a partition means to count its live bytes. A map's *stack* has the layers of its index,
+//! each for a part of the log. `whole()` gives one layer for the whole log, and replays the log if necessary.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -57,7 +60,7 @@ impl Decoded {
     ) -> Self {
         let begun = Instant::now();
         let stack = map.stack();
-        // The totals have the live bytes if the load began with a checkpoint. If not, add up the newest records.
+        // The summary has the live bytes if the load began with a checkpoint. If not, add up the newest records.
         let live_bytes = stack.summary(LogAccess::Positioned).and_then(|summary| match summary.live_bytes {
             Some(bytes) => Ok(bytes),
             None => stack.whole()?.live_bytes(mapped, is_stopped),
@@ -123,8 +126,8 @@ impl ReplayedPartition {
         self.map().map(|map| map.stack().status()).unwrap_or_default()
     }
 
-    /// Whether the map was loaded from the id offsets, a checkpoint that only locates each id's newest record. It then
-    /// answers lookups and queries for unfinished transactions directly, and replays the whole log for any other query.
+    /// Whether the map was loaded from the checkpoint of id offsets, which only locates each id's newest record. It
+    /// then answers lookups and queries for unfinished transactions directly, and replays the whole log for any other.
     pub(crate) fn is_provisional(&self) -> bool {
         self.map().is_some_and(|map| map.stack().is_provisional())
     }

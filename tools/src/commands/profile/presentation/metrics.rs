@@ -47,6 +47,7 @@ fn write(out: &mut dyn Write, profile: &Profile, max_window: Option<Duration>) -
     gauge("max_window_seconds", "The value of --max-window.", &|_, _| {
         max_window.map(|max| max.as_secs_f64())
     })?;
+    // An open-ended window may exceed its estimate by any amount.
     gauge("estimate_valid", "0 if the load may fail, or take any longer than estimated.", &|section, _| {
         Some((!section.is_open_ended).into())
     })?;

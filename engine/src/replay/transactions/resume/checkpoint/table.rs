@@ -114,6 +114,8 @@ impl Layout {
         let slot = slot << STATE_BITS | location.state as u64;
         for number in self.blocks_from(home) {
             let block = &mut table[number as usize];
+            // The count of used slots is a big-endian u32 that never exceeds `SLOTS`, so only its last byte is read.
+            // The pattern matches if the block has a free slot.
             if let used @ ..SLOTS = usize::from(block[USED_AT]) {
                 block[used * 8..][..8].copy_from_slice(&slot.to_be_bytes());
                 block[USED_AT] += 1;
