@@ -6,6 +6,7 @@ use super::schema::ValueVersion;
 use super::state::TransactionState;
 use super::tagged::{TaggedField, TaggedFieldView};
 use super::text::decode_utf8;
+use super::topics::Topics;
 use super::value::{
     CLIENT_TRANSACTION_VERSION_DEFAULT, NO_EPOCH, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH,
     TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID, TransactionView, UNKNOWN_TAGS_FROM, last_producer_epoch,
@@ -98,23 +99,19 @@ struct KnownField<'a> {
 
 impl TransactionView<'_> {
     /// An owned copy. Allocates in proportion to the value.
+    #[inline]
     pub fn to_metadata(&self) -> TransactionMetadata {
         TransactionMetadata::from_view(self)
     }
 }
 
 impl TransactionMetadata {
+    #[inline]
     pub(super) fn from_view(view: &TransactionView<'_>) -> Self {
         let fields = view.fields();
-        let partitions = view.partitions().map(|topics| {
-            topics
-                .map(|topic| TopicPartitions {
-                    topic: topic.topic.to_vec(),
-                    partition_ids: topic.partition_ids().collect(),
-                    unknown_tagged_fields: topic.unknown_tagged_fields().to_owned_fields(),
-                })
-                .collect()
-        });
+        // A complete transaction has no topics, and most transactions are complete.
+        let copy = |topics: Topics<'_>| if topics.len() == 0 { Vec::new() } else { copy_topics(topics) };
+        let partitions = view.partitions().map(copy);
         Self {
             producer_id: fields.producer_id,
             producer_epoch: fields.producer_epoch,
@@ -214,6 +211,18 @@ impl TransactionMetadata {
             }
         }
     }
+}
+
+fn copy_topics(topics: Topics<'_>) -> Vec<TopicPartitions> {
+    let mut copies = Vec::with_capacity(topics.len());
+    for topic in topics {
+        copies.push(TopicPartitions {
+            topic: topic.topic.to_vec(),
+            partition_ids: topic.partition_ids().collect(),
+            unknown_tagged_fields: topic.unknown_tagged_fields().to_owned_fields(),
+        });
+    }
+    copies
 }
 
 fn write_topics(

@@ -14,9 +14,9 @@ use super::state::TransactionState;
 use super::tagged::TaggedFields;
 use super::topics::Topics;
 use super::value::{
-    CLIENT_TRANSACTION_VERSION_DEFAULT, KNOWN_TAG_SIZES, NO_EPOCH, STATUS_POSITION,
-    TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
-    TransactionView, Value, ValueFields, ValueWarnings,
+    CLIENT_TRANSACTION_VERSION_DEFAULT, CLIENT_TRANSACTION_VERSION_MAX, KNOWN_TAG_SIZES, NO_EPOCH,
+    STATUS_POSITION, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID,
+    TAG_PREVIOUS_PRODUCER_ID, TransactionView, Value, ValueFields, ValueWarnings,
 };
 use crate::batch::short_varint;
 use crate::types::ProducerId;
@@ -115,25 +115,9 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// each.
 ///
 /// The only data that this function checks is the client transaction version, which must be 0, 1 or 2. It calls
-/// `on_unchecked` with the tag and the data range of every other field.
+/// `on_unchecked` with the tag and the data range of every other field. If the result is false, a range may have been past the end.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut on_unchecked: impl FnMut(u32, Range<usize>)) -> bool {
-    each_plain_tag(
-        bytes,
-        #[inline(always)]
-        |tag, data| {
-            if tag != TAG_CLIENT_TRANSACTION_VERSION {
-                on_unchecked(tag, data);
-            }
-        },
-    )
-}
-
-/// Like [`is_plain_tags`], but calls `visit` for every field.
-///
-/// `visit` may get a data range that extends past the end of `bytes`. The result is then false.
-#[inline(always)]
-fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
     let mut at = 1;
     let mut tag_min = 0;
@@ -149,11 +133,14 @@ fn each_plain_tag(bytes: &[u8], mut visit: impl FnMut(u32, Range<usize>)) -> boo
         let data = at + 2..at + 2 + usize::from(size);
         at = data.end;
         tag_min = tag + 1;
+        if tag != TAG_CLIENT_TRANSACTION_VERSION {
+            on_unchecked(tag, data);
+            continue;
+        }
         // The client transaction version is a big-endian i16 from 0 to 2.
-        if tag == TAG_CLIENT_TRANSACTION_VERSION && !matches!(bytes.get(data.clone()), Some([0, 0..=2])) {
+        if !matches!(bytes.get(data), Some([0, 0..=2])) {
             return false;
         }
-        visit(tag, data);
     }
     at == bytes.len()
 }
@@ -185,7 +172,9 @@ pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
     (!has_next).then_some([current, previous])
 }
 
-/// [`Value::parse`] and [`ValueFields::transaction`], with a fast path.
+/// [`Value::parse`] and [`ValueFields::transaction`], with a fast path. It is inlined, because returning a view
+/// through memory costs as much as decoding it.
+#[inline]
 pub(crate) fn parse_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
     match plain_view(value) {
         Some(view) => Ok(view),
@@ -201,34 +190,83 @@ fn full_parser_view(value: &[u8]) -> Result<TransactionView<'_>, ValueError> {
     }
 }
 
+/// The known tagged fields of a value, each with its default if it is absent.
+struct KnownFields {
+    previous_producer_id: ProducerId,
+    next_producer_id: ProducerId,
+    client_transaction_version: i16,
+    next_producer_epoch: i16,
+    /// Whether other fields follow the known ones.
+    has_unknown: bool,
+}
+
+impl KnownFields {
+    const ABSENT: Self = Self {
+        previous_producer_id: ProducerId::NONE,
+        next_producer_id: ProducerId::NONE,
+        client_transaction_version: CLIENT_TRANSACTION_VERSION_DEFAULT,
+        next_producer_epoch: NO_EPOCH,
+        has_unknown: false,
+    };
+
+    /// Decodes a section of tagged fields, and returns whether it is plain. The tags of a plain section are in order, so
+    /// the known fields come first, and each has only one possible place.
+    #[inline(always)]
+    fn decode(&mut self, section: &[u8]) -> bool {
+        let Some((&count, mut rest)) = section.split_first() else { return false };
+        let mut known_count = 0;
+        if let Some(data) = take_field(&mut rest, TAG_PREVIOUS_PRODUCER_ID) {
+            self.previous_producer_id = ProducerId(i64::from_be_bytes(data));
+            known_count += 1;
+        }
+        if let Some(data) = take_field(&mut rest, TAG_NEXT_PRODUCER_ID) {
+            self.next_producer_id = ProducerId(i64::from_be_bytes(data));
+            known_count += 1;
+        }
+        if let Some(data) = take_field(&mut rest, TAG_CLIENT_TRANSACTION_VERSION) {
+            self.client_transaction_version = i16::from_be_bytes(data);
+            known_count += 1;
+        }
+        if let Some(data) = take_field(&mut rest, TAG_NEXT_PRODUCER_EPOCH) {
+            self.next_producer_epoch = i16::from_be_bytes(data);
+            known_count += 1;
+        }
+
+        self.has_unknown = !rest.is_empty();
+        if self.has_unknown {
+            return is_plain_tags(section, |_, _| {});
+        }
+        let versions = CLIENT_TRANSACTION_VERSION_DEFAULT..=CLIENT_TRANSACTION_VERSION_MAX;
+        count == known_count && versions.contains(&self.client_transaction_version)
+    }
+}
+
+/// If `fields` starts with the field `tag` of `N` bytes, removes that field and returns its data.
+#[inline(always)]
+fn take_field<const N: usize>(fields: &mut &[u8], tag: u32) -> Option<[u8; N]> {
+    let (data, after) = fields.strip_prefix(&[tag as u8, N as u8])?.split_first_chunk()?;
+    *fields = after;
+    Some(*data)
+}
+
 /// The view of a value that [`plain_state`] accepts. After `None`, the slow path must decide.
 #[inline(always)]
 fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
     // Version 0 has no tagged fields, so for that version this stays at the end of the value.
     let mut tags_at = value.len();
-    // The position of each known field's data, indexed by its tag. 0 means that the field is absent.
-    let mut known_positions = [0; KNOWN_TAG_SIZES.len()];
+    let mut known = KnownFields::ABSENT;
     let state = plain_state(
         value,
         #[inline(always)]
         |at| {
             tags_at = at;
-            each_plain_tag(
-                &value[at..],
-                #[inline(always)]
-                |tag, data| {
-                    if let Some(position) = known_positions.get_mut(tag as usize) {
-                        *position = at + data.start;
-                    }
-                },
-            )
+            known.decode(&value[at..])
         },
     )?;
 
     let i64_at = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
     let i32_at = |at: usize| Some(i32::from_be_bytes(*value.get(at..)?.first_chunk()?));
     let i16_at = |at: usize| Some(i16::from_be_bytes(*value.get(at..)?.first_chunk()?));
-    let position_of = |tag: u32| Some(known_positions[tag as usize]).filter(|at| *at > 0);
 
     let version = ValueVersion::from_code(i16_at(0)?)?;
     // The number of topics, and the position of the first. The value is valid, so `None` can only mean a null list.
@@ -236,13 +274,11 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
         ValueVersion::V0 => usize::try_from(i32_at(TOPICS_AT)?).ok().map(|count| (count, TOPICS_AT + 4)),
         ValueVersion::V1 => compact_length(value, TOPICS_AT),
     };
-    let tagged_fields = match value.get(tags_at) {
-        Some(&count) => TaggedFields {
-            reader: ValueReader::at(value, tags_at + 1),
-            left: count.into(),
-            known_sizes: &KNOWN_TAG_SIZES,
-        },
-        None => TaggedFields::NONE,
+    let tagged_fields = if known.has_unknown {
+        let reader = ValueReader::at(value, tags_at + 1);
+        TaggedFields { reader, left: value[tags_at].into(), known_sizes: &KNOWN_TAG_SIZES }
+    } else {
+        TaggedFields::NONE
     };
 
     let fields = ValueFields {
@@ -253,16 +289,10 @@ fn plain_view(value: &[u8]) -> Option<TransactionView<'_>> {
         status: state.code(),
         last_update_timestamp_ms: i64_at(tags_at - TIMESTAMPS_LEN)?,
         start_timestamp_ms: i64_at(tags_at - size_of::<i64>())?,
-        previous_producer_id: position_of(TAG_PREVIOUS_PRODUCER_ID)
-            .and_then(i64_at)
-            .map_or(ProducerId::NONE, ProducerId),
-        next_producer_id: position_of(TAG_NEXT_PRODUCER_ID)
-            .and_then(i64_at)
-            .map_or(ProducerId::NONE, ProducerId),
-        next_producer_epoch: position_of(TAG_NEXT_PRODUCER_EPOCH).and_then(i16_at).unwrap_or(NO_EPOCH),
-        client_transaction_version: position_of(TAG_CLIENT_TRANSACTION_VERSION)
-            .and_then(i16_at)
-            .unwrap_or(CLIENT_TRANSACTION_VERSION_DEFAULT),
+        previous_producer_id: known.previous_producer_id,
+        next_producer_id: known.next_producer_id,
+        next_producer_epoch: known.next_producer_epoch,
+        client_transaction_version: known.client_transaction_version,
         warnings: ValueWarnings::default(),
         topics: topic_list.map(|(count, at)| Topics {
             reader: ValueReader::at(value, at),
@@ -362,6 +392,8 @@ mod tests {
                 assert_eq!(slow_path(value), Some(state), "{value:02x?}");
                 assert_eq!(plain_view(value), full_parser_view(value).ok(), "{value:02x?}");
                 plain += 1;
+            } else {
+                assert_eq!(plain_view(value), None, "{value:02x?}");
             }
         };
         for sample in samples().iter().step_by(step.min(11)) {

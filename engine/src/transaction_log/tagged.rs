@@ -35,11 +35,17 @@ pub struct TaggedFields<'a> {
 }
 
 impl<'a> TaggedFields<'a> {
-    /// The empty section, for versions without tagged fields.
+    /// The section of a value or topic that has no unknown field.
     pub(super) const NONE: Self = Self { reader: ValueReader::new(&[]), left: 0, known_sizes: &[] };
 
     /// Copies the fields in canonical order: ascending by tag, keeping the last of any duplicates.
+    #[inline]
     pub(super) fn to_owned_fields(self) -> Vec<TaggedField> {
+        if self.left == 0 { Vec::new() } else { self.copy_and_sort() }
+    }
+
+    #[inline(never)]
+    fn copy_and_sort(self) -> Vec<TaggedField> {
         let mut fields: Vec<_> =
             self.map(|field| TaggedField { tag: field.tag, data: field.data.to_vec() }).collect();
         // A stable sort leaves repeated tags in stored order, so the last one is the one to keep.
@@ -94,6 +100,7 @@ pub(super) fn read_tagged_fields<'a>(
 ) -> Result<(TaggedFields<'a>, bool), ValueError> {
     let count = reader.unsigned_varint("number of tagged fields")?;
     let section = TaggedFields { reader: *reader, left: count, known_sizes };
+    let mut has_unknown = false;
     let mut is_ascending = true;
     // `None` is less than any tag.
     let mut previous_tag = None;
@@ -103,11 +110,14 @@ pub(super) fn read_tagged_fields<'a>(
         previous_tag = Some(field.tag);
         if (field.tag as usize) < known_sizes.len() {
             on_known(field)?;
+        } else {
+            has_unknown = true;
         }
     }
 
     let repeats_tag = !is_ascending && has_repeated_tag(section);
-    Ok((section, repeats_tag))
+    let unknown = if has_unknown { section } else { TaggedFields::NONE };
+    Ok((unknown, repeats_tag))
 }
 
 /// Whether any tag occurs twice. It runs only for values with unsorted tags, which Kafka never writes, so it may

@@ -25,7 +25,7 @@ pub(super) const KNOWN_TAG_SIZES: [u8; UNKNOWN_TAGS_FROM as usize] = [8, 8, 2, 2
 pub(super) const NO_EPOCH: i16 = -1;
 pub(super) const CLIENT_TRANSACTION_VERSION_DEFAULT: i16 = 0;
 /// Highest client transaction version that Kafka defines (KIP-890).
-const CLIENT_TRANSACTION_VERSION_MAX: i16 = 2;
+pub(super) const CLIENT_TRANSACTION_VERSION_MAX: i16 = 2;
 
 /// Anomalies in a value that is still readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
