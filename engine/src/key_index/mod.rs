@@ -14,7 +14,7 @@ mod upsert;
 
 pub(crate) use arena::{Arena, ArenaExtent, ArenaWriter, ID_BYTES_MAX, has_id};
 pub(crate) use growing::{Growable, Growing, InsertAccess};
-pub(crate) use sort::radix_sort;
+pub(crate) use sort::{radix_sort, sort_by_rank};
 pub(crate) use stored::StoredTable;
 pub(crate) use table::{
     CONTENT_BITS, CONTENT_SHIFT, GrowError, ProbeResult, ProbedSlot, SlotTable, TableShape, Words,

@@ -12,6 +12,9 @@ const DIGIT_BITS_MAX: u32 = 11;
 /// Fewer than 1,024 entries are faster to sort by comparisons. Tests may lower the threshold to 2.
 const RADIX_FROM: Threshold<usize> = Threshold::new(1024, &[2]);
 
+/// [`sort_by_rank`] is used only if its bitmap takes at most half as much memory as the entries.
+const ENTRIES_PER_WORD_MIN: usize = 4;
+
 /// Sorts by `key`, which must agree with the order of the entries. It needs a temporary copy of the entries.
 pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) -> u64 + Copy) {
     if entries.len() < RADIX_FROM.get() {
@@ -49,6 +52,50 @@ pub(crate) fn radix_sort<T: Copy + Ord>(entries: &mut Vec<T>, key: impl Fn(T) ->
     }
     debug_assert!(sorted.is_sorted());
     *entries = sorted;
+}
+
+/// Sorts entries whose keys are distinct and close together, as in a compacted log. For other keys, it returns false
+/// and changes nothing.
+///
+/// It sets a bit for each key. The place of an entry, its *rank*, is then the number of bits below its own.
+pub(crate) fn sort_by_rank<T: Copy>(entries: &mut Vec<T>, key: impl Fn(T) -> u64) -> bool {
+    const WORD_BITS: u64 = u64::BITS as u64;
+    let word_count = entries.iter().map(|entry| key(*entry) / WORD_BITS + 1).max().unwrap_or(0);
+    let is_dense = word_count <= (entries.len() / ENTRIES_PER_WORD_MIN) as u64;
+    if entries.len() < RADIX_FROM.get() || !is_dense {
+        return false;
+    }
+
+    let mut words = vec![RankedWord { bits: 0, bits_before: 0 }; word_count as usize];
+    for entry in entries.iter() {
+        let key = key(*entry);
+        words[(key / WORD_BITS) as usize].bits |= 1 << (key % WORD_BITS);
+    }
+    let mut distinct_keys = 0;
+    for word in &mut words {
+        word.bits_before = distinct_keys;
+        distinct_keys += word.bits.count_ones() as usize;
+    }
+    if distinct_keys < entries.len() {
+        return false;
+    }
+
+    let mut sorted = vec![entries[0]; entries.len()];
+    for entry in entries.iter() {
+        let key = key(*entry);
+        let word = words[(key / WORD_BITS) as usize];
+        let bits_below = word.bits & ((1 << (key % WORD_BITS)) - 1);
+        sorted[word.bits_before + bits_below.count_ones() as usize] = *entry;
+    }
+    *entries = sorted;
+    true
+}
+
+/// The bits of 64 consecutive keys, and the number of bits that are set in all earlier words.
+#[derive(Clone, Copy)]
+struct RankedWord {
+    bits: u64,
+    bits_before: usize,
 }
 
 /// A stable counting sort by the low bits of `digit`. The length of `ends` must be a power of two. It receives the end

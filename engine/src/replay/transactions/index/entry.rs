@@ -3,7 +3,7 @@
 //! An *address* is a byte position in the concatenated segments. The mark lets a query count or select ids by state
 //! without reading the log.
 
-use crate::key_index::{CONTENT_BITS, radix_sort};
+use crate::key_index::{CONTENT_BITS, radix_sort, sort_by_rank};
 use crate::transaction_log::TransactionState;
 
 /// Bits of an address.
@@ -100,5 +100,9 @@ impl NewestRecord {
 
 /// Sorts entries into log order.
 pub(crate) fn sort_by_address(entries: &mut Vec<NewestRecord>) {
-    radix_sort(entries, NewestRecord::address);
+    // No batch is shorter than this, so only the records of one batch can start in the same granule.
+    const GRANULE: u64 = 64;
+    if !sort_by_rank(entries, |entry| entry.address() / GRANULE) {
+        radix_sort(entries, NewestRecord::address);
+    }
 }
