@@ -33,7 +33,12 @@ impl ReadBuffer {
     ) -> std::io::Result<ScanWindow<'_>> {
         self.reserve(count + WINDOW_SLACK);
         self.fill(file, count)?;
-        Ok(ScanWindow { bytes: &self.bytes[self.padding..], len: self.filled, at: self.start })
+        Ok(self.window())
+    }
+
+    /// The buffered bytes, followed by whatever spare bytes the buffer has.
+    pub(crate) fn window(&self) -> ScanWindow<'_> {
+        ScanWindow { bytes: &self.bytes[self.padding..], len: self.filled, at: self.start }
     }
 
     /// Makes space for `count` bytes, and keeps those that are buffered.

@@ -7,7 +7,6 @@
 //! *unfinished*. Lookups and queries for unfinished transactions use the layers as they are. Other queries need one
 //! layer for the whole log. `Stack::whole` returns it, and replays the log if there is none.
 
-use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -17,8 +16,8 @@ use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::transactions::query::{
-    EntryRef, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry, callers_threads,
-    canonical, map_on_callers_pool,
+    EntryQueue, EntryRef, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry,
+    callers_threads, canonical, map_on_callers_pool,
 };
 use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
 use crate::replay::transactions::resume::{Stack, UnfinishedEntries};
@@ -226,7 +225,7 @@ impl PartitionMap {
                 cpu: layer.cpu(),
                 wanted: layer.locate(keep),
                 next: 0,
-                ready: VecDeque::new(),
+                ready: EntryQueue::default(),
                 error: None,
                 cursor: ReadCursor::default(),
             }),
@@ -260,7 +259,7 @@ struct EntryIterator {
     /// The index in `wanted` of the first entry that was not read yet.
     next: usize,
     /// The entries that were read and not yet returned.
-    ready: VecDeque<TransactionEntry>,
+    ready: EntryQueue,
     /// The error that follows the ready entries.
     error: Option<Error>,
     cursor: ReadCursor,
@@ -274,7 +273,7 @@ impl Iterator for EntryIterator {
         if ready.is_empty() && *next < wanted.len() {
             let until = wanted[*next].batch + RUN_BYTES;
             let read = records.read(*cpu, cursor, &wanted[*next..], &mut |entry| {
-                ready.push_back(entry.to_entry());
+                ready.push(entry);
                 *next += 1;
                 // Stop only between batches, so that each is decompressed once.
                 let has_more = wanted.get(*next).is_some_and(|record| record.batch < until);
@@ -285,7 +284,7 @@ impl Iterator for EntryIterator {
                 *error = Some(failure);
             }
         }
-        match ready.pop_front() {
+        match ready.pop() {
             Some(entry) => Some(Ok(entry)),
             None => error.take().map(Err),
         }

@@ -2,6 +2,8 @@
 //! request.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::Path;
 
 use crate::error::{BrokerView, Corruption, Error, Reason};
@@ -34,12 +36,14 @@ pub struct TransactionEntry {
 
 impl TransactionEntry {
     /// Borrows the entry.
+    #[inline]
     pub fn as_ref(&self) -> EntryRef<'_> {
         let (id, value) = self.bytes.split_at(self.id_len);
         EntryRef { offset: self.offset, state: self.state, stored_bytes: self.stored_bytes, id, value }
     }
 
     /// The id as text. Malformed UTF-8 becomes U+FFFD.
+    #[inline]
     pub fn id(&self) -> Cow<'_, str> {
         self.as_ref().id()
     }
@@ -73,6 +77,7 @@ impl TransactionEntry {
     ///
     /// # Errors
     /// It does not fail for a loaded entry, because replay validates every value.
+    #[inline]
     pub fn view(&self) -> Result<TransactionView<'_>, ValueError> {
         self.as_ref().view()
     }
@@ -81,6 +86,7 @@ impl TransactionEntry {
     ///
     /// # Errors
     /// As [`view`](Self::view).
+    #[inline]
     pub fn metadata(&self) -> Result<TransactionMetadata, ValueError> {
         Ok(self.view()?.to_metadata())
     }
@@ -96,6 +102,49 @@ impl TransactionEntry {
             let broker = BrokerView::Unknown;
             Corruption { path, offset, position: 0, reason, transactional_id, broker }.into_error()
         })
+    }
+}
+
+/// Entries that were read ahead. They share one buffer, and each gets its own allocation only when it is taken. The
+/// allocator then reuses the memory of the entry that the caller has just dropped, which is its fastest case.
+#[derive(Debug, Default)]
+pub(crate) struct EntryQueue {
+    /// The id and the value of each entry.
+    bytes: Vec<u8>,
+    entries: VecDeque<QueuedEntry>,
+}
+
+#[derive(Debug)]
+struct QueuedEntry {
+    offset: Offset,
+    state: TransactionState,
+    stored_bytes: u32,
+    /// The position of the id and the value in the queue's bytes.
+    bytes: Range<usize>,
+    id_len: usize,
+}
+
+impl EntryQueue {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, EntryRef { offset, state, stored_bytes, id, value }: EntryRef<'_>) {
+        if self.entries.is_empty() {
+            self.bytes.clear();
+        }
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(id);
+        self.bytes.extend_from_slice(value);
+        let bytes = start..self.bytes.len();
+        self.entries.push_back(QueuedEntry { offset, state, stored_bytes, bytes, id_len: id.len() });
+    }
+
+    #[inline]
+    pub(crate) fn pop(&mut self) -> Option<TransactionEntry> {
+        let QueuedEntry { offset, state, stored_bytes, bytes, id_len } = self.entries.pop_front()?;
+        Some(TransactionEntry { offset, state, stored_bytes, bytes: self.bytes[bytes].into(), id_len })
     }
 }
 

@@ -11,7 +11,7 @@ mod live;
 mod records;
 mod sorted;
 
-pub(crate) use entry::canonical;
+pub(crate) use entry::{EntryQueue, canonical};
 pub use entry::{EntryRef, TransactionEntry};
 pub(in crate::replay) use layer::{IdLayer, InLayer, id_of};
 pub(in crate::replay) use live::LiveRecords;

@@ -8,6 +8,7 @@
 //! A long read may use the replay's *fast path*, which checks the framing and CRCs of many adjacent batches at once.
 
 use std::fmt::Display;
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
@@ -18,12 +19,12 @@ use crate::compaction::types::LivePosition;
 use crate::error::Error;
 use crate::io::{Cache, Region, Storage, StorageFile};
 use crate::log::{Addresses, LogListing};
-use crate::machine::cpu::{Cpu, CpuKind, Work, loops};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, loops};
 use crate::machine::prefetch::{fault_ahead, prefetch_ahead};
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::resume::checkpoint::IdLocation;
 use crate::scan::open_log::PinnedFiles;
-use crate::scan::{ReadBuffer, ScanWindow};
+use crate::scan::{ReadBuffer, ScanWindow, WINDOW_LEAD};
 use crate::segment::segment::Segment;
 use crate::threshold::Threshold;
 use crate::transaction_log::value::status_code;
@@ -36,6 +37,8 @@ const BATCH_BYTES: u64 = 512;
 const GAP_MAX: u64 = 4 << 10;
 /// The largest read of several batches.
 const READ_BYTES_MAX: u64 = 128 << 10;
+/// A read of at least this many bytes is worth the spare memory that lets the fast path work without a copy.
+const LONG_READ_BYTES: usize = 32 << 10;
 /// Records are *dense* if they are on average at most this far apart. One page fault maps at least as much, and a disk
 /// transfers as much in the time of one random read.
 const DENSE_GAP: u64 = 64 << 10;
@@ -190,14 +193,17 @@ impl RecordReader {
         }
     }
 
-    /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The result may continue with
-    /// the bytes that were read ahead. The batch's length is checked again, because a broker may have changed the log.
+    /// Reads the batch at an address, and reads ahead for the wanted records in `next`. The batch's length is checked
+    /// again, because a broker may have changed the log.
+    ///
+    /// Returns a window that has the whole batch, and perhaps others before and after it. The window's `at` is an
+    /// address too.
     fn fetch_batch<'c>(
         &self,
         cursor: &'c mut ReadCursor,
         address: u64,
         next: &[IdLocation],
-    ) -> Result<&'c [u8], Error> {
+    ) -> Result<ScanWindow<'c>, Error> {
         let (number, position) = self.addresses.locate(address);
         let segment = &self.listing.segments[number];
         // The address may come from a checkpoint file.
@@ -232,7 +238,8 @@ impl RecordReader {
                     prefetch_ahead(rest, ahead);
                 }
                 let prefix = FramePrefix::parse(rest, rest.len() as u64);
-                return Ok(&rest[..prefix.map_err(|fault| self.changed(address, fault))?.size as usize]);
+                let size = prefix.map_err(|fault| self.changed(address, fault))?.size as usize;
+                return Ok(ScanWindow::exact(&rest[..size], address));
             }
         };
 
@@ -246,11 +253,10 @@ impl RecordReader {
                 && position - buffer.start + needed as u64 <= buffer.bytes().len() as u64;
             if !is_buffered {
                 // Read the needed bytes, and the wanted batches that follow closely.
-                buffer.begin(position);
                 let last = last_nearby_batch(address, next, gap_max);
                 let read_bytes = bytes_left.min((last - address + BATCH_BYTES).max(needed as u64)) as usize;
-                buffer.fill(&**file, read_bytes).map_err(Error::io("read", &segment.path))?;
-                if buffer.bytes().len() < needed {
+                let read = read_into(buffer, &**file, position, read_bytes);
+                if read.map_err(Error::io("read", &segment.path))? < needed {
                     return Err(self.changed(address, "the file was truncated"));
                 }
             }
@@ -259,7 +265,7 @@ impl RecordReader {
             let prefix = FramePrefix::parse(&buffer.bytes()[from..], bytes_left)
                 .map_err(|fault| self.changed(address, fault))?;
             if from + prefix.size as usize <= buffer.bytes().len() {
-                return Ok(&buffer.bytes()[from..]);
+                return Ok(ScanWindow { at: address - from as u64, ..buffer.window() });
             }
             needed = prefix.size as usize;
         }
@@ -322,7 +328,7 @@ impl RecordReader {
         let changed = |reason: &dyn Display| self.changed(address, reason);
         let mut decompressor = std::mem::take(&mut cursor.decompressor);
         let read_ahead_for = &[];
-        let bytes = self.fetch_batch(cursor, address, read_ahead_for)?;
+        let bytes = bytes_from(self.fetch_batch(cursor, address, read_ahead_for)?, address);
         let frame = BatchFrame::new(bytes).map_err(|fault| changed(&fault))?;
         let batch = frame.verify().map_err(|fault| changed(&fault))?;
         let share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
@@ -343,6 +349,32 @@ impl RecordReader {
             reason: reason.to_string(),
         }
     }
+}
+
+/// Fills a buffer with `count` bytes of a file from `position` on, and returns how many of them the file has.
+fn read_into(
+    buffer: &mut ReadBuffer,
+    file: &dyn StorageFile,
+    position: u64,
+    count: usize,
+) -> io::Result<usize> {
+    if count < LONG_READ_BYTES {
+        buffer.begin(position);
+        buffer.fill(file, count)?;
+        return Ok(buffer.bytes().len());
+    }
+
+    // The fast path copies its input unless there are spare bytes on both sides of it.
+    let start = position.saturating_sub(WINDOW_LEAD as u64) & !(BLOCK as u64 - 1);
+    let lead = (position - start) as usize;
+    buffer.begin(start);
+    Ok(buffer.fill_window(file, lead + count)?.len.saturating_sub(lead))
+}
+
+/// The bytes of a window from an address on.
+#[inline(always)]
+fn bytes_from(window: ScanWindow<'_>, address: u64) -> &[u8] {
+    &window.log()[(address - window.at) as usize..]
 }
 
 /// The address of the last batch in `next` that can share a read with the batch at `address`. No gap in that read is
@@ -385,12 +417,12 @@ impl Work for ReadEntries<'_> {
         while let Some(&IdLocation { batch: address, .. }) = wanted.first()
             && flow.is_continue()
         {
-            let buffered = records.fetch_batch(cursor, address, wanted)?;
+            let window = records.fetch_batch(cursor, address, wanted)?;
+            let buffered = bytes_from(window, address);
             let left_before = wanted.len();
 
             // Where most buffered batches are wanted, check many at once on the fast path.
             if let Some(scratch) = &mut scratch {
-                let window = ScanWindow::exact(buffered, address);
                 let visited = visit_dense(cpu, scratch, window, &mut wanted, visit);
                 if visited.is_break() {
                     return Ok(());
