@@ -22,6 +22,7 @@ use super::aborted::AbortFilter;
 use super::consumed::{ConsumeError, ConsumeErrorKind, ConsumeOptions, ConsumedRecord, Isolation};
 use super::large_batches::{CheckedBatch, LARGE_BATCH_BYTES, LargeBatches};
 use crate::batch::cursor::{BatchCursor, Frame};
+use crate::batch::marker::MARKER_LEN;
 use crate::batch::{
     BatchFrame, Compression, ControlRecord, Decompressor, FrameError, HEADER_LEN, OffsetOrder, RecordSpan,
     Records, all_spans, common_span, has_valid_crc, record_span,
@@ -298,14 +299,20 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
             let is_data = !frame.is_control();
             // Stop before a batch that has more records than are still wanted, or whose offsets are out of range.
             let has_too_many = is_data && frame.records_count() as usize > count_max - count;
-            if has_too_many || order.check(frame.base_offset(), frame.last_offset(), &bytes[end..]).is_err() {
+            let last_offset = frame.last_offset();
+            if has_too_many || order.check(frame.base_offset(), last_offset, &bytes[end..]).is_err() {
                 break;
             }
 
             // The loop over the records prefetches the other cache lines. Requesting all at once would fill the CPU's
             // queue of memory requests, and stall.
             prefetch_two_lines(bytes, at + RUN_AHEAD);
-            if !has_valid_crc(frame.bytes(), cpu) {
+            // Every second batch may be a marker. For its fixed size, the CRC compiles to a few instructions.
+            let has_valid_crc = match <&[u8; MARKER_LEN]>::try_from(frame.bytes()) {
+                Ok(marker) => has_valid_crc(marker, cpu),
+                Err(_) => has_valid_crc(frame.bytes(), cpu),
+            };
+            if !has_valid_crc {
                 break;
             }
 
@@ -334,7 +341,8 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
                 break;
             }
 
-            order.next = frame.last_offset().next();
+            // This cannot overflow, because `last_offset` is at most `last`.
+            order.next = Offset(last_offset.0 + 1);
             at = end;
         }
 
