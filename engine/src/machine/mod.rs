@@ -3,9 +3,10 @@
 //! All `unsafe` code of the crate is here, wrapped in safe functions, with a safety argument for each block. Nothing
 //! here is specific to Kafka. `interpose.rs` is not part of the crate: the simulation includes it.
 //!
-//! The files are independent. `cpu`, `crc` and `prefetch` serve the hot loops, `lines` and `pages` allocate their
-//! tables, and `mapping`, `uring` and `residency` read files. The `*_probe` files are for tests.
+//! The files are independent. `cpu`, `crc`, `prefetch` and `counted` serve the hot loops, `lines` and `pages`
+//! allocate their tables, and `mapping`, `uring` and `residency` read files. The `*_probe` files are for tests.
 
+pub(crate) mod counted;
 pub(crate) mod cpu;
 pub(crate) mod crc;
 pub(crate) mod descriptors;

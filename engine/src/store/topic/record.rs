@@ -3,10 +3,10 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::Arc;
 
 use crate::batch::{BatchFrame, RecordSpan, Records};
 use crate::io::Region;
+use crate::machine::counted::{CloneSource, Counted};
 use crate::read_committed::RecordSink;
 use crate::threshold::Threshold;
 
@@ -14,9 +14,9 @@ use crate::threshold::Threshold;
 /// valid after compaction, retention and closing.
 #[derive(Clone)]
 pub struct Record {
-    /// The bytes that `fields` refers to. The region is in an `Arc` because cloning an `Arc` is inlined, whereas
+    /// The bytes that `fields` refers to. The region has a count of its own, because raising that is inlined, whereas
     /// cloning a region is an indirect call.
-    bytes: Arc<Region>,
+    bytes: Counted<Region>,
     fields: Fields,
 }
 
@@ -81,7 +81,7 @@ impl Record {
     pub(crate) fn new(frame: &BatchFrame<'_>, records: &Region, span: &RecordSpan) -> Self {
         let fields = Fields::new(frame, records, span, records.as_ptr().addr());
         let bytes =
-            if fields.is_copy { copy(&records[span.start..span.end]) } else { Arc::new(records.clone()) };
+            if fields.is_copy { copy(&records[span.start..span.end]) } else { Counted::new(records.clone()) };
         Self { bytes, fields }
     }
 
@@ -105,8 +105,8 @@ impl fmt::Debug for Record {
 
 /// Copies a record, so that keeping it does not keep its whole decompressed batch.
 #[inline(never)]
-fn copy(record: &[u8]) -> Arc<Region> {
-    Arc::new(Region::from(record.to_vec()))
+fn copy(record: &[u8]) -> Counted<Region> {
+    Counted::new(Region::from(record.to_vec()))
 }
 
 impl Fields {
@@ -138,11 +138,11 @@ pub(crate) struct DecodedRecords {
     /// because the atomic increment would stall the decoding loop.
     records: Vec<Fields>,
     /// The bytes of the records that were copied out of compressed batches.
-    copies: VecDeque<Arc<Region>>,
+    copies: VecDeque<Counted<Region>>,
     /// The index of the next record.
     next: usize,
     /// The bytes of the segment, which its records share.
-    segment: Option<Arc<Region>>,
+    segment: Option<CloneSource<Region>>,
     /// The memory address of the segment's bytes.
     segment_address: usize,
 }
@@ -169,7 +169,11 @@ impl DecodedRecords {
             return None;
         };
         self.next += 1;
-        let bytes = if fields.is_copy { self.copies.pop_front() } else { self.segment.clone() };
+        let bytes = if fields.is_copy {
+            self.copies.pop_front()
+        } else {
+            self.segment.as_mut().map(CloneSource::next_clone)
+        };
         Some(Record { bytes: bytes.expect("a record has a copy or a segment"), fields })
     }
 }
@@ -180,9 +184,9 @@ impl RecordSink for DecodedRecords {
         self.records.clear();
         self.next = 0;
         let is_same_segment =
-            self.segment.as_ref().is_some_and(|segment| std::ptr::eq::<[u8]>(&***segment, &**bytes));
+            self.segment.as_ref().is_some_and(|segment| std::ptr::eq::<[u8]>(&**segment.value(), &**bytes));
         if !is_same_segment {
-            self.segment = Some(Arc::new(bytes.clone()));
+            self.segment = Some(CloneSource::new(bytes.clone()));
             self.segment_address = bytes.as_ptr().addr();
         }
     }
