@@ -79,10 +79,13 @@ pub(super) fn load_and_decode(arguments: &[String]) -> Outcome {
     let loaded = redrive::replay(root)?.threads(ONE_THREAD).run()?;
     let mut decoded = Vec::with_capacity(loaded.maps().map(PartitionMap::len).sum());
     for map in loaded.maps() {
-        for entry in map.iter() {
-            let entry = entry?;
-            decoded.push((entry.id().into_owned(), entry.metadata()?));
-        }
+        map.for_each(&TransactionState::ALL, |entry| {
+            // A value that cannot be decoded is left out, so the caller's check of the count fails.
+            if let Ok(view) = entry.view() {
+                decoded.push((entry.id().into_owned(), view.to_metadata()));
+            }
+            ControlFlow::Continue(())
+        })?;
     }
     let ids = black_box(&decoded).len();
     println!("{}", serde_json::to_string(&(started.elapsed().as_secs_f64(), ids))?);
