@@ -142,6 +142,8 @@ pub fn recover_store(
         return Ok((recover_and_close(storage, root, options)?, SalvageReport::default()));
     }
 
+    // The trial's overlay would take two paths of one directory for two directories.
+    let root = &storage.resolve(root).map_err(Error::io("open", root))?;
     if let Some(recovery) = needless_salvage(storage, root, options) {
         // An earlier salvage may have failed at its last step, which is this sync.
         sync_directory(&**storage, root)?;
@@ -157,8 +159,6 @@ fn needless_salvage(
     root: &Path,
     options: &RecoverOptions<'_>,
 ) -> Option<StoreRecovery> {
-    // An overlay takes two paths of one directory for two directories.
-    let root = &storage.resolve(root).ok()?;
     let dir = LogDir::open_root_for_store(Arc::clone(storage), root).ok()?;
     let is_as_closed =
         dir.is_clean_shutdown() && has_witness(&dir).ok()? && read_journal(&dir).ok()?.is_some();
