@@ -285,3 +285,23 @@ fn an_export_that_is_partial_undated_or_nested_too_deeply_is_refused() {
     assert_eq!(windows(&(stream_page(&events, "b/1") + &stream_page(&json!([]), "b/2"))), expected);
     assert_eq!(windows(&("[".repeat(62) + &events.to_string() + &"]".repeat(62))), expected);
 }
+
+#[test]
+fn a_complete_stream_in_one_file_does_not_excuse_a_single_page_in_another() {
+    let page = |events: Value| json!({"events": events, "nextForwardToken": "f/1"}).to_string() + "\n";
+    let first_page = page(each(&broker_log(), |line| json!({"message": line.text()})));
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("whole"), first_page.clone() + &page(json!([]))).unwrap();
+    fs::write(dir.path().join("page"), first_page).unwrap();
+    profile(dir.path(), "--broker-log=whole").expect(0);
+    let refusal = profile(dir.path(), "--broker-log=page --broker-log=whole").expect(3).stderr;
+    assert!(refusal.contains("lacks the empty page"), "{refusal}");
+}
+
+#[test]
+fn a_last_record_that_is_cut_off_before_its_time_does_not_refuse_a_log() {
+    let record = |line: &Line| format!("{{\"message\":{},\"ts\":{}}}", json!(line.message), line.unix_ms());
+    let export = rows("", &broker_log(), record);
+    let cut = &export[..export.rfind("\"ts\"").unwrap()];
+    assert_eq!(windows(cut)[0], windows(&export)[0]);
+}

@@ -154,7 +154,7 @@ impl Entries {
         };
         // The last record of a log that is being written may be cut off before its time.
         let complete = match self.kept.split_last() {
-            Some((_, earlier)) if is_in_order => earlier,
+            Some((_, earlier)) if is_in_order && timeline.last.time.is_some() => earlier,
             _ => &self.kept[..],
         };
         if complete.iter().any(is_undated) {

@@ -102,7 +102,7 @@ impl Pages {
         }
         if self.lacks_stream_end {
             return Some(
-                "a file lacks the empty page that ends a get-log-events (filter-log-events fetches every page itself)".to_owned(),
+                "a file lacks the empty page that ends the output of get-log-events, whose pages must all be in one file".to_owned(),
             );
         }
         let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;
