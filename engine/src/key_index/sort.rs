@@ -121,3 +121,34 @@ fn distribute<T: Copy>(from: &[T], to: &mut [T], ends: &mut [usize], digit: impl
         *end += 1;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Keys in a scattered order, with both ends of a word among them, and words without any.
+    fn dense_keys() -> Vec<u64> {
+        let keys = (0..4096).map(|number| number * 1237 % 4096);
+        keys.filter(|key| key % 5 != 1 && !(128..256).contains(key)).collect()
+    }
+
+    #[test]
+    fn distinct_and_dense_keys_are_sorted_by_rank() {
+        let mut keys = dense_keys();
+        let mut expected = keys.clone();
+        expected.sort_unstable();
+        assert!(sort_by_rank(&mut keys, |key| key));
+        assert_eq!(keys, expected);
+    }
+
+    #[test]
+    fn a_repeated_or_distant_key_leaves_the_entries_unchanged() {
+        for extra_key in [63, 1 << 40] {
+            let mut keys = dense_keys();
+            keys.push(extra_key);
+            let before = keys.clone();
+            assert!(!sort_by_rank(&mut keys, |key| key));
+            assert_eq!(keys, before);
+        }
+    }
+}

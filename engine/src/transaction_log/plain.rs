@@ -115,7 +115,8 @@ fn compact_length(value: &[u8], at: usize) -> Option<(usize, usize)> {
 /// each.
 ///
 /// The only data that this function checks is the client transaction version, which must be 0, 1 or 2. It calls
-/// `on_unchecked` with the tag and the data range of every other field. If the result is false, a range may have been past the end.
+/// `on_unchecked` with the tag and the data range of every other field. If the result is false, a range may
+/// have been past the end.
 #[inline(always)]
 pub(crate) fn is_plain_tags(bytes: &[u8], mut on_unchecked: impl FnMut(u32, Range<usize>)) -> bool {
     let Some(&count @ ..ONE_BYTE_LIMIT) = bytes.first() else { return false };
@@ -364,7 +365,32 @@ mod tests {
                 }
             }
         }
+        samples.extend(with_each_set_of_known_tags());
         samples
+    }
+
+    /// The values that coordinators write most: no topics, and no unknown field.
+    fn with_each_set_of_known_tags() -> impl Iterator<Item = Vec<u8>> {
+        (0..1 << KNOWN_TAG_SIZES.len()).map(|tags: u32| {
+            let has = |tag: u32| tags & 1 << tag != 0;
+            let metadata = TransactionMetadata {
+                producer_id: ProducerId(7),
+                producer_epoch: 3,
+                transaction_timeout_ms: 60_000,
+                state: TransactionState::CompleteCommit,
+                partitions: Some(Vec::new()),
+                last_update_timestamp_ms: 1_700_000_000_000,
+                start_timestamp_ms: -1,
+                previous_producer_id: ProducerId(if has(TAG_PREVIOUS_PRODUCER_ID) { 6 } else { -1 }),
+                next_producer_id: ProducerId(if has(TAG_NEXT_PRODUCER_ID) { 8 } else { -1 }),
+                next_producer_epoch: if has(TAG_NEXT_PRODUCER_EPOCH) { 0 } else { -1 },
+                client_transaction_version: if has(TAG_CLIENT_TRANSACTION_VERSION) { 2 } else { 0 },
+                unknown_tagged_fields: Vec::new(),
+            };
+            let mut value = Vec::new();
+            metadata.encode(ValueVersion::V1, &mut value).unwrap();
+            value
+        })
     }
 
     /// The full parser's result for a value without warnings.

@@ -139,3 +139,35 @@ fn a_walk_by_positioned_reads_fails_on_new_damage_and_on_cancellation() {
     cancel.cancel();
     assert!(matches!(walk.for_each(&mut |_| {}), Err(Error::Cancelled)));
 }
+
+#[test]
+fn an_iterator_over_a_log_that_has_changed_gives_the_entries_before_the_change_and_fails() {
+    let mut segment = SegmentFile { base_offset: 0, bytes: Vec::new() };
+    let mut batch_ends = Vec::new();
+    for number in 0..4000 {
+        let key = encode_key(0, format!("id-{number}").as_bytes());
+        segment
+            .bytes
+            .extend(BatchSpec::single(number, key, Some(TransactionValue::default().encode())).encode());
+        batch_ends.push(segment.bytes.len());
+    }
+    let dir = scratch_dir().unwrap();
+    Root::of(std::slice::from_ref(&segment)).on_disk(dir.path());
+    let outcome = run_one(&redrive::replay(dir.path()).unwrap());
+
+    // The second read starts after about 128 KiB, and includes some bytes before its first batch.
+    let second_read = batch_ends.partition_point(|end| *end < 128 << 10);
+    for intact in (second_read - 2..second_read + 8).chain([3000]) {
+        let end = batch_ends[intact - 1];
+        let mut flipped = segment.bytes.clone();
+        flipped[end + 70] ^= 1;
+        for changed in
+            [&segment.bytes[..end], &segment.bytes[..end + 5], &segment.bytes[..end + 70], &flipped]
+        {
+            fs::write(dir.path().join(PARTITION).join(segment.file_name()), changed).unwrap();
+            let mut entries = Vec::from_iter(outcome.map().unwrap().iter());
+            assert!(matches!(entries.pop(), Some(Err(Error::Changed { .. }))), "after {intact} batches");
+            assert!(entries.into_iter().map(|entry| entry.unwrap().offset().0).eq(0..intact as i64));
+        }
+    }
+}

@@ -100,7 +100,7 @@ impl NewestRecord {
 
 /// Sorts entries into log order.
 pub(crate) fn sort_by_address(entries: &mut Vec<NewestRecord>) {
-    // No batch is shorter than this, so only the records of one batch can start in the same granule.
+    // No batch with a record is shorter than this, so only the records of one batch can share a granule.
     const GRANULE: u64 = 64;
     if !sort_by_rank(entries, |entry| entry.address() / GRANULE) {
         radix_sort(entries, NewestRecord::address);

@@ -105,6 +105,9 @@ impl TransactionEntry {
     }
 }
 
+/// An [`EntryQueue`] gives back any larger buffer, such as one for a decompressed batch.
+const KEPT_BYTES_MAX: usize = 256 << 10;
+
 /// Entries that were read ahead. They share one buffer, and each gets its own allocation only when it is taken. The
 /// allocator then reuses the memory of the entry that the caller has just dropped, which is its fastest case.
 #[derive(Debug, Default)]
@@ -133,6 +136,7 @@ impl EntryQueue {
     pub(crate) fn push(&mut self, EntryRef { offset, state, stored_bytes, id, value }: EntryRef<'_>) {
         if self.entries.is_empty() {
             self.bytes.clear();
+            self.bytes.shrink_to(KEPT_BYTES_MAX);
         }
         let start = self.bytes.len();
         self.bytes.extend_from_slice(id);

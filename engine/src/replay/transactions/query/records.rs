@@ -38,7 +38,7 @@ const GAP_MAX: u64 = 4 << 10;
 /// The largest read of several batches.
 const READ_BYTES_MAX: u64 = 128 << 10;
 /// A read of at least this many bytes is worth the spare memory that lets the fast path work without a copy.
-const LONG_READ_BYTES: usize = 32 << 10;
+const LONG_READ_BYTES: Threshold<usize> = Threshold::new(32 << 10, &[1]);
 /// Records are *dense* if they are on average at most this far apart. One page fault maps at least as much, and a disk
 /// transfers as much in the time of one random read.
 const DENSE_GAP: u64 = 64 << 10;
@@ -358,7 +358,7 @@ fn read_into(
     position: u64,
     count: usize,
 ) -> io::Result<usize> {
-    if count < LONG_READ_BYTES {
+    if count < LONG_READ_BYTES.get() {
         buffer.begin(position);
         buffer.fill(file, count)?;
         return Ok(buffer.bytes().len());
