@@ -153,6 +153,8 @@ impl ProducerStateManager {
 
     /// Like [`apply_analysis`](Self::apply_analysis), for the markers of a group that has been written. The state must
     /// not have changed since they were validated.
+    // Inlined into its large caller, the loop would run out of registers.
+    #[inline(never)]
     pub(crate) fn apply_markers<'m>(
         &mut self,
         group: &MarkerGroup,

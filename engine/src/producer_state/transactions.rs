@@ -136,8 +136,8 @@ impl TransactionTracker {
         let mut open_offsets = queue.range(..usable_len).map(|(first, _)| *first);
         let mut oldest_open = open_offsets.next();
         let mut count = 0;
-        while let Some(ended) = transactions.get_mut(count)
-            && oldest_open == Some(ended.first_offset)
+        while let Some(ended) =
+            transactions.get_mut(count).filter(|ended| oldest_open == Some(ended.first_offset))
         {
             oldest_open = open_offsets.next();
             ended.last_stable_offset = oldest_open.unwrap_or(ended.last_offset.next());
