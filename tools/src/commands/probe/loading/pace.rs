@@ -12,11 +12,11 @@ use serde::Serialize;
 const WIDEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 4.0, high_seconds: 4.0 };
 /// The range with full evidence. What remains is mostly the change in the machine's other work, and
 /// the garbage collector, which takes longer as the heap fills.
-const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.7, high_seconds: 1.65 };
+const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.65, high_seconds: 1.65 };
 /// The evidence is full once `ENOUGH_LOADS` loads of similar size have finished, and they are at least `ENOUGH_SHARE`
 /// of the work.
 const ENOUGH_LOADS: f64 = 4.0;
-const ENOUGH_SHARE: f64 = 0.1;
+const ENOUGH_SHARE: f64 = 0.07;
 /// The measured pace is that of the newest loads that make up this share of the finished work.
 const RECENT_SHARE: f64 = 0.5;
 

@@ -198,7 +198,7 @@ impl LoadProgress {
             0 => "0 s".to_owned(),
             whole => duration(Duration::from_secs(whole)),
         };
-        let range = format!("{} to {}", text(left.low_seconds), text(left.high_seconds.ceil()));
+        let range = format!("{} to {}", text(left.low_seconds.round()), text(left.high_seconds.ceil()));
         Some((text(left.seconds.round().max(1.0)), range))
     }
 
