@@ -76,6 +76,7 @@ fn each_kind_of_evidence_proves_a_loss() {
         (log(&[0, 20]), &name(10, "timeindex"), index.clone(), 10..20),
         (log(&[10]), &name(0, "timeindex"), index, 0..10),
         (log(&[10]), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
+        (log(&[10]).file(&name(5, "index.deleted"), ""), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
         (log(&[0, 20]), &name(10, "snapshot"), String::new(), 10..20),
         (log(&[0, 20]), CLEANER, String::new(), 10..20),
         (log(&[0]).file(&name(20, "log"), ""), CLEANER, String::new(), 10..20),
@@ -113,6 +114,7 @@ fn compaction_retention_and_truncation_are_not_losses() {
         ("covered index", indexed(log(&[0]), 5)),
         ("unused index", log(&[0]).file(&name(10, "index"), [0; 64])),
         ("expired", indexed(log(&[10]), 0).file(EPOCHS, "0\n1\n0 10\n")),
+        ("expiring", log(&[10]).file(&name(0, "log.deleted"), "").file(EPOCHS, "0\n1\n0 0\n")),
         ("new leader", log(&[0]).file(EPOCHS, "0\n2\n0 0\n1 10\n").recovery_point(10)),
     ] {
         assert!(root.replay().run().unwrap().is_complete(), "{what}");

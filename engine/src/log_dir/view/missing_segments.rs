@@ -428,8 +428,10 @@ impl<'a> Evidence<'a> {
         let may_be_tiered = log.topic_partition.topic != TRANSACTION_STATE_TOPIC
             && (log.log_start_checkpoint.is_some() || !self.dir.log_starts.is_readable());
         // Retention rewrites the leader epochs asynchronously, so they may lag while renamed segments are still there.
-        let is_deleting =
-            self.files.iter().any(|name| name.state != SegmentFileState::Live && name.offset < first);
+        // Only a `.log` file counts, because recovery moves the first epoch only past a deleted `.log` file.
+        let is_deleting = self.files.iter().any(|name| {
+            name.kind == SegmentFileKind::Log && name.state != SegmentFileState::Live && name.offset < first
+        });
         (start < first && !may_be_tiered && !is_deleting)
             .then(|| self.missing(log, start..first, self.path(LEADER_EPOCHS)))
     }
