@@ -34,6 +34,8 @@ const OTHER_DIRECTORIES: [&str; 2] = ["remote-log-index-cache", "__cluster_metad
 const SMALL_FILE_BYTES_MAX: usize = 16 << 20;
 /// Limit on repeated listings of a partition that a running broker keeps changing.
 const LISTINGS_MAX: usize = 20;
+/// Stands for the entries of a root that was not listed, so that each of its files is looked up.
+const NO_LISTING: &[Entry] = &[];
 
 /// A remark about a file or directory, usually one that was skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -198,7 +200,7 @@ impl LogDir {
     /// As [`open`](Self::open), of a log directory that may be empty.
     pub(crate) fn open_root_for_writing(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
-        let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
+        let mut dir = Self::with_root_files(storage, root.to_path_buf(), &entries)?;
         dir.add_entries_by_owner(entries);
         Ok(dir)
     }
@@ -207,7 +209,7 @@ impl LogDir {
     /// yet.
     pub(crate) fn open_root_for_store(storage: Arc<dyn Storage>, root: &Path) -> Result<Self, Error> {
         let entries = list_names(&*storage, root).map_err(Error::io("list", root))?;
-        let mut dir = Self::with_root_files(storage, root.to_path_buf())?;
+        let mut dir = Self::with_root_files(storage, root.to_path_buf(), &entries)?;
         dir.add_entries(entries);
         dir.skip_foreign_directories()?;
         Ok(dir)
@@ -215,7 +217,8 @@ impl LogDir {
 
     fn open_partition(storage: Arc<dyn Storage>, path: &Path, name: DirectoryName) -> Result<Self, Error> {
         let root = path.parent().unwrap_or(path).to_path_buf();
-        let mut dir = Self::with_root_files(storage, root)?;
+        // The parent of a copied partition may not be listable.
+        let mut dir = Self::with_root_files(storage, root, NO_LISTING)?;
         dir.is_single_partition = true;
         dir.partitions =
             vec![PartitionDir { topic_partition: name.topic_partition, path: path.to_path_buf() }];
@@ -232,7 +235,7 @@ impl LogDir {
         root: PathBuf,
         entries: Vec<Entry>,
     ) -> Result<Self, Error> {
-        let mut dir = Self::with_root_files(storage, root)?;
+        let mut dir = Self::with_root_files(storage, root, &entries)?;
         let is_log_directory = dir.add_entries_by_owner(entries);
         if !is_log_directory {
             return Err(Error::NotALogDirectory {
@@ -310,13 +313,15 @@ impl LogDir {
         is_root
     }
 
-    /// Reads the top-level files by name, because the parent of a copied partition may not be listable.
-    fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf) -> Result<Self, Error> {
-        let is_held = is_held(&*storage, &root)?;
+    /// Reads the top-level files by name. `listed` has any entries of `root` that the caller knows, which saves
+    /// resolving their paths.
+    fn with_root_files(storage: Arc<dyn Storage>, root: PathBuf, listed: &[Entry]) -> Result<Self, Error> {
+        let is_held = is_held(&*storage, &root, listed)?;
 
         let mut notices = Vec::new();
-        let recovery_points = read_checkpoint(&*storage, &root, RECOVERY_POINTS, &mut notices)?;
-        let log_starts = read_checkpoint(&*storage, &root, LOG_STARTS, &mut notices)?;
+        let recovery_points = read_checkpoint(&*storage, &root, listed, RECOVERY_POINTS, &mut notices)?;
+        let log_starts = read_checkpoint(&*storage, &root, listed, LOG_STARTS, &mut notices)?;
+        // A broker that starts removes this file, so the listing may be out of date.
         let clean_shutdown = find_file(&*storage, &root.join(CLEAN_SHUTDOWN))?.is_some();
         let mut dir = Self {
             storage,
@@ -349,7 +354,7 @@ impl LogDir {
 
     /// Reads the checkpoints again. The result lists no partitions.
     pub(crate) fn reread(&self) -> Result<Self, Error> {
-        Self::with_root_files(Arc::clone(&self.storage), self.root.clone())
+        Self::with_root_files(Arc::clone(&self.storage), self.root.clone(), NO_LISTING)
     }
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with
@@ -466,7 +471,7 @@ impl LogDir {
 
     /// [`is_held`](Self::is_held) as of now.
     pub(crate) fn is_held_now(&self) -> Result<bool, Error> {
-        is_held(&*self.storage, &self.root)
+        is_held(&*self.storage, &self.root, NO_LISTING)
     }
 
     /// Whether the directory has a clean-shutdown marker.
@@ -573,11 +578,12 @@ fn path_in_log_directory(storage: &dyn Storage, partition: &Path) -> Option<Path
 fn read_checkpoint(
     storage: &dyn Storage,
     root: &Path,
+    listed: &[Entry],
     name: &str,
     notices: &mut Vec<Notice>,
 ) -> Result<StoredOffsets, Error> {
     let path = root.join(name);
-    let Some(target) = find_file(storage, &path)? else { return Ok(StoredOffsets::Absent) };
+    let Some(target) = find_root_file(storage, root, listed, name)? else { return Ok(StoredOffsets::Absent) };
     if !target.starts_with(root) {
         notices.push(Notice { path, kind: NoticeKind::Link });
         return Ok(StoredOffsets::Unreadable);
@@ -632,10 +638,24 @@ fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Erro
     }
 }
 
-fn is_held(storage: &dyn Storage, root: &Path) -> Result<bool, Error> {
+/// Like [`find_file`], for a file of `root` that is never removed. Resolving a path takes a system call for each of its
+/// components, which is not needed if `listed` shows that the name is a regular file and no symlink.
+fn find_root_file(
+    storage: &dyn Storage,
+    root: &Path,
+    listed: &[Entry],
+    name: &str,
+) -> Result<Option<PathBuf>, Error> {
+    let path = root.join(name);
+    let is_regular =
+        listed.iter().any(|entry| entry.name == name && matches!(entry.kind, EntryKind::File { .. }));
+    if is_regular { Ok(Some(path)) } else { find_file(storage, &path) }
+}
+
+fn is_held(storage: &dyn Storage, root: &Path, listed: &[Entry]) -> Result<bool, Error> {
     let lock = root.join(LOCK);
     // This lookup only serves to report an inaccessible path. The lock is checked even if the file is absent, because
     // a store still holds a directory whose lock file was removed.
-    find_file(storage, &lock)?;
+    find_root_file(storage, root, listed, LOCK)?;
     storage.is_locked(&lock).map_err(Error::io("check the lock on", lock.as_path()))
 }

@@ -282,6 +282,7 @@ impl Catalog {
 
         let changes = self.changes_for(directory, name, &config);
         directory.begin_changes(context, &changes)?;
+        let logs_before = root.log_count();
         let logs = self.open_logs(&root, name, &config, log_config)?;
         let has_grown = self.record_addition(name, &logs)?;
 
@@ -304,7 +305,10 @@ impl Catalog {
             log.set_config_unguarded(log_config.clone())
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
-        directory.fill_reserve(context);
+        // The size of the reserve depends only on the number of logs.
+        if root.log_count() > logs_before {
+            directory.fill_reserve(context);
+        }
         // A broker may have left `-delete` directories. The store leaves them alone until every topic is in the
         // settings file. This topic may have been the last one missing, so run the job that removes them.
         if directory.root.next_removal_ms().is_some() {
