@@ -612,8 +612,10 @@ impl<B: AsRef<[u8]>, S: RecordSink> Work for TakeRun<'_, B, S> {
                 );
             }
 
+            // A run need not be full. Filling it would split the next batch, which takes the slower loop twice.
+            let has_enough_records = count > count_max / 2;
             let has_read_enough_bytes = count > 0 && reader.at > until;
-            if count == count_max || has_read_enough_bytes {
+            if has_enough_records || has_read_enough_bytes {
                 return Ok(count);
             }
             // A cached batch has another block.
