@@ -589,7 +589,11 @@ fn read_checkpoint(
         return Ok(StoredOffsets::Unreadable);
     }
 
-    let bytes = read_small(storage, &path, CHECKPOINT_BYTES_MAX).map_err(Error::io("read", &path))?;
+    let bytes = match read_small(storage, &path, CHECKPOINT_BYTES_MAX) {
+        // A recovery in another process has removed the file since it was found.
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(StoredOffsets::Absent),
+        read => read.map_err(Error::io("read", &path))?,
+    };
     match OffsetCheckpoint::parse(&bytes) {
         Ok(checkpoint) => {
             for partition in checkpoint.repeated {
@@ -638,8 +642,8 @@ fn find_file(storage: &dyn Storage, path: &Path) -> Result<Option<PathBuf>, Erro
     }
 }
 
-/// Like [`find_file`], for a file of `root` that is never removed. Resolving a path takes a system call for each of its
-/// components, which is not needed if `listed` shows that the name is a regular file and no symlink.
+/// Like [`find_file`], for a file of `root`. Resolving a path takes a system call for each of its components, which is
+/// not needed if `listed` shows a regular file and no symlink. Such a file may have been removed since the listing.
 fn find_root_file(
     storage: &dyn Storage,
     root: &Path,

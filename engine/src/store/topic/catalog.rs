@@ -305,7 +305,7 @@ impl Catalog {
             log.set_config_unguarded(log_config.clone())
                 .map_err(|error| StoreError::InvalidConfig(error.to_string()))?;
         }
-        // The size of the reserve depends only on the number of logs.
+        // Only new logs need a larger reserve.
         if root.log_count() > logs_before {
             directory.fill_reserve(context);
         }
