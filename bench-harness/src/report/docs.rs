@@ -42,8 +42,6 @@ struct Figures {
     /// The column titles of a table. A block without any is running text.
     columns: Vec<String>,
     rows: Vec<Vec<String>>,
-    /// Further rows, which are left out until the committed results have their cases.
-    rows_once_measured: Vec<Vec<String>>,
     /// Whether a row consists of its label alone. In the label, ` | ` then separates the cells, and placeholders stand
     /// for the figures.
     is_prose: bool,
@@ -54,12 +52,6 @@ struct Figures {
     subjects: Vec<String>,
 }
 
-impl Figures {
-    fn all_rows(&self) -> impl Iterator<Item = &Vec<String>> {
-        self.rows.iter().chain(&self.rows_once_measured)
-    }
-}
-
 /// Returns each generated file of the repository with the contents that it should have.
 pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut set = ResultSet::read(&repository.join(RESULTS))?;
@@ -68,7 +60,7 @@ pub fn generated_files(repository: &Path) -> Outcome<Vec<(PathBuf, String)>> {
     let mut files = vec![(repository.join(LOAD_CHART), set.load_chart().svg(chart_width)?)];
 
     // Keep only the scenarios that some row uses, so that the "conditions" block describes only their runs.
-    let rows = || blocks.values().flat_map(Figures::all_rows);
+    let rows = || blocks.values().flat_map(|figures| &figures.rows);
     set.0.retain(|(_, results)| rows().any(|row| row[SCENARIO] == results.scenario));
 
     for page in PAGES {
@@ -129,9 +121,6 @@ fn table(set: &ResultSet, figures: &Figures) -> TextTable {
         cells.resize(figures.columns.len().max(1), String::new());
         table.push(cells);
     }
-
-    let further = figures.rows_once_measured.iter().filter_map(|row| measured_cells(set, figures, row));
-    table.extend(further.filter(|cells| cells.iter().all(|cell| cell != NOT_MEASURED)));
     table
 }
 
@@ -287,20 +276,6 @@ mod tests {
     }
 
     #[test]
-    fn a_row_for_a_new_case_appears_only_once_it_is_measured() {
-        let mut figures = one_row("old");
-        figures.rows_once_measured = one_row("new").rows;
-        assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| new | 1 s | 4 s | 4× faster"));
-
-        // These columns have the case and the baseline.
-        for column in [2, 3] {
-            figures.rows_once_measured = one_row("new").rows;
-            figures.rows_once_measured[0][column] = "unknown".to_owned();
-            assert!(last_line(against_kafka(&[4.0]), &figures).starts_with("| old |"), "{column}");
-        }
-    }
-
-    #[test]
     fn a_prose_block_is_a_sentence_or_a_table_of_its_labels() {
         let prose = |label, columns| Figures {
             is_prose: true,
@@ -388,14 +363,14 @@ mod tests {
 
     #[test]
     fn every_published_figure_comes_from_the_default_run() {
-        for row in published().values().flat_map(Figures::all_rows) {
+        for row in published().values().flat_map(|figures| &figures.rows) {
             assert!(crate::scenarios::PUBLISHED.contains(&row[1].as_str()), "{row:?}");
         }
     }
 
     #[test]
     fn no_published_case_needs_an_option_that_is_off_by_default() {
-        for row in published().values().flat_map(Figures::all_rows) {
+        for row in published().values().flat_map(|figures| &figures.rows) {
             let case = &row[2];
             for option in ["by hash", "counts deferred", "coalesced", "index-driven"] {
                 assert!(!case.contains(option), "{row:?}");
