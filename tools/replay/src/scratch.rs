@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::{env, fs, thread};
+use std::{env, fs, panic, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::statvfs::statvfs;
@@ -49,7 +49,13 @@ impl ScratchDirectory {
 
         // `mkdtemp` replaces the six final letters X with random characters.
         let template = parent.join(format!("redrive-replay-{}", "X".repeat(6)));
-        Ok(Self(mkdtemp(&template).map_err(unusable)?))
+        let directory = mkdtemp(&template).map_err(unusable)?;
+
+        // In the `quick` profile a panic aborts the process, and no destructor runs.
+        if cfg!(panic = "abort") {
+            delete_after_panic(directory.clone());
+        }
+        Ok(Self(directory))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -59,9 +65,21 @@ impl ScratchDirectory {
 
 impl Drop for ScratchDirectory {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            crate::report("warning", &format!("cannot delete {}: {error}", self.0.display()));
-        }
+        delete(&self.0);
+    }
+}
+
+fn delete_after_panic(directory: PathBuf) {
+    let print_message = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        print_message(panic);
+        delete(&directory);
+    }));
+}
+
+fn delete(directory: &Path) {
+    if let Err(error) = fs::remove_dir_all(directory) {
+        crate::report("warning", &format!("cannot delete {}: {error}", directory.display()));
     }
 }
 
