@@ -18,7 +18,7 @@ use redrive::replay::{IoChoice, Loaded, Replay};
 use redrive::segment::{Access, SegmentReader};
 use redrive::testing::{CrashStorage, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::hooked::with_open_hook;
+use redrive_tests::harness::hooked::{hooked, with_open_hook};
 use redrive_tests::logs::{TransactionValue, encode_key};
 
 const NOW: i64 = 1_700_000_000_000;
@@ -188,4 +188,24 @@ fn preallocated_space_is_not_part_of_the_log() {
             load(storage, log_dir, IoChoice::Pread).partitions[0].stats().expect("a load").tail.is_some()
         );
     }
+}
+
+#[test]
+fn a_checkpoint_that_is_removed_after_the_listing_counts_as_absent() {
+    const RECOVERY_POINTS: &str = "/data/recovery-point-offset-checkpoint";
+    let disk = Arc::new(MemoryStorage::new());
+    disk.create_directory("/data/orders-0");
+    disk.write(RECOVERY_POINTS, "0\n1\nlost 0 5\n");
+    let before = LogDir::open(disk.clone(), Path::new("/data")).expect("a log directory");
+    assert_eq!(before.absent_partitions(), [(TopicPartition::new("lost", 0), Offset(5))]);
+
+    let removing = hooked(disk.clone(), move |call, path| {
+        if call == "open" && path == Path::new(RECOVERY_POINTS) {
+            disk.remove(RECOVERY_POINTS);
+        }
+        Ok(())
+    });
+    let during = LogDir::open(removing, Path::new("/data")).expect("a log directory");
+    assert_eq!(during.absent_partitions(), []);
+    assert_eq!(during.notices(), []);
 }

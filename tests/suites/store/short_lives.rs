@@ -5,7 +5,7 @@ use std::io;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, Mutex};
 
 use redrive::TopicPartition;
 use redrive::io::Storage;
@@ -117,6 +117,45 @@ fn checkpoint_files_are_written_only_if_they_change() -> Outcome {
     counts.retain(|path, _| path.to_string_lossy().ends_with("-offset-checkpoint.tmp"));
     let written = ["recovery-point-offset-checkpoint.tmp", "replication-offset-checkpoint.tmp"];
     assert_eq!(counts, BTreeMap::from(written.map(|name| (Path::new(DIR).join(name), 1))));
+    Ok(())
+}
+
+/// Lives once with three topics, and returns the paths that `call` got in a second such life.
+fn paths_in_second_life(call: &'static str) -> Outcome<Vec<PathBuf>> {
+    let disk = CrashStorage::new(0);
+    short_life(&disk, 3, "first")?;
+
+    let paths = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::clone(&paths);
+    let record = move |name, path: &Path| {
+        if name == call {
+            recorded.lock().expect("no panic").push(path.to_owned());
+        }
+        Ok(())
+    };
+    write_and_close(hooked(&disk, record).clock(clock()), 3, "second")?;
+    Ok(paths.lock().expect("no panic").clone())
+}
+
+#[test]
+fn a_reopen_does_not_resolve_the_checkpoints_that_it_has_listed() -> Outcome {
+    let checkpoint = Path::new(DIR).join("recovery-point-offset-checkpoint");
+    assert!(paths_in_second_life("open")?.contains(&checkpoint));
+    assert!(!paths_in_second_life("resolve")?.contains(&checkpoint));
+    Ok(())
+}
+
+#[test]
+fn only_a_new_topic_makes_an_open_store_refill_its_reserve() -> Outcome {
+    let reserve = Path::new(DIR).join("redrive-reserve");
+    let opened = paths_in_second_life("open_writable")?;
+    assert_eq!(opened.iter().filter(|path| **path == reserve).count(), 1, "only the open fills it");
+
+    let disk = CrashStorage::new(0);
+    let store = quiet(&disk).open(DIR)?;
+    let size_before = disk.open(&reserve)?.size()?;
+    store.topic("new", TopicConfig::partitions(10))?;
+    assert!(disk.open(&reserve)?.size()? > size_before);
     Ok(())
 }
 
