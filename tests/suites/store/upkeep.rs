@@ -138,8 +138,11 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
         clock.advance(8 * DAY_MS);
     }
     let store = options.open(DIR)?;
-    let described = redrive::block_on(store.broker().describe_transaction(id(0, 0).as_bytes()));
-    let error = described.err().ok_or("the first id is still known")?;
+    let describe_first = || redrive::block_on(store.broker().describe_transaction(id(0, 0).as_bytes()));
+    // The open appends the tombstone, but the id is known until that is synced. The clock stands still, so no periodic
+    // expiration can remove the id instead.
+    eventually(|| describe_first().is_err());
+    let error = describe_first().err().ok_or("the first id is known again")?;
     assert!(matches!(error, StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound)), "{error}");
     Ok(())
 }
