@@ -43,8 +43,9 @@ const COLD_PREAD: &str = "redrive with pread, cold, all threads";
 const DIRECT_HUGE: &str = "direct read into huge pages";
 const PLAIN: &str = "HashMap loader";
 
-/// The time budget for the rounds of all warm cases.
-const WARM_SECONDS: u64 = 40;
+/// The time budget for the rounds of all warm cases. A slow, noisy machine needs about 40 rounds of 2 s to show the
+/// gain of a CPU path.
+const WARM_SECONDS: u64 = 80;
 
 /// A case that runs with a warm page cache.
 pub(super) struct WarmCase {
