@@ -45,8 +45,11 @@ const SHAPES: [(&str, CommitShape); 6] = [
 type Floor = fn(&[PathBuf]) -> Outcome<FloorPass>;
 
 const COUNTING_FLOOR: &str = "counting loop";
-const FLOORS: [(&str, Floor); 2] =
-    [(COUNTING_FLOOR, floors::counted_records), ("borrowing loop", floors::borrowed_records)];
+const BORROWING_FLOOR: &str = "borrowing loop";
+/// The same read as the case `replay`, but in the rounds of the floors.
+const BESIDE_FLOORS: &str = "replay beside the loops";
+/// The time budget for the rounds of the floors, for each shape that has a target.
+const FLOOR_SECONDS: u64 = 8;
 
 /// Records one round of some cases.
 type CaseGroup<'a> = Box<dyn Fn(&mut Bench) -> Outcome + 'a>;
@@ -63,15 +66,10 @@ fn run(b: &mut Bench) -> Outcome {
         dirs.push(dir);
         declare_ratios(b, name);
     }
-    b.cost("commits of 1, replay", format!("commits of 1, {COUNTING_FLOOR}")).required(1.2).goal(1.0);
-    b.cost("commits of 10, replay", format!("commits of 10, {COUNTING_FLOOR}")).required(1.15).goal(0.9);
 
     let mut steps: Vec<CaseGroup<'_>> = Vec::new();
-    for ((name, shape), dir) in SHAPES.into_iter().zip(&dirs) {
+    for ((name, _), dir) in SHAPES.into_iter().zip(&dirs) {
         let dir = dir.path();
-        if shape.suits_a_bare_loop() {
-            steps.push(Box::new(move |b| measure_floors(b, name, records, dir)));
-        }
         steps.push(Box::new(move |b| {
             let end = stores::open(dir)?.offsets(0)?.end as u64;
             measure_reads(b, name, records, end, &|| Ok(Box::new(stores::open(dir)?)))?;
@@ -100,6 +98,12 @@ fn run(b: &mut Bench) -> Outcome {
             step(b)?;
         }
     }
+
+    for ((name, shape), dir) in SHAPES.into_iter().zip(&dirs) {
+        if shape.suits_a_bare_loop() {
+            compare_with_floors(b, name, records, dir.path())?;
+        }
+    }
     Ok(())
 }
 
@@ -114,16 +118,40 @@ fn declare_ratios(b: &mut Bench, name: &str) {
         b.cost(format!("{name}, {case}"), format!("redb, {baseline}"));
     }
     b.cost(format!("{name}, replay"), "raft-engine, replay");
-    b.cost(format!("{name}, replay"), format!("{name}, {COUNTING_FLOOR}"));
 }
 
-fn measure_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
+/// Times a whole read against the floors. They differ by little, so they have many short rounds of their own.
+fn compare_with_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
+    let own_case = format!("{name}, {BESIDE_FLOORS}");
+    let ratio = b.cost(&own_case, format!("{name}, {COUNTING_FLOOR}"));
+    match name {
+        "commits of 1" => _ = ratio.required(1.2).goal(1.0),
+        "commits of 10" => _ = ratio.required(1.15).goal(0.9),
+        _ => {}
+    }
+    let budget = if ratio.required.is_some() { FLOOR_SECONDS } else { 0 };
+
     let segments = stores::segments(dir)?;
-    for (floor_name, floor) in FLOORS {
+    let measure_floor = |b: &mut Bench, floor_name: &str, floor: Floor| {
         let case = format!("{name}, {floor_name}");
         let pass = floor(&segments)?;
         b.same_answer(&case, pass.records, records)?;
         b.record(case, Unit::Seconds, pass.seconds / records as f64);
+        Ok(())
+    };
+    let steps: [CaseGroup<'_>; 3] = [
+        Box::new(|b| {
+            let topic = stores::open(dir)?;
+            measure(b, own_case.clone(), records, || read_to_end(&topic, usize::MAX))
+        }),
+        Box::new(|b| measure_floor(b, COUNTING_FLOOR, floors::counted_records)),
+        Box::new(|b| measure_floor(b, BORROWING_FLOOR, floors::borrowed_records)),
+    ];
+
+    for round in b.rounds_within(budget) {
+        for step in alternating(round, &steps) {
+            step(b)?;
+        }
     }
     Ok(())
 }
@@ -147,18 +175,7 @@ fn measure_reads(
 ) -> Outcome {
     for (case, page) in [("replay", usize::MAX), ("pages", PAGE_RECORDS)] {
         let log = open()?;
-        measure(b, format!("{name}, {case}"), records, || {
-            let mut total = 0;
-            let mut from = 0;
-            loop {
-                let EventsRead { count, next } = log.read(from, page)?;
-                if count == 0 {
-                    return Ok(total);
-                }
-                total += count;
-                from = next;
-            }
-        })?;
+        measure(b, format!("{name}, {case}"), records, || read_to_end(&*log, page))?;
     }
 
     let log = open()?;
@@ -171,6 +188,20 @@ fn measure_reads(
         }
         Ok(total)
     })
+}
+
+/// Reads a whole log, `page` events at a time, and returns their number.
+fn read_to_end(log: &dyn EventLog, page: usize) -> Outcome<u64> {
+    let mut total = 0;
+    let mut from = 0;
+    loop {
+        let EventsRead { count, next } = log.read(from, page)?;
+        if count == 0 {
+            return Ok(total);
+        }
+        total += count;
+        from = next;
+    }
 }
 
 fn measure_table(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
