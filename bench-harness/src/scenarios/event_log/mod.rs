@@ -15,14 +15,15 @@ use self::events::{EventLog, EventsRead, consume, scatter};
 use self::stores::CommitShape;
 use super::nodes::finish_writeback;
 use crate::floors::{self, FloorPass};
-use crate::suite::{Bench, Benchmark, Outcome, Unit, alternating, timed};
+use crate::suite::{Bench, Benchmark, Outcome, Ratio, Unit, alternating, timed};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "event-log",
     "Reading an event log, against redb, fjall and raft-engine",
     "One thread reads records with keys of 16 bytes and values of 100, with a warm page cache. Each case opens its engine \
      again, outside the time, so the engine's own caches and mappings start empty. Two bare loops check and decode the same \
-     files: one lends each record, and the other also gives it a reference count. Times are per returned record.",
+     files: one lends each record, and the other also gives it a reference count. The loops take turns with a whole read \
+     in separate rounds. Times are per returned record.",
     run,
 )
 // Disk space and then memory, each at the default and at the full size.
@@ -66,6 +67,8 @@ fn run(b: &mut Bench) -> Outcome {
         dirs.push(dir);
         declare_ratios(b, name);
     }
+    ratio_to_floor(b, "commits of 1").required(1.2).goal(1.0);
+    ratio_to_floor(b, "commits of 10").required(1.15).goal(0.9);
 
     let mut steps: Vec<CaseGroup<'_>> = Vec::new();
     for ((name, _), dir) in SHAPES.into_iter().zip(&dirs) {
@@ -120,16 +123,17 @@ fn declare_ratios(b: &mut Bench, name: &str) {
     b.cost(format!("{name}, replay"), "raft-engine, replay");
 }
 
-/// Times a whole read against the floors. They differ by little, so they have many short rounds of their own.
+/// Declares or returns the ratio of a shape's whole read to the counting floor.
+fn ratio_to_floor<'a>(b: &'a mut Bench, name: &str) -> &'a mut Ratio {
+    b.cost(format!("{name}, {BESIDE_FLOORS}"), format!("{name}, {COUNTING_FLOOR}"))
+}
+
+/// Times a whole read against the floors. These cases have short rounds of their own, because a target of a few
+/// percent needs many samples.
 fn compare_with_floors(b: &mut Bench, name: &str, records: u64, dir: &Path) -> Outcome {
     let own_case = format!("{name}, {BESIDE_FLOORS}");
-    let ratio = b.cost(&own_case, format!("{name}, {COUNTING_FLOOR}"));
-    match name {
-        "commits of 1" => _ = ratio.required(1.2).goal(1.0),
-        "commits of 10" => _ = ratio.required(1.15).goal(0.9),
-        _ => {}
-    }
-    let budget = if ratio.required.is_some() { FLOOR_SECONDS } else { 0 };
+    let has_target = ratio_to_floor(b, name).required.is_some();
+    let budget = if has_target { FLOOR_SECONDS } else { 0 };
 
     let segments = stores::segments(dir)?;
     let measure_floor = |b: &mut Bench, floor_name: &str, floor: Floor| {
