@@ -47,7 +47,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let Some(options) = Options::parse(arguments) else {
-        eprintln!("{USAGE}");
+        let _ = writeln!(io::stderr(), "{USAGE}");
         return ExitCode::from(BAD_USAGE);
     };
 
@@ -274,7 +274,8 @@ fn report_problems(loaded: &Loaded) {
 }
 
 fn report(level: &str, message: &str) {
-    eprintln!("{level}: {}", printable(message));
+    // `eprintln!` would panic if the reader has gone.
+    let _ = writeln!(io::stderr(), "{level}: {}", printable(message));
 }
 
 /// Replaces control characters, so that an id or a file name cannot send commands to the terminal.

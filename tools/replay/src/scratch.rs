@@ -73,7 +73,10 @@ fn delete_after_panic(directory: PathBuf) {
     let print_message = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         print_message(panic);
-        delete(&directory);
+        // The hook stays installed after the directory has been dropped.
+        if directory.exists() {
+            delete(&directory);
+        }
     }));
 }
 

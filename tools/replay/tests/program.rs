@@ -179,3 +179,14 @@ fn ctrl_c_deletes_the_copy() {
     assert_eq!(child.wait().unwrap().code(), Some(130));
     assert_eq!(entries(), 0);
 }
+
+#[test]
+fn an_error_that_nobody_reads_keeps_its_exit_code() {
+    let dir = scratch_dir().unwrap();
+    let (code_with_reader, _) = run(dir.path());
+
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let status = Command::new(env!("CARGO_BIN_EXE_redrive-replay")).arg(dir.path()).stderr(writer).status();
+    assert_eq!(status.unwrap().code(), Some(code_with_reader));
+}
