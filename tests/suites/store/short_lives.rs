@@ -120,7 +120,7 @@ fn checkpoint_files_are_written_only_if_they_change() -> Outcome {
     Ok(())
 }
 
-/// Lives once with three topics, and returns the paths that `call` got in a second such life.
+/// Writes to three topics in two runs of a store. Returns the paths of the second run's calls of a storage method.
 fn paths_in_second_life(call: &'static str) -> Outcome<Vec<PathBuf>> {
     let disk = CrashStorage::new(0);
     short_life(&disk, 3, "first")?;
