@@ -181,7 +181,7 @@ fn ctrl_c_deletes_the_copy() {
 }
 
 #[test]
-fn an_error_that_nobody_reads_keeps_its_exit_code() {
+fn an_error_keeps_its_exit_code_if_standard_error_is_closed() {
     let dir = scratch_dir().unwrap();
     let (code_with_reader, _) = run(dir.path());
 
