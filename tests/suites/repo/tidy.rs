@@ -101,6 +101,28 @@ fn unsafe_code_is_in_one_module_and_has_safety_comments() {
     }
 }
 
+/// The `dev` profile turns debug assertions off, so in a crate that it does not list, they would never run.
+#[test]
+fn a_crate_with_debug_assertions_has_them_turned_on() {
+    let uses = [concat!("debug_as", "sert!"), concat!("debug_as", "sert_"), concat!("debug_as", "sertions)")];
+    let profiles = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
+
+    let mut files_with_assertions = 0;
+    for (path, text) in files(&[".rs"]) {
+        if !uses.iter().any(|word| text.contains(word)) {
+            continue;
+        }
+        let read_manifest = |directory: &Path| fs::read_to_string(directory.join("Cargo.toml")).ok();
+        let manifest = path.ancestors().find_map(read_manifest).expect("a manifest");
+        let package = manifest.lines().find_map(|line| line.strip_prefix("name = ")).expect("a name");
+        let setting = format!("{}.debug-assertions = true", package.trim_matches('"'));
+        let is_turned_on = profiles.lines().any(|line| line == setting);
+        assert!(is_turned_on, "{}: add `{setting}` to [profile.dev.package]", path.display());
+        files_with_assertions += 1;
+    }
+    assert!(files_with_assertions > 5, "{files_with_assertions} files found");
+}
+
 #[test]
 fn no_code_is_marked_as_unfinished() {
     let words = [
