@@ -104,8 +104,10 @@ fn unsafe_code_is_in_one_module_and_has_safety_comments() {
 /// The `dev` profile turns debug assertions off, so in a crate that it does not list, they would never run.
 #[test]
 fn a_crate_with_debug_assertions_has_them_turned_on() {
-    let uses = [concat!("debug_as", "sert!"), concat!("debug_as", "sert_"), concat!("debug_as", "sertions)")];
+    let uses = ["!", "_", "ions)", "ions,"].map(|ending| format!("debug_assert{ending}"));
     let profiles = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
+    // This crate has no source in its own directory.
+    assert!(profiles.contains("redrive-unit-tests.debug-assertions = true"));
 
     let mut files_with_assertions = 0;
     for (path, text) in files(&[".rs"]) {
