@@ -2,6 +2,7 @@
 
 use std::io;
 use std::num::NonZero;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -352,6 +353,38 @@ fn a_closed_directory_with_a_partition_from_a_later_run_is_refused() -> Outcome 
     let storage = restore(&image);
     let (store, orders) = with_orders(quiet(&storage))?;
     commit_numbers(&store, &orders, 5..9)?;
+    store.close()?;
+    image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("orders-0")));
+    assert_refused(&image, "orders-0")
+}
+
+/// A directory that was closed after a commit had panicked. The commit's batch has bypassed the journal, so it follows
+/// the end that the journal has for `orders-0`.
+fn closed_in_a_large_commit() -> Outcome<Image> {
+    let storage = CrashStorage::new(0);
+    let fail_on_orders = |partition: &TopicPartition| assert!(&*partition.topic != "orders", "planted");
+    let (store, orders) = with_orders(quiet(&storage).on_append(fail_on_orders))?;
+    let mut txn = store.producer("large")?.begin()?;
+    txn.send(&orders, 0, "key", vec![b'x'; 300_000])?;
+    assert!(catch_unwind(AssertUnwindSafe(|| txn.commit())).is_err());
+    assert!(store.close().is_err());
+    Ok(capture(&storage))
+}
+
+#[test]
+fn a_directory_that_was_closed_in_a_large_commit_opens_without_that_commit() -> Outcome {
+    let (store, orders) = with_orders(quiet(&restore(&closed_in_a_large_commit()?)))?;
+    commit_numbers(&store, &orders, 0..2)?;
+    assert_eq!(read_orders(&store)?, [numbers(2), numbers(2)]);
+    Ok(())
+}
+
+#[test]
+fn a_later_commit_behind_a_batch_that_bypassed_the_closed_journal_is_refused() -> Outcome {
+    let mut image = closed_in_a_large_commit()?;
+    let storage = restore(&image);
+    let (store, orders) = with_orders(quiet(&storage))?;
+    commit_numbers(&store, &orders, 0..2)?;
     store.close()?;
     image.extend(capture(&storage).into_iter().filter(|(path, _)| path.starts_with("orders-0")));
     assert_refused(&image, "orders-0")

@@ -295,13 +295,17 @@ impl<'a> Comparison<'a> {
     /// be in only some of their partitions.
     pub(super) fn check_no_later_run(&self) -> Result<Option<String>, Error> {
         let is_transaction_log = self.listing.topic_partition.topic == TRANSACTION_STATE_TOPIC;
+        let is_open_ended = self.expected.entry.is_open_ended;
         let is_from_store = |batch: &BatchFrame<'_>| {
             // A store's producer ids are above Kafka's.
             let has_store_producer = batch.is_transactional() && batch.producer_id().0 >= OWN_IDS_FROM;
             // An abort marker proves nothing, because `redrive abort` may end one of the store's transactions.
             let is_abort =
                 batch.is_control() && marker_of(batch).is_some_and(|found| !found.marker.end.committed);
-            is_transaction_log || (has_store_producer && !is_abort)
+            // In an open-ended log, records prove nothing either. They may have bypassed the journal in a commit that
+            // failed before the close. Markers never bypass it, so a later run's commit still shows.
+            let may_have_bypassed = is_open_ended && !batch.is_control();
+            is_transaction_log || (has_store_producer && !is_abort && !may_have_bypassed)
         };
 
         let end = self.end().offset;
