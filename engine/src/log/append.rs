@@ -28,6 +28,7 @@ use crate::producer_state::transactions::CompletedTransaction;
 use crate::producer_state::{ProducerRejection, ProducerStateManager, VerificationGuard};
 use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 /// The verification guard of a batch that needs none.
@@ -253,7 +254,11 @@ impl Log {
             writer.batch_facts.clear();
             writer.batch_facts.push(BatchFacts::of(&frame));
             writer.set_append_epoch(leader_epoch);
-            self.write(writer, bytes, Bypass::IfLarge, now_ms, |producers, log_end| {
+            // A batch of tombstones can be large, but recovery expects all of the transaction log in the journal.
+            let is_transaction_state = origin == ProducerAppendOrigin::Coordinator
+                && self.topic_partition().topic == TRANSACTION_STATE_TOPIC;
+            let bypass = if is_transaction_state { Bypass::Never } else { Bypass::IfLarge };
+            self.write(writer, bytes, bypass, now_ms, |producers, log_end| {
                 producers.apply_analysis(analysis, log_end)
             })?;
             Ok(Some(AppendInfo {

@@ -15,7 +15,7 @@ use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scratch_dir;
 
 use super::hooked::hooked;
-use super::image::crash;
+use super::image::{capture, crash, is_segment, restore};
 use super::support::{
     DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eventually, on, values,
 };
@@ -144,6 +144,48 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
     eventually(|| describe_first().is_err());
     let error = describe_first().err().ok_or("the first id is known again")?;
     assert!(matches!(error, StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound)), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
+    let disk = CrashStorage::new(0);
+    let options = |disk: &CrashStorage| {
+        defaults(disk)
+            .set("transaction.state.log.num.partitions", 1)
+            .set("transactional.id.expiration.ms", DAY_MS)
+    };
+    // The tombstones of these ids take 120 kB, so another batch of their size would bypass the journal.
+    let id = |number: u32| format!("{number:030000}");
+    let describe_first =
+        |store: &Store| redrive::block_on(store.broker().describe_transaction(id(0).as_bytes()));
+    let is_expired = |store: &Store| {
+        matches!(
+            describe_first(store),
+            Err(StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound))
+        )
+    };
+    let store = options(&disk).clock(clock()).open(DIR)?;
+    for number in 0..4 {
+        store.producer(&id(number))?;
+    }
+    store.close()?;
+    let before = capture(&disk);
+
+    let later = clock();
+    let store = options(&disk).clock(later.clone()).open(DIR)?;
+    eventually(|| describe_first(&store).is_ok());
+    later.advance(2 * DAY_MS);
+    eventually(|| {
+        store.broker().coordinator().run_maintenance();
+        is_expired(&store)
+    });
+    crash(&disk, &store, None);
+
+    // The segment loses the tombstones. At the first run's time, the ids cannot expire again.
+    let mut image = capture(&disk);
+    image.extend(before.into_iter().filter(|(path, _)| is_segment(path)));
+    assert!(is_expired(&options(&restore(&image)).clock(clock()).open(DIR)?));
     Ok(())
 }
 
