@@ -59,21 +59,27 @@ impl Crc {
         *KERNEL.get_or_init(|| Self::all()[0])
     }
 
-    /// Every kernel that this CPU can run, the fastest first and the portable one last.
+    /// Every kernel that this CPU can run, the fastest first.
     pub(crate) fn all() -> Vec<Self> {
-        let mut kernels = Vec::with_capacity(4);
-        #[cfg(target_arch = "x86_64")]
-        if is_x86_feature_detected!("avx512f")
+        let kernels = [
+            #[cfg(target_arch = "x86_64")]
+            Self::vector().filter(|_| super::clmul::is_native()),
+            Self::scalar(),
+            Some(Self::portable()),
+            #[cfg(target_arch = "x86_64")]
+            Self::vector().filter(|_| !super::clmul::is_native()),
+        ];
+        kernels.into_iter().flatten().collect()
+    }
+
+    /// The kernel on AVX-512, if this CPU can run it.
+    #[cfg(target_arch = "x86_64")]
+    pub(crate) fn vector() -> Option<Self> {
+        let is_supported = super::clmul::is_available()
             && is_x86_feature_detected!("avx512bw")
-            && is_x86_feature_detected!("vpclmulqdq")
             && is_x86_feature_detected!("sse4.2")
-            && is_x86_feature_detected!("bmi2")
-        {
-            kernels.push(Self { kernel: x86::kernel, name: "avx512+vpclmulqdq" });
-        }
-        kernels.extend(Self::scalar());
-        kernels.push(Self::portable());
-        kernels
+            && is_x86_feature_detected!("bmi2");
+        is_supported.then_some(Self { kernel: x86::kernel, name: "avx512+vpclmulqdq" })
     }
 
     /// The kernel on CRC instructions, if this CPU has them.
@@ -97,7 +103,7 @@ impl Crc {
     /// CRC-32C of `bytes`, by one indirect call.
     #[inline]
     pub(crate) fn of(self, bytes: &[u8]) -> u32 {
-        // SAFETY: a kernel only requires its CPU features. `all` and `scalar` detect them, and `portable` needs none.
+        // SAFETY: a kernel only requires its CPU features. `vector` and `scalar` detect them, and `portable` needs none.
         unsafe { (self.kernel)(bytes) }
     }
 
@@ -194,6 +200,7 @@ pub(super) mod x86 {
     use std::arch::x86_64::*;
 
     use super::{Padded, SHORT_MAX, START, fold_by};
+    use crate::machine::clmul::multiply_lanes;
 
     /// Factors for the four lanes of a block.
     #[repr(align(64))]
@@ -214,9 +221,12 @@ pub(super) mod x86 {
         blocks
     };
 
-    #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
-    pub(super) fn kernel(bytes: &[u8]) -> u32 {
-        // SAFETY: this function enables the features.
+    /// # Safety
+    /// The CPU has the enabled features, and [`multiply_lanes`] is available.
+    #[target_feature(enable = "avx512f,avx512bw,sse4.2,bmi2")]
+    #[cfg_attr(not(debug_assertions), target_feature(enable = "vpclmulqdq"))]
+    pub(super) unsafe fn kernel(bytes: &[u8]) -> u32 {
+        // SAFETY: guaranteed by the caller.
         unsafe { inlined(bytes) }
     }
 
@@ -298,9 +308,10 @@ pub(super) mod x86 {
     /// overlap.
     ///
     /// # Safety
-    /// `length` >= 256 bytes from `start` are readable.
+    /// `length` >= 256 bytes from `start` are readable, and [`multiply_lanes`] is available.
     #[inline]
-    #[target_feature(enable = "avx512f,avx512bw,vpclmulqdq,sse4.2,bmi2")]
+    #[target_feature(enable = "avx512f,avx512bw,sse4.2,bmi2")]
+    #[cfg_attr(not(debug_assertions), target_feature(enable = "vpclmulqdq"))]
     unsafe fn long(start: *const u8, length: usize) -> u32 {
         const BY_512: [u64; 2] = fold_by(512);
         const BY_2048: [u64; 2] = fold_by(2048);
@@ -358,26 +369,31 @@ pub(super) mod x86 {
     }
 
     /// Moves each lane by its own factors.
+    ///
+    /// # Safety
+    /// [`multiply_lanes`] is available.
     #[inline]
-    #[target_feature(enable = "avx512f,vpclmulqdq")]
-    fn multiply(block: __m512i, factors: &LaneFactors) -> __m512i {
+    #[target_feature(enable = "avx512f")]
+    #[cfg_attr(not(debug_assertions), target_feature(enable = "vpclmulqdq"))]
+    unsafe fn multiply(block: __m512i, factors: &LaneFactors) -> __m512i {
         // SAFETY: a `LaneFactors` is 64 bytes, aligned to 64.
         let factors = unsafe { _mm512_load_si512((&raw const *factors).cast()) };
-        _mm512_xor_si512(
-            _mm512_clmulepi64_epi128::<0x00>(block, factors),
-            _mm512_clmulepi64_epi128::<0x11>(block, factors),
-        )
+        // SAFETY: guaranteed by the caller.
+        unsafe {
+            _mm512_xor_si512(multiply_lanes::<0x00>(block, factors), multiply_lanes::<0x11>(block, factors))
+        }
     }
 
     /// Moves each lane of `block` by the same factors, and adds `next`.
+    ///
+    /// # Safety
+    /// [`multiply_lanes`] is available.
     #[inline]
-    #[target_feature(enable = "avx512f,vpclmulqdq")]
-    fn fold(block: __m512i, factors: __m512i, next: __m512i) -> __m512i {
-        add(
-            _mm512_clmulepi64_epi128::<0x00>(block, factors),
-            _mm512_clmulepi64_epi128::<0x11>(block, factors),
-            next,
-        )
+    #[target_feature(enable = "avx512f")]
+    #[cfg_attr(not(debug_assertions), target_feature(enable = "vpclmulqdq"))]
+    unsafe fn fold(block: __m512i, factors: __m512i, next: __m512i) -> __m512i {
+        // SAFETY: guaranteed by the caller.
+        unsafe { add(multiply_lanes::<0x00>(block, factors), multiply_lanes::<0x11>(block, factors), next) }
     }
 
     /// Adds four lanes that have been folded onto the last lane's position, and returns the sum times x^32, mod P, in

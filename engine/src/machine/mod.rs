@@ -6,6 +6,8 @@
 //! The files are independent. `cpu`, `crc`, `prefetch` and `counted` serve the hot loops, `lines` and `pages`
 //! allocate their tables, and `mapping`, `uring` and `residency` read files. The `*_probe` files are for tests.
 
+#[cfg(target_arch = "x86_64")]
+mod clmul;
 pub(crate) mod counted;
 pub(crate) mod cpu;
 pub(crate) mod crc;
@@ -22,6 +24,7 @@ pub(crate) mod memory_bound;
 pub(crate) mod pages;
 pub(crate) mod prefetch;
 pub(crate) mod residency;
+pub(crate) mod signals;
 pub(crate) mod sync;
 pub(crate) mod text;
 #[cfg(test)]

@@ -12,9 +12,10 @@ use std::sync::atomic::AtomicU64;
 use super::avx2::Avx2;
 use super::loops::Loop;
 use super::ops::{BLOCK, Cpu};
+use crate::machine::clmul;
 use crate::machine::crc::{self, Padded};
 
-/// Proof that the CPU has the features that [`Loop::avx512`] enables.
+/// Proof that the CPU has the features that [`Loop::avx512`] enables, and that [`clmul::is_available`] holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avx512(());
 
@@ -25,7 +26,7 @@ impl Avx512 {
             && is_x86_feature_detected!("avx512bw")
             && is_x86_feature_detected!("avx512dq")
             && is_x86_feature_detected!("avx512vl")
-            && is_x86_feature_detected!("vpclmulqdq");
+            && clmul::is_available();
         is_supported.then_some(Self(()))
     }
 }
@@ -70,13 +71,13 @@ impl Cpu for Avx512 {
     /// Adds the first `len` bytes to a keyed NH hash. Also returns whether those bytes are ASCII.
     #[inline(always)]
     fn nh(self, sum: u128, block: &[u8; BLOCK], len: usize, keys: &[u64; 8]) -> (u128, bool) {
-        // SAFETY: `self` proves AVX-512BW, VPCLMULQDQ and BMI2. Every bit pattern of the result is a valid `u128`.
+        // SAFETY: `self` proves AVX-512BW, BMI2 and the multiplication. Every bit pattern is a valid `u128`.
         unsafe {
             let block = _mm512_maskz_mov_epi8(_bzhi_u64(u64::MAX, len.min(BLOCK) as u32), load(block));
             let factors = _mm512_xor_si512(block, load_words(keys));
             // Multiply the two words of each 128-bit lane. Then add the `four` products to `two` sums, and those to
             // `one`.
-            let four = _mm512_clmulepi64_epi128::<1>(factors, factors);
+            let four = clmul::multiply_lanes::<1>(factors, factors);
             let two = _mm256_xor_si256(_mm512_castsi512_si256(four), _mm512_extracti64x4_epi64::<1>(four));
             let one = _mm_xor_si128(_mm256_castsi256_si128(two), _mm256_extracti128_si256::<1>(two));
             (sum ^ transmute::<__m128i, u128>(one), _mm512_movepi8_mask(block) == 0)

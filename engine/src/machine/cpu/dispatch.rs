@@ -11,6 +11,8 @@ use super::ops::{Cpu, Work};
 use super::portable::Portable;
 #[cfg(target_arch = "x86_64")]
 use super::{avx2::Avx2, avx512::Avx512};
+#[cfg(target_arch = "x86_64")]
+use crate::machine::clmul;
 use crate::machine::crc::Crc;
 
 /// The instruction set of replay's inner loops. Every path makes the same checks and gives the same result.
@@ -21,6 +23,8 @@ pub enum CpuPath {
     #[default]
     Auto,
     /// x86-64 with AVX-512 (F, BW, DQ, VL) and VPCLMULQDQ: Intel servers since Ice Lake, and AMD since Zen 4.
+    ///
+    /// For tests, a build with debug assertions emulates a missing VPCLMULQDQ. [`Auto`](Self::Auto) never selects that.
     Avx512,
     /// x86-64 with AVX2, BMI2 and PCLMULQDQ: Intel since Haswell, and AMD since Zen.
     Avx2,
@@ -94,12 +98,14 @@ impl CpuKind {
     pub(crate) fn all() -> Vec<Self> {
         let kinds = [
             #[cfg(target_arch = "x86_64")]
-            Avx512::detect().map(Self::Avx512),
+            Avx512::detect().filter(|_| clmul::is_native()).map(Self::Avx512),
             #[cfg(target_arch = "x86_64")]
             Avx2::detect().map(Self::Avx2),
             #[cfg(target_arch = "aarch64")]
             Neon::detect().map(Self::Neon),
             Some(Self::Portable(Portable(Crc::scalar().unwrap_or_else(Crc::portable)))),
+            #[cfg(target_arch = "x86_64")]
+            Avx512::detect().filter(|_| !clmul::is_native()).map(Self::Avx512),
         ];
         kinds.into_iter().flatten().collect()
     }
@@ -108,7 +114,8 @@ impl CpuKind {
     pub(crate) fn select(path: CpuPath) -> Result<Self, String> {
         let all = Self::all();
         all.iter().copied().find(|kind| path == CpuPath::Auto || kind.path() == path).ok_or_else(|| {
-            let names: Vec<_> = all.iter().map(|kind| kind.path().name()).collect();
+            let is_listed = |path: &CpuPath| all.iter().any(|kind| kind.path() == *path);
+            let names: Vec<_> = CpuPath::ALL.into_iter().filter(is_listed).map(CpuPath::name).collect();
             format!("this CPU does not support the {path} path; use {} or auto", names.join(", "))
         })
     }
@@ -129,10 +136,11 @@ impl CpuKind {
     pub(crate) fn crc_name(self) -> &'static str {
         // Only the AVX-512 path has a vector kernel. The others use CRC instructions if the CPU has them.
         let kernel = match self.path() {
-            CpuPath::Avx512 => Crc::detect(),
-            _ => Crc::scalar().unwrap_or_else(Crc::detect),
+            #[cfg(target_arch = "x86_64")]
+            CpuPath::Avx512 => Crc::vector(),
+            _ => Crc::scalar(),
         };
-        kernel.name()
+        kernel.unwrap_or_else(Crc::portable).name()
     }
 
     /// Runs the version of `work` that was compiled for this path.

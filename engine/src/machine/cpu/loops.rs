@@ -35,7 +35,9 @@ macro_rules! loops {
 
         impl Loop for $name {
             #[cfg(target_arch = "x86_64")]
-            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,vpclmulqdq")]
+            #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,pclmulqdq")]
+            // With debug assertions, `machine::clmul` may emulate this feature.
+            #[cfg_attr(not(debug_assertions), target_feature(enable = "vpclmulqdq"))]
             #[target_feature(enable = "sse4.2,popcnt,lzcnt,movbe,bmi1,bmi2")]
             unsafe fn avx512<T>(inner: impl FnOnce() -> T) -> T {
                 inner()

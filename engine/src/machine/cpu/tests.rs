@@ -107,3 +107,13 @@ fn a_path_of_another_architecture_is_refused() {
     assert_eq!("AVX2".parse(), Ok(CpuPath::Avx2));
     assert!("sse".parse::<CpuPath>().is_err());
 }
+
+#[test]
+#[cfg(all(target_arch = "x86_64", debug_assertions, not(miri)))]
+fn the_avx512_path_is_tested_on_any_cpu_with_avx512_but_selected_only_with_vpclmulqdq() {
+    let has_avx512 = is_x86_feature_detected!("avx512bw") && is_x86_feature_detected!("avx512vl");
+    assert_eq!(CpuPath::Avx512.is_supported(), has_avx512);
+
+    let is_selected = CpuKind::detect().path() == CpuPath::Avx512;
+    assert_eq!(is_selected, has_avx512 && is_x86_feature_detected!("vpclmulqdq"));
+}
