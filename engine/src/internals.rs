@@ -28,7 +28,10 @@ pub use crate::machine::memory::{free_container_memory, memory_limit};
 pub use crate::machine::memory_bound::{
     BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
 };
+pub use crate::machine::residency::{exact_residency, has_seccomp_filter};
+pub use crate::machine::signals::is_signal_ignored;
 pub use crate::machine::sync::set_preemption_hook;
+pub use crate::machine::uring::probe as probe_uring;
 pub use crate::offsets_log::load_check::{LoadCheck, LoadFailure};
 pub use crate::offsets_log::schema::{Message, Token, Visitor};
 pub use crate::offsets_log::tables::{group_record, kraft_record};

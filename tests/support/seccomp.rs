@@ -1,9 +1,14 @@
-//! Seccomp filters: the equivalent of systemd's `SystemCallFilter=@system-service`, and a process at its thread limit.
+//! Seccomp filters: the equivalent of systemd's `SystemCallFilter=@system-service`, a kernel that lacks a feature, and a
+//! process at its thread limit.
 
 use std::collections::BTreeMap;
 use std::{env, thread};
 
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use nix::errno::Errno;
+use nix::libc;
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
+};
 use syscalls::Sysno;
 
 /// The output of `systemd-analyze syscall-filter @system-service` in systemd 252, with its groups expanded.
@@ -58,12 +63,51 @@ pub fn as_system_service<T: Send>(work: impl FnOnce() -> T + Send) -> T {
             allowed.insert(i64::from(call.id()), Vec::new());
         }
     }
+    on_filtered_thread(&compile(allowed, SeccompAction::Allow, SeccompAction::KillProcess), work)
+}
+
+/// Runs `work` on a thread whose kernel knows no open file description locks, like that of an old sandbox.
+pub fn without_ofd_locks<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    const COMMAND_ARGUMENT: u8 = 1;
+    let rules = [libc::F_OFD_SETLK, libc::F_OFD_GETLK].map(|command| {
+        let is_command = SeccompCondition::new(
+            COMMAND_ARGUMENT,
+            SeccompCmpArgLen::Dword,
+            SeccompCmpOp::Eq,
+            command as u64,
+        );
+        SeccompRule::new(vec![is_command.expect("a valid condition")]).expect("a valid rule")
+    });
+
+    let refused = BTreeMap::from([(Sysno::fcntl.id().into(), rules.to_vec())]);
+    on_filtered_thread(
+        &compile(refused, SeccompAction::Errno(Errno::EINVAL as u32), SeccompAction::Allow),
+        work,
+    )
+}
+
+/// Fails these system calls with `errno` from now on, in every thread of this process and in its children.
+pub fn refuse(calls: &[Sysno], errno: Errno) {
+    let refused = calls.iter().map(|call| (call.id().into(), Vec::new())).collect();
+    let program = compile(refused, SeccompAction::Errno(errno as u32), SeccompAction::Allow);
+    seccompiler::apply_filter_all_threads(&program).expect("a kernel with seccomp");
+}
+
+/// `rules` has the numbers of system calls. A call without a rule matches with any arguments.
+fn compile(
+    rules: BTreeMap<i64, Vec<SeccompRule>>,
+    on_match: SeccompAction,
+    otherwise: SeccompAction,
+) -> BpfProgram {
     let architecture = env::consts::ARCH.try_into().expect("a supported architecture");
-    let filter = SeccompFilter::new(allowed, SeccompAction::KillProcess, SeccompAction::Allow, architecture);
-    let program: BpfProgram = filter.and_then(TryInto::try_into).expect("a valid filter");
+    let filter = SeccompFilter::new(rules, otherwise, on_match, architecture);
+    filter.and_then(TryInto::try_into).expect("a valid filter")
+}
+
+fn on_filtered_thread<T: Send>(program: &BpfProgram, work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| {
         let filtered = scope.spawn(|| {
-            seccompiler::apply_filter(&program).expect("a kernel with seccomp");
+            seccompiler::apply_filter(program).expect("a kernel with seccomp");
             work()
         });
         filtered.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -72,11 +116,6 @@ pub fn as_system_service<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 
 /// Fails every later start of a thread in this process, as a full `pids.max` does. Call it only in a test's child process.
 pub fn refuse_new_threads() {
-    let refused = BTreeMap::from([Sysno::clone, Sysno::clone3].map(|call| (call.id().into(), Vec::new())));
-    let refusal = SeccompAction::Errno(nix::errno::Errno::EAGAIN as u32);
-    let architecture = env::consts::ARCH.try_into().expect("a supported architecture");
-    let filter = SeccompFilter::new(refused, SeccompAction::Allow, refusal, architecture);
-    let program: BpfProgram = filter.and_then(TryInto::try_into).expect("a valid filter");
-    seccompiler::apply_filter_all_threads(&program).expect("a kernel with seccomp");
+    refuse(&[Sysno::clone, Sysno::clone3], Errno::EAGAIN);
     assert!(thread::Builder::new().spawn(|| {}).is_err());
 }

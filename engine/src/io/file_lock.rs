@@ -35,7 +35,7 @@ impl LockedFile {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         set_lock(&file, whole_file(libc::F_WRLCK)).map_err(|errno| match errno {
             Errno::EACCES | Errno::EAGAIN => io::ErrorKind::WouldBlock.into(),
-            other => io::Error::from(other),
+            other => explain(other),
         })?;
         let mut locked = Self { file, directory: None, process: Process::current() };
         if let Some(directory) = open_parent(path)
@@ -67,7 +67,23 @@ impl Drop for LockedFile {
 /// Whether a broker or a [`LockedFile`] holds the open file. It takes no lock, and so cannot block a broker that is
 /// starting.
 pub(super) fn is_file_locked(file: &File) -> io::Result<bool> {
-    Ok(conflicts(file, whole_file(libc::F_RDLCK))?)
+    conflicts(file, whole_file(libc::F_RDLCK)).map_err(explain)
+}
+
+/// Names the missing feature, if that is why a call on a lock has failed.
+fn explain(errno: Errno) -> io::Error {
+    match errno {
+        // The arguments are always valid, so `EINVAL` means that the kernel does not know the command.
+        Errno::EINVAL | Errno::ENOSYS | Errno::EOPNOTSUPP => io::Error::new(
+            io::ErrorKind::Unsupported,
+            format!(
+                "this kernel, sandbox or file system has no open file description locks (F_OFD_SETLK: {}); use Linux 3.15 \
+                 or later, or a newer sandbox, and a local file system",
+                errno.desc()
+            ),
+        ),
+        other => other.into(),
+    }
 }
 
 /// Whether a [`LockedFile`] holds a path, even if its file was removed or replaced since.

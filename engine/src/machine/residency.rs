@@ -1,20 +1,30 @@
 //! Samples which pages of a file are in the page cache, so that a load can choose between mapping and direct I/O.
 //!
-//! `mincore` answers without changing the cache. But systemd's `SystemCallFilter=@system-service` kills a process that
-//! calls it, and a process cannot ask what its filter allows. So a thread with any seccomp filter uses non-blocking
-//! reads instead.
+//! No method works everywhere, so the first of these that has an answer is used:
+//!
+//! 1. `mincore` answers without changing the cache, but only to a caller that owns the file or may write it. And
+//!    systemd's `SystemCallFilter=@system-service` kills a process that calls it. A process cannot ask what its filter
+//!    allows, so a thread with any seccomp filter, such as Docker's, skips this method.
+//! 2. A read that may not wait fails for a page that is not cached. Overlayfs and tmpfs refuse such reads.
+//! 3. Touching a mapped page that is not cached counts as a major fault. That waits for the disk, so this method stops
+//!    at the first such page, and cannot tell a cold file from a partly cached one.
 #![expect(unsafe_code, reason = "these system calls have no safe form here")]
 
 use std::collections::hash_map::RandomState;
 use std::fs::File;
 use std::hash::BuildHasher;
-use std::io;
+use std::io::{self, Read};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 use nix::errno::Errno;
 use nix::libc;
+use nix::sys::resource::{UsageWho, getrusage};
+
+/// A page fault costs several times as much as the other methods' samples, so a file gets at most one for this many
+/// bytes, besides those at its two ends.
+const BYTES_PER_FAULT: u64 = 1 << 20;
 
 /// The sampled page cache residency of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,24 +53,41 @@ impl Cache {
 /// the first and last page. An empty file is warm. The result is mixed if the file cannot be mapped, is shorter than
 /// `len`, or the kernel hides its residency.
 ///
-/// Sampling normally leaves the cache unchanged. Under a seccomp filter it uses reads, which may make the kernel load
-/// the sampled pages that are not cached.
+/// Where `mincore` is not used, the kernel may load sampled pages that were not cached.
 ///
-/// Cost: two mappings, no reads, and a system call per sample. If every page is sampled, one call covers them all.
+/// Cost: up to three mappings, and up to three system calls per sample. It waits for at most one read from the disk.
 pub(crate) fn residency(file: &File, len: u64, samples: usize) -> Cache {
     if len == 0 {
         return Cache::Warm;
     }
     let samples = samples.max(2) as u64;
-    let counts = if has_seccomp_filter() {
-        count_with_reads(file, len, samples)
-    } else {
-        count_with_mincore(file, len, samples)
-    };
-    match counts {
-        Ok(counts) if counts.cached == counts.sampled => Cache::Warm,
-        Ok(counts) if counts.cached == 0 => Cache::Cold,
-        _ => Cache::Mixed,
+
+    if !has_seccomp_filter()
+        && let Ok(counts) = count_with_mincore(file, len, samples)
+    {
+        return counts.state();
+    }
+    if let Ok(counts) = count_with_reads(file, len, samples) {
+        return counts.state();
+    }
+    match is_warm_by_faults(file, len, samples) {
+        Ok(true) => Cache::Warm,
+        Ok(false) | Err(_) => Cache::Mixed,
+    }
+}
+
+/// The residency of every page of a file, for a benchmark. It never changes the cache, and the result is mixed only if
+/// the file is partly cached. An empty file is warm.
+///
+/// It calls `mincore` under any seccomp filter, so systemd's filter kills the process.
+///
+/// # Errors
+/// `PermissionDenied` if the kernel hides the residency, or the error of mapping the file.
+pub fn exact_residency(file: &File) -> io::Result<Cache> {
+    let every_page = u64::MAX;
+    match file.metadata()?.len() {
+        0 => Ok(Cache::Warm),
+        len => Ok(count_with_mincore(file, len, every_page)?.state()),
     }
 }
 
@@ -70,7 +97,18 @@ struct SampleCounts {
     sampled: usize,
 }
 
-fn has_seccomp_filter() -> bool {
+impl SampleCounts {
+    fn state(&self) -> Cache {
+        match self.cached {
+            0 => Cache::Cold,
+            cached if cached == self.sampled => Cache::Warm,
+            _ => Cache::Mixed,
+        }
+    }
+}
+
+/// Whether a seccomp filter restricts the system calls of this thread.
+pub fn has_seccomp_filter() -> bool {
     // SAFETY: this operation takes no arguments, and only returns a number.
     unsafe { libc::prctl(libc::PR_GET_SECCOMP) > 0 }
 }
@@ -100,6 +138,48 @@ fn count_with_reads(file: &File, len: u64, samples: u64) -> io::Result<SampleCou
     Ok(SampleCounts { cached, sampled: pages.len() })
 }
 
+/// Whether the sampled pages can all be touched without a major fault.
+fn is_warm_by_faults(file: &File, len: u64, samples: u64) -> io::Result<bool> {
+    let mapping = map_at_least(file, len)?;
+    // Without this advice, a miss would also read the pages around it.
+    mapping.advise(Advice::Random)?;
+    let page_bytes = page_bytes()?;
+    let pages = sampled(len.div_ceil(page_bytes as u64), samples.min(2 + len / BYTES_PER_FAULT));
+
+    // The kernel touches each page, by copying a byte of it into a pipe. If a broker has truncated the file, or the disk
+    // fails, that is an error, where a read by this thread would raise SIGBUS.
+    let (mut pipe_reader, pipe_writer) = io::pipe()?;
+    let before = getrusage(UsageWho::RUSAGE_THREAD)?;
+    let mut after = before;
+    // In this order, a cold file gets only its last page loaded, which does not disturb the readahead of a scan.
+    for &page in pages.iter().rev() {
+        let byte = mapping.as_ptr().wrapping_add(page as usize * page_bytes);
+        // SAFETY: the descriptor is open, and the kernel only reads one byte, which is inside the mapping.
+        Errno::result(unsafe { libc::write(pipe_writer.as_raw_fd(), byte.cast(), 1) })?;
+        pipe_reader.read_exact(&mut [0])?;
+
+        after = getrusage(UsageWho::RUSAGE_THREAD)?;
+        if after.major_page_faults() > before.major_page_faults() {
+            return Ok(false);
+        }
+    }
+
+    // The first touch of a new mapping always faults. A sandbox that has not counted it would not count a miss either.
+    if after.minor_page_faults() == before.minor_page_faults() {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    Ok(true)
+}
+
+/// Maps a whole file, and fails if it is shorter than `len`.
+fn map_at_least(file: &File, len: u64) -> io::Result<MmapRaw> {
+    let mapping = MmapOptions::new().map_raw_read_only(file)?;
+    if (mapping.len() as u64) < len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(mapping)
+}
+
 /// Samples by asking `mincore` about a mapping of the file.
 fn count_with_mincore(file: &File, len: u64, samples: u64) -> io::Result<SampleCounts> {
     const GIB: u64 = 1 << 30;
@@ -108,13 +188,11 @@ fn count_with_mincore(file: &File, len: u64, samples: u64) -> io::Result<SampleC
     let file_len = file.metadata()?.len();
     let past_end = (file_len + GIB).next_multiple_of(GIB);
     if count_cached(&MmapOptions::new().offset(past_end).len(1).map_raw_read_only(file)?, 0..1)? > 0 {
-        return Err(io::ErrorKind::PermissionDenied.into());
+        let reason = "the kernel shows it only to a user who owns the file or may write it, and some sandboxes to none";
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
 
-    let mapping = MmapOptions::new().map_raw_read_only(file)?;
-    if (mapping.len() as u64) < len {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
+    let mapping = map_at_least(file, len)?;
     let page_count = len.div_ceil(page_bytes()? as u64);
     if samples >= page_count {
         let cached = count_cached(&mapping, 0..page_count as usize)?;
@@ -196,7 +274,11 @@ mod tests {
             for advice in [PosixFadviseAdvice::POSIX_FADV_DONTNEED, PosixFadviseAdvice::POSIX_FADV_RANDOM] {
                 posix_fadvise(&self.1, 0, 0, advice).expect("advice");
             }
-            assert_eq!(self.sample_cache(BYTES), Cache::Cold);
+            assert_eq!(self.cached_pages(), 0);
+        }
+
+        fn cached_pages(&self) -> usize {
+            count_with_mincore(&self.1, BYTES as u64, u64::MAX).expect("an answer").cached
         }
 
         fn sample_cache(&self, samples: usize) -> Cache {
@@ -237,6 +319,32 @@ mod tests {
         file.read(0, BYTES);
         assert_eq!(file.sample_cache(BYTES), Cache::Warm);
         assert_eq!(residency(&file.1, 2 * BYTES as u64, 64), Cache::Mixed, "shorter than it should be");
+    }
+
+    #[test]
+    #[cfg_attr(miri, ignore = "no page cache there")]
+    fn page_faults_show_that_a_mapped_file_is_warm() {
+        let file = SampledFile::new("faults-warm");
+        // Mapped pages are in the page cache even where reads and writes bypass it, as on ZFS.
+        let _mapping = MmapOptions::new().populate().map_raw_read_only(&file.1).expect("a mapping");
+
+        assert!(is_warm_by_faults(&file.1, BYTES as u64, 64).expect("an answer"));
+        assert!(is_warm_by_faults(&file.1, BYTES as u64 + 1, 64).is_err(), "shorter than it should be");
+    }
+
+    #[test]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+    fn page_faults_stop_at_the_first_page_that_is_not_cached() {
+        let file = SampledFile::new("faults-cold");
+        file.cool();
+        assert!(!is_warm_by_faults(&file.1, BYTES as u64, 64).expect("an answer"));
+        assert_eq!(file.cached_pages(), 1);
+
+        file.read(0, 1);
+        assert!(
+            !is_warm_by_faults(&file.1, BYTES as u64, 64).expect("an answer"),
+            "only both ends are cached"
+        );
     }
 
     #[test]

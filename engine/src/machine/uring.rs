@@ -41,7 +41,7 @@ mod buffers;
 ///
 /// # Errors
 /// The kernel's error; `Unsupported` if io_uring lacks the read operation (before Linux 5.6).
-pub(crate) fn probe(readers: usize) -> io::Result<()> {
+pub fn probe(readers: usize) -> io::Result<()> {
     let mut ring = IoUring::new(2)?;
     let _others: Vec<IoUring> = (1..readers).map(|_| IoUring::new(2)).collect::<io::Result<_>>()?;
     let mut operations = Probe::new();

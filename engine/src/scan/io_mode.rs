@@ -17,8 +17,8 @@ pub enum IoChoice {
     /// segment supports it. Uses positioned reads in all other cases. An empty log counts as cached.
     ///
     /// Positioned reads are also used if a broker has locked a directory, if there are many segments of under 64 KiB on
-    /// average, or if the storage cannot report what is cached. Overlayfs and tmpfs cannot report that under a seccomp
-    /// filter, such as Docker's.
+    /// average, or if the storage cannot report what is cached. Under a seccomp filter, such as Docker's, overlayfs
+    /// reports only whether every sample is cached.
     ///
     /// As with [`Mmap`](Self::Mmap), files must not be truncated during the load. A broker is detected by its lock. If
     /// another process may write to the files, choose [`Pread`](Self::Pread).

@@ -20,7 +20,8 @@ use redrive::store::{Store, StoreError, TableOptions, Topic, TopicConfig};
 use redrive::{TransactionFilter, block_on};
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::kernel_probe::{require_eviction, require_uring};
-use redrive_tests::seccomp::{as_system_service, refuse_new_threads};
+use redrive_tests::scale::scratch_dir;
+use redrive_tests::seccomp::{as_system_service, refuse_new_threads, without_ofd_locks};
 
 use super::support::{DIR, Outcome, eventually, in_memory};
 
@@ -258,7 +259,45 @@ fn under_a_system_call_filter_a_load_tells_warm_from_cold_or_says_mixed() -> Out
     }
     // Some other file systems, such as overlayfs, refuse reads that may not wait.
     let is_ext4 = fstatfs(&segment)?.filesystem_type() == EXT4_SUPER_MAGIC;
-    assert!(found == [Cache::Warm, Cache::Cold] || !is_ext4 && found == [Cache::Mixed; 2], "{found:?}");
+    assert!(
+        found == [Cache::Warm, Cache::Cold] || !is_ext4 && found == [Cache::Warm, Cache::Mixed],
+        "{found:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn under_a_system_call_filter_a_log_in_the_page_cache_is_mapped() -> Outcome {
+    if ran_in_child() {
+        return Ok(());
+    }
+    // The temporary directory is on overlayfs in a container, and the scratch directory is on tmpfs elsewhere. Both
+    // refuse reads that may not wait.
+    for directory in [tempfile::tempdir()?, scratch_dir()?] {
+        let store = Store::open(&directory)?;
+        store.producer("writer")?;
+        store.close()?;
+        let load = |io| redrive::replay(directory.path())?.io(io).run();
+        // A mapping fills the page cache even where reads and writes bypass it, as on ZFS.
+        load(IoChoice::Mmap)?;
+
+        let loaded = as_system_service(|| load(IoChoice::Auto))?;
+        assert!(loaded.get("writer")?.is_some());
+        assert_eq!((loaded.cache, loaded.io), (Cache::Warm, IoUsed::Mmap), "{directory:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_kernel_without_open_file_description_locks_is_named_in_the_error() -> Outcome {
+    let directory = closed_store()?;
+    let open = without_ofd_locks(|| Store::open(&directory)).err().ok_or("the store opened")?;
+    let load =
+        without_ofd_locks(|| redrive::replay(directory.path())?.run()).err().ok_or("the log loaded")?;
+
+    for error in [open.to_string(), load.to_string()] {
+        assert!(error.contains("has no open file description locks"), "{error}");
+    }
     Ok(())
 }
 

@@ -7,9 +7,10 @@
 //! force the exit after [`GRACE`].
 
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{io, thread};
 
 use parking_lot::Mutex;
+use redrive::internals::is_signal_ignored;
 use redrive::replay::Cancel;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
@@ -63,7 +64,7 @@ pub(crate) fn handle_all() -> Result<(), Failure> {
     state.has_signal = false;
     state.is_command_line = true;
     state.listen(SIGTERM)?;
-    if !is_ignored(SIGHUP) {
+    if !is_signal_ignored(SIGHUP) {
         state.listen(SIGHUP)?;
     }
     state.listen(SIGINT)
@@ -125,12 +126,4 @@ fn respond(signal: i32) {
         thread::sleep(GRACE);
         exit_now(status, "");
     }
-}
-
-/// Whether the process was started with a signal ignored, as `nohup` does for SIGHUP.
-fn is_ignored(signal: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    mask & (1 << (signal - 1)) != 0
 }

@@ -275,14 +275,15 @@ fn truncation_by_a_running_broker_exits_with_3() {
 }
 
 #[test]
-fn the_io_mode_and_cache_state_are_reported() {
+fn the_io_mode_and_page_cache_state_are_reported() {
     let root = tempfile::tempdir().unwrap();
     write_log(root.path(), 0, &batches(&[(b"a", Some(value(1)))]));
     let dir = root.path().to_str().unwrap();
-    // Freshly written files are in the page cache, if the file system reports residency.
+    // A mapping fills the page cache even where reads and writes bypass it, as on ZFS.
+    redrive(["replay", "--io", "mmap", dir]).expect(0);
     let document = redrive(["replay", "--format", "json", dir]).expect(0).json();
-    let (cache, io) = (document["cache"].as_str().unwrap(), document["io"].as_str().unwrap());
-    assert!(matches!((cache, io), ("warm", "mmap") | ("mixed", "pread")), "{cache} {io}");
+    let cache = document["cache"].as_str().unwrap();
+    assert_eq!((cache, document["io"].as_str().unwrap()), ("warm", "mmap"));
     let text = redrive(["replay", "--io", "pread", dir]).expect(0);
     assert!(text.text().contains(&format!(" · page cache: {cache} · pread, 1 thread\n")), "{}", text.text());
 
