@@ -59,6 +59,19 @@ pub(super) fn identity(id: Option<FileId>) -> [u64; 2] {
     id.and_then(|id| id.of_original()).unwrap_or_default()
 }
 
+/// Whether a path is named like a numbered journal file.
+pub(crate) fn is_journal_file(path: &Path) -> bool {
+    path.file_name().and_then(|name| parse_number(name.to_str()?)).is_some()
+}
+
+/// The number in a journal file's name. It counts only as [`JournalFiles::path`] writes it, without a sign or leading
+/// zeros.
+fn parse_number(name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(PREFIX)?;
+    let number: i64 = digits.parse().ok()?;
+    u64::try_from(number).ok().filter(|number| number.to_string() == digits)
+}
+
 /// The journal files in a directory.
 #[derive(Debug)]
 pub(crate) struct JournalFiles {
@@ -73,12 +86,6 @@ pub(crate) struct JournalFiles {
 impl JournalFiles {
     pub(crate) fn list(storage: &Arc<dyn Storage>, directory: &Path) -> Result<Self, Error> {
         let entries = list_names(&**storage, directory).map_err(Error::io("list", directory))?;
-        // A name counts only if it has the number as `path` writes it, without a sign or leading zeros.
-        let parse_number = |name: &str| {
-            let digits = name.strip_prefix(PREFIX)?;
-            let number: i64 = digits.parse().ok()?;
-            u64::try_from(number).ok().filter(|number| number.to_string() == digits)
-        };
         let mut numbers = Vec::new();
         let mut number_min = 0;
         for entry in &entries {

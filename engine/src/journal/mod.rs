@@ -35,7 +35,7 @@ mod tests;
 
 pub(crate) use contents::{Contents, Expected, StoredJournal};
 pub(crate) use facts::{AbortDigest, Expirations, Fact, Facts};
-pub(crate) use files::{JournalFiles, WITNESS, create_witness};
+pub(crate) use files::{JournalFiles, WITNESS, create_witness, is_journal_file};
 pub(crate) use format::{LogEnd, LogEntry};
 pub(crate) use journal::{Journal, JournaledLog, SegmentSink, SyncedLog};
 

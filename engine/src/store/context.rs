@@ -69,7 +69,7 @@ const TICK_MS_MAX: i64 = 100;
 pub(crate) struct Context {
     pub(crate) options: StoreOptions,
     pub(crate) settings: Settings,
-    /// Checks that the store's directory has not been removed or replaced. It is also the storage in `options`.
+    /// Checks that the store's directory has not been removed, emptied or replaced. It is also the storage in `options`.
     guard: Arc<DirectoryGuard>,
     /// The storage of the logs.
     pub(crate) files: FileCache,
@@ -274,7 +274,7 @@ impl Context {
         }
     }
 
-    /// Stops the store if its directory was removed or replaced. Cost: one `stat`.
+    /// Stops the store if its directory was removed, emptied or replaced. Cost: one `stat`.
     pub(crate) fn watch_directory(&self) {
         if let Err(error) = self.guard.check() {
             self.stopped.set(error.into());

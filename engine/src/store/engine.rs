@@ -94,7 +94,7 @@ impl Engine {
         } = recovery::open_root(&path, &options, Purpose::Run, &mut phases)?;
         guard.guard(root.path());
 
-        let context = Context::new(options, settings, guard, files, journal);
+        let context = Context::new(options, settings, Arc::clone(&guard), files, journal);
         let scheduler = context.scheduler.clone();
         let syncer = Syncer::with_owner(move |due| scheduler.schedule(&Job::Sync, due));
         let directory = Directory {
@@ -119,6 +119,9 @@ impl Engine {
         if let Some(journal) = &engine.context().journal {
             let directory = engine.catalog().directory()?;
             new_journal::start(journal, &directory.root, &directory.file)?;
+        } else {
+            // Every store has this partition, and never deletes it.
+            guard.anchor_at(&engine.path.join(format!("{TRANSACTION_STATE_TOPIC}-0")));
         }
         // Start the jobs only after the new journal, because they change segments. If this open is interrupted before
         // the new journal has started, the segments must still match the old journal.

@@ -31,7 +31,7 @@ use crate::machine::fork::ProcessBound;
 /// A failed write or sync stops the store: writes and waits return that error until it is reopened, and reads keep
 /// working. [`check`](Self::check) also reports failures that are retried.
 ///
-/// The store also stops if its directory is removed, moved or replaced, and writes nothing to a directory that has
+/// The store also stops if its directory is removed, moved, emptied or replaced, and writes nothing to a directory that has
 /// taken the path. It notices that within about 0.1 s of its next write, and at once in `check`, [`sync`](Self::sync)
 /// and `close`.
 ///

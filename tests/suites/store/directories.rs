@@ -192,6 +192,82 @@ fn a_store_that_only_appends_notices_that_its_directory_is_gone() -> Outcome {
     Ok(())
 }
 
+/// Does what `rm -rf DIRECTORY/*` does to a mount point: the directory and its `.lock` stay.
+fn empty(directory: &Path) -> io::Result<()> {
+    // Renaming each entry away cannot fail if the store creates a file in it concurrently.
+    let trash = tempfile::tempdir_in(directory.join(".."))?;
+    move_visible_entries(directory, trash.path())
+}
+
+fn move_visible_entries(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let name = entry?.file_name();
+        if name.as_encoded_bytes().starts_with(b".") {
+            continue;
+        }
+        match fs::rename(from.join(&name), to.join(&name)) {
+            // The store has renamed a temporary file.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            moved => moved?,
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
+    // Each sync switches to the journal's other file.
+    for syncs in 0..3 {
+        let parent = scratch_dir()?;
+        let [volume, backup] = ["volume", "backup"].map(|name| parent.path().join(name));
+        let old = Store::open(&volume)?;
+        let orders = old.topic("orders", TopicConfig::partitions(1))?;
+        orders.append(0, "key", "backed up")?;
+        old.backup(&backup)?;
+        for _ in 0..syncs {
+            orders.append(0, "key", "later")?;
+            old.sync()?;
+        }
+        old.check()?;
+
+        empty(&volume)?;
+        move_visible_entries(&backup, &volume)?;
+        let restored = files(&volume)?;
+        let error = old.close().err().ok_or("the close succeeded")?;
+        assert!(error.to_string().contains("its files were deleted"), "{error}");
+        assert!(files(&volume)? == restored, "the old store has written to the backup");
+
+        assert_eq!(values(&topic(&Store::open(&volume)?, "orders")?, 0), ["backed up"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_that_only_appends_notices_that_its_volume_was_emptied() -> Outcome {
+    let parent = scratch_dir()?;
+    let volume = parent.path().join("volume");
+    let store = Store::open(&volume)?;
+    let orders = store.topic("orders", TopicConfig::partitions(1))?;
+
+    empty(&volume)?;
+    eventually(|| orders.append(0, "key", "value").is_err());
+    assert!(block_on(store.failed()).to_string().contains("its files were deleted"));
+    Ok(())
+}
+
+#[test]
+fn a_replicated_store_whose_volume_is_emptied_fails_its_check() -> Outcome {
+    let parent = scratch_dir()?;
+    let volume = parent.path().join("volume");
+    let store = Store::options().replicated().open(&volume)?;
+    store.check()?;
+
+    empty(&volume)?;
+    let error = store.check().err().ok_or("the check passed")?;
+    assert!(error.to_string().contains("its files were deleted"), "{error}");
+    Ok(())
+}
+
 #[test]
 fn a_directory_that_is_only_named_like_a_partition_is_left_alone() -> Outcome {
     let disk = restore(&closed()?);
