@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use redrive::Offset;
 use redrive::batch::{BatchBuilder, NewRecord};
-use redrive::replay::{Cancel, Loaded, TransactionEntry};
+use redrive::replay::{Cancel, IoChoice, Loaded, TransactionEntry};
 use redrive::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionState, encode_key, partition_for};
 
 use crate::scratch::ScratchDirectory;
@@ -31,8 +31,9 @@ const PARTITIONS_MAX: u32 = 10_000;
 const SEGMENT_BYTES: usize = 100 << 20;
 /// The write buffers of all partitions together.
 const BUFFER_BYTES: usize = 16 << 20;
-/// An upper bound for what a load needs for each id, besides a copy of the id.
-const INDEX_BYTES_PER_ID: u64 = 64;
+/// An upper bound for what a mapped load needs for each id. It keeps no copy of the id, and its tables take about half of
+/// this once they have stopped growing.
+const INDEX_BYTES_PER_ID: u64 = 32;
 
 /// The number of ids in each transaction state. The index is the state's discriminant.
 type StateCounts = [u64; TransactionState::ALL.len()];
@@ -56,8 +57,10 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
     }
     let written = write_ids(&mut writers, partitions, &samples, ids, cancel)?;
 
+    // The copy is private and has just been written, so map it even where the kernel does not say what is cached.
+    let replay = redrive::replay(directory.path())?.io(IoChoice::Mmap);
     // `()` is the observer of the load's progress, and ignores it.
-    let loaded = redrive::replay(directory.path())?.run_with(&mut (), cancel)?;
+    let loaded = replay.run_with(&mut (), cancel)?;
     let segments: Vec<_> = writers.into_iter().flat_map(|writer| writer.segments).collect();
     let plain_read = time_plain_read(&segments, loaded.threads)?;
 
@@ -74,15 +77,13 @@ pub(crate) fn replay_copy(input: &Loaded, ids: u64, cancel: &Cancel) -> Result<G
 /// copy that does not fit is refused before it is written.
 fn create_directory(samples: &[TransactionEntry], ids: u64) -> Result<ScratchDirectory, Box<dyn Error>> {
     let mut sample_bytes = 0;
-    let mut id_bytes = 0;
     for sample in samples {
         // Every number in the copy is below `ids`, so this id has the longest suffix.
         let id = new_id(sample, ids);
         sample_bytes += encode_batch(Offset(0), &id, sample)?.len();
-        id_bytes += id.len();
     }
     let log_bytes = ids.saturating_mul(sample_bytes.div_ceil(samples.len()) as u64);
-    let index_bytes = ids.saturating_mul(INDEX_BYTES_PER_ID + id_bytes.div_ceil(samples.len()) as u64);
+    let index_bytes = ids.saturating_mul(INDEX_BYTES_PER_ID);
     ScratchDirectory::create(log_bytes, index_bytes)
 }
 

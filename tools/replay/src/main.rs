@@ -224,7 +224,8 @@ fn summary_of_copy(copy: &GrownLog) -> String {
     // The kernel may evict the copy while it is being written.
     let source = match loaded.cache {
         Cache::Warm => "both from the page cache",
-        _ => "the replay did not find all of them in the page cache",
+        Cache::Cold => "the replay did not find them in the page cache",
+        Cache::Mixed => "it is unknown how much of them was in the page cache",
     };
 
     let lines = [

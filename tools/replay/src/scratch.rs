@@ -8,6 +8,7 @@ use std::{env, fs, panic, thread};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::statvfs::statvfs;
 use nix::unistd::mkdtemp;
+use redrive::internals::is_signal_ignored;
 use redrive::replay::{Cancel, memory_limit};
 
 use crate::units::bytes;
@@ -19,13 +20,17 @@ impl ScratchDirectory {
     /// Creates the directory. Fails if the log would not fit on its disk, or if the log and its index would not fit in
     /// memory together.
     pub(crate) fn create(log_bytes: u64, index_bytes: u64) -> Result<Self, Box<dyn Error>> {
-        let parent = env::temp_dir();
+        // `env::temp_dir` would take an empty value for a path.
+        let chosen = env::var_os("TMPDIR").filter(|directory| !directory.is_empty());
+        let parent = PathBuf::from(chosen.unwrap_or_else(|| "/tmp".into()));
         let place = parent.display();
         let unusable = |error| format!("cannot write to {place}: {error}; set TMPDIR to another directory");
 
         let disk = statvfs(&parent).map_err(unusable)?;
         let free_disk = disk.blocks_available().saturating_mul(disk.fragment_size());
-        if log_bytes > free_disk {
+        // ramfs, and a tmpfs without a limit, report no blocks at all.
+        let has_size = disk.blocks() > 0;
+        if has_size && log_bytes > free_disk {
             let needed = bytes(log_bytes);
             let free = bytes(free_disk);
             return Err(format!(
@@ -104,7 +109,10 @@ impl Interruption {
     /// Blocks those signals, and starts a thread that waits for them. Call this before any other thread starts, because
     /// a thread inherits the blocked signals only when it starts.
     pub(crate) fn catch() -> Result<Self, Box<dyn Error>> {
-        let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT]);
+        let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]);
+        if !is_signal_ignored(Signal::SIGHUP as i32) {
+            signals.add(Signal::SIGHUP);
+        }
         signals.thread_block()?;
 
         let interruption = Self { cancel: Cancel::new(), signal: Arc::default() };

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -164,20 +164,72 @@ fn a_size_that_is_not_a_positive_number_is_refused_with_the_usage() {
     }
 }
 
-#[test]
-fn ctrl_c_deletes_the_copy() {
-    let temporary = tempfile::tempdir().unwrap();
-    let entries = || fs::read_dir(temporary.path()).unwrap().count();
-    let mut command = grow_command(&fixtures().join("txn-state-50"), "2000000", temporary.path());
-    let mut child = command.stdout(Stdio::null()).spawn().unwrap();
+/// Sends a signal once the command has created its copy. Returns the exit code, and checks that the copy is deleted.
+fn signal_during_copy(mut command: Command, temporary: &Path, signal: Signal) -> Option<i32> {
+    let entries = || fs::read_dir(temporary).unwrap().count();
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
     while entries() == 0 {
         assert_eq!(child.try_wait().unwrap(), None, "the program ended without a copy");
         thread::sleep(Duration::from_millis(2));
     }
 
-    kill(Pid::from_raw(child.id() as i32), Signal::SIGINT).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(130));
+    kill(Pid::from_raw(child.id() as i32), signal).unwrap();
+    let status = child.wait().unwrap();
     assert_eq!(entries(), 0);
+    status.code()
+}
+
+#[test]
+fn ctrl_c_deletes_the_copy() {
+    let temporary = tempfile::tempdir().unwrap();
+    let command = grow_command(&fixtures().join("txn-state-50"), "2000000", temporary.path());
+    assert_eq!(signal_during_copy(command, temporary.path(), Signal::SIGINT), Some(130));
+}
+
+#[test]
+fn under_nohup_a_hangup_does_not_end_the_run() {
+    let temporary = tempfile::tempdir().unwrap();
+    let grow = grow_command(&fixtures().join("txn-state-50"), "300000", temporary.path());
+    let mut command = Command::new("nohup");
+    command.arg(grow.get_program()).args(grow.get_args()).env("TMPDIR", temporary.path());
+    assert_eq!(signal_during_copy(command, temporary.path(), Signal::SIGHUP), Some(0));
+}
+
+#[test]
+fn an_empty_tmpdir_counts_as_unset() {
+    let mut command = grow_command(&fixtures().join("txn-state-50"), "10", Path::new(""));
+    let with_empty = command.output().unwrap();
+    let without = command.env_remove("TMPDIR").output().unwrap();
+    assert_eq!((with_empty.status, with_empty.stderr), (without.status, without.stderr));
+}
+
+/// Grows the fixture in a mount namespace of its own, which the shell commands in `setup` prepare.
+fn grow_after_mounts(setup: &str, ids: &str) -> Output {
+    let temporary = tempfile::tempdir().unwrap();
+    let grow = grow_command(&fixtures().join("txn-state-50"), ids, temporary.path());
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "sh", "-ec", &format!("{setup}; exec \"$@\""), "sh"]);
+    command.arg(grow.get_program()).args(grow.get_args()).env("TMPDIR", temporary.path());
+    command.output().unwrap()
+}
+
+#[test]
+#[ignore = "needs user namespaces; run by .ci/run external"]
+fn a_file_system_that_reports_no_size_can_hold_the_copy() {
+    let output = grow_after_mounts(r#"mount -t ramfs ramfs "$TMPDIR""#, "1000");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs user namespaces; run by .ci/run external"]
+fn a_container_of_512_mib_has_memory_for_two_million_ids_but_not_for_four() {
+    let limit = "mount -t tmpfs limits /sys/fs/cgroup; cd /sys/fs/cgroup; mkdir memory; \
+                 echo 536870912 | tee memory.max >memory/memory.limit_in_bytes";
+    let output = grow_after_mounts(limit, "2000000");
+    assert!(output.status.success(), "{output:?}");
+
+    let output = grow_after_mounts(limit, "4000000");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("of memory"), "{output:?}");
 }
 
 #[test]
