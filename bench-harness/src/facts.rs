@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::thread;
 
+use redrive::internals::{free_container_memory, has_seccomp_filter, probe_uring};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Outcome;
@@ -44,6 +45,18 @@ pub struct Facts {
 impl Facts {
     pub(crate) fn short_commit(&self) -> String {
         format!("{:.7}{}", self.commit, if self.commit.ends_with('+') { "+" } else { "" })
+    }
+
+    /// Describes each restriction of this process that is typical of a container, and that can change a figure.
+    pub(crate) fn limits(&self) -> Vec<String> {
+        let machine_bytes = number_after("/proc/meminfo", "MemAvailable:").unwrap_or(0) * 1024;
+        let limits = [
+            (has_seccomp_filter(), "a seccomp filter"),
+            (probe_uring(1).is_err(), "no io_uring"),
+            (self.file_system.starts_with("overlay"), "data on overlayfs"),
+            (free_container_memory().is_some_and(|bytes| bytes < machine_bytes), "a memory limit"),
+        ];
+        limits.into_iter().filter(|(applies, _)| *applies).map(|(_, name)| name.to_owned()).collect()
     }
 
     /// Describes this machine and the file system of `data`.
@@ -96,7 +109,7 @@ pub(crate) fn memory_bytes() -> u64 {
 
 /// Memory that is free or reclaimable, bytes.
 pub(crate) fn available_memory_bytes() -> u64 {
-    meminfo("MemAvailable:")
+    meminfo("MemAvailable:").min(free_container_memory().unwrap_or(u64::MAX))
 }
 
 /// Free space of the file system that holds `dir`, bytes.

@@ -1,18 +1,25 @@
 //! Warms or evicts files, and verifies their page cache state.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use redrive::io::{self, FileSystem, Storage};
+use redrive::internals::exact_residency;
+use redrive::io;
 use serde::{Deserialize, Serialize};
 
 use crate::error::BenchError;
+use crate::logs::ONE_THREAD;
 use crate::read;
 
 /// Attempts to reach a state. A busy machine may evict pages while others are read.
 const TRIES: usize = 3;
+
+/// The reason that [`bring_and_check`] gives if no file in the directory can ever be cold.
+pub(crate) const NO_EVICTION: &str =
+    "the file system keeps its files in memory, as tmpfs does; put --data on a disk";
 
 /// State of the page cache before a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
@@ -63,7 +70,29 @@ pub fn bring_and_check(files: &[PathBuf], cache: Cache) -> Result<Result<(), Str
         bring(files, cache)?;
         checked = check(files, cache);
     }
+
+    if checked.is_err()
+        && cache == Cache::Cold
+        && let Some(directory) = files.first().and_then(|file| file.parent())
+        && keeps_files_in_memory(directory).unwrap_or(false)
+    {
+        return Ok(Err(NO_EVICTION.to_owned()));
+    }
     Ok(checked)
+}
+
+/// Whether even a new file, which nothing else uses, stays cached after its eviction.
+fn keeps_files_in_memory(directory: &Path) -> std::io::Result<bool> {
+    let mut file = tempfile::tempfile_in(directory)?;
+    file.write_all(&[1; 64 << 10])?;
+    evict(&file)?;
+    Ok(exact_residency(&file)? == io::Cache::Warm)
+}
+
+fn evict(file: &File) -> std::io::Result<()> {
+    // The kernel cannot drop dirty pages, so sync them first. Below, a length of 0 means the whole file.
+    file.sync_data()?;
+    Ok(posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
 }
 
 /// Warms or evicts the files. Use [`check`] to verify the result.
@@ -75,13 +104,15 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
         match cache {
             Cache::Warm => {
                 read::through_cache(path).map_err(BenchError::io("read", path))?;
+                // On ZFS, only a mapping fills the page cache.
+                let file = std::slice::from_ref(path);
+                if check(file, Cache::Warm).is_err() {
+                    read::first(file, ONE_THREAD)?;
+                }
             }
             Cache::Cold => {
                 let file = File::open(path).map_err(BenchError::io("open", path))?;
-                // The kernel cannot drop dirty pages, so sync them first. Below, a length of 0 means the whole file.
-                file.sync_data().map_err(BenchError::io("sync", path))?;
-                posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
-                    .map_err(|errno| BenchError::io("drop the cached pages of", path)(errno.into()))?;
+                evict(&file).map_err(BenchError::io("drop the cached pages of", path))?;
             }
         }
     }
@@ -90,19 +121,18 @@ pub fn bring(files: &[PathBuf], cache: Cache) -> Result<(), BenchError> {
 
 /// Checks that every page of the files is in the given state.
 ///
-/// Uses `mincore`, which touches no page and is accurate for files that the caller owns.
+/// Uses `mincore`, which touches no page and is accurate for files that the caller owns. Unlike a load, it does so
+/// also under a seccomp filter, because every other method loads the pages that it asks about.
 pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
     let expected = match cache {
         Cache::Warm => io::Cache::Warm,
         Cache::Cold => io::Cache::Cold,
     };
-    // `cached` looks at a given number of pages. This number makes it look at all of them.
-    let pages_to_sample = usize::MAX;
     for path in files {
         let failed = |error| format!("cannot check the page cache of {}: {error}", path.display());
-        let file = FileSystem.open(path).map_err(failed)?;
-        let len = file.size().map_err(failed)?;
-        let found = if len == 0 { expected } else { file.cached(len, pages_to_sample) };
+        let file = File::open(path).map_err(failed)?;
+        let is_empty = file.metadata().map_err(failed)?.len() == 0;
+        let found = if is_empty { expected } else { exact_residency(&file).map_err(failed)? };
         if found != expected {
             return Err(format!(
                 "the page cache of {} was {}, not {}",
@@ -119,23 +149,35 @@ pub fn check(files: &[PathBuf], cache: Cache) -> Result<(), String> {
 mod tests {
     use super::*;
 
+    fn two_files(dir: &Path) -> [PathBuf; 2] {
+        ["a", "b"].map(|name| {
+            let path = dir.join(name);
+            fs::write(&path, vec![1; 300_000]).expect("written");
+            path
+        })
+    }
+
     #[test]
-    fn only_the_actual_page_cache_state_passes_the_check() {
+    fn warmed_files_pass_only_the_check_for_a_warm_cache() {
         let dir = tempfile::tempdir().expect("a directory");
-        let files = [dir.path().join("a"), dir.path().join("b")];
-        for file in &files {
-            fs::write(file, vec![1; 300_000]).expect("written");
-        }
+        let files = two_files(dir.path());
         bring(&files, Cache::Warm).expect("read");
+
         assert_eq!(check(&files, Cache::Warm), Ok(()));
         assert!(check(&files, Cache::Cold).is_err());
-        bring(&files, Cache::Cold).expect("dropped");
-        // tmpfs cannot evict its pages.
-        if check(&files, Cache::Cold).is_ok() {
-            assert!(check(&files, Cache::Warm).is_err());
-            bring(&files[..1], Cache::Warm).expect("read");
-            assert!(check(&files, Cache::Warm).is_err() && check(&files, Cache::Cold).is_err());
-        }
         assert!(check(&[dir.path().join("absent")], Cache::Warm).is_err());
+    }
+
+    #[test]
+    #[ignore = "needs a page cache that can be dropped; run by .ci/run external"]
+    fn evicted_files_stay_cold_however_often_they_are_checked() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = two_files(dir.path());
+        assert_eq!(bring_and_check(&files, Cache::Cold).expect("dropped"), Ok(()));
+        assert!(check(&files, Cache::Warm).is_err());
+        assert_eq!(check(&files, Cache::Cold), Ok(()));
+
+        bring(&files[..1], Cache::Warm).expect("read");
+        assert!(check(&files, Cache::Warm).is_err() && check(&files, Cache::Cold).is_err());
     }
 }

@@ -386,11 +386,17 @@ mod tests {
             assert_eq!((read.bytes, read.sum), (content.len() as u64 + 5000, expected), "{threads} threads");
             assert_eq!(buffered(&files, NonZero::new(threads).expect("not zero")).expect("read"), read.bytes);
         }
-        match cold(&files) {
-            Ok(read) => assert_eq!(read.bytes, content.len() as u64 + 5000),
-            // A file system in memory.
-            Err(BenchError::Io { source, .. }) if source.kind() == io::ErrorKind::InvalidInput => {}
-            Err(other) => panic!("{other}"),
-        }
+    }
+
+    #[test]
+    #[ignore = "needs direct I/O in the temporary directory; run by .ci/run external"]
+    fn a_cold_read_counts_every_byte() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let files = [4_206_649, 5000, 0].map(|len| {
+            let path = dir.path().join(len.to_string());
+            std::fs::write(&path, noise(len)).expect("written");
+            path
+        });
+        assert_eq!(cold(&files).expect("read").bytes, 4_211_649);
     }
 }

@@ -10,6 +10,9 @@ use crate::suite::{Ratio, Results, Unit, figure};
 /// The suffix of a case that is a prediction of its baseline.
 const ESTIMATE: &str = ", estimate";
 
+/// The words for a factor that is printed as 1.
+const SAME: &str = "the same";
+
 /// A ratio such as `2.5× slower (95% CI 2.1–3)`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Comparison {
@@ -53,9 +56,10 @@ impl Comparison {
         Some(Self { factor, direction, opposite, is_better, is_estimate })
     }
 
-    /// Whether the bounds include 1, so that the median's direction may be noise.
+    /// Whether the median's direction may be noise.
     pub(super) fn is_unclear(&self) -> bool {
-        self.factor.is_unclear()
+        // "No clear difference" would claim that an estimate is accurate, and few samples are no evidence for that.
+        if self.is_estimate { self.factor.includes_one() } else { self.factor.is_unclear() }
     }
 
     /// Formats the median alone.
@@ -66,7 +70,7 @@ impl Comparison {
 
 fn worded(factor: f64, direction: &str) -> String {
     match &*figure(factor) {
-        "1" => "the same".to_owned(),
+        "1" => SAME.to_owned(),
         factor => format!("{factor}× {direction}"),
     }
 }
@@ -74,12 +78,13 @@ fn worded(factor: f64, direction: &str) -> String {
 impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let MedianRatio { low, high, bounds, .. } = self.factor;
-        // The text of the bounds is left out if both read the same. Bounds on both sides of 1 each need their
-        // direction, as in "2× faster to 8× slower". Other bounds share the median's direction, as in "1.5–8".
+        // The bounds of an unclear ratio each need their direction, as in "2× faster to 8× slower". Other bounds share
+        // the median's direction, as in "1.5–8". Bounds that add nothing are left out.
         let ends = if self.is_unclear() {
-            let from = worded(low.recip().max(1.0), self.opposite);
+            let from =
+                if low < 1.0 { worded(low.recip(), self.opposite) } else { worded(low, self.direction) };
             let to = worded(high, self.direction);
-            (from != to).then(|| format!("{from} to {to}"))
+            if from == to { (to != SAME).then_some(to) } else { Some(format!("{from} to {to}")) }
         } else {
             let from = figure(low);
             let to = figure(high);
@@ -112,7 +117,7 @@ mod tests {
         for (names, unit, values, expected) in [
             (["a", "b"], Unit::Seconds, [1.0, 4.0], "4× faster"),
             (["a", "b"], Unit::Seconds, [4.0, 1.0], "4× slower"),
-            (["a", "b"], Unit::Seconds, [1.001, 1.0], "the same"),
+            (["a", "b"], Unit::Seconds, [1.001, 1.0], "no clear difference"),
             (["a", "b"], Unit::PerSecond, [4.0, 1.0], "4× faster"),
             (["a", "b"], Unit::BytesPerSecond, [1.0, 4.0], "4× slower"),
             (["a", "b"], Unit::Bytes, [1.0, 4.0], "4× smaller"),
@@ -131,9 +136,10 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_of_few_rounds_has_a_direction_only_if_all_agree() {
+    fn a_ratio_of_few_rounds_has_a_direction_only_if_all_show_a_large_difference() {
         for (rounds, expected) in [
             ([1.5, 2.0, 8.0], "2× slower (3 samples, range 1.5–8)"),
+            ([1.25, 2.0, 8.0], "no clear difference (3 samples, range 1.25× slower to 8× slower)"),
             ([0.5, 2.0, 8.0], "no clear difference (3 samples, range 2× faster to 8× slower)"),
             ([0.25, 0.5, 1.25], "no clear difference (3 samples, range 1.25× slower to 4× faster)"),
             ([1.0, 2.0, 8.0], "no clear difference (3 samples, range the same to 8× slower)"),

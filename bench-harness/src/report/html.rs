@@ -32,7 +32,8 @@ pub fn write_html(dir: &Path) -> Outcome<PathBuf> {
         tone,
         &lines[0],
         "Figures are medians, with min–max over the rounds. A ratio has the 95% confidence interval (CI) of its median. \
-         With fewer than six samples there is no interval, and the ratio has their number and its range instead.",
+         With fewer than six samples there is no interval, and the ratio has their number and its range instead. \
+         Only a large difference is then called a difference.",
     );
     for line in lines[1..].iter().chain(&noise(set.iter())) {
         page.text(line);

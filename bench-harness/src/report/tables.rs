@@ -24,18 +24,27 @@ fn with_range(spread: Spread, (divisor, suffix): (f64, &str)) -> String {
     if min == max { median + suffix } else { format!("{median}{suffix} ({min}–{max})") }
 }
 
+/// Returns the word in place of a figure of these cases that has no valid sample.
+fn no_figure<'a>(cases: impl IntoIterator<Item = &'a Case>) -> String {
+    if cases.into_iter().any(Case::is_skipped) { "skipped" } else { "invalid" }.to_owned()
+}
+
 fn value(case: &Case) -> String {
-    case.spread().map_or("invalid".to_owned(), |spread| with_range(spread, scale(spread.median, case.unit)))
+    match case.spread() {
+        Some(spread) => with_range(spread, scale(spread.median, case.unit)),
+        None => no_figure([case]),
+    }
 }
 
 /// Returns the cells of a ratio: its baseline and its value.
 fn comparison(results: &Results, ratio: &Ratio) -> [String; 2] {
-    let baseline =
-        results.case(&ratio.baseline).and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
-    [
-        format!("{}: {}", ratio.baseline, baseline.as_deref().unwrap_or("invalid")),
-        Comparison::measured(results, ratio).map_or("invalid".to_owned(), |value| value.to_string()),
-    ]
+    let baseline = results.case(&ratio.baseline);
+    let baseline_median = baseline.and_then(|case| Some(quantity(case.spread()?.median, case.unit)));
+    let value = match Comparison::measured(results, ratio) {
+        Some(value) => value.to_string(),
+        None => no_figure(baseline.into_iter().chain(results.case(&ratio.case))),
+    };
+    [format!("{}: {}", ratio.baseline, baseline_median.unwrap_or_else(|| no_figure(baseline))), value]
 }
 
 /// Returns the table of cases and the table of latencies, unless they have no rows.
@@ -91,7 +100,7 @@ fn latency_table(results: &Results) -> TextTable {
 pub(super) fn notes(results: &Results) -> Vec<String> {
     let mut notes = results.notes.clone();
     notes.retain(|note| !note.starts_with(KAFKA_VERSION_NOTE) && !note.starts_with(FITTING_NOTE));
-    for Case { name, invalid, samples, .. } in &results.cases {
+    for Case { name, invalid, samples, .. } in results.cases.iter().filter(|case| !case.is_skipped()) {
         // A case with invalid samples gets one note, with the first of their reasons.
         if let Some(why) = invalid.values().next() {
             let excluded = invalid.len();
@@ -145,7 +154,7 @@ pub fn noise<'a>(all: impl IntoIterator<Item = &'a Results>) -> Option<String> {
     Some(format!("This machine's noise, as one load against itself: {comparison}."))
 }
 
-/// Returns one line that counts the scenarios, then one for each failed scenario and skipped peer.
+/// Returns one line that counts the scenarios, then one for each failed scenario and each caveat.
 pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
     let all = Vec::from_iter(all);
     let mut failures = Vec::new();
@@ -153,6 +162,9 @@ pub fn summary<'a>(all: impl IntoIterator<Item = &'a Results>) -> Vec<String> {
     for results in &all {
         failures.extend(results.error.iter().map(|error| format!("Failed: {}: {error}", results.scenario)));
         caveats.extend(results.skipped.iter().map(|(peer, reason)| format!("Skipped {peer}: {reason}.")));
+        if !results.limits.is_empty() {
+            caveats.insert(format!("Ran under limits, as in a container: {}.", results.limits.join(", ")));
+        }
         if !results.is_meaningful() {
             caveats.insert("Figures of a smoke run or a debug build are meaningless.".to_owned());
         }

@@ -28,9 +28,9 @@ pub fn targets<'a>(all: impl IntoIterator<Item = &'a Results>) -> String {
                 }
             }
 
-            // Word the two targets like the measured ratio, by treating each as the result of a single round.
+            // Word the two targets like the measured ratio.
             let values =
-                [measured, MedianRatio::of_rounds(ratio.required), MedianRatio::of_rounds(ratio.goal)];
+                [measured, ratio.required.map(MedianRatio::exact), ratio.goal.map(MedianRatio::exact)];
             let factors = values.map(|value| {
                 let comparison = value.and_then(|value| Comparison::of(results, ratio, value));
                 comparison.map(|comparison| comparison.median()).unwrap_or_default()

@@ -9,6 +9,7 @@
 use std::num::NonZero;
 use std::path::PathBuf;
 
+use redrive::internals::probe_uring;
 use redrive::replay::CpuPath;
 use redrive_tools::text::counted;
 
@@ -240,13 +241,27 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
         record_memory(b, data, "pread", &once);
     }
 
+    // Without io_uring, the default load is the one with `pread`, and would only be compared with itself.
+    let cases = match probe_uring(b.threads().get()) {
+        Ok(()) => &[COLD, COLD_PREAD, DIRECT_HUGE][..],
+        Err(error) => {
+            b.skip(
+                "the cold load through io_uring",
+                format!("the kernel or the container refuses io_uring: {error}"),
+            );
+            b.cost(COLD_PREAD, DIRECT_HUGE);
+            &[COLD_PREAD, DIRECT_HUGE]
+        }
+    };
     for round in b.rounds_within(8) {
-        for case in alternating(round, [COLD, COLD_PREAD, DIRECT_HUGE]) {
+        for &case in alternating(round, cases) {
             match case {
                 COLD => {
                     let once = cold_load(b, data, COLD, IoName::Auto)?;
-                    b.note(format!("With a cold cache, redrive chooses {}.", once.io));
-                    record_memory(b, data, "cold", &once);
+                    if b.valid_sample(COLD, round).is_some() {
+                        b.note(format!("With a cold cache, redrive chooses {}.", once.io));
+                        record_memory(b, data, "cold", &once);
+                    }
                 }
                 COLD_PREAD => {
                     cold_load(b, data, COLD_PREAD, IoName::Pread)?;

@@ -7,7 +7,7 @@
 use super::rank_sum::RankSum;
 use super::spread::Spread;
 
-/// The text for a ratio whose bounds include 1.
+/// The text for a ratio that [may be noise](MedianRatio::is_unclear).
 pub(crate) const UNCLEAR: &str = "no clear difference";
 
 /// The probability that the true median is below the interval, and also that it is above.
@@ -19,6 +19,11 @@ pub(crate) const INTERVAL_SAMPLES_MIN: usize = 6;
 
 /// Factors below this are printed as 1.
 const ROUNDS_TO_ONE: f64 = 1.005;
+
+/// The factor by which a whole range must differ from 1, with one or two samples on a side and with more. A few rounds
+/// often fall on one side of 1 by chance, but recorded noise exceeds these factors in fewer than 5% of runs.
+const CLEAR_FACTOR_OF_TWO_SAMPLES: f64 = 2.0;
+const CLEAR_FACTOR_OF_MORE_SAMPLES: f64 = 1.5;
 
 /// A measured ratio and its uncertainty.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,6 +44,11 @@ pub(crate) enum Bounds {
 }
 
 impl MedianRatio {
+    /// A ratio without uncertainty, such as a target.
+    pub(crate) fn exact(ratio: f64) -> Self {
+        Self { median: ratio, low: ratio, high: ratio, bounds: Bounds::Interval }
+    }
+
     /// Summarises one ratio from each round. Returns `None` for no rounds.
     pub(crate) fn of_rounds(ratios: impl IntoIterator<Item = f64>) -> Option<Self> {
         let ratios = sorted(ratios);
@@ -82,25 +92,49 @@ impl MedianRatio {
         Self { median: self.median.recip(), low: self.high.recip(), high: self.low.recip(), ..self }
     }
 
-    /// Whether the bounds, as printed, include 1, so that the median's direction may be noise.
+    /// Whether the median's direction may be noise: an interval, as printed, includes 1, or a range comes close to 1.
     pub(crate) fn is_unclear(&self) -> bool {
-        let has_width = self.low < self.high;
-        let reaches_down_to_one = self.low < ROUNDS_TO_ONE;
-        let reaches_up_to_one = self.high.recip() < ROUNDS_TO_ONE;
-        has_width && reaches_down_to_one && reaches_up_to_one
+        // Samples that all agree, as counts of bytes do, have no noise. A single sample cannot show that.
+        let is_single = self.bounds == Bounds::Range { samples: [1, 1] };
+        if self.low >= self.high && !is_single {
+            return false;
+        }
+
+        let clear_factor = match self.bounds {
+            Bounds::Interval => ROUNDS_TO_ONE,
+            Bounds::Range { samples: [case, baseline] } if case.min(baseline) <= 2 => {
+                CLEAR_FACTOR_OF_TWO_SAMPLES
+            }
+            Bounds::Range { .. } => CLEAR_FACTOR_OF_MORE_SAMPLES,
+        };
+        self.comes_within(clear_factor)
     }
 
-    /// Formats the ratio as `1.20 (95% CI 1.10 … 1.30)`, without the median if the bounds include 1.
+    /// Whether the bounds differ and, as printed, include 1.
+    pub(crate) fn includes_one(&self) -> bool {
+        self.low < self.high && self.comes_within(ROUNDS_TO_ONE)
+    }
+
+    /// Whether some ratio between the bounds is closer to 1 than this factor.
+    fn comes_within(&self, factor: f64) -> bool {
+        self.low < factor && self.high.recip() < factor
+    }
+
+    /// Formats the ratio as `1.20 (95% CI 1.10 … 1.30)`. An unclear ratio has only its bounds.
     pub(crate) fn text(&self, figure: impl Fn(f64) -> String) -> String {
         let median = if self.is_unclear() { UNCLEAR.to_owned() } else { figure(self.median) };
-        let ends = format!("{} … {}", figure(self.low), figure(self.high));
-        median + &self.bounds.in_parentheses((self.low < self.high).then_some(ends))
+        let ends = if self.low < self.high {
+            Some(format!("{} … {}", figure(self.low), figure(self.high)))
+        } else {
+            self.is_unclear().then(|| figure(self.median))
+        };
+        median + &self.bounds.in_parentheses(ends)
     }
 }
 
 impl Bounds {
     /// Returns the text that follows a median, such as ` (95% CI ENDS)` or ` (3 samples, range ENDS)`. `ends` is the
-    /// formatted lower and upper bound, or `None` if the two bounds are equal.
+    /// formatted lower and upper bound, or `None` if it would only repeat the median.
     pub(crate) fn in_parentheses(self, ends: Option<String>) -> String {
         let samples = match self {
             Self::Interval => return ends.map(|ends| format!(" (95% CI {ends})")).unwrap_or_default(),
@@ -109,6 +143,7 @@ impl Bounds {
             Self::Range { samples: [case, baseline] } => format!("{case} and {baseline} samples"),
         };
         match ends {
+            Some(only) if self == (Self::Range { samples: [1, 1] }) => format!(" ({samples}: {only})"),
             Some(ends) => format!(" ({samples}, range {ends})"),
             None => format!(" ({samples})"),
         }
@@ -207,6 +242,18 @@ mod tests {
     }
 
     #[test]
+    fn fewer_than_six_rounds_of_recorded_noise_show_a_difference_in_at_most_1_of_20_runs() {
+        let noise = recorded_runs(1.0).concat();
+        for rounds in 1..INTERVAL_SAMPLES_MIN {
+            let ratios =
+                noise.chunks_exact(rounds).filter_map(|run| MedianRatio::of_rounds(run.iter().copied()));
+            let differences = ratios.filter(|ratio| !ratio.is_unclear()).count();
+            let runs = noise.len() / rounds;
+            assert!(differences * 20 <= runs, "{differences} of {runs} runs of {rounds} rounds");
+        }
+    }
+
+    #[test]
     fn ten_percent_planted_in_recorded_noise_are_found_in_9_of_10_runs_although_every_range_includes_one() {
         let slower = recorded_ratios(1.1).filter(|ratio| !ratio.is_unclear() && ratio.median > 1.0).count();
         let faster =
@@ -223,16 +270,21 @@ mod tests {
     fn a_ratio_states_its_interval_or_else_its_count_and_range() {
         let rounds = |ratios: &[f64]| MedianRatio::of_rounds(ratios.iter().copied());
         for (ratio, expected) in [
-            (rounds(&[1.2]), "1.20 (1 sample)"),
-            (rounds(&[0.7, 0.8, 0.9]), "0.80 (3 samples, range 0.70 … 0.90)"),
-            (rounds(&[1.1, 1.2, 1.2, 1.2, 1.3]), "1.20 (5 samples, range 1.10 … 1.30)"),
+            (rounds(&[2.2]), "2.20 (1 sample)"),
+            (rounds(&[1.2]), "no clear difference (1 sample: 1.20)"),
+            (rounds(&[1.8, 1.9]), "no clear difference (2 samples, range 1.80 … 1.90)"),
+            (rounds(&[0.4, 0.5, 0.6]), "0.50 (3 samples, range 0.40 … 0.60)"),
+            (rounds(&[0.7, 0.8, 0.9]), "no clear difference (3 samples, range 0.70 … 0.90)"),
+            (rounds(&[1.2, 1.2, 1.2]), "1.20 (3 samples)"),
+            (rounds(&[1.1, 1.2, 1.2, 1.2, 1.3]), "no clear difference (5 samples, range 1.10 … 1.30)"),
+            (rounds(&[1.1, 1.2, 1.2, 1.2, 1.2, 1.3]), "1.20 (95% CI 1.10 … 1.30)"),
             (rounds(&[0.9, 1.2, 1.3]), "no clear difference (3 samples, range 0.90 … 1.30)"),
             (rounds(&[1.001, 1.2, 1.3]), "no clear difference (3 samples, range 1.00 … 1.30)"),
             (rounds(&[0.7, 0.8, 0.999]), "no clear difference (3 samples, range 0.70 … 1.00)"),
             (rounds(&[0.5, 1.1, 1.2, 1.2, 1.2, 1.2, 1.2, 1.3, 9.0]), "1.20 (95% CI 1.10 … 1.30)"),
             (
-                MedianRatio::of_groups(&[2.0; 8], &[0.5, 1.0, 1.6]),
-                "2.00 (8 and 3 samples, range 1.25 … 4.00)",
+                MedianRatio::of_groups(&[2.0; 8], &[0.5, 1.0, 1.25]),
+                "2.00 (8 and 3 samples, range 1.60 … 4.00)",
             ),
             (MedianRatio::of_groups(&[3.0; 6], &[1.0, 1.5, 1.5, 1.5, 1.5, 2.0]), "2.00 (95% CI 1.50 … 3.00)"),
         ] {

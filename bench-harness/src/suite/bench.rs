@@ -23,6 +23,7 @@ use super::steady_options::SteadyOptions;
 use super::unit::Unit;
 use crate::error::{BenchError, Outcome};
 use crate::facts::{Facts, free_bytes};
+use crate::page_cache::NO_EVICTION;
 use crate::statistics::MedianRatio;
 
 /// The size of a run.
@@ -300,7 +301,7 @@ impl Bench {
         }
     }
 
-    /// Reports a peer that cannot be measured.
+    /// Reports a peer or a case that cannot be measured.
     pub fn skip(&mut self, peer: impl Display, reason: impl Display) {
         self.results.skipped.insert(peer.to_string(), reason.to_string());
     }
@@ -330,6 +331,10 @@ impl Bench {
     /// Returns the results, without the ratios of cases that were never recorded.
     pub(crate) fn finish(self) -> Results {
         let mut results = self.results;
+        if results.cases.iter().any(Case::is_skipped) {
+            results.skipped.insert("the cases with a cold cache".to_owned(), NO_EVICTION.to_owned());
+        }
+
         let mut ratios = std::mem::take(&mut results.ratios);
         ratios.retain(|ratio| results.case(&ratio.case).is_some() && results.case(&ratio.baseline).is_some());
 
@@ -419,6 +424,34 @@ mod tests {
         let spreads = results.ratios.iter().filter_map(|ratio| results.spread(ratio));
         let ranges = Vec::from_iter(spreads.map(|spread| [spread.min, spread.median, spread.max]));
         assert_eq!(ranges, [[2.0, 2.0, 2.0], [0.5, 2.0, 8.0]]);
+    }
+
+    /// The results of one case, with a round for each of these reasons to exclude its sample.
+    fn results_with(reasons: &[Option<&str>]) -> Results {
+        let mut b = Bench::new("test", Options::default());
+        for reason in reasons {
+            b.invalid = reason.map(str::to_owned);
+            b.record("load", Unit::Seconds, 1.0);
+        }
+        b.finish()
+    }
+
+    #[test]
+    fn a_case_without_a_valid_sample_fails_its_scenario() {
+        assert!(results_with(&[Some("evicted"), None]).check_measured().is_ok());
+
+        let error = results_with(&[Some("evicted"); 2]).check_measured().expect_err("no valid sample");
+        assert_eq!(error.to_string(), "the case \"load\" has no valid sample: evicted");
+    }
+
+    #[test]
+    fn a_cold_case_in_memory_is_skipped_with_the_reason() {
+        let results = results_with(&[Some(NO_EVICTION)]);
+        assert!(results.check_measured().is_ok());
+
+        let text = crate::report::text(&results);
+        assert!(text.contains("load  skipped") && text.contains("put --data on a disk"), "{text}");
+        assert!(!text.contains("invalid") && !text.contains("Excluded"), "{text}");
     }
 
     #[test]

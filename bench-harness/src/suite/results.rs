@@ -13,6 +13,7 @@ use super::unit::Unit;
 use crate::compat::store::{Row, StoreResult};
 use crate::error::{BenchError, Outcome};
 use crate::facts::Facts;
+use crate::page_cache::NO_EVICTION;
 use crate::statistics::{Bounds, MedianRatio, Spread};
 
 /// The version of this format. Version 1 is [`RunResult`](crate::matrix::result::RunResult).
@@ -29,6 +30,9 @@ pub struct Results {
     pub size: String,
     /// The hardware and build.
     pub machine: Facts,
+    /// The restrictions that the scenario ran under, such as a container's seccomp filter.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) limits: Vec<String>,
     /// The CPU path of replay.
     pub cpu_path: String,
     /// Wall time of the scenario with its setup, in seconds.
@@ -37,7 +41,7 @@ pub struct Results {
     pub error: Option<String>,
     /// Sizes and settings.
     pub notes: Vec<String>,
-    /// Peers that were skipped, with the reason.
+    /// Peers and cases that were skipped, with the reason.
     pub skipped: BTreeMap<String, String>,
     /// Measured cases, in the order of their first sample.
     pub cases: Vec<Case>,
@@ -103,6 +107,11 @@ impl Case {
     /// Returns the valid samples with their rounds.
     pub fn valid(&self) -> impl Iterator<Item = (usize, f64)> {
         self.samples.iter().copied().enumerate().filter(|(round, _)| !self.invalid.contains_key(round))
+    }
+
+    /// Whether the case needs a cold cache, which its file system cannot have.
+    pub(crate) fn is_skipped(&self) -> bool {
+        self.valid().next().is_none() && self.invalid.values().any(|reason| reason == NO_EVICTION)
     }
 
     /// Returns the valid samples.
@@ -210,6 +219,20 @@ impl Results {
     /// Whether the size and build give figures that can be checked against targets.
     pub fn is_meaningful(&self) -> bool {
         self.size != "smoke" && self.machine.build == "release"
+    }
+
+    /// Fails if a case that could have run has no valid sample.
+    pub(crate) fn check_measured(&self) -> Outcome {
+        let mut unmeasured =
+            self.cases.iter().filter(|case| case.valid().next().is_none() && !case.is_skipped());
+        let Some(first) = unmeasured.next() else { return Ok(()) };
+
+        let reason = first.invalid.values().next().map_or("it has not run", String::as_str);
+        let others = match unmeasured.count() {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        Err(format!("the case \"{}\"{others} has no valid sample: {reason}", first.name).into())
     }
 
     /// Finds a case by name.

@@ -1,6 +1,6 @@
 //! Runs each scenario in its own process group, so that a crash, a hang or a leftover process affects no other.
 
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver};
@@ -9,6 +9,7 @@ use std::{fs, io, thread};
 
 use nix::sys::signal::{SigSet, Signal, killpg};
 use nix::unistd::Pid;
+use redrive::internals::is_signal_ignored;
 use redrive::replay::CpuPath;
 use tempfile::TempDir;
 
@@ -38,12 +39,7 @@ enum WaitEnd {
 
 /// Returns the signals that end a run.
 fn interrupts() -> SigSet {
-    // `nohup` sets SIGHUP to be ignored. But the runner blocks these signals and waits for them, and a blocked signal
-    // is delivered even if it is ignored. So include SIGHUP only if its bit, the lowest of the `SigIgn` mask, is clear.
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored =
-        status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let hangup = ignored.is_some_and(|mask| mask & 1 == 0).then_some(Signal::SIGHUP);
+    let hangup = (!is_signal_ignored(Signal::SIGHUP as i32)).then_some(Signal::SIGHUP);
     [Signal::SIGINT, Signal::SIGTERM].into_iter().chain(hangup).collect()
 }
 
@@ -144,6 +140,10 @@ impl Runner {
         child.wait()?;
         let error_if_no_result = match end {
             WaitEnd::Interrupted => return Err("interrupted".into()),
+            WaitEnd::Exited(status) if status.signal() == Some(Signal::SIGSYS as i32) => {
+                "a seccomp filter has killed the process; allow `mincore`, which checks the page cache"
+                    .to_owned()
+            }
             WaitEnd::Exited(status) => format!("the process ended without a result ({status})"),
             WaitEnd::TimedOut => format!("no result within {} s; raise --timeout", timeout.as_secs()),
         };
@@ -153,6 +153,7 @@ impl Runner {
             failed.error = Some(error_if_no_result);
             failed
         });
+        results.limits = results.machine.limits();
         results.cpu_path = job::resolve_cpu(CpuPath::Auto)?.to_string();
         results.seconds = started.elapsed().as_secs_f64();
         Ok(results)
@@ -201,6 +202,6 @@ pub fn run_scenario_process(benchmark: &Benchmark, options: &str) -> Outcome {
     let mut bench = Bench::new(benchmark.name, options);
     let outcome = (benchmark.run)(&mut bench);
     let mut results = bench.finish();
-    results.error = outcome.err().map(|error| error.to_string());
+    results.error = outcome.and_then(|()| results.check_measured()).err().map(|error| error.to_string());
     results.write(&path)
 }

@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn an_unlinked_file_counts_once_until_it_is_closed_and_unmapped() {
         const MIB: u64 = 1 << 20;
-        let dir = crate::data::scratch_dir();
+        // tmpfs counts blocks at once, whereas ZFS counts them later, and after compression.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory");
         let nested = dir.path().join("nested");
         fs::create_dir(&nested).expect("a directory");
         for (name, mib) in [("closed", 2), ("open", 4), ("mapped", 8)] {

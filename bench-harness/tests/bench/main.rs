@@ -2,16 +2,18 @@
 
 #![deny(unsafe_code)]
 
+mod matrix;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use redrive::replay::CpuPath;
-use redrive_bench::result::{Loader, RunResult};
 use redrive_bench::scenarios;
 use redrive_bench::store::StoreResult;
 use redrive_bench::suite::Results;
@@ -34,12 +36,13 @@ fn scratch_dir() -> tempfile::TempDir {
     dir.unwrap_or_else(|| tempfile::tempdir().expect("a directory"))
 }
 
-/// Runs the smallest scenario into a directory of its own.
-fn run(dir: &Path, more: &[&str]) -> Output {
-    let path = |name: &str| dir.join(name).to_string_lossy().into_owned();
-    let out = path("out");
-    let data = path("data");
-    bench(&[&["run", "load/smoke", "--out", &out, "--data", &data], more].concat())
+/// A directory beside the build's output. The temporary directory may refuse direct I/O, or forbid executing files.
+fn build_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
+}
+
+fn json(path: &Path) -> Value {
+    serde_json::from_slice(&fs::read(path).expect("a result")).expect("JSON")
 }
 
 #[test]
@@ -52,147 +55,6 @@ fn a_hot_path_on_all_threads_reports_one_section() {
         assert!(output.status.success(), "{name}: {}", text(&output.stderr));
         let [[start, end]]: [[f64; 2]; 1] = serde_json::from_slice(&output.stdout).expect("one section");
         assert!(start < end, "{name}");
-    }
-}
-
-#[test]
-fn a_run_measures_all_loaders_and_they_agree() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let output = run(dir.path(), &["--cache", "warm,cold", "--io", "mmap,pread"]);
-    let table = text(&output.stdout);
-    let stderr = text(&output.stderr);
-    assert!(output.status.success(), "{stderr}");
-    assert!(table.contains("same answer: 1984 ids"), "{table}");
-
-    let result = RunResult::read(&dir.path().join("out")).expect("a result");
-    // Warm: 2 reads, 2 threads × 2 identities × 2 I/O modes × fresh or reused memory, naive. Cold: 1 read, 2 × 2, naive.
-    assert_eq!(result.rows.len(), 2 + 16 + 1 + 1 + 4 + 1);
-    assert!(result.rows.iter().all(|row| row.samples.len() == 2), "two repeats of each");
-    for row in &result.rows {
-        let is_read = row.key.loader == Loader::Read;
-        assert_eq!(row.answer.is_some(), !is_read, "{}", row.key);
-        for sample in &row.samples {
-            let once = &sample.once;
-            assert!(once.seconds > 0.0 && once.bytes == result.data.bytes, "{}: {once:?}", row.key);
-            if is_read {
-                continue;
-            }
-            assert_eq!(once.ids, result.data.ids, "{}", row.key);
-            assert_eq!(once.by_state.values().sum::<u64>(), once.ids, "{}", row.key);
-            let prepared = ["PrepareCommit", "PrepareAbort"].map(|state| once.by_state.get(state));
-            let prepared: u64 = prepared.into_iter().flatten().sum();
-            assert_eq!(once.pending, prepared, "{}", row.key);
-            assert!(once.resident_bytes_peak > 1 << 20, "{}", row.key);
-            // A debug build marks its samples as invalid.
-            assert_eq!(sample.invalid.is_some(), cfg!(debug_assertions), "{}: {sample:?}", row.key);
-        }
-    }
-    assert_eq!(result.probes.len(), 2, "a probe for each round");
-    for name in ["percentiles.txt", "table.txt"] {
-        let written = fs::read_to_string(dir.path().join("out").join(name)).expect(name);
-        assert!(written.contains("redrive hash, 2 threads"), "{written}");
-    }
-}
-
-/// The loaders agree with each other, but not with the scenario's expected digest.
-#[test]
-fn a_wrong_answer_fails_the_run() {
-    let dir = scratch_dir();
-    let shipped = include_str!("../scenarios/load/smoke.toml");
-    let right = shipped.lines().find(|line| line.starts_with("answer")).expect("an answer");
-    let scenario = dir.path().join("other.toml");
-    fs::write(&scenario, shipped.replace(right, "answer = \"00\"")).expect("written");
-    let data = dir.path().join("data");
-    let output = bench(&[
-        "run",
-        &scenario.to_string_lossy(),
-        "--data",
-        &data.to_string_lossy(),
-        "--repeats",
-        "1",
-        "--against",
-        "naive",
-    ]);
-    assert_eq!(output.status.code(), Some(1), "{}", text(&output.stderr));
-    assert!(text(&output.stdout).contains("WRONG ANSWER"), "{}", text(&output.stdout));
-}
-
-#[test]
-fn compare_exits_with_1_on_a_regression_only() {
-    let dir = scratch_dir();
-    let output = run(dir.path(), &["--repeats", "1", "--threads", "1", "--identity", "exact"]);
-    assert!(output.status.success(), "{}", text(&output.stderr));
-    let result = fs::read_to_string(dir.path().join("out/result.json")).expect("a result");
-    let result: Value = serde_json::from_str(&result).expect("JSON");
-
-    // Nine repeats that differ by up to 1 %, each row in another order.
-    let write = |name: &str, shift: u64, slower: f64| {
-        let mut result = result.clone();
-        let rows = result["rows"].as_array_mut().expect("rows");
-        for (number, row) in (0_u64..).zip(rows) {
-            let sample = row["samples"][0].clone();
-            let factor = if row["key"]["loader"].get("redrive").is_some() { slower } else { 1.0 };
-            let repeat = |round: u64| {
-                let mut sample = sample.clone();
-                let noise = 1.0 + ((round * (number + 2) + shift) % 9) as f64 * 0.001;
-                sample["round"] = round.into();
-                sample["seconds"] = (0.5 * factor * noise).into();
-                sample["invalid"] = Value::Null;
-                sample
-            };
-            row["samples"] = (0..9).map(repeat).collect();
-        }
-        let path = dir.path().join(name);
-        fs::write(&path, result.to_string()).expect("written");
-        path.to_string_lossy().into_owned()
-    };
-    let before = write("a", 0, 1.0);
-    let same = write("b", 4, 1.0);
-    let slower = write("c", 4, 1.05);
-    let noise = bench(&["compare", &before, &same]);
-    assert_eq!(noise.status.code(), Some(0), "{}", text(&noise.stdout));
-    let worse = bench(&["compare", &before, &slower]);
-    assert_eq!(worse.status.code(), Some(1), "{}", text(&worse.stdout));
-    assert!(text(&worse.stdout).contains("SLOWER (95% CI +4."), "{}", text(&worse.stdout));
-    let better = bench(&["compare", &slower, &before]);
-    assert_eq!(better.status.code(), Some(0), "{}", text(&better.stdout));
-    let unreadable = bench(&["compare", &before, "nowhere"]);
-    assert_eq!(unreadable.status.code(), Some(3));
-}
-
-#[test]
-fn known_scenarios_are_listed_and_unknown_ones_refused() {
-    let list = bench(&["list"]);
-    assert!(list.status.success());
-    for name in ["load/distinct", "load/one-partition", "load/smoke", "load/update-heavy"] {
-        assert!(text(&list.stdout).contains(name));
-    }
-    assert_eq!(bench(&["run", "load/nothing"]).status.code(), Some(3));
-    assert_eq!(bench(&["run"]).status.code(), Some(2));
-}
-
-fn json(path: &Path) -> Value {
-    serde_json::from_slice(&fs::read(path).expect("a result")).expect("JSON")
-}
-
-#[test]
-fn each_cpu_path_is_named_in_the_result_or_refused() {
-    let dir = scratch_dir();
-    for cpu in CpuPath::ALL {
-        let output =
-            run(dir.path(), &["--cpu", cpu.name(), "--repeats=1", "--threads=1", "--identity=exact"]);
-        assert_eq!(
-            output.status.code(),
-            Some(if cpu.is_supported() { 0 } else { 2 }),
-            "{}",
-            text(&output.stderr)
-        );
-        if cpu.is_supported() {
-            let result = json(&dir.path().join("out/result.json"));
-            let named = result["cpu_path"].as_str().expect("a name");
-            assert_eq!(named == cpu.name(), cpu != CpuPath::Auto, "{cpu}: {named}");
-            assert!(text(&output.stdout).contains(&format!("CPU path: {named}")));
-        }
     }
 }
 
@@ -366,8 +228,13 @@ fn a_steady_run_has_its_timelines_and_every_figure_of_the_docs() {
 
     for page in docs_tables(dir.path(), &["steady"]) {
         let rows = page.lines().filter(|line| line.starts_with('|')).skip(2);
-        let missing = Vec::from_iter(rows.map(|row| row.matches("not measured").count()));
-        assert_eq!(missing, [4 - subjects; 10], "{page}");
+        assert_eq!(rows.clone().count(), 10, "{page}");
+        for row in rows {
+            // Only a kernel with I/O accounting counts the written bytes.
+            let is_measurable = !row.contains("write amplification") || Path::new("/proc/self/io").exists();
+            let missing = if is_measurable { 4 - subjects } else { 4 };
+            assert_eq!(row.matches("not measured").count(), missing, "{row}");
+        }
     }
 }
 
@@ -416,8 +283,7 @@ fn redrive_script(dir: &Path, name: &str, body: &str) -> String {
 
 #[test]
 fn two_binaries_take_turns_on_every_log() {
-    // A tmpfs may forbid executing files.
-    let scripts = tempfile::tempdir().expect("a directory");
+    let scripts = build_dir();
     let calls = scripts.path().join("calls");
     let [old, new] = ["old", "new"].map(|side| {
         let log = format!(r#"[ "$1" != replay ] || echo {side} "$3" "$5" >> "{}""#, calls.display());
@@ -446,7 +312,7 @@ fn two_binaries_take_turns_on_every_log() {
 
 #[test]
 fn a_binary_with_another_answer_or_a_wrong_path_fails_the_run() {
-    let scripts = tempfile::tempdir().expect("a directory");
+    let scripts = build_dir();
     let script = |name, body| redrive_script(scripts.path(), name, body);
     let right = script("right", r#"cli "$@""#);
     for (new, expected_code, reason) in [
@@ -467,7 +333,7 @@ fn a_binary_with_another_answer_or_a_wrong_path_fails_the_run() {
 
 #[test]
 fn whole_commands_of_two_binaries_have_their_targets_and_every_figure_of_the_docs() {
-    let scripts = tempfile::tempdir().expect("a directory");
+    let scripts = build_dir();
     let program = redrive_script(scripts.path(), "redrive", r#"cli "$@""#);
     let dir = scratch_dir();
     let (code, output) = smoke(dir.path(), &["--only=as-used", "--binaries", &program, &program]);
@@ -488,7 +354,7 @@ fn whole_commands_of_two_binaries_have_their_targets_and_every_figure_of_the_doc
 
 #[test]
 fn a_whole_command_with_a_wrong_count_fails_the_run() {
-    let scripts = tempfile::tempdir().expect("a directory");
+    let scripts = build_dir();
     let right = redrive_script(scripts.path(), "right", r#"cli "$@""#);
     for (name, edit, reason) in [
         ("profile", r#"s/"records":/&1/"#, "differ in the records of"),
@@ -500,6 +366,24 @@ fn a_whole_command_with_a_wrong_count_fails_the_run() {
         let (code, output) = smoke(scratch_dir().path(), &["--only=as-used", "--binaries", &right, &wrong]);
         assert!(code == Some(1) && output.contains(reason), "{name}: {output}");
     }
+}
+
+#[test]
+fn a_replay_has_valid_samples_from_the_page_cache_and_names_the_limits_of_its_machine() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (code, output) = smoke(dir.path(), &["--only=replay"]);
+    assert!(code == Some(0) && !output.contains("invalid"), "{output}");
+    assert!(!output.contains("With a cold cache, redrive chooses mmap"), "{output}");
+
+    let status = fs::read_to_string("/proc/self/status").expect("the status");
+    let is_filtered = status.contains("Seccomp:\t2");
+    let html = fs::read_to_string(dir.path().join("out/report.html")).expect("a report");
+    assert_eq!([&output, &html].map(|text| text.contains("a seccomp filter")), [is_filtered; 2], "{output}");
+    assert_eq!(
+        output.contains("no io_uring"),
+        output.contains("Skipped the cold load through io_uring"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -552,9 +436,12 @@ fn a_smaller_or_empty_run_is_refused() {
 #[test]
 fn a_hangup_ends_the_run_and_cleans_up() {
     let dir = scratch_dir();
-    let mut command = Command::new("env");
-    // The tests themselves may run under `nohup`.
-    command.args(["--default-signal=HUP", env!("CARGO_BIN_EXE_bench"), "all", "--smoke", "--rounds=1000000"]);
+    // Under `nohup`, `bench` would inherit an ignored SIGHUP. It inherits a handled signal with the default action.
+    let always = Arc::new(AtomicBool::new(true));
+    signal_hook::flag::register_conditional_default(Signal::SIGHUP as i32, always).expect("a handler");
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.args(["all", "--smoke", "--rounds=1000000"]);
     let mut run = command.arg("--data").arg(dir.path()).stderr(Stdio::piped()).spawn().expect("bench starts");
     let mut progress = BufReader::new(run.stderr.take().expect("a pipe"));
     progress.read_line(&mut String::new()).expect("the first scenario");
