@@ -6,6 +6,7 @@ use redrive::io::{FileSystem, Storage};
 use redrive_tests::isolation::ran_in_child;
 
 #[test]
+#[ignore = "needs memory for as many mappings as vm.max_map_count allows; run by .ci/run external"]
 fn mapping_too_many_files_fails_with_the_remedy_and_leaves_space_for_threads() {
     if ran_in_child() {
         return;

@@ -259,11 +259,16 @@ fn a_copy_is_verified_by_content() {
 }
 
 #[test]
+fn segments_are_skipped_only_if_their_files_have_birth_times() {
+    let (_dir, replay, paths) = on_disk();
+    let has_birth_times = paths[0].metadata().unwrap().created().is_ok();
+    assert_eq!(resumed(&replay).checkpoint().is_verified, !has_birth_times);
+}
+
+#[test]
+#[ignore = "needs a file system with birth times; run by .ci/run external"]
 fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
     let (_dir, replay, paths) = on_disk();
-    if paths[0].metadata().unwrap().created().is_err() {
-        return assert!(resumed(&replay).checkpoint().is_verified, "without birth times nothing is skipped");
-    }
     let intact = resumed(&replay);
     assert_same(&intact, &run_one(&replay), &ids());
     assert!(matches!(intact.verify_skipped(&|_| ControlFlow::Break(())), Err(Error::Cancelled)));

@@ -23,7 +23,10 @@ pub(super) fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
             if path.is_dir() {
                 let is_ours = !matches!(&name[..], ".git" | "target" | "corpus" | "artifacts")
                     && (!dir.ends_with("fixtures") || name == "cases");
-                if is_ours && !path.is_symlink() {
+                // Hosted CI often keeps Cargo's downloads or vendored crates inside the checkout.
+                let is_cargos =
+                    ["CACHEDIR.TAG", ".cargo-checksum.json"].iter().any(|tag| path.join(tag).exists());
+                if is_ours && !is_cargos && !path.is_symlink() {
                     walk(&path, endings, found);
                 }
             } else if endings.iter().any(|ending| name.ends_with(ending)) {
