@@ -19,7 +19,7 @@ use crate::logs::ONE_THREAD;
 use crate::read::Pages;
 use crate::storage_reads::StorageReads;
 use crate::suite::{Bench, Benchmark, Cache, Dataset, Outcome, Unit, alternating};
-use crate::{cores, data, read};
+use crate::{cores, data, page_cache, read};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "replay",
@@ -277,8 +277,12 @@ fn io_modes(b: &mut Bench, data: &Dataset) -> Outcome {
 
 /// Records the time of reading the segments with direct I/O, or skips the case if that read fails.
 fn direct_read(b: &mut Bench, data: &Dataset) -> Outcome {
-    match read::cold_into(&data::segments(&data.root)?, Pages::Huge) {
+    let segments = data::segments(&data.root)?;
+    // Where files cannot be evicted, direct I/O only copies memory.
+    let not_cold = page_cache::bring_and_check(&segments, Cache::Cold)?.err();
+    match read::cold_into(&segments, Pages::Huge) {
         Ok(read) => {
+            b.invalid = not_cold;
             b.record(DIRECT_HUGE, Unit::Seconds, read.best.as_secs_f64());
         }
         Err(error) => b.skip(DIRECT_HUGE, error),

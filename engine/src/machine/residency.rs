@@ -23,8 +23,10 @@ use nix::libc;
 use nix::sys::resource::{UsageWho, getrusage};
 
 /// A page fault costs several times as much as the other methods' samples, so a file gets at most one for this many
-/// bytes, besides those at its two ends.
+/// bytes, besides `FAULTS_MIN`.
 const BYTES_PER_FAULT: u64 = 1 << 20;
+/// The two ends of a segment are often cached when the rest is not, so even a small one gets a sample between them.
+const FAULTS_MIN: u64 = 3;
 
 /// The sampled page cache residency of a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -144,7 +146,7 @@ fn is_warm_by_faults(file: &File, len: u64, samples: u64) -> io::Result<bool> {
     // Without this advice, a miss would also read the pages around it.
     mapping.advise(Advice::Random)?;
     let page_bytes = page_bytes()?;
-    let pages = sampled(len.div_ceil(page_bytes as u64), samples.min(2 + len / BYTES_PER_FAULT));
+    let pages = sampled(len.div_ceil(page_bytes as u64), samples.min(FAULTS_MIN + len / BYTES_PER_FAULT));
 
     // The kernel touches each page, by copying a byte of it into a pipe. If a broker has truncated the file, or the disk
     // fails, that is an error, where a read by this thread would raise SIGBUS.
