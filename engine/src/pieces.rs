@@ -22,7 +22,7 @@ pub(crate) enum Threads {
 
 impl Threads {
     /// Splits `0..len` into ranges of length `piece_len`, calls `work` with each, and returns whether all calls
-    /// returned true. `work` must take no lock, since any waiting thread may run it.
+    /// returned true. Any waiting thread may run `work`, so it must take no lock that such a thread can hold.
     pub(crate) fn all(
         self,
         len: usize,

@@ -16,9 +16,6 @@ use crate::pieces::Threads;
 const MAPPED_SEGMENTS_MAX: usize = 256;
 /// Maximum segments of a whole load that stay mapped. Linux allows a process 65,530 mappings by default.
 const MAPPED_TOTAL_MAX: usize = 30_000;
-/// If each thread has at least this many partitions of equal size, threads share a partition only briefly, at the end
-/// of the load.
-const PARTITIONS_PER_THREAD_MIN: u64 = 4;
 
 /// State shared by all partitions of a load.
 #[derive(Debug)]
@@ -54,10 +51,11 @@ impl LoadContext<'_> {
             && self.segments <= MAPPED_TOTAL_MAX
     }
 
-    /// Whether a partition is so large that several threads will work on it for much of the load. Other threads join a
-    /// partition only once all partitions have been started, so a small partition is mostly loaded by one thread.
-    pub(crate) fn is_shared(&self, log: &LogListing) -> bool {
-        self.threads > 1 && log.bytes() > self.bytes / self.threads as u64 / PARTITIONS_PER_THREAD_MIN
+    /// About how many threads will work on a partition for much of the load. Other threads join a partition only once
+    /// all partitions have been started, so one that is within a thread's share of the load is mostly loaded by one.
+    pub(crate) fn threads_sharing(&self, log: &LogListing) -> usize {
+        let bytes_per_thread = (self.bytes / self.threads as u64).max(self.chunk_bytes as u64);
+        (log.bytes().div_ceil(bytes_per_thread) as usize).clamp(1, self.threads)
     }
 
     /// The threads that may work on one table.

@@ -42,6 +42,8 @@ pub(crate) struct PartitionContext<'a> {
     pub(crate) keys: AtomicUsize,
     /// The bytes that have been scanned and reported as progress.
     pub(crate) scanned_bytes: AtomicU64,
+    /// The size of the range that is to be scanned.
+    total_bytes: u64,
     /// How the number of keys has grown during the scan.
     pub(super) key_counts: Mutex<Vec<KeyCountSample>>,
 }
@@ -65,8 +67,13 @@ impl<'a> PartitionContext<'a> {
             charge: Charge::new(context.budget, &listing.topic_partition, context.pool()),
             keys: AtomicUsize::new(0),
             scanned_bytes: AtomicU64::new(0),
+            total_bytes: start.remaining(listing),
             key_counts: Mutex::default(),
         }
+    }
+
+    pub(crate) fn unscanned_bytes(&self) -> u64 {
+        self.total_bytes.saturating_sub(self.scanned_bytes.load(Ordering::Relaxed))
     }
 
     /// Estimates the final number of keys from their growth so far, given the current number. Returns 0 if it cannot.
@@ -91,7 +98,7 @@ impl<'a> PartitionContext<'a> {
         // Divide the rest of the log into periods as long as the second half. Assume that each period adds `ratio`
         // times the keys of the one before it, and sum the geometric series. For example, halves of 100 and 50 keys are
         // followed by periods of 25, 12.5, and so on.
-        let unscanned_bytes = self.start.remaining(self.listing).saturating_sub(scanned_bytes);
+        let unscanned_bytes = self.total_bytes.saturating_sub(scanned_bytes);
         let period_bytes = (scanned_bytes - halfway.scanned_bytes).max(1);
         let periods = unscanned_bytes as f64 / period_bytes as f64;
         let further_keys = if ratio < 0.99 {

@@ -69,6 +69,7 @@ loops!(ReadRun, FrameBatches, CheckCrcs, CheckValues, MergeIds, CopyIds, HashIds
 loops!(ReadEntries, WalkRecords, CheckRuns);
 // The scan of `__consumer_offsets`.
 loops!(ReadOffsetBatches, ReadOffsetCommits, ApplyOffsets, ApplyCachedOffsets, ApplyPrefetchedOffsets);
+loops!(DropRepeatedOffsets);
 // The scan of a table.
 loops!(ReadTableBatches, ReadTableRecords, HashKey);
 // A user's reads.

@@ -42,12 +42,16 @@ const APPLY_LAG: usize = 3 * DISTANCE;
 const GUESSES: usize = (APPLY_LAG - GUESS_LAG + 1).next_power_of_two();
 /// A table of this size stays in the L2 cache, where four stages cost more than they save.
 const CACHED_BYTES: usize = 512 << 10;
+/// This many records stay in the L2 cache between their scan and their update.
+const CACHED_RECORDS: usize = 4096;
 
 /// Applies updates to a table, in any order.
 pub(super) struct Apply<'a> {
     pub(super) table: &'a mut OffsetTable,
     pub(super) updates: &'a [Update],
     pub(super) buffers: RecordBuffers<'a>,
+    /// The number of tables of about this size among which the chunk's updates were divided.
+    pub(super) tables: usize,
 }
 
 impl Work for Apply<'_> {
@@ -56,10 +60,10 @@ impl Work for Apply<'_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> io::Result<()> {
-        let Self { table, mut updates, buffers } = self;
-        // As long as the table fits the cache, use two stages. The fast path returns the updates that are left. It has
+        let Self { table, mut updates, buffers, tables } = self;
+        // As long as the tables fit the cache, use two stages. The fast path returns the updates that are left. It has
         // declined the first of them, which therefore takes the slow path.
-        while table.bytes() <= CACHED_BYTES {
+        while table.bytes() * tables <= CACHED_BYTES {
             updates = cpu.call(
                 loops::ApplyCachedOffsets,
                 #[inline(always)]
@@ -77,7 +81,8 @@ impl Work for Apply<'_> {
         }
 
         // The table is too large for the cache, so use four stages for the remaining updates.
-        let mut pipeline = Pipeline { updates, buffers, step: 0, guesses: [0; GUESSES] };
+        let prefetches_records = tables > 1 || updates.len() > CACHED_RECORDS;
+        let mut pipeline = Pipeline { updates, buffers, prefetches_records, step: 0, guesses: [0; GUESSES] };
         loop {
             let declined = cpu.call(
                 loops::ApplyPrefetchedOffsets,
@@ -115,9 +120,7 @@ fn apply_cached<'u>(
             *row_at = table.guess_row(cpu, update);
             table.prefetch_row(update, *row_at);
             // Prefetch the record too, because a chunk does not fit the L2 cache.
-            let bytes = buffers[usize::from(update.is_copied)];
-            prefetch_at(bytes, update.key_at as usize);
-            prefetch_at(bytes, update.end());
+            prefetch_record(update, buffers);
         }
 
         for (number, (row_at, update)) in rows.iter().zip(round).enumerate() {
@@ -132,10 +135,19 @@ fn apply_cached<'u>(
     updates
 }
 
+#[inline(always)]
+fn prefetch_record(update: &Update, buffers: &RecordBuffers<'_>) {
+    let bytes = buffers[usize::from(update.is_copied)];
+    prefetch_at(bytes, update.key_at as usize);
+    prefetch_at(bytes, update.end());
+}
+
 /// The four-stage loop, which can be resumed after an update that needed the slow path.
 struct Pipeline<'a> {
     updates: &'a [Update],
     buffers: RecordBuffers<'a>,
+    /// Whether the records are far apart, or have left the L2 cache since their scan.
+    prefetches_records: bool,
     /// The next step, which is also the number of the update that enters the first stage.
     step: usize,
     /// The guessed position of each update's row, in multiples of `UNIT` bytes. The index is the update's number modulo
@@ -174,6 +186,9 @@ impl Pipeline<'_> {
             let to_prefetch = step.wrapping_sub(CELL_LAG);
             if let Some(update) = updates.get(to_prefetch) {
                 table.prefetch_cell(update, self.guess(to_prefetch));
+                if self.prefetches_records {
+                    prefetch_record(update, &self.buffers);
+                }
             }
 
             let to_apply = step.wrapping_sub(APPLY_LAG);

@@ -1,15 +1,14 @@
 //! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
 //!
 //! A *chunk* is the part of the log that one thread scans at a time. Each of its records is an *update*. The updates of
-//! transactions that are still undecided are held back, and the others are applied. If threads share the partition, its
-//! keys are divided by hash among several tables, each with its own lock. A thread sorts a chunk's updates by table,
-//! and then locks each table once.
+//! transactions that are still undecided are held back, and the others are applied.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use super::apply::Apply;
 use super::candidates::OffsetCandidates;
+use super::private_table::PrivateTable;
+use super::shared_tables::SharedTables;
 use super::table::OffsetTable;
 use super::transactions::{Ended, LogSpan, ProducerEvent, TransactionSpans, UndecidedTransaction};
 use super::update::{RecordBuffers, Update};
@@ -19,34 +18,15 @@ use crate::machine::sync::Mutex;
 use crate::producer_state::ProducerHash;
 use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScannedChunk};
 
-const TABLES_PER_THREAD: usize = 4;
-const TABLES_MAX: usize = 64;
-
-/// The index of the table for a hash. The number of `tables` must be a power of two.
-pub(super) fn table_of(hash: u64, tables: usize) -> usize {
-    hash as usize & (tables - 1)
-}
-
-/// The number of tables for a partition, which is a power of two.
-fn table_count(listing: &LogListing, context: &LoadContext<'_>) -> usize {
-    let chunks = usize::try_from(listing.bytes() / context.chunk_bytes as u64).unwrap_or(usize::MAX);
-    let threads = context.threads.min(chunks);
-    // A partition that is mostly scanned by one thread gets one table. Its updates then need no sorting, and their
-    // records are read in order.
-    if !context.is_shared(listing) || threads <= 1 {
-        return 1;
-    }
-    (threads.min(TABLES_MAX / TABLES_PER_THREAD) * TABLES_PER_THREAD).next_power_of_two()
-}
-
 /// The map of a partition of `__consumer_offsets` while it loads.
 #[derive(Debug)]
 pub(crate) struct OffsetsBuilder {
-    tables: Vec<Mutex<OffsetTable>>,
-    /// The memory of all tables, in bytes.
-    bytes: AtomicUsize,
-    /// The number of keys in all tables.
-    keys: AtomicUsize,
+    shared: SharedTables,
+    /// One for each thread of the load's pool, or none if the partition is mostly scanned by one thread. Only that thread
+    /// locks it before the scan has ended.
+    private: Vec<Mutex<PrivateTable>>,
+    /// The memory of all private tables.
+    private_bytes: AtomicUsize,
     /// The transactions that the chunks so far leave undecided.
     transactions: Mutex<TransactionSpans>,
     producer_hash: ProducerHash,
@@ -73,57 +53,53 @@ impl OffsetsBuilder {
         buffers: RecordBuffers<'_>,
         by_table: &mut Vec<Vec<Update>>,
     ) -> Result<(), Error> {
-        let apply = |table: &mut OffsetTable, updates: &[Update]| {
-            let bytes_before = table.bytes();
-            let keys_before = table.len();
-            let applied = partition.context.config.cpu.run(Apply { table, updates, buffers });
-            if table.bytes() != bytes_before || table.len() != keys_before {
-                self.bytes.fetch_add(table.bytes() - bytes_before, Ordering::Relaxed);
-                self.keys.fetch_add(table.len() - keys_before, Ordering::Relaxed);
-            }
-            applied.map_err(|source| self.allocation_failed(partition, &source))
+        if updates.is_empty() {
+            return Ok(());
+        }
+        let failed = |source| self.allocation_failed(partition, &source);
+        let Some(private) = rayon::current_thread_index().and_then(|thread| self.private.get(thread)) else {
+            return self
+                .shared
+                .apply(partition.context.config.cpu, updates, buffers, by_table)
+                .map(drop)
+                .map_err(failed);
         };
 
-        if let [table] = &self.tables[..] {
-            return apply(&mut table.lock(), updates);
+        let mut private = private.lock();
+        let bytes_before = private.bytes();
+        let applied = private.apply(partition, &self.shared, updates, buffers, by_table);
+        // The sum wraps to a subtraction if the table was freed.
+        self.private_bytes.fetch_add(private.bytes().wrapping_sub(bytes_before), Ordering::Relaxed);
+        applied.map_err(failed)
+    }
+
+    /// Merges all private tables, on the threads that have nothing left to scan.
+    fn merge_private_tables(&self, partition: &PartitionContext<'_>) -> Result<(), Error> {
+        if self.private_bytes.swap(0, Ordering::Relaxed) == 0 {
+            return Ok(());
         }
 
-        by_table.resize_with(self.tables.len(), Vec::new);
-        by_table.iter_mut().for_each(Vec::clear);
-        updates.iter().for_each(|update| by_table[table_of(update.hash, self.tables.len())].push(*update));
-
-        // First update the tables that no other thread has locked.
-        for (table, updates) in self.tables.iter().zip(&mut *by_table) {
-            if updates.is_empty() {
-                continue;
-            }
-            let Some(mut table) = table.try_lock() else { continue };
-            apply(&mut table, updates)?;
-            updates.clear();
-        }
-
-        // Then wait for the tables that were skipped.
-        for (table, updates) in self.tables.iter().zip(&mut *by_table) {
-            if updates.is_empty() {
-                continue;
-            }
-            let mut table = table.lock();
-            apply(&mut table, updates)?;
-            updates.clear();
-        }
-        Ok(())
+        // Any waiting thread may run a merge. That cannot deadlock, because no holder of these locks waits for the pool.
+        let failure = Mutex::new(None);
+        let tables_per_piece = 1;
+        partition.context.pool().all(self.private.len(), tables_per_piece, &|threads| {
+            let merged =
+                self.private[threads].iter().try_for_each(|private| private.lock().merge_into(&self.shared));
+            merged.map_err(|source| *failure.lock() = Some(source)).is_ok()
+        });
+        failure.into_inner().map_or(Ok(()), |source| Err(self.allocation_failed(partition, &source)))
     }
 
     /// Charges the tables and `held_bytes` of open transactions to the memory budget. Returns their total size.
     fn charge(&self, partition: &PartitionContext<'_>, held_bytes: usize) -> Result<usize, Error> {
-        let bytes = self.bytes.load(Ordering::Relaxed) + held_bytes;
-        let keys = self.keys.load(Ordering::Relaxed);
+        let bytes = self.shared.bytes() + self.private_bytes.load(Ordering::Relaxed) + held_bytes;
+        let keys = self.shared.keys();
         partition.keys.store(keys, Ordering::Relaxed);
         partition.charge.set_bytes(bytes as u64, keys).map(|()| bytes)
     }
 
     fn allocation_failed(&self, partition: &PartitionContext<'_>, source: &io::Error) -> Error {
-        partition.charge.allocation_failed(self.keys.load(Ordering::Relaxed), source)
+        partition.charge.allocation_failed(self.shared.keys(), source)
     }
 
     fn transaction_too_large(&self, partition: &PartitionContext<'_>) -> Error {
@@ -147,16 +123,17 @@ impl MapBuilder for OffsetsBuilder {
 
     fn new(partition: &PartitionContext<'_>, (): &()) -> Result<Self, Error> {
         let PartitionContext { listing, context, charge, .. } = partition;
-        let count = table_count(listing, context);
-        let tables: io::Result<Vec<_>> = (0..count).map(|_| OffsetTable::new()).collect();
+        let sharing_threads = context.threads_sharing(listing);
         let keys = 0;
-        let tables = tables.map_err(|source| charge.allocation_failed(keys, &source))?;
+        let shared =
+            SharedTables::new(sharing_threads).map_err(|source| charge.allocation_failed(keys, &source))?;
+        let private_count = if sharing_threads > 1 { context.threads } else { 0 };
 
         let producer_hash = ProducerHash::default();
         let builder = Self {
-            bytes: AtomicUsize::new(tables.iter().map(OffsetTable::bytes).sum()),
-            keys: AtomicUsize::new(keys),
-            tables: tables.into_iter().map(Mutex::new).collect(),
+            shared,
+            private: (0..private_count).map(|_| Mutex::default()).collect(),
+            private_bytes: AtomicUsize::new(0),
             transactions: Mutex::new(TransactionSpans::new(partition.first_address(), producer_hash)),
             producer_hash,
             transactional_records: AtomicU64::new(0),
@@ -174,7 +151,15 @@ impl MapBuilder for OffsetsBuilder {
         scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
         let OffsetCandidates {
-            updates, group_updates, copied, events, group_records, ended, by_table, ..
+            updates,
+            group_updates,
+            copied,
+            events,
+            group_records,
+            repeats,
+            ended,
+            by_table,
+            ..
         } = found;
         // An update's key and value are either in the scanned bytes of the log or among the copies.
         let buffers = [scanned.window, &copied[..]];
@@ -183,6 +168,7 @@ impl MapBuilder for OffsetsBuilder {
         // in the chunk move to `span`, which summarizes the chunk's undecided transactions. The span is `None` if those
         // are too large, which is reported below.
         let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
+        repeats.filter(partition.context.config.cpu, updates, scanned.window);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
 
@@ -212,9 +198,11 @@ impl MapBuilder for OffsetsBuilder {
         let held_bytes = transactions.bytes();
         let open = open.ok_or_else(|| self.transaction_too_large(partition))?;
         self.update(partition, &ended.copies.updates, ended.copies.buffers(), &mut Vec::new())?;
+        self.merge_private_tables(partition)?;
+
         let bytes = self.charge(partition, held_bytes)?;
         Ok(BuiltOffsets {
-            tables: self.tables.into_iter().map(Mutex::into_inner).collect(),
+            tables: self.shared.into_tables(),
             open,
             transactional_records: self.transactional_records.into_inner(),
             group_records: self.group_records.into_inner(),

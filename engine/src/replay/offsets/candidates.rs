@@ -2,6 +2,7 @@
 //! Each transactional batch or marker also becomes an *event*. The events decide which transactional updates are
 //! committed.
 
+use super::repeats::RepeatFilter;
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, ProducerEvent};
 use super::update::Update;
@@ -20,6 +21,7 @@ pub(crate) struct OffsetCandidates {
     pub(super) group_records: u64,
     /// The layouts of recent records, with which the fast path validates new ones.
     pub(super) shapes: Shapes,
+    pub(super) repeats: RepeatFilter,
     /// The held updates of the transactions whose marker was found when the last chunk was applied.
     pub(super) ended: Ended,
     /// Scratch space for the updates of each table.

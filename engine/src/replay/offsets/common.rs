@@ -126,7 +126,7 @@ impl FastPathTable<'_> {
             }
         }
 
-        row::count_value(&mut self.arena[row_at..row_at + VIEW]);
+        row::count_values(&mut self.arena[row_at..row_at + VIEW], 1);
         Some(())
     }
 }

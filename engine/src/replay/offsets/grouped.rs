@@ -8,11 +8,11 @@ use std::collections::HashSet;
 use std::num::NonZero;
 use std::thread;
 
-use super::builder::table_of;
 use super::cell::ValueBuffer;
 use super::map::OffsetMap;
 use super::records::OWN_ROW;
 use super::row::{self, OffsetRow, hash_key};
+use super::shared_tables::table_of;
 use super::slot;
 use super::stored::{CommittedGroups, OffsetRef, SortedOffsets, SplitValue, StoredOffset, StoredPending};
 use super::table::OffsetTable;

@@ -9,9 +9,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::builder::{BuiltOffsets, table_of};
+use super::builder::BuiltOffsets;
 use super::cell::{Cell, ValueBuffer};
 use super::row::{OffsetRow, hash_key};
+use super::shared_tables::table_of;
 use super::table::OffsetTable;
 use super::transactions::UndecidedTransaction;
 use crate::hash::IdHasher;

@@ -38,8 +38,8 @@ pub(super) const POINTER_BYTES: usize = 4;
 /// The cell position of a key that has no cell. The table starts with zeros, which read as a cell without a value.
 pub(super) const NO_CELL: usize = 0;
 
-/// One more than the longest key that [`OffsetRow::is_for_short`] takes.
-const SHORT_KEY_END: usize = 4 * BLOCK;
+/// One more than the longest key that [`share_row`] takes.
+pub(super) const SHORT_KEY_END: usize = 4 * BLOCK;
 /// Masks for comparing a key with a row's key. A mask selects the bits that all keys of a row share: all but the last
 /// four. The array is a run of `ff`, one `f0`, and a run of zeros. So the mask for a key of `n` bytes is the part that
 /// starts at position `SHORT_KEY_END - n`.
@@ -140,15 +140,8 @@ impl<'a> OffsetRow<'a> {
     /// be followed by enough bytes to compare whole blocks of 64 bytes.
     #[inline(always)]
     pub(super) fn is_for_short(self, cpu: impl Cpu, record: &[u8], key_len: u8) -> bool {
-        let key_len = usize::from(key_len);
-        let masks = &KEY_MASKS[SHORT_KEY_END - key_len..];
-        let own = &self.bytes[KEY..];
-        // A key has up to four blocks. The mask is 0 after the key, so comparing one block too many does no harm.
-        read_u32(self.bytes, KEY_LEN) == key_len
-            && is_same_block(cpu, own, record, masks, 0)
-            && (key_len <= BLOCK || is_same_block(cpu, own, record, masks, 1))
-            && (key_len <= 2 * BLOCK
-                || (is_same_block(cpu, own, record, masks, 2) && is_same_block(cpu, own, record, masks, 3)))
+        read_u32(self.bytes, KEY_LEN) == usize::from(key_len)
+            && share_row(cpu, &self.bytes[KEY..], record, key_len)
     }
 
     #[inline(always)]
@@ -192,8 +185,12 @@ impl<'a> OffsetRow<'a> {
 
     /// The log offset of the last value in the log for this row, whether or not it was committed.
     pub(super) fn last_value_offset(self) -> Option<Offset> {
-        let last_uncommitted = OffsetRank::read(self.bytes, UNCOMMITTED);
-        self.cells().map(Cell::value_rank).fold(last_uncommitted, OffsetRank::max).offset()
+        self.cells().map(Cell::value_rank).fold(self.uncommitted_rank(), OffsetRank::max).offset()
+    }
+
+    /// The rank of the last value that was aborted, or is still open.
+    pub(super) fn uncommitted_rank(self) -> OffsetRank {
+        OffsetRank::read(self.bytes, UNCOMMITTED)
     }
 }
 
@@ -201,6 +198,18 @@ impl<'a> OffsetRow<'a> {
 #[inline(always)]
 fn is_same_tail(one: &ValueTail, other: &ValueTail) -> bool {
     one[..8] == other[..8] && one[8..16] == other[8..16] && one[TAIL_BYTES - 8..] == other[TAIL_BYTES - 8..]
+}
+
+/// Whether two keys of `key_len` bytes belong in one row. Each must be followed by enough bytes to compare whole blocks.
+#[inline(always)]
+pub(super) fn share_row(cpu: impl Cpu, one: &[u8], other: &[u8], key_len: u8) -> bool {
+    let key_len = usize::from(key_len);
+    let masks = &KEY_MASKS[SHORT_KEY_END - key_len..];
+    // A key has up to four blocks. The mask is 0 after the key, so comparing one block too many does no harm.
+    is_same_block(cpu, one, other, masks, 0)
+        && (key_len <= BLOCK || is_same_block(cpu, one, other, masks, 1))
+        && (key_len <= 2 * BLOCK
+            || (is_same_block(cpu, one, other, masks, 2) && is_same_block(cpu, one, other, masks, 3)))
 }
 
 /// Whether block `number` of two keys is the same in the bits that `masks` selects.
@@ -239,10 +248,10 @@ pub(super) fn mark_moved(row: &mut [u8]) {
     row[WIDTH] = 0;
 }
 
-/// Adds one to the row's count of values in the log.
+/// Adds to the row's count of values in the log.
 #[inline(always)]
-pub(super) fn count_value(row: &mut [u8]) {
-    write_u64(row, VALUES, read_u64(row, VALUES) + 1);
+pub(super) fn count_values(row: &mut [u8], values: u64) {
+    write_u64(row, VALUES, read_u64(row, VALUES) + values);
 }
 
 /// Records the rank of an aborted or still open value, unless the row has a later one.

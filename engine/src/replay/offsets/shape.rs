@@ -189,13 +189,17 @@ fn relax_value(value: &[u8], mask: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// The shapes that a thread has met, in a direct-mapped cache.
+/// The shapes that share a slot of the cache, the newest first. With only one, two topics of one consumer could evict each
+/// other in every commit.
+type ShapeSlot = [Option<Box<RecordShape>>; 2];
+
+/// The shapes that a thread has met.
 #[derive(Debug)]
-pub(super) struct Shapes([Option<Box<RecordShape>>; CACHED_SHAPES]);
+pub(super) struct Shapes([ShapeSlot; CACHED_SHAPES]);
 
 impl Default for Shapes {
     fn default() -> Self {
-        Self([const { None }; CACHED_SHAPES])
+        Self([const { [None, None] }; CACHED_SHAPES])
     }
 }
 
@@ -209,20 +213,23 @@ impl Shapes {
         let group_length = [record[GROUP_LENGTH_LOW_AT], record[GROUP_LENGTH_LOW_AT + 1]];
         let cache_key = lead | u64::from(u16::from_be_bytes(group_length));
         let slot = &mut self.0[crate::hash::mix(cache_key) as usize % CACHED_SHAPES];
-        match slot {
-            Some(shape) if shape.matches(cpu, record) => {}
-            _ => replace(slot, record)?,
-        }
-        slot.as_deref()
+        let found = match slot {
+            [Some(shape), _] if shape.matches(cpu, record) => 0,
+            [_, Some(shape)] if shape.matches(cpu, record) => 1,
+            _ => replace(slot, record).map(|()| 0)?,
+        };
+        slot[found].as_deref()
     }
 }
 
-/// Parses a record, and stores its shape in a slot of the cache.
+/// Parses a record, and stores its shape first in a slot of the cache. That evicts the older shape.
 #[inline(never)]
-fn replace(slot: &mut Option<Box<RecordShape>>, record: &RecordView) -> Option<()> {
-    match (slot, RecordShape::of(record)?) {
-        (Some(old), new) => **old = new,
-        (empty, new) => *empty = Some(Box::new(new)),
+fn replace(slot: &mut ShapeSlot, record: &RecordView) -> Option<()> {
+    let new = RecordShape::of(record)?;
+    slot.swap(0, 1);
+    match &mut slot[0] {
+        Some(old) => **old = new,
+        empty => *empty = Some(Box::new(new)),
     }
     Some(())
 }

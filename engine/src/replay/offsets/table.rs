@@ -137,6 +137,21 @@ impl OffsetTable {
         prefetch_at(&self.arena[..], at + 2 * UNIT);
     }
 
+    pub(super) fn prefetch_cells(&self, row_at: usize) {
+        let row = self.row(row_at);
+        for column in 0..row.width() {
+            let pointer_at = row_at + row::pointer_at(row.key().len(), column);
+            prefetch_at(&self.arena[..], row::read_pointer(&self.arena, pointer_at));
+        }
+    }
+
+    /// Prefetches the first row that has this tag.
+    pub(super) fn prefetch_likely_row(&self, tag: u32) {
+        if let Some(at) = self.find(tag, |_| true).row_at {
+            self.prefetch_key(at);
+        }
+    }
+
     #[inline(always)]
     pub(super) fn row(&self, at: usize) -> OffsetRow<'_> {
         OffsetRow::new(&self.arena, at)
@@ -186,21 +201,33 @@ impl OffsetTable {
         updates: &[Update],
         buffers: &RecordBuffers<'_>,
     ) -> io::Result<usize> {
+        let update = &updates[0];
+        let new_width = || {
+            let same_row = updates.iter().take(COLUMNS).take_while(|next| next.hash == update.hash);
+            same_row.map(|next| row::column(next.last_byte) + 1).fold(0, usize::max)
+        };
+        self.row_with_column(tag(update.hash), update.key(buffers), row::column(update.last_byte), new_width)
+    }
+
+    /// Finds, widens or creates the row of a key, so that it has `column`, and returns its position.
+    #[inline(always)]
+    fn row_with_column(
+        &mut self,
+        tag: u32,
+        key: &[u8],
+        column: usize,
+        new_width: impl FnOnce() -> usize,
+    ) -> io::Result<usize> {
         if self.rows >= ROWS_PER_BUCKET * self.buckets.len() {
             self.grow()?;
         }
 
-        let update = &updates[0];
-        let key = update.key(buffers);
-        let tag = tag(update.hash);
         let RowSearch { slot_index, row_at } = self.find(tag, |at| self.row(at).is_for(key));
         let at = match row_at {
-            Some(at) if row::column(update.last_byte) < self.row(at).width() => return Ok(at),
+            Some(at) if column < self.row(at).width() => return Ok(at),
             Some(at) => self.widen(at)?,
             None => {
-                let same_row = updates.iter().take(COLUMNS).take_while(|next| next.hash == update.hash);
-                let width = same_row.map(|next| row::column(next.last_byte) + 1).fold(0, usize::max);
-                let at = self.allocate(row::size(key.len(), width))?;
+                let at = self.allocate(row::size(key.len(), new_width()))?;
                 row::write_new(&mut self.arena[at..self.used], key);
                 self.rows += 1;
                 at
@@ -236,14 +263,42 @@ impl OffsetTable {
         let rank = OffsetRank::of(update.offset);
         // Count each value once. A `LateCommit` was already counted while its transaction was open.
         if matches!(update.effect, Effect::Commit | Effect::Uncommitted) {
-            row::count_value(&mut self.arena[row..]);
+            row::count_values(&mut self.arena[row..], 1);
         }
         match update.effect {
             Effect::Commit | Effect::LateCommit => self.commit(place, key, rank, update.value(buffers))?,
             Effect::Uncommitted => row::note_uncommitted(&mut self.arena[row..], rank),
+            Effect::Superseded => row::count_values(&mut self.arena[row..], update.value_len.into()),
             Effect::Delete => self.delete(place, key, rank)?,
             // A copy of this update waits for its transaction's marker.
             Effect::Held => {}
+        }
+        Ok(())
+    }
+
+    /// Has the effect of all updates that another table has applied to one of its rows.
+    pub(super) fn merge_row(&mut self, tag: u32, other: OffsetRow<'_>) -> io::Result<()> {
+        let key = other.key();
+        let is_used = |column: &usize| other.cell(*column).size() > 0;
+        let last_column = (0..other.width()).rfind(is_used).unwrap_or(0);
+        let row = self.row_with_column(tag, key, last_column, || last_column + 1)?;
+        self.prefetch_cells(row);
+        row::count_values(&mut self.arena[row..], other.value_count());
+        row::note_uncommitted(&mut self.arena[row..], other.uncommitted_rank());
+
+        let scratch = &mut ValueBuffer::default();
+        for column in 0..=last_column {
+            let cell = other.cell(column);
+            let place = KeyPlace { row, pointer: row + row::pointer_at(key.len(), column) };
+            if cell.tombstone_rank() > OffsetRank::NONE {
+                self.delete(place, key, cell.tombstone_rank())?;
+            }
+
+            // Of a deleted value only the rank is left. Its tombstone is already in place, so no bytes are needed.
+            if cell.value_rank() > self.cell(place).1.value_rank() {
+                let value = cell.live(scratch).map_or(&[][..], |(_, value)| value);
+                self.commit(place, key, cell.value_rank(), value)?;
+            }
         }
         Ok(())
     }
@@ -349,10 +404,11 @@ impl OffsetTable {
 
     #[cold]
     fn grow_arena(&mut self, bytes: usize) -> io::Result<()> {
-        let bytes = bytes.next_power_of_two();
+        let doubled = bytes.next_power_of_two();
         // Every position must fit 32 bits when counted in units.
-        u32::try_from(bytes / UNIT - 1).map_err(|_| io::ErrorKind::OutOfMemory)?;
-        self.arena.grow(bytes)
+        u32::try_from(doubled / UNIT - 1).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        // A limit on the process's memory also counts the pages that are never touched.
+        self.arena.grow(doubled).or_else(|_| self.arena.grow(doubled.min(bytes + bytes / 8)))
     }
 
     /// Doubles the number of buckets.

@@ -15,6 +15,9 @@ pub(super) enum Effect {
     /// A committed value that was already counted as uncommitted, while its transaction was open. It is stored, but not
     /// counted again.
     LateCommit,
+    /// Stands for `value_len` commits to the key's row that later ones supersede. They are only counted, and this update
+    /// has no value.
+    Superseded,
     /// A tombstone.
     Delete,
     /// Moved to its open transaction, and not to be applied now.
