@@ -4,7 +4,11 @@
 //! wrong. So threads scan their chunks in parallel, but confirm them in order: when it is a chunk's *turn*, its thread
 //! checks that the previous chunk ended exactly where this one started. The thread then *applies* the chunk's records
 //! to the partition's map.
+//!
+//! While a long log has enough left for all other threads, a whole segment is one chunk. Its thread then needs neither
+//! the index nor a turn, and is the only one that maps the segment.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -31,6 +35,8 @@ pub(crate) const CHUNK_BYTES_MIN: usize = HEADER_LEN;
 
 /// The most bytes of an offset index that are read for hints; Kafka's default size is 10 MiB.
 const INDEX_BYTES_MAX: usize = 64 << 20;
+/// A segment of fewer chunks than this is always divided. Its index is small, and so is the gain from not reading it.
+const WHOLE_SEGMENT_CHUNKS_MIN: u64 = 16;
 /// How often a thread polls for its turn before it yields: about 50 µs.
 const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
 /// How long a thread then yields before it sleeps. This is longer than the scan of a cached chunk. With a shorter time,
@@ -124,7 +130,9 @@ impl Chunks {
         let log_start = listing.log_start_offset();
         let mut queue = ChunkQueue { first_closed: listing.segments.len(), ..ChunkQueue::default() };
 
+        let mut later_bytes = listing.bytes();
         for (segment, info) in listing.segments.iter().enumerate() {
+            later_bytes -= info.len;
             let entry = start.entry(listing, segment);
             queue.segments.push(SegmentProgress {
                 confirmed_end: entry.position,
@@ -139,7 +147,11 @@ impl Chunks {
             if is_covered || is_below_log_start(listing, segment, log_start) {
                 continue;
             }
-            let boundaries = boundaries(info, entry.position, context);
+            let boundaries = if stays_whole(info.len - entry.position, later_bytes, context) {
+                vec![entry.position]
+            } else {
+                boundaries(info, entry.position, context)
+            };
             for (number, &from) in boundaries.iter().enumerate() {
                 let until = boundaries.get(number + 1).copied().unwrap_or(info.len);
                 queue.chunks.push(SegmentChunk { segment, number, from, until });
@@ -243,35 +255,70 @@ impl Drop for CloseOnPanic<'_> {
     }
 }
 
+/// Whether the `bytes` that are to be scanned in a segment are one chunk. `later_bytes` is the size of all later segments.
+fn stays_whole(bytes: u64, later_bytes: u64, context: &LoadContext<'_>) -> bool {
+    // Splitting only helps several threads, and direct I/O reads a segment sequentially.
+    let is_read_sequentially = context.io == IoUsed::Uring || context.threads == 1;
+    // The other threads must have work until this segment is done, even if they are half as fast again.
+    let keeps_others_busy = later_bytes >= (bytes + bytes / 2).saturating_mul(context.threads as u64 - 1);
+    let chunks = bytes / context.chunk_bytes as u64;
+    is_read_sequentially || chunks < 2 || (keeps_others_busy && chunks >= WHOLE_SEGMENT_CHUNKS_MIN)
+}
+
 /// The positions at which the chunks of a segment begin. The first is `from`, and the others come from its offset
 /// index.
 fn boundaries(segment: &SegmentInfo, from: u64, context: &LoadContext<'_>) -> Vec<u64> {
-    let mut boundaries = vec![from];
-    let chunk_bytes = context.chunk_bytes as u64;
-    // Splitting only helps several threads, and direct I/O reads a segment sequentially.
-    let is_read_sequentially = context.io == IoUsed::Uring || context.threads == 1;
-    if is_read_sequentially || segment.len - from < 2 * chunk_bytes || !segment.has_index {
-        return boundaries;
+    if !segment.has_index {
+        return vec![from];
     }
 
     // An index that cannot be read gives no hints.
     let path = segment.path.with_extension("index");
     let index =
         StoredIndex::read_prefix::<{ OffsetIndexEntry::BYTES }>(context.storage, &path, INDEX_BYTES_MAX);
-    let Ok(index) = index else { return boundaries };
+    let Ok(index) = index else { return vec![from] };
 
     // Looking at about 16 entries for each chunk is enough.
     let (entries, _) = index.bytes.as_chunks::<{ OffsetIndexEntry::BYTES }>();
+    let chunk_bytes = context.chunk_bytes as u64;
     let chunk_count = segment.len / chunk_bytes;
     let step = entries.len() as u64 / (16 * chunk_count);
     // An entry is a relative offset and a position, of four bytes each.
-    for [_, _, _, _, position @ ..] in entries.iter().step_by(step.max(1) as usize) {
-        let position = u64::from(u32::from_be_bytes(*position));
-        let last = boundaries.last().copied().unwrap_or(0);
-        // Start a new chunk at the first entry that is a chunk's size past the last start, and within the segment.
-        if (last.saturating_add(chunk_bytes)..segment.len).contains(&position) {
-            boundaries.push(position);
+    let position_of = |[_, _, _, _, position @ ..]: &[u8; 8]| u64::from(u32::from_be_bytes(*position));
+    let positions = entries.iter().step_by(step.max(1) as usize).map(position_of);
+    choose_starts(positions, from..segment.len, chunk_bytes)
+}
+
+/// Chooses the starts of the chunks of `range` among the positions of an index, which may be wrong.
+///
+/// A chunk ends at the first position that gives it seven eighths of its nominal size. Until KAFKA-806, a follower that
+/// caught up wrote one entry for each fetch of just under 1 MiB. The full size would make its chunks twice as long.
+fn choose_starts(positions: impl Iterator<Item = u64>, range: Range<u64>, chunk_bytes: u64) -> Vec<u64> {
+    let bytes_min = chunk_bytes - chunk_bytes / 8;
+    let mut last = range.start;
+    let mut starts = vec![last];
+    for position in positions {
+        if (last.saturating_add(bytes_min)..range.end).contains(&position) {
+            starts.push(position);
+            last = position;
         }
     }
-    boundaries
+    starts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_entry_of_a_followers_sparse_index_starts_a_chunk() {
+        let positions = [990, 1970, 2965];
+        assert_eq!(choose_starts(positions.into_iter(), 0..3500, 1000), [0, 990, 1970, 2965]);
+    }
+
+    #[test]
+    fn positions_that_are_too_close_go_back_or_leave_the_segment_start_no_chunk() {
+        let positions = [50, 600, 1100, 9000, 200, 1500, 2100, 3500];
+        assert_eq!(choose_starts(positions.into_iter(), 100..3500, 1000), [100, 1100, 2100]);
+    }
 }

@@ -22,6 +22,8 @@ use crate::segment::SegmentReader;
 
 /// The size of a piece, if the candidates do not refer to the buffer. The buffer then stays in the L2 cache.
 const PIECE_BYTES: u64 = 226 << 10;
+/// The longest step, in nominal chunk sizes. It bounds the buffers of a thread.
+const AWAITED_STEP_CHUNKS_MAX: u64 = 4;
 /// Bytes read past the end of a chunk, for the batch that crosses it.
 const OVERLAP: u64 = 1 << 10;
 
@@ -130,16 +132,19 @@ impl<'a> SegmentSource<'a> {
         scan.clear();
 
         // The candidates may prefer steps that are shorter than a chunk. That is allowed only if no other thread can be
-        // waiting for this chunk. With direct I/O, each segment is a single chunk.
-        let step_bytes = if is_alone || self.is_direct {
-            self.chunk_bytes.min(scan.found.step_bytes())
-        } else {
-            self.chunk_bytes
-        } as u64;
+        // waiting for this chunk.
+        let is_awaited = !is_alone && until < segment.len;
+        let step_bytes =
+            if is_awaited { self.chunk_bytes } else { self.chunk_bytes.min(scan.found.step_bytes()) } as u64;
 
-        // A chunk ends at an index entry, a little after its nominal size. A second step for that rest would make the
-        // next chunk wait until the first step is applied. So a step may be a quarter longer than its nominal size.
-        let is_last_step = until.saturating_sub(from) <= step_bytes.saturating_add(step_bytes / 4);
+        // A chunk ends at an index entry, which in a sparse index can be well after its nominal size. A second step for
+        // that rest would make the next chunk wait until the first step is applied.
+        let last_step_bytes = if is_awaited {
+            step_bytes.saturating_mul(AWAITED_STEP_CHUNKS_MAX)
+        } else {
+            step_bytes.saturating_add(step_bytes / 4)
+        };
+        let is_last_step = until.saturating_sub(from) <= last_step_bytes;
         let step_end = if is_last_step { until.max(from) } else { from + step_bytes };
 
         if let Some(region) = &self.region {

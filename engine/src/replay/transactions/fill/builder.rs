@@ -33,6 +33,8 @@ use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedC
 
 /// The initial table has capacity for one id per this many bytes of log.
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
+/// The limit of that capacity. A huge log often has few ids.
+const INITIAL_IDS_MAX: u64 = 1 << 19;
 /// A load that resumes from a checkpoint scans only the log's *tail*. For the first `SHORT_TAIL_BYTES` of the tail, the
 /// table gets capacity for one id per `BYTES_PER_TAIL_ID`, which is about one batch.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
@@ -197,7 +199,7 @@ impl IndexBuilder {
             self.index.change(|index| {
                 if index.form() == Form::Listed {
                     let notes = memory::new_notes(&partition.charge, index)?;
-                    index.end_list(partition.context.hasher.cpu(), notes);
+                    index.end_list(partition.context.hasher.cpu(), notes, partition.charge.threads());
                 }
                 Ok(())
             })?;
@@ -295,5 +297,5 @@ fn initial_capacity(listing: &LogListing, start: &ScanStart) -> usize {
     let bytes = start.remaining(listing);
     // Give a short tail enough capacity at once, because the system calls of growing would cost more than its scan.
     let short = if start.is_resumed() { bytes.min(SHORT_TAIL_BYTES) / BYTES_PER_TAIL_ID } else { 0 };
-    usize::try_from(short.max(bytes / BYTES_PER_INITIAL_ID)).unwrap_or(usize::MAX)
+    short.max(bytes / BYTES_PER_INITIAL_ID).min(INITIAL_IDS_MAX) as usize
 }

@@ -17,7 +17,7 @@ use super::apply::IdRules;
 use super::candidate::IdCandidate;
 use super::entry::{Mark, NewestRecord};
 use super::identity::{Digest, InLog, LogKeys, Noted};
-use super::list::{IdList, ListIds, ListedIds, WriteNotes};
+use super::list::{IdList, ListIds, ListedIds};
 use super::side::Side;
 use crate::hash::IdHasher;
 use crate::key_index::arena::{Arena, ArenaExtent};
@@ -162,13 +162,13 @@ impl IdIndex {
     }
 
     /// Changes from [`Form::Listed`] to [`Form::Arena`]. `notes` is as many zeroed lines as the table has.
-    pub(crate) fn end_list(&mut self, cpu: CpuKind, notes: Lines) {
+    pub(crate) fn end_list(&mut self, cpu: CpuKind, notes: Lines, threads: Threads) {
         let (Form::Listed, Some(arena)) = (self.form, &self.arena) else {
             unreachable!("the index has no list")
         };
         self.table.replace_notes(notes);
         let list = &std::mem::take(&mut self.list);
-        cpu.run(WriteNotes { ids: ListedIds { list, arena }, table: &mut self.table });
+        ListedIds { list, arena }.write_notes(cpu, &self.table, threads);
         self.form = Form::Arena;
     }
 

@@ -23,10 +23,11 @@ use super::entry::NewestRecord;
 use super::identity::LogKeys;
 use crate::key_index::arena::{self, Arena, LEN_BITS};
 use crate::key_index::{ProbeResult, SlotTable, Words};
-use crate::machine::cpu::{BLOCK, Cpu, Work, cold_path, loops};
+use crate::machine::cpu::{BLOCK, Cpu, CpuKind, Work, cold_path, loops};
 use crate::machine::lines::WORDS;
 use crate::machine::prefetch::prefetch_at;
 use crate::machine::sync::RwLock;
+use crate::pieces::Threads;
 
 /// The words of an entry before its id.
 const HEADER_WORDS: usize = 2;
@@ -36,6 +37,8 @@ const RUN_ENTRIES: usize = 16;
 const AHEAD_WORDS: usize = 2 * RUN_ENTRIES * WORDS;
 /// A search takes about as long as writing this many notes.
 const NOTES_PER_SEARCH: usize = 32;
+/// A thread writes the notes of this many calls of [`IdList::add`] at a time, which are some thousand ids each.
+const PARTS_PER_PIECE: usize = 2;
 
 /// An index of the entries in an arena, by address. It points to *runs* of a few consecutive entries.
 #[derive(Debug, Default)]
@@ -191,10 +194,24 @@ impl Work for ListIds<'_> {
     }
 }
 
-/// Gives each slot of a table the note of the listed id at its address.
-pub(super) struct WriteNotes<'a> {
-    pub(super) ids: ListedIds<'a>,
-    pub(super) table: &'a mut SlotTable,
+impl ListedIds<'_> {
+    /// Gives each slot of a table the note of the listed id at its address. No two ids have the same slot, so the threads
+    /// never write the same note.
+    pub(super) fn write_notes(self, cpu: CpuKind, table: &SlotTable, threads: Threads) {
+        let parts = self.list.parts.read();
+        let parts = Vec::from_iter(parts.values());
+        threads.all(parts.len(), PARTS_PER_PIECE, &|piece| {
+            parts[piece].iter().for_each(|runs| cpu.run(WriteNotes { runs, arena: self.arena, table }));
+            true
+        });
+    }
+}
+
+/// [`ListedIds::write_notes`] for some runs.
+struct WriteNotes<'a> {
+    runs: &'a [ListedRun],
+    arena: &'a Arena,
+    table: &'a SlotTable,
 }
 
 impl Work for WriteNotes<'_> {
@@ -204,9 +221,9 @@ impl Work for WriteNotes<'_> {
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) {
         let shape = self.table.shape();
-        let (mut slots, notes) = self.table.exclusive();
-        let words = self.ids.arena.words();
-        for run in self.ids.list.parts.read().values().flatten() {
+        let (mut slots, notes) = self.table.shared();
+        let words = self.arena.words();
+        for run in self.runs {
             // Prefetch the slots and notes of the whole run before writing any. `home` is the cache line of the table
             // at which the search for a hash starts.
             for entry in run.entries(words) {

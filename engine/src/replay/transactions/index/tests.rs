@@ -213,7 +213,7 @@ fn a_list_that_gets_notes_at_any_point_needs_no_log() {
         let mut index = index(Form::Listed, 0);
         for (step, part) in [2, 0, 3, 1].into_iter().enumerate() {
             if step == listed_parts {
-                index.end_list(cpu, lines(index.lines()).expect("memory"));
+                index.end_list(cpu, lines(index.lines()).expect("memory"), Threads::One);
             }
             apply_all(&mut index, parts[part], &long_ids, &no_log, &hasher, 0);
         }
