@@ -11,12 +11,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use arc_swap::Guard;
+use rayon::prelude::*;
 
 use crate::error::Error;
 use crate::machine::cpu::CpuKind;
 use crate::machine::sync::{ArcSwap, Mutex};
 use crate::replay::transactions::query::{
-    EntryQueue, EntryRef, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry,
+    EntryQueue, EntryRef, IdLayer, LogAccess, ReadCursor, RecordReader, SortedEntries, TransactionEntry,
     callers_threads, canonical, map_on_callers_pool,
 };
 use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
@@ -106,6 +107,43 @@ impl PartitionMap {
     /// The iterator ends after an error: [`Error::Io`] or [`Error::Changed`].
     pub fn iter(&self) -> impl Iterator<Item = Result<TransactionEntry, Error>> + '_ {
         self.entries(|_| true)
+    }
+
+    /// Like [`iter`](Self::iter), as a parallel iterator of the `rayon` crate, so that several threads read and decode
+    /// the entries of one partition. It runs in the pool that consumes it, and collecting it keeps the log order.
+    ///
+    /// Cost: this call sorts the entries on the calling thread, and needs up to 16 bytes of memory for each.
+    ///
+    /// ```
+    /// use rayon::prelude::*;
+    ///
+    /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
+    /// for map in loaded.maps() {
+    ///     let decoded = map.par_iter()?.map(|entry| entry.map(|entry| entry.metadata()));
+    ///     let all = decoded.collect::<Result<Vec<_>, _>>()?;
+    ///     assert_eq!(all.len(), map.len());
+    /// }
+    /// # Ok::<(), redrive::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of a load, and only if the map was loaded from a checkpoint. An item can be [`Error::Io`] or
+    /// [`Error::Changed`], and some of the entries after it are then missing.
+    pub fn par_iter(
+        &self,
+    ) -> Result<impl ParallelIterator<Item = Result<TransactionEntry, Error>> + '_, Error> {
+        let all_states = |_| true;
+        let stack = self.stack.load_full();
+        let entries = stack.whole()?.sorted_entries(&all_states);
+
+        // Each part is a consecutive range of the log, so that its thread reads sequentially.
+        let part_len = entries.len().div_ceil(PARALLEL_PARTS_MAX).max(PART_RECORDS_MIN);
+        let starts = (0..entries.len()).into_par_iter().step_by(part_len);
+        Ok(starts.flat_map_iter(move |start| {
+            let layer = stack.whole().expect("a stack keeps its layer for the whole log");
+            let part = &entries[start..entries.len().min(start + part_len)];
+            EntryIterator::new(layer, layer.locations_of(part, &all_states))
+        }))
     }
 
     /// Like [`iter`](Self::iter), for the entries in `states`. Other records are not read.
@@ -220,15 +258,7 @@ impl PartitionMap {
             return Box::new(entries.map(Ok));
         }
         match self.stack().whole() {
-            Ok(layer) => Box::new(EntryIterator {
-                records: Arc::clone(&layer.records),
-                cpu: layer.cpu(),
-                wanted: layer.locate(keep),
-                next: 0,
-                ready: EntryQueue::default(),
-                error: None,
-                cursor: ReadCursor::default(),
-            }),
+            Ok(layer) => Box::new(EntryIterator::new(layer, layer.locate(keep))),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
     }
@@ -245,7 +275,9 @@ impl PartitionMap {
 /// Owned entries in log order.
 pub(crate) type OwnedEntries = Box<dyn Iterator<Item = Result<TransactionEntry, Error>> + Send + Sync>;
 
-/// The fewest records that `select_on` gives to one thread.
+/// The most parts that `par_iter` makes. Each opens and maps its segments again.
+const PARALLEL_PARTS_MAX: usize = 256;
+/// The fewest records that a query gives to one thread.
 const PART_RECORDS_MIN: usize = 256;
 /// The bytes of log whose entries an iterator reads at once.
 const RUN_BYTES: u64 = 128 << 10;
@@ -263,6 +295,20 @@ struct EntryIterator {
     /// The error that follows the ready entries.
     error: Option<Error>,
     cursor: ReadCursor,
+}
+
+impl EntryIterator {
+    fn new(layer: &IdLayer, wanted: Vec<IdLocation>) -> Self {
+        Self {
+            records: Arc::clone(&layer.records),
+            cpu: layer.cpu(),
+            wanted,
+            next: 0,
+            ready: EntryQueue::default(),
+            error: None,
+            cursor: ReadCursor::default(),
+        }
+    }
 }
 
 impl Iterator for EntryIterator {

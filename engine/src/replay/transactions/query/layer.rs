@@ -250,7 +250,7 @@ impl IdLayer {
     }
 
     /// The entries that may be in the accepted states, in log order.
-    fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<NewestRecord> {
+    pub(crate) fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<NewestRecord> {
         let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
         let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
         if marks.is_empty() {
@@ -263,7 +263,7 @@ impl IdLayer {
 
     /// The locations of the entries that have a value in an accepted state. `entries` come from `sorted_entries`, so
     /// only the side entries among them can still be in another state.
-    fn locations_of(
+    pub(crate) fn locations_of(
         &self,
         entries: &[NewestRecord],
         keep: &dyn Fn(TransactionState) -> bool,
