@@ -411,7 +411,12 @@ impl TransactionCoordinator {
     }
 
     /// Runs a load, tells the observer how it ended, and returns its partition number.
-    fn load(&self, load: PartitionLoad<'_>) -> i32 {
+    fn load(&self, mut load: PartitionLoad<'_>) -> i32 {
+        // A store runs a load on each core.
+        if self.owner.is_some() {
+            load.share_threads();
+        }
+
         let partition = load.partition();
         match load.serve() {
             Ok(Some(shard)) => {

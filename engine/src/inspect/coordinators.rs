@@ -130,16 +130,37 @@ impl<'a> Coordinators<'a> {
         let is_log = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
         let names = inspector.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
         let names: BTreeSet<_> = names.filter(|name| is_log(name)).cold_collect();
-        let concurrent = names.len().clamp(1, inspector.threads.get());
-        let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
-        let (reads, notices) = inspector.read_partitions(is_log, |dir, partition| {
-            let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
-                .threads(NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads))
-                .memory_budget(budget)
-                .limits(inspector.limits.clone())
-                .counts_live_bytes(false);
-            Coordinator::load(inspector, &replay, dir, partition, watch, depth)
-        })?;
+
+        // The partitions that are loaded at once divide the threads and the memory among them.
+        let read_at_once = |names: &BTreeSet<&TopicPartition>| {
+            let concurrent = names.len().clamp(1, inspector.threads.get());
+            let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
+            inspector.read_partitions(
+                |name| names.contains(name),
+                |dir, partition| {
+                    let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
+                        .limit_threads(
+                            NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads),
+                        )
+                        .memory_budget(budget)
+                        .limits(inspector.limits.clone())
+                        .counts_live_bytes(false);
+                    Coordinator::load(inspector, &replay, dir, partition, watch, depth)
+                },
+            )
+        };
+        let (mut reads, mut notices) = read_at_once(&names)?;
+
+        // A partition that needs more than its share is loaded again, alone. The others have dropped their maps by now.
+        let was_memory_divided = names.len() > 1 && inspector.threads.get() > 1;
+        for (name, read) in &mut reads {
+            if was_memory_divided && matches!(read, Err(Error::Memory { .. })) {
+                let (mut alone, mut new_notices) = read_at_once(&BTreeSet::from([&*name]))?;
+                (_, *read) = alone.pop().expect("the selected partition");
+                new_notices.retain(|notice| !notices.contains(notice));
+                notices.append(&mut new_notices);
+            }
+        }
 
         let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {

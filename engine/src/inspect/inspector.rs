@@ -117,7 +117,8 @@ impl Inspector {
             while !self.cancel.is_cancelled() {
                 let result = read_best(&cluster, name, &read, &mut notices);
                 // Retry a failed or damaged read while delays are left, but only if a broker may have been writing.
-                let needs_retry = is_live && !is_intact(&result);
+                let needs_retry =
+                    is_live && !is_intact(&result) && !matches!(result, Err(Error::Memory { .. }));
                 match pauses.next() {
                     Some(pause) if needs_retry => thread::sleep(*pause),
                     _ => return Some(((name.clone(), result), notices)),
@@ -159,7 +160,11 @@ fn read_best<'a, T: ReplicaRead>(
             // equal elements, so the order is reversed.
             let reads = replicas.rev().map(|(dir, copy)| read(dir, copy));
             let rank = |copy: &T| (copy.log_end_offset(), copy.is_intact());
-            return reads.max_by_key(|result| result.as_ref().ok().map(rank)).unwrap_or(Err(duplicate));
+            // A copy that does not fit in memory may be the longest, so no other may stand in for it.
+            let best = reads.max_by_key(|result| {
+                (matches!(result, Err(Error::Memory { .. })), result.as_ref().ok().map(rank))
+            });
+            return best.unwrap_or(Err(duplicate));
         }
         chosen => chosen?,
     };

@@ -1,5 +1,6 @@
 //! Hidden methods of public types. Each forwards to the engine's own method, which has the documentation.
 
+use std::num::NonZero;
 use std::ops::ControlFlow;
 
 use super::{
@@ -13,8 +14,24 @@ use crate::io::crash::CrashStorage;
 use crate::log::config::ConfigError;
 use crate::log::{Log, LogConfig};
 use crate::producer_state::{ProducerRejection, ProducerStateEntry, ProducerStateManager, VerificationGuard};
+use crate::replay::Replay;
 use crate::store::StoreOptions;
 use crate::types::{Offset, ProducerId};
+
+#[doc(hidden)]
+impl Replay {
+    pub fn threads_at_most(self, threads: NonZero<usize>) -> Self {
+        self.limit_threads(threads)
+    }
+
+    pub fn threads_max(&self) -> NonZero<usize> {
+        self.thread_limit()
+    }
+
+    pub fn memory_budget_by_threads(self, budget: impl Fn(NonZero<usize>) -> Option<u64>) -> Self {
+        self.budget_by_threads(budget)
+    }
+}
 
 #[doc(hidden)]
 impl CrashStorage {

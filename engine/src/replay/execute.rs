@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use crossbeam::channel::{self, Receiver, RecvTimeoutError};
 use tracing::span::EnteredSpan;
 
+use super::fallback::{Announced, Fallback};
 use super::log_kind::{LogKind, OutcomeSummary};
 use super::observer::{Observer, Progress};
 use super::plan::Plan;
@@ -37,9 +38,17 @@ pub(super) struct Callbacks<'a, O> {
     pub(super) announce: fn(&mut dyn Observer, &O),
     /// Runs for each outcome on the load's threads, after all are published and before the log is released.
     pub(super) revisit: Option<Revisit<O>>,
+    pub(super) announced: Announced,
 }
 
 /// The result of [`execute`].
+pub(super) enum LoadAttempt<O> {
+    Finished(Executed<O>),
+    /// The attempt was stopped and its maps were dropped, because another may load more.
+    Abandoned(Fallback),
+}
+
+/// The outcomes of a load.
 pub(super) struct Executed<O> {
     /// The outcome of each job, by partition number.
     pub(super) outcomes: Vec<O>,
@@ -55,15 +64,15 @@ pub(super) struct Executed<O> {
 pub(super) fn execute<K: LogKind>(
     kind: &K,
     plan: &Plan<'_, K>,
-    mut callbacks: Callbacks<'_, K::Outcome>,
+    callbacks: &mut Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
     preparing: EnteredSpan,
-) -> Result<Executed<K::Outcome>, Error> {
-    match execute_on(Workers::Planned { preparing }, kind, plan, &mut callbacks, cancel) {
+) -> Result<LoadAttempt<K::Outcome>, Error> {
+    match execute_on(Workers::Planned { preparing }, kind, plan, callbacks, cancel) {
         // A pool that failed to start has taken no job, so the plan can be run again.
         Err(error @ Error::Threads { .. }) => {
             tracing::warn!(%error, "loading on the calling thread");
-            execute_on(Workers::Caller, kind, plan, &mut callbacks, cancel)
+            execute_on(Workers::Caller, kind, plan, callbacks, cancel)
         }
         executed => executed,
     }
@@ -84,7 +93,7 @@ fn execute_on<K: LogKind>(
     plan: &Plan<'_, K>,
     callbacks: &mut Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
-) -> Result<Executed<K::Outcome>, Error> {
+) -> Result<LoadAttempt<K::Outcome>, Error> {
     let threads = match workers {
         Workers::Planned { .. } => plan.threads,
         Workers::Caller => 1,
@@ -92,7 +101,7 @@ fn execute_on<K: LogKind>(
 
     let settings = plan.settings;
     let bytes_total = plan.bytes();
-    let budget = &MapBudget::new(settings.memory_budget);
+    let budget = &MapBudget::new(settings.budget_on(threads));
     // The live bytes can be added up from the sizes of the batches, if there is memory to keep those sizes.
     let keeps_sizes =
         settings.live_bytes == LiveBytesCount::DuringLoad && BatchSizes::fit(bytes_total, budget);
@@ -140,10 +149,14 @@ fn execute_on<K: LogKind>(
         logs_outcomes: !is_tail_load,
         published: Vec::with_capacity(plan.jobs.len()),
         elapsed: Duration::ZERO,
+        fallback: None,
     };
     match workers {
         Workers::Planned { preparing } if !is_short => collector.run_with_pool(preparing)?,
         _ => collector.run_without_pool()?,
+    }
+    if let Some(fallback) = collector.fallback {
+        return Ok(LoadAttempt::Abandoned(fallback));
     }
     collector.revisit()?;
 
@@ -152,7 +165,7 @@ fn execute_on<K: LogKind>(
     debug_assert_eq!(published.len(), plan.jobs.len(), "each job has one outcome");
     published.cold_sort_by_key(|published| plan.jobs[published.job].topic_partition.partition);
     let outcomes = published.into_iter().map(|published| published.outcome).collect();
-    Ok(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() })
+    Ok(LoadAttempt::Finished(Executed { outcomes, elapsed, peak_map_bytes: context.budget.peak() }))
 }
 
 /// The calling thread's part of a load: it runs the workers, receives their outcomes and informs the observer.
@@ -167,6 +180,8 @@ struct Collector<'a, 's, 'c, K: LogKind> {
     published: Vec<Published<K::Outcome>>,
     /// When the last outcome arrived.
     elapsed: Duration,
+    /// Set when this attempt is abandoned.
+    fallback: Option<Fallback>,
 }
 
 impl<K: LogKind> Collector<'_, '_, '_, K> {
@@ -252,10 +267,25 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
 
     fn receive(&mut self, published: Published<K::Outcome>) {
         self.elapsed = self.plan.started.elapsed();
-        // After a cancellation, partitions are refused only because of it. Do not report those refusals.
-        if !self.context.cancel.is_cancelled() {
+        let summary = K::summary(&published.outcome);
+        if self.fallback.is_none()
+            && let Err(error) = summary.result
+            && let Some(fallback) =
+                Fallback::after(error, self.plan.settings, self.context.threads, self.plan.io)
+        {
+            tracing::info!(partition = %summary.partition, %error, ?fallback, "starting the load again");
+            self.fallback = Some(fallback);
+            self.callbacks.announced.is_repeated = true;
+            self.context.is_abandoned.store(true, Ordering::Relaxed);
+        }
+
+        // After a cancellation or a fallback, partitions are refused only because of it. Do not report those refusals.
+        let is_stopped = self.context.cancel.is_cancelled() || self.fallback.is_some();
+        if !is_stopped
+            && self.callbacks.announced.is_news(summary.partition.partition, summary.result.is_ok())
+        {
             if self.logs_outcomes {
-                log_outcome(K::summary(&published.outcome));
+                log_outcome(summary);
             }
             (self.callbacks.announce)(self.callbacks.observer, &published.outcome);
         }
@@ -263,8 +293,12 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
     }
 
     fn report_progress(&mut self) {
+        // An abandoned attempt counts the bytes that it has not read as done.
+        if self.fallback.is_some() {
+            return;
+        }
         let totals = self.context.totals;
-        self.callbacks.observer.progress(&Progress {
+        let progress = self.callbacks.announced.advance(Progress {
             bytes: totals.bytes.load(Ordering::Relaxed),
             bytes_total: self.bytes_total,
             records: totals.records.load(Ordering::Relaxed),
@@ -274,6 +308,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
             elapsed: self.plan.started.elapsed(),
             cache: self.plan.cache,
         });
+        self.callbacks.observer.progress(&progress);
     }
 
     fn check_not_cancelled(&self) -> Result<(), Error> {

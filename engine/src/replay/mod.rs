@@ -22,6 +22,7 @@
 // lower modules of the crate.
 mod compat;
 mod execute;
+mod fallback;
 mod job;
 mod log_kind;
 mod observer;
@@ -54,6 +55,7 @@ pub use offsets::{
     CommittedOffset, Group, LoadedOffsets, OffsetCounts, OffsetMap, OffsetsPartition, OpenTransaction,
     PendingOffset,
 };
+pub(crate) use replay::load_offsets_on;
 pub use replay::{Replay, load_offsets, replay};
 pub use settings::Order;
 pub use transactions::loaded::partition_map::PartitionMap;

@@ -36,6 +36,10 @@ pub trait Observer {
     }
 
     /// Called when a partition is loaded or refused. Its map can be queried while others still load.
+    ///
+    /// A load that [starts again](super::Replay::memory_budget) announces a partition a second time only if one attempt
+    /// has loaded it and the other has refused it. Its result then has new maps, and those that the observer has kept
+    /// stay valid but no longer count towards the budget.
     fn partition(&mut self, outcome: &Arc<ReplayedPartition>) {
         let _ = outcome;
     }

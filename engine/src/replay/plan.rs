@@ -104,7 +104,13 @@ fn useful_threads(settings: &LoadSettings, bytes_to_scan: u64, partitions: usize
     let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
     // Each partition can end with a partial chunk.
     let chunks = whole_chunks.saturating_add(partitions);
-    settings.threads.get().min(chunks)
+    if settings.are_threads_chosen {
+        return settings.threads.get().min(chunks);
+    }
+
+    // Starting a thread and faulting in its buffers delays a load about as much as scanning one chunk. So n threads take
+    // the time of `chunks / n + n` chunks, which is least at the square root.
+    settings.threads.get().min((chunks as f64).sqrt().ceil() as usize)
 }
 
 /// The job for a log that this process has open. `K::resume` lets it skip what a checkpoint or an earlier load covers.

@@ -5,13 +5,15 @@
 //! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and
 //! report.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::execute::{Callbacks, execute};
+use super::execute::{Callbacks, LoadAttempt, execute};
+use super::fallback::Announced;
 use super::log_kind::LogKind;
 use super::observer::Observer;
 use super::offsets::{LoadedOffsets, OffsetMap, OffsetsLog};
@@ -74,8 +76,15 @@ pub fn replay(path: impl AsRef<Path>) -> Result<Replay, Error> {
 /// # Errors
 /// The reason for refusing the partition, such as [`Error::Corrupt`].
 pub fn load_offsets(log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
+    let all_threads = 1.0;
+    load_offsets_on(all_threads, log, until)
+}
+
+/// [`load_offsets`] on a [share](Replay::share_threads) of the threads.
+pub(crate) fn load_offsets_on(share: f64, log: &Log, until: Option<Offset>) -> Result<OffsetMap, Error> {
     let no_directories: [PathBuf; 0] = [];
-    let mut loaded = Replay::open(log.storage(), no_directories)?.of_log(log, until).run_offsets()?;
+    let replay = Replay::open(log.storage(), no_directories)?.share_threads(share);
+    let mut loaded = replay.of_log(log, until).run_offsets()?;
     let only_partition = loaded.partitions.pop().ok_or(Error::Cancelled)?;
     only_partition.result.map(|(map, _stats)| map)
 }
@@ -124,9 +133,29 @@ impl Replay {
     }
 
     /// Sets the number of threads. Each takes its own partitions, then helps with the remaining ones. Default: the
-    /// cores available to the process.
+    /// cores available to the process, but no more than pay, which is about the square root of the log's size in MiB.
     pub fn threads(mut self, threads: NonZero<usize>) -> Self {
         self.settings.threads = threads;
+        self.settings.are_threads_chosen = true;
+        self
+    }
+
+    /// Limits the threads, and lets the load take fewer if more would not pay.
+    pub(crate) fn limit_threads(mut self, threads: NonZero<usize>) -> Self {
+        self.settings.threads = threads;
+        self.settings.are_threads_chosen = false;
+        self
+    }
+
+    /// The most threads that a load may take.
+    pub(crate) fn thread_limit(&self) -> NonZero<usize> {
+        self.settings.threads
+    }
+
+    /// Leaves this load a share of its threads, between 0 and 1, because other loads run beside it. It keeps at least one.
+    pub(crate) fn share_threads(mut self, share: f64) -> Self {
+        let threads = (self.settings.threads.get() as f64 * share).ceil() as usize;
+        self.settings.threads = NonZero::new(threads).unwrap_or(NonZero::<usize>::MIN);
         self
     }
 
@@ -242,10 +271,23 @@ impl Replay {
     /// Limits the memory of all maps together, in bytes. While a table grows, the old and the new one both count. A
     /// partition that needs more is refused with [`Error::Memory`]. Default: no limit.
     ///
+    /// Several threads need more memory than one. If they exceed the budget, the load starts again on one thread, so the
+    /// number of threads never causes a refusal. [`Loaded::threads`] is then 1.
+    ///
     /// Each thread's buffers are extra: a few MiB or one decompressed batch, whichever is larger, and up to 1/64 of the
     /// budget for reusable key storage.
     pub fn memory_budget(mut self, bytes: Option<u64>) -> Self {
         self.settings.memory_budget = bytes;
+        self.settings.one_thread_budget = None;
+        self
+    }
+
+    /// Like [`memory_budget`](Self::memory_budget), for a caller whose limit also covers the threads' buffers. `budget`
+    /// returns what is left for the maps on a number of threads. Set the threads first.
+    pub(crate) fn budget_by_threads(mut self, budget: impl Fn(NonZero<usize>) -> Option<u64>) -> Self {
+        self.settings.memory_budget = budget(self.settings.threads);
+        self.settings.one_thread_budget =
+            self.settings.memory_budget.and_then(|_| budget(NonZero::<usize>::MIN));
         self
     }
 
@@ -310,11 +352,16 @@ impl Replay {
     pub fn run_with(&self, observer: &mut dyn Observer, cancel: &Cancel) -> Result<Loaded, Error> {
         let LoadSettings { counts_states, live_bytes, .. } = self.settings;
         let counts_live_bytes_on_use = live_bytes == LiveBytesCount::OnFirstUse;
-        let kind = TransactionLog { counts_states, counts_live_bytes_on_use };
+        let kind = TransactionLog {
+            counts_states,
+            counts_live_bytes_on_use,
+            replay_budget: self.settings.budget_on(1),
+        };
         let callbacks = Callbacks {
             observer,
             announce: |observer, outcome| observer.partition(outcome),
             revisit: if live_bytes == LiveBytesCount::DuringLoad { Some(count_live_bytes) } else { None },
+            announced: Announced::default(),
         };
         self.load(&kind, callbacks, cancel).map(Report::into_loaded)
     }
@@ -356,7 +403,8 @@ impl Replay {
         cancel: &Cancel,
     ) -> Result<LoadedOffsets, Error> {
         let replay = self.clone().checkpoints(Checkpoints::Off).identity(Identity::Exact);
-        let callbacks = Callbacks { observer, announce: |_, _| {}, revisit: None };
+        let callbacks =
+            Callbacks { observer, announce: |_, _| {}, revisit: None, announced: Announced::default() };
         replay.load(&OffsetsLog, callbacks, cancel).map(Report::into_loaded_offsets)
     }
 
@@ -364,21 +412,28 @@ impl Replay {
     fn load<K: LogKind>(
         &self,
         kind: &K,
-        callbacks: Callbacks<'_, K::Outcome>,
+        mut callbacks: Callbacks<'_, K::Outcome>,
         cancel: &Cancel,
     ) -> Result<Report<K::Outcome>, Error> {
         let started = Instant::now();
-        // `bench` simulates more cores from the trace spans of a load. This span ends when the threads have work.
-        let preparing = tracing::trace_span!("prepare").entered();
-        let settings = &self.settings;
-        let topic = settings.topic.as_deref().unwrap_or(K::TOPIC);
-        let cpu = CpuKind::select(settings.cpu).map_err(|reason| Error::Config { reason })?;
-        // A broker may have been started or stopped since the directories were opened.
-        let directories = settings.directories()?;
+        let topic = self.settings.topic.as_deref().unwrap_or(K::TOPIC);
+        let cpu = CpuKind::select(self.settings.cpu).map_err(|reason| Error::Config { reason })?;
 
-        let plan = Plan::new(settings, topic, cpu, &directories, started, cancel)?;
-        let executed = execute(kind, &plan, callbacks, cancel, preparing)?;
-        Report::new(&plan, executed)
+        let mut settings = Cow::Borrowed(&self.settings);
+        loop {
+            // `bench` simulates more cores from the trace spans of a load. This span ends when the threads have work.
+            let preparing = tracing::trace_span!("prepare").entered();
+            // A broker may have been started or stopped since the directories were opened.
+            let directories = settings.directories()?;
+
+            let plan = Plan::new(&settings, topic, cpu, &directories, started, cancel)?;
+            let fallback = match execute(kind, &plan, &mut callbacks, cancel, preparing)? {
+                LoadAttempt::Finished(executed) => return Report::new(&plan, executed),
+                LoadAttempt::Abandoned(fallback) => fallback,
+            };
+            drop(plan);
+            fallback.change(settings.to_mut());
+        }
     }
 
     /// Lists the log directories again.

@@ -50,11 +50,15 @@ pub(super) struct LoadSettings {
     /// In the requested order.
     pub(super) partitions: Option<Vec<i32>>,
     pub(super) threads: NonZero<usize>,
+    /// Whether the caller has asked for `threads`. If not, it is a limit, and the load takes only as many as pay.
+    pub(super) are_threads_chosen: bool,
     pub(super) io: IoChoice,
     pub(super) cpu: CpuPath,
     pub(super) order: Order,
     pub(super) identity: Identity,
     pub(super) memory_budget: Option<u64>,
+    /// The budget if the load runs on one thread, for a caller that has subtracted the buffers of each thread.
+    pub(super) one_thread_budget: Option<u64>,
     pub(super) lenient: bool,
     /// Whether this process owns the logs, so that a locked directory does not mean that they may change.
     pub(super) is_own: bool,
@@ -85,11 +89,13 @@ impl LoadSettings {
             topic: None,
             partitions: None,
             threads: thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN),
+            are_threads_chosen: false,
             io: IoChoice::Auto,
             cpu: CpuPath::Auto,
             order: Order::default(),
             identity: Identity::default(),
             memory_budget: None,
+            one_thread_budget: None,
             lenient: false,
             is_own: false,
             limits: Limits::default(),
@@ -104,6 +110,11 @@ impl LoadSettings {
             open_log: None,
             earlier: None,
         }
+    }
+
+    /// The memory budget of a load on this many threads.
+    pub(super) fn budget_on(&self, threads: usize) -> Option<u64> {
+        self.one_thread_budget.filter(|_| threads == 1).or(self.memory_budget)
     }
 
     /// Lists the log directories.

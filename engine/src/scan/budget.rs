@@ -62,11 +62,6 @@ impl MapBudget {
         }
     }
 
-    /// The limit in bytes.
-    pub(crate) fn limit(&self) -> Option<u64> {
-        Some(self.limit).filter(|limit| *limit < u64::MAX)
-    }
-
     /// Bytes in use.
     pub(crate) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)

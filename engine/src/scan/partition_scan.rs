@@ -56,8 +56,8 @@ pub(crate) fn scan_partition<B: MapBuilder, T>(
     scan.finish(publish)
 }
 
-/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, this thread
-/// scans.
+/// Like [`scan_partition`], on the context's threads. They end before this returns. If they cannot start, or exceed
+/// the memory budget, this thread scans alone.
 pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     range: LogRange<'_>,
     input: &B::Input,
@@ -83,12 +83,13 @@ pub(crate) fn scan_partition_in_parallel<B: MapBuilder<Built: Send>>(
     let mut finished = None;
     let work = Box::new(|| finished = Some(scan_on_all_threads()));
     let on_calling_thread = &mut || {};
-    if let Err(error) = run_on_pool(context.threads, work, on_calling_thread) {
-        tracing::debug!(target: "redrive::replay::scan", %error, "scanning on the calling thread");
-        let alone = LoadContext { threads: 1, config: context.config.clone(), ..*context };
-        return scan_partition::<B, _>(range, input, &alone, Ok);
-    }
-    finished.expect("the pool has run the scan")
+    let scanned = run_on_pool(context.threads, work, on_calling_thread)
+        .and_then(|()| finished.expect("the pool has run the scan"));
+    let Err(error @ (Error::Threads { .. } | Error::Memory { .. })) = scanned else { return scanned };
+
+    tracing::debug!(target: "redrive::replay::scan", %error, "scanning on the calling thread");
+    let alone = LoadContext { threads: 1, config: context.config.clone(), ..*context };
+    scan_partition::<B, _>(range, input, &alone, Ok)
 }
 
 /// A partition while it is loaded.

@@ -37,7 +37,6 @@
 //! `LogManager` holds the `.lock` file, as a Kafka broker does. The table of mapped byte ranges is global to the
 //! process, because any two handles may refer to one file.
 
-use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -100,6 +99,8 @@ pub(crate) struct Context {
     pub(crate) next_serial: AtomicUsize,
     /// The number of commits in flight.
     pub(crate) commits: AtomicUsize,
+    /// The size of the partitions of `__consumer_offsets` that are being replayed.
+    pub(crate) loading_offsets_bytes: AtomicUsize,
     /// Whether new transactions are refused, so that those in flight can drain.
     pub(crate) is_closing: AtomicBool,
     /// Whether the coordinator has ever refused to serve a partition of `__transaction_state`, because its load or its
@@ -112,7 +113,6 @@ pub(crate) struct Context {
     /// Limits the I/O of the jobs that merge and write two kinds of checkpoints: committed consumer offsets, and the
     /// offset of each transactional id's newest record.
     pub(crate) checkpoint_throttle: Throttle,
-    cores: OnceLock<NonZero<usize>>,
     /// The time from writing markers until they are acknowledged, for the metrics.
     pub(crate) marker_appends: Mutex<Durations>,
     /// The time from a request until its `__transaction_state` record is acknowledged, for the metrics.
@@ -181,11 +181,11 @@ impl Context {
             alarm: Event::new(),
             next_serial: AtomicUsize::new(0),
             commits: AtomicUsize::new(0),
+            loading_offsets_bytes: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_refused: AtomicBool::new(false),
             has_completed_recovered_commits: AtomicBool::new(false),
             open_phases: OnceLock::new(),
-            cores: OnceLock::new(),
             marker_appends: Mutex::default(),
             state_appends: Mutex::default(),
         }
@@ -193,11 +193,6 @@ impl Context {
 
     pub(crate) fn now_ms(&self) -> i64 {
         self.options.clock.now_ms()
-    }
-
-    /// The cores available to the process. They are counted once, because that reads several files of its cgroup.
-    pub(crate) fn cores(&self) -> NonZero<usize> {
-        *self.cores.get_or_init(|| std::thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN))
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {

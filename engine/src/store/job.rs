@@ -15,8 +15,8 @@
 //! | `sync` | `Sync` | an append or a roll | group commit, on up to `num.io.threads` threads |
 //! | `journal` | `SwitchJournal` | a full journal file | switches files and syncs their logs |
 //! | `serve` | `Serve`, `WakeRequests` | a request, a rising high watermark, a timeout | appends coordinator records, sends responses and markers |
-//! | `load` | `LoadIds` | an election | loads `__transaction_state`, on up to two threads |
-//! | `offsets` | `LoadOffsets` | an election | loads `__consumer_offsets` |
+//! | `load` | `LoadIds` | an election | loads `__transaction_state`, a partition on each core |
+//! | `offsets` | `LoadOffsets` | an election | loads `__consumer_offsets`, a partition on each core |
 //! | `follow` | `Follow` | any change of a log, within 100 ms | applies new records to ids, offsets and tables, and schedules the jobs below |
 //! | `ids` | `RebuildIds` | compaction, truncation | loads the index of transactional ids again |
 //! | `index` | `RebuildTables`, `MergeTables`, `CheckPlacement`, `CheckpointTables` | compaction, truncation, growth | the work that grows with a table |
@@ -43,7 +43,9 @@ use crate::types::TopicPartition;
 /// The least time between two recovery checkpoints or writes of leader epochs.
 pub(crate) const FLUSH_INTERVAL_MS: i64 = 1000;
 /// One load can run while another waits for the disk.
-const LOAD_THREADS: usize = 2;
+const LOADS_MIN: usize = 2;
+/// Each load in progress needs several times the memory of its result. Further cores work within the partitions.
+const LOADS_MAX: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Job {
@@ -128,7 +130,7 @@ impl Job {
             Self::SwitchJournal => policy("journal", Lane::JournalSwitches, Duty),
             Self::Serve => policy("serve", Lane::CoordinatorRequests, Duty),
             Self::WakeRequests => policy("waking requests", Lane::CoordinatorRequests, Duty),
-            Self::LoadIds => Policy { threads: LOAD_THREADS, ..policy("load", Lane::IdLoads, Queue) },
+            Self::LoadIds => load_policy(policy("load", Lane::IdLoads, Queue), settings),
             Self::AbortTimedOut => {
                 every(coordinator.abort_interval_ms, policy("timeouts", Lane::TransactionTimeouts, Duty))
             }
@@ -180,7 +182,7 @@ impl Work {
             Self::CheckpointIdOffsets => {
                 Policy { lane: Lane::IdOffsets.thread_name(), ..flush_policy("id offsets", settings) }
             }
-            Self::LoadOffsets => policy("offsets", Lane::OffsetLoads, Duty),
+            Self::LoadOffsets => load_policy(policy("offsets", Lane::OffsetLoads, Duty), settings),
             Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::OffsetMaintenance, Cache),
             Self::MergeOffsets => policy("merging committed offsets", Lane::OffsetMaintenance, Cache),
             Self::CheckpointOffsets => policy("offsets checkpoint", Lane::OffsetMaintenance, Cache),
@@ -213,6 +215,11 @@ impl Work {
 
 fn policy(name: &'static str, lane: Lane, role: Role) -> Policy {
     Policy { name, lane: lane.thread_name(), threads: 1, role, interval_ms: None }
+}
+
+/// Lets the partitions of an election load side by side.
+fn load_policy(policy: Policy, settings: &Settings) -> Policy {
+    Policy { threads: settings.cores().get().clamp(LOADS_MIN, LOADS_MAX), ..policy }
 }
 
 /// The policy for the checkpoints that bound the work after a crash.

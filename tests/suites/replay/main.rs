@@ -9,6 +9,7 @@ mod directory_layout;
 mod index_checkpoints;
 mod inputs;
 mod io_modes;
+mod many_threads;
 mod offsets;
 mod parallel;
 mod random;

@@ -48,6 +48,11 @@ fn with_indexes(log: &[SegmentFile], mut make: impl FnMut(&SegmentFile) -> Vec<u
     })
 }
 
+/// A log directory whose indexes list every batch.
+pub(super) fn with_dense_indexes(log: &[SegmentFile]) -> Root {
+    with_indexes(log, |segment| index(segment.base_offset, batches(segment).into_iter()))
+}
+
 /// The combinations of I/O mode, chunk size, thread count and id comparison.
 fn settings() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
     let io = [IoChoice::Mmap, IoChoice::Pread];
@@ -89,9 +94,12 @@ fn a_dense_index_gives_the_reference_map() {
     let dir = ReferenceDir::new();
     for seed in 0..12 {
         let log = random(seed);
-        let root =
-            with_indexes(&log.segments, |segment| index(segment.base_offset, batches(segment).into_iter()));
-        assert_matches_reference(&root, &log.segments, &dir, &format!("seed {seed}"));
+        assert_matches_reference(
+            &with_dense_indexes(&log.segments),
+            &log.segments,
+            &dir,
+            &format!("seed {seed}"),
+        );
     }
 }
 

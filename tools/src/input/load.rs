@@ -57,7 +57,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     pub partition: Vec<i32>,
 
-    /// Number of threads [default: available cores]
+    /// Number of threads [default: available cores; a small log is loaded on fewer]
     #[arg(long, value_name = "N")]
     pub threads: Option<NonZero<usize>>,
 
@@ -244,8 +244,11 @@ impl LoadArgs {
                 IdentityArg::Exact => Identity::Exact,
                 IdentityArg::Hash => Identity::Hash,
             })
-            .threads(threads)
-            .memory_budget(memory::map_budget(self.memory, threads));
+            .threads_at_most(threads)
+            .memory_budget_by_threads(|threads| memory::map_budget(self.memory, threads));
+        if self.threads.is_some() {
+            replay = replay.threads(threads);
+        }
         if !self.partition.is_empty() {
             replay = replay.partitions(self.partition.iter().copied());
         }

@@ -5,7 +5,8 @@ use std::io::{Read, Seek};
 use std::path::Path;
 use std::time::Duration;
 
-use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TopicPartitions, TransactionValue};
+use redrive::io::{FileSystem, Storage};
+use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL, TopicPartitions, TransactionValue};
 
 use crate::common::{Run, batches, command, data, redrive, value, write_log, write_topic};
 
@@ -196,5 +197,33 @@ fn every_command_with_a_log_has_the_option() {
     assert!(names.len() > 15, "{names:?}");
     for name in names.into_iter().filter(|name| !["completions", "man", "help"].contains(name)) {
         assert!(redrive([name, "--help"]).expect(0).text().contains("--memory <SIZE>"), "{name}");
+    }
+}
+
+#[test]
+fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let logs = dir.path().join("logs");
+    // An unmapped load keeps a copy of each id. Those of the first partition take 32 MB.
+    let ids = Vec::from_iter((0..2000).map(|number| format!("{number:x>16000}")));
+    write_log(&logs, 0, &batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), Some(value(1)))))));
+    (1..16).for_each(|partition| write_log(&logs, partition, &[]));
+    // No id owns this open transaction, which only a load of every partition can show.
+    let record = BatchSpec::single(0, b"key".to_vec(), None);
+    let open = BatchSpec {
+        attributes: TRANSACTIONAL,
+        producer_id: 77,
+        producer_epoch: 0,
+        base_sequence: 0,
+        ..record
+    };
+    write_topic(&logs, "orders-0", &[open]);
+    // With the lock of a running broker, the logs are not mapped.
+    let _lock = FileSystem.lock_file(&logs.join(".lock")).unwrap();
+
+    for threads in [1, 16] {
+        let (run, _) = measure(dir.path(), &format!("find-hanging logs --memory=400M --threads={threads}"));
+        let text = format!("{}{}", run.text(), run.stderr);
+        assert!(text.contains("orders-0") && !text.contains("budget"), "{threads} threads: {text}");
     }
 }

@@ -186,6 +186,19 @@ impl PartitionLoad<'_> {
         result
     }
 
+    /// Gives this load threads in proportion to its part of all logs that are queued or loading. It suits a caller that
+    /// runs a load on each core.
+    pub(crate) fn share_threads(&mut self) {
+        let mut partitions = self.manager.partitions.lock();
+        let unloaded =
+            partitions.all().filter(|led| matches!(led.state, LoadState::Queued | LoadState::Loading(_)));
+        let all_bytes: u64 = unloaded.map(|led| led.election.log.appended_size()).sum();
+        drop(partitions);
+
+        let share = self.log.appended_size() as f64 / all_bytes.max(1) as f64;
+        self.replay = self.replay.clone().share_threads(share.min(1.0));
+    }
+
     /// Like `run`, but does not [resume](TransactionStateManager::take_over) unfinished transactions.
     pub(crate) fn serve(mut self) -> Result<Option<Arc<Shard>>, Error> {
         let error = match self.load() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::num::NonZero;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use crate::batch::TimestampType;
 use crate::compaction::LogCleanerConfig;
@@ -15,6 +16,7 @@ use crate::log::core::Reclaim;
 use crate::log::{CleanupPolicy, Log, LogConfig};
 use crate::log_dir::DirectoryName;
 use crate::log_dir::files::Uuid;
+use crate::machine::sync::OnceLock;
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::Checkpoints;
 use crate::store::error::{Result, StoreError};
@@ -200,6 +202,8 @@ pub(crate) struct Settings {
     pub(crate) journal_file_bytes: u64,
     pub(crate) recovery_threads: NonZero<usize>,
     pub(crate) sync_threads: NonZero<usize>,
+    /// See [`cores`](Self::cores). Clones share it.
+    cores: Arc<OnceLock<NonZero<usize>>>,
     pub(crate) open_files_max: NonZero<usize>,
 }
 
@@ -222,11 +226,17 @@ impl Default for Settings {
             journal_file_bytes: 4 << 20,
             recovery_threads: const { NonZero::new(8).unwrap() },
             sync_threads: const { NonZero::new(8).unwrap() },
+            cores: Arc::default(),
         }
     }
 }
 
 impl Settings {
+    /// The cores available to the process. They are counted once, because that reads several files of its cgroup.
+    pub(crate) fn cores(&self) -> NonZero<usize> {
+        *self.cores.get_or_init(|| std::thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN))
+    }
+
     pub(crate) fn parse(properties: &Properties) -> Result<Self> {
         let mut settings = Self::default();
         apply(properties, |property, value| settings.set(property, value))

@@ -11,6 +11,7 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use parking_lot::{MappedMutexGuard, MutexGuard};
@@ -23,7 +24,7 @@ use crate::error::{Error, Reason};
 use crate::log::{Log, LogChange, LogVersion, LogView};
 use crate::machine::sync::Mutex;
 use crate::read_committed::{ConsumeOptions, Isolation};
-use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets};
+use crate::replay::{CommittedGroups, GroupedMap, Wanted, load_offsets_on};
 use crate::scan::checkpoint::Anchor;
 use crate::segment::Frame;
 use crate::store::context::Context;
@@ -293,7 +294,14 @@ impl AppliedLog {
             return Ok(applied);
         }
 
-        match load_offsets(log, Some(end)).map(GroupedMap::new) {
+        // The loads that run side by side divide the cores by their sizes.
+        let loading_bytes = &partition.0.context.loading_offsets_bytes;
+        let own_bytes = log.appended_size().max(1) as usize;
+        let all_bytes = loading_bytes.fetch_add(own_bytes, Ordering::Relaxed) + own_bytes;
+        let loaded = load_offsets_on(own_bytes as f64 / all_bytes as f64, log, Some(end));
+        loading_bytes.fetch_sub(own_bytes, Ordering::Relaxed);
+
+        match loaded.map(GroupedMap::new) {
             Ok(map) => {
                 let live_bytes = map.live_bytes();
                 let pending = map.pending();

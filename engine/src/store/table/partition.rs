@@ -125,7 +125,7 @@ pub(super) fn settings(partition: &Partition, count: usize, options: &TableOptio
     let has_checkpoints = options.has_checkpoints && partition.0.context.settings.has_checkpoints();
     let checkpoint =
         TableCheckpoint { storage: log.storage(), path: Checkpoint::Table.path_in(&log.directory()) };
-    let threads = NonZero::new(options.threads).unwrap_or_else(|| partition.0.context.cores());
+    let threads = NonZero::new(options.threads).unwrap_or_else(|| partition.0.context.settings.cores());
     TableSettings {
         memory_budget: options.memory_bytes_max,
         cache_bytes: options.cache_bytes / count,

@@ -358,7 +358,7 @@ impl CompactionRun<'_> {
             .partitions(numbers)
             .limits(self.cleaning.limits.clone())
             .threads(self.phases.threads)
-            .memory_budget(memory::map_budget(None, self.phases.threads));
+            .memory_budget_by_threads(|threads| memory::map_budget(None, threads));
         let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.phases.shows_progress);
         Ok(Some(replay.run_with(&mut bar, &self.phases.cancel)?))
     }

@@ -130,7 +130,8 @@ impl Comparison<'_> {
         let threads = threads_or_cores(None);
         for (&partition, &start) in self.starts {
             let replay = redrive::replay(mirror)?.topic(self.of.topic()).partitions([partition]);
-            let replay = replay.threads(threads).memory_budget(map_budget(None, threads));
+            let replay =
+                replay.threads(threads).memory_budget_by_threads(|threads| map_budget(None, threads));
             let refused = |error: &redrive::Error| Failure::Input(error.to_string());
             match self.of {
                 Coordinator::Transaction => {

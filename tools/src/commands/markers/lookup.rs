@@ -4,7 +4,6 @@
 //! marker.
 
 use std::collections::{BTreeSet, HashMap};
-use std::num::NonZero;
 
 use redrive::inspect::{Inspector, MarkerState};
 use redrive::internals::ColdCollect;
@@ -74,7 +73,7 @@ impl Markers {
         }
         let bar = Bar::new("markers", console.shows_progress);
         let found = inspector
-            .threads(NonZero::new(load.loaded.threads).unwrap_or(NonZero::<usize>::MIN))
+            .threads(load.replay.threads_max())
             .progress(move |done, total| bar.partitions(done, total))
             .markers(&pending)?;
 

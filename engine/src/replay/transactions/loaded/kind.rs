@@ -26,6 +26,8 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 pub(in crate::replay) struct TransactionLog {
     /// Whether a resumed load counts the ids by state before it publishes a map.
     pub(in crate::replay) counts_states: bool,
+    /// The memory budget of a later replay of the whole log, which runs on one thread.
+    pub(in crate::replay) replay_budget: Option<u64>,
     /// Whether the live bytes are counted when they are first asked for.
     pub(in crate::replay) counts_live_bytes_on_use: bool,
 }
@@ -57,7 +59,7 @@ impl LogKind for TransactionLog {
         if matches!(job.origin, LogOrigin::Open(_)) {
             layer.remember_unfinished();
         }
-        let map = PartitionMap::new(Stack::new(base.clone(), layer, context.budget.limit()));
+        let map = PartitionMap::new(Stack::new(base.clone(), layer, self.replay_budget));
 
         // Counting is free if the whole log was scanned. After a checkpoint it takes lookups, so it is optional.
         let is_full_scan = !base.end.is_resumed();

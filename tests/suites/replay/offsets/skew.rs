@@ -1,0 +1,116 @@
+//! Logs in which a few keys repeat, so that threads drop repeats and fill private tables.
+
+use std::num::NonZero;
+
+use redrive::replay::{IoChoice, OffsetsPartition};
+use redrive_tests::logs::Rng;
+use redrive_tests::scale::scaled;
+
+use super::model::Step;
+use super::support::{assert_state, cpu_paths, load_one, root};
+use super::writer::{Written, commits, expected, marker, random_batches, segments};
+
+const NO_PRODUCER: i64 = -1;
+/// This producer's transaction never ends.
+const HANGING_PRODUCER: i64 = 9;
+
+#[derive(Clone, Copy)]
+enum Action {
+    Commit,
+    CommitInTransaction,
+    EndTransaction,
+    Delete,
+    CommitAndHang,
+}
+
+/// Consumers that commit the same few partitions again and again. The groups' names fill one to three blocks of a key, and
+/// each differs from another only in its last letter. Towards the end, new partitions appear.
+fn repeating_batches(seed: u64, count: usize) -> Vec<Written> {
+    use Action::*;
+    let mut rng = Rng::new(seed);
+    let prefix = "g".repeat([5, 70, 140][seed as usize % 3]);
+
+    let mut batches: Vec<Written> = Vec::new();
+    for number in 0..count {
+        let next = batches.last().map_or(0, |(batch, _)| batch.last_offset() + 1);
+        let group = format!("{prefix}{}", rng.below(2));
+        let has_new_keys = number > count / 4 * 3 && rng.once_in(3);
+        let first = if has_new_keys { rng.below(2000) } else { 12 + rng.below(3) } as i32;
+        let offsets = Vec::from_iter((first..first + 6).map(|partition| (partition, next)));
+        let producer = rng.below(3) as i64;
+
+        let actions = if rng.once_in(15) {
+            &[Delete, CommitAndHang][..]
+        } else {
+            &[Commit, Commit, CommitInTransaction, EndTransaction]
+        };
+        batches.push(match rng.pick(actions) {
+            Commit => commits(next, NO_PRODUCER, &group, &offsets),
+            CommitInTransaction => commits(next, producer, &group, &offsets),
+            EndTransaction => marker(next, producer, !rng.once_in(4)),
+            Delete => as_tombstones(commits(next, NO_PRODUCER, &group, &offsets[..3])),
+            CommitAndHang => commits(next, HANGING_PRODUCER, &group, &offsets),
+        });
+    }
+    batches
+}
+
+fn as_tombstones((mut batch, mut steps): Written) -> Written {
+    for (record, step) in batch.records.iter_mut().zip(&mut steps) {
+        let Step::Offset(_, value) = step else { panic!("not a commit") };
+        *value = None;
+        record.value = None;
+    }
+    (batch, steps)
+}
+
+/// Everything that a map answers, including what the model does not track.
+fn description(outcome: &OffsetsPartition) -> String {
+    let map = outcome.map().expect("loaded");
+    format!("{:?} {:?} {:?}", map.counts(), map.open_transactions(), Vec::from_iter(map.groups()))
+}
+
+fn assert_any_threads_equal_the_model(seed: u64, batches: &[Written]) {
+    let model = expected(batches);
+    let replay = root(&segments(batches, batches.len() / 5)).replay();
+    let paths = Vec::from_iter(cpu_paths());
+    let replay = replay.cpu(paths[seed as usize % paths.len()]);
+    // With one batch in each step, no other batch can supersede its commits before they reach the table.
+    let unmerged = description(&load_one(&replay.clone().threads(NonZero::<usize>::MIN).chunk_bytes(61)));
+
+    for threads in [1, 2, 16, 64] {
+        for (io, chunk_bytes) in [(IoChoice::Mmap, 30_000), (IoChoice::Pread, 6000), (IoChoice::Mmap, 500)] {
+            let what = format!("seed {seed}, {threads} threads, {io:?}, chunks of {chunk_bytes}");
+            let replay = replay.clone().io(io).chunk_bytes(chunk_bytes);
+            let outcome = load_one(&replay.threads(NonZero::new(threads).expect("threads")));
+            assert_state(&outcome, &model, &what);
+            assert!(description(&outcome) == unmerged, "{what}");
+        }
+    }
+}
+
+#[test]
+fn repeated_keys_equal_the_model_on_any_number_of_threads() {
+    for seed in 0..scaled(3, 60) {
+        assert_any_threads_equal_the_model(seed, &repeating_batches(seed, 1200));
+    }
+}
+
+#[test]
+fn long_random_logs_equal_the_model_on_any_number_of_threads() {
+    for seed in 0..scaled(2, 60) {
+        assert_any_threads_equal_the_model(seed, &random_batches(seed, 500));
+    }
+}
+
+#[test]
+fn offsets_that_fit_the_budget_of_one_thread_load_on_many() {
+    let batches = repeating_batches(0, 300);
+    let replay = root(&segments(&batches, 100)).replay().chunk_bytes(1000);
+    let needed = replay.clone().threads(NonZero::<usize>::MIN).run_offsets().expect("a load").peak_map_bytes;
+
+    let replay = replay.memory_budget(Some(needed)).threads(NonZero::new(64).expect("threads"));
+    let loaded = replay.run_offsets().expect("a load");
+    assert_state(&loaded.partitions[0], &expected(&batches), "within the budget");
+    assert_eq!(loaded.threads, 1, "even the empty tables of 64 threads exceed that budget");
+}
