@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use redrive_tools::html::Chart;
+use redrive_tools::text::counted;
 use serde::Deserialize;
 
 use super::comparison::{Comparison, ratios};
@@ -164,7 +165,8 @@ fn result_links(set: &ResultSet, rows: &[Vec<String>], page: &str) -> String {
 /// Returns a row's label with its placeholders filled in, or `None` if the results lack a figure.
 ///
 /// `{value}` and `{samples}` are the median and the number of samples of the row's case. `{ratio}` compares that case
-/// with the row's baseline. Any other name in braces is a case, and stands for its median.
+/// with the row's baseline. `{all threads}` is the machine's number of threads, with that word.
+/// Any other name in braces is a case, and stands for its median.
 fn label(set: &ResultSet, row: &[String]) -> Option<String> {
     let mut parts = row[LABEL].split('{');
     let mut label = parts.next()?.to_owned();
@@ -173,6 +175,7 @@ fn label(set: &ResultSet, row: &[String]) -> Option<String> {
         let results = set.get(&row[SCENARIO])?;
         label += &match placeholder {
             "value" => median(results, &row[CASE])?,
+            "all threads" => counted(results.machine.processors as u64, "thread"),
             "samples" => results.case(&row[CASE])?.valid().count().to_string(),
             "ratio" => comparison(results, &row[CASE], row.get(BASELINE)?)?.median(),
             case => median(results, case)?,

@@ -54,6 +54,7 @@ mod restart;
 mod scaling;
 mod server;
 pub(crate) mod shapes;
+mod skew;
 mod small;
 mod standby;
 mod steady;
@@ -113,6 +114,7 @@ registry! {
     large_replay,
     updates,
     offsets,
+    skew,
     scaling,
     many_cores,
     checkpoints,

@@ -38,11 +38,11 @@ const LARGE_BATCH: u64 = 2048;
 
 /// One load in a fresh process.
 #[derive(Serialize, Deserialize)]
-struct OffsetsLoad {
-    seconds: f64,
-    bytes: u64,
-    records: u64,
-    offsets: u64,
+pub(super) struct OffsetsLoad {
+    pub(super) seconds: f64,
+    pub(super) bytes: u64,
+    pub(super) records: u64,
+    pub(super) offsets: u64,
     map_bytes: u64,
     resident_bytes: u64,
 }
@@ -193,7 +193,7 @@ fn large_batches(b: &mut Bench) -> Outcome {
 }
 
 /// Records the loads of a log by new brokers, unless Kafka is skipped.
-fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outcome {
+pub(super) fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outcome {
     let Some(kafka) = b.kafka() else { return Ok(()) };
     for _ in 0..brokers {
         let seconds = kafka_load(b, &kafka, logs)?;
@@ -203,14 +203,19 @@ fn record_kafka(b: &mut Bench, case: &str, logs: &Path, brokers: usize) -> Outco
 }
 
 /// Warms the page cache, and loads the log directory in a child process.
-fn load(b: &mut Bench, logs: &Path, threads: NonZero<usize>, cpu: CpuPath) -> Outcome<OffsetsLoad> {
+pub(super) fn load(
+    b: &mut Bench,
+    logs: &Path,
+    threads: NonZero<usize>,
+    cpu: CpuPath,
+) -> Outcome<OffsetsLoad> {
     b.cache(logs, Cache::Warm)?;
     let path = logs.to_str().ok_or("the data directory's path is not UTF-8")?;
     b.in_child(&[path, &threads.to_string(), cpu.name()])
 }
 
 /// Takes a log directory, a number of threads and a CPU path. Prints an `OffsetsLoad` as JSON.
-fn child(arguments: &[String]) -> Outcome {
+pub(super) fn child(arguments: &[String]) -> Outcome {
     let [path, threads, cpu] = arguments else { return Err("expected three arguments".into()) };
     let threads: NonZero<usize> = threads.parse()?;
     let mut loaded = redrive::replay(path)?.threads(threads).cpu(cpu.parse()?).run_offsets()?;

@@ -130,14 +130,17 @@ pub(super) fn compare(b: &mut Bench, data: &Dataset, seconds: u64) -> Outcome {
     Ok(())
 }
 
-/// Returns three cases for each thread count: a load, a first read and a checked read. The counts are the powers of two
-/// below the number of processors, and that number itself. Also declares the ratios of these cases.
-pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
+/// Returns the powers of two below the number of processors, and that number itself.
+pub(super) fn thread_counts(b: &Bench) -> Vec<NonZero<usize>> {
     let all = b.threads();
     let fewer = (1..all.get()).filter(|count| count.is_power_of_two()).filter_map(NonZero::new);
+    fewer.chain([all]).collect()
+}
 
+/// Returns three cases for each thread count: a load, a first read and a checked read. Also declares their ratios.
+pub(super) fn by_threads(b: &mut Bench) -> Vec<WarmCase> {
     let mut cases = Vec::new();
-    for threads in fewer.chain([all]) {
+    for threads in thread_counts(b) {
         let name = |line| format!("{line}, {}", counted(threads.get() as u64, "thread"));
         for (line, work) in [
             ("redrive", WarmWork::Load(load(threads, IoName::Auto), CpuPath::Auto)),
