@@ -57,7 +57,7 @@ pub enum LoadFailure {
 pub struct LoadCheck {
     groups: HashMap<Box<[u8]>, LoadedGroup>,
     /// The group of the last commit, which is known to be in `groups`. It saves a lookup for the next commit. Any
-    /// record with a group's metadata resets it to `None`, because that record may delete the group.
+    /// record that may delete a group resets it to `None`.
     last_commit_group: Option<Vec<u8>>,
     has_preview_records: bool,
 }
@@ -108,6 +108,105 @@ impl GroupPart {
     }
 }
 
+/// What a [`LoadCheck`] needs to know of a value. Finding it is most of the check's work, and needs no earlier record,
+/// so any thread can do it.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadEffect(ValueFacts);
+
+#[derive(Clone, Copy, Debug)]
+enum ValueFacts {
+    /// The tombstone of an offset, or a record of an unknown type.
+    Ignored,
+    Commit,
+    Classic {
+        is_simple: bool,
+    },
+    ClassicTombstone,
+    /// `epoch` is `None` for a tombstone, and has no meaning for a type of value without an epoch.
+    Modern {
+        group_type: GroupType,
+        epoch: Option<i32>,
+        is_preview: bool,
+    },
+}
+
+impl LoadEffect {
+    /// Decodes a record that is not a control record.
+    ///
+    /// # Errors
+    /// The reason why Kafka's load ends at this record, whatever came before it.
+    #[inline]
+    pub fn of(key: Option<&[u8]>, value: Option<&[u8]>) -> Result<Self, LoadFailure> {
+        let key = key.ok_or(LoadFailure::NullKey)?;
+        let facts = match (Key::parse(key).map_err(LoadFailure::Key)?, value) {
+            (Key::Offset(_), Some(value)) => ValueFacts::of_commit(key, value)?,
+            (Key::Group { record_type, group }, _) => match GroupType::of_record(record_type) {
+                Some(GroupType::Classic) => ValueFacts::of_classic(group, value)?,
+                Some(group_type) => ValueFacts::of_modern(group_type, record_type, key, value)?,
+                None => ValueFacts::Ignored,
+            },
+            (Key::Offset(_) | Key::Unknown { .. }, _) => ValueFacts::Ignored,
+        };
+        Ok(Self(facts))
+    }
+}
+
+impl ValueFacts {
+    fn of_commit(key: &[u8], value: &[u8]) -> Result<Self, LoadFailure> {
+        // Record type 0 has a schema of its own (LegacyOffsetCommitValue), so its value must have version 0.
+        if key.starts_with(&[0, 0]) {
+            let version_max = 0;
+            let flexible_since = 4;
+            Reader::of_value(value, version_max, flexible_since).map_err(LoadFailure::Value)?;
+        }
+        OffsetCommit::check(value).map_err(LoadFailure::Value)?;
+        Ok(Self::Commit)
+    }
+
+    #[inline(never)]
+    fn of_classic(id: &[u8], value: Option<&[u8]>) -> Result<Self, LoadFailure> {
+        let Some(value) = value else { return Ok(Self::ClassicTombstone) };
+        let group = ClassicGroup::parse(value).map_err(LoadFailure::Value)?;
+
+        let mut seen = HashSet::new();
+        for instance_id in group.members.iter().filter_map(|member| member.instance_id.as_ref()) {
+            let is_new = seen.insert(instance_id);
+            if !is_new {
+                return Err(conflict(id, "has two members with the same instance id"));
+            }
+        }
+
+        Ok(Self::Classic { is_simple: group.protocol_type.is_empty() && group.members.is_empty() })
+    }
+
+    #[inline(never)]
+    fn of_modern(
+        group_type: GroupType,
+        record_type: i16,
+        key: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<Self, LoadFailure> {
+        let mut is_preview = false;
+        if let Some((key_table, value_table)) = group_record(record_type) {
+            let key_version = 0;
+            key_table.visit(key_version, &key[2..], &mut ()).map_err(LoadFailure::Key)?;
+
+            if let Some(value) = value
+                && value_table.check_current_value(value).is_err()
+            {
+                // `check_value` also accepts the layout of a preview release, so if it passes, the value has that
+                // layout.
+                value_table.check_value(value).map_err(LoadFailure::Value)?;
+                is_preview = true;
+            }
+        }
+
+        // The values that have an epoch begin with it, after their version.
+        let epoch = value.map(|value| value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes)));
+        Ok(Self::Modern { group_type, epoch, is_preview })
+    }
+}
+
 impl LoadCheck {
     /// Applies the next record that is not a control record.
     ///
@@ -115,22 +214,35 @@ impl LoadCheck {
     /// The reason why Kafka's load ends at this record. After an error, later records may be refused although they are
     /// valid.
     pub fn apply(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) -> Result<(), LoadFailure> {
-        let key = key.ok_or(LoadFailure::NullKey)?;
-        match Key::parse(key).map_err(LoadFailure::Key)? {
-            Key::Offset(offset_key) => match value {
-                Some(value) => self.apply_commit(key, offset_key.group, value),
-                None => Ok(()),
-            },
-            Key::Group { record_type, group } => {
-                self.last_commit_group = None;
-                match GroupType::of_record(record_type) {
-                    Some(GroupType::Classic) => self.apply_classic(group, value),
-                    Some(group_type) => self.apply_modern(group_type, record_type, key, value),
-                    None => Ok(()),
-                }
+        let effect = LoadEffect::of(key, value)?;
+        self.apply_effect(key.unwrap_or_default(), effect)
+    }
+
+    /// Like [`apply`](Self::apply), for a record that is already decoded.
+    ///
+    /// # Errors
+    /// As for `apply`.
+    #[inline]
+    pub fn apply_effect(&mut self, key: &[u8], LoadEffect(facts): LoadEffect) -> Result<(), LoadFailure> {
+        match (Key::parse(key).map_err(LoadFailure::Key)?, facts) {
+            (Key::Offset(key), ValueFacts::Commit) => self.apply_commit(key.group),
+            // A classic group's record replaces or deletes a group of any type.
+            (Key::Group { group, .. }, ValueFacts::Classic { is_simple }) => {
+                self.groups
+                    .insert(group.into(), if is_simple { LoadedGroup::Simple } else { LoadedGroup::Classic });
             }
-            Key::Unknown { .. } => Ok(()),
+            (Key::Group { group, .. }, ValueFacts::ClassicTombstone) => {
+                self.last_commit_group = None;
+                self.groups.remove(group);
+            }
+            (Key::Group { record_type, .. }, ValueFacts::Modern { group_type, epoch, is_preview }) => {
+                self.last_commit_group = None;
+                self.has_preview_records |= is_preview;
+                self.apply_modern(group_type, record_type, key, epoch)?;
+            }
+            _ => {}
         }
+        Ok(())
     }
 
     /// A fast path: whether a record is a valid commit of the same group as the last commit, so that applying it would
@@ -148,58 +260,26 @@ impl LoadCheck {
         self.has_preview_records
     }
 
-    fn apply_commit(&mut self, key: &[u8], id: &[u8], value: &[u8]) -> Result<(), LoadFailure> {
-        // Record type 0 has a schema of its own (LegacyOffsetCommitValue), so its value must have version 0.
-        if key.starts_with(&[0, 0]) {
-            let version_max = 0;
-            let flexible_since = 4;
-            Reader::of_value(value, version_max, flexible_since).map_err(LoadFailure::Value)?;
-        }
-        OffsetCommit::check(value).map_err(LoadFailure::Value)?;
-
+    /// Applies a commit of the group `id` that is known to decode. It creates the group, if that does not exist.
+    pub fn apply_commit(&mut self, id: &[u8]) {
         if self.last_commit_group.as_deref() == Some(id) {
-            return Ok(());
+            return;
         }
         id.clone_into(self.last_commit_group.get_or_insert_default());
         if !self.groups.contains_key(id) {
             self.groups.insert(id.into(), LoadedGroup::Simple);
         }
-        Ok(())
     }
 
-    /// Applies a classic group's record, which replaces or deletes a group of any type.
-    #[inline(never)]
-    fn apply_classic(&mut self, id: &[u8], value: Option<&[u8]>) -> Result<(), LoadFailure> {
-        let Some(value) = value else {
-            self.groups.remove(id);
-            return Ok(());
-        };
-        let group = ClassicGroup::parse(value).map_err(LoadFailure::Value)?;
-
-        let mut seen = HashSet::new();
-        for instance_id in group.members.iter().filter_map(|member| member.instance_id.as_ref()) {
-            let is_new = seen.insert(instance_id);
-            if !is_new {
-                return Err(conflict(id, "has two members with the same instance id"));
-            }
-        }
-
-        let is_simple = group.protocol_type.is_empty() && group.members.is_empty();
-        self.groups.insert(id.into(), if is_simple { LoadedGroup::Simple } else { LoadedGroup::Classic });
-        Ok(())
-    }
-
-    /// Applies a record of a consumer, share or streams group.
+    /// Applies a record of a consumer, share or streams group. `epoch` is `None` for a tombstone.
     #[inline(never)]
     fn apply_modern(
         &mut self,
         group_type: GroupType,
         record_type: i16,
         key: &[u8],
-        value: Option<&[u8]>,
+        epoch: Option<i32>,
     ) -> Result<(), LoadFailure> {
-        self.check_encoding(record_type, key, value)?;
-
         // The key is its two-byte type, the group id, and for some types a member id.
         let mut fields = Reader::of_key(&key[2..]);
         let id = fields.raw_string("group").map_err(LoadFailure::Key)?;
@@ -207,7 +287,7 @@ impl LoadCheck {
 
         let creates_group = match self.groups.get(id) {
             // The tombstone of an unknown group is ignored.
-            None if value.is_none() => return Ok(()),
+            None if epoch.is_none() => return Ok(()),
             None => true,
             Some(LoadedGroup::Simple) if group_type != GroupType::Share => true,
             Some(LoadedGroup::Modern(group)) if group.group_type == group_type => false,
@@ -224,33 +304,12 @@ impl LoadCheck {
 
         let Some(LoadedGroup::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
         let part = GroupPart::of(record_type);
-        match value {
-            Some(value) => group.update(part, member, value),
+        match epoch {
+            Some(epoch) => group.update(part, member, epoch),
             None => group.delete(part, member).map_err(|text| conflict(id, text))?,
         }
-        if part == GroupPart::Group && value.is_none() {
+        if part == GroupPart::Group && epoch.is_none() {
             self.groups.remove(id);
-        }
-        Ok(())
-    }
-
-    /// Checks that a record decodes, and notes whether its value has the layout of a preview release.
-    fn check_encoding(
-        &mut self,
-        record_type: i16,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<(), LoadFailure> {
-        let Some((key_table, value_table)) = group_record(record_type) else { return Ok(()) };
-        let key_version = 0;
-        key_table.visit(key_version, &key[2..], &mut ()).map_err(LoadFailure::Key)?;
-
-        if let Some(value) = value
-            && value_table.check_current_value(value).is_err()
-        {
-            // `check_value` also accepts the layout of a preview release, so if it passes, the value has that layout.
-            value_table.check_value(value).map_err(LoadFailure::Value)?;
-            self.has_preview_records = true;
         }
         Ok(())
     }
@@ -276,9 +335,7 @@ impl ModernGroup {
     }
 
     /// Applies a value that is known to decode.
-    fn update(&mut self, part: GroupPart, member: &[u8], value: &[u8]) {
-        // The values that have an epoch begin with it, after their version.
-        let epoch = value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes));
+    fn update(&mut self, part: GroupPart, member: &[u8], epoch: i32) {
         match part {
             GroupPart::Member => {
                 self.member_epochs.entry(member.into()).or_insert(0);
