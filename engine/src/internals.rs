@@ -11,6 +11,7 @@ pub use crate::compaction::choice::LogToClean;
 pub use crate::compaction::types::{LivePosition, Moved};
 pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
+pub use crate::inspect::history::{BatchRange, PrefetchingRecords};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::inspect::truncations::truncations;
 pub use crate::io::crash::Sabotage;
@@ -29,7 +30,7 @@ pub use crate::machine::memory_bound::{
     BoundedAllocator, bound_memory, lift_memory_bound, memory_headroom, refuse_if_bounded,
 };
 pub use crate::machine::sync::set_preemption_hook;
-pub use crate::offsets_log::load_check::{LoadCheck, LoadFailure};
+pub use crate::offsets_log::load_check::{LoadCheck, LoadEffect, LoadFailure};
 pub use crate::offsets_log::schema::{Message, Token, Visitor};
 pub use crate::offsets_log::tables::{group_record, kraft_record};
 pub use crate::pool::{parallel_map, pool};
@@ -40,7 +41,7 @@ pub use crate::producer_state::rules::ProducerAppendOrigin;
 pub use crate::producer_state::transactions::CompletedTransaction;
 pub use crate::producer_state::verification::VerificationStateEntry;
 pub use crate::replay::transactions::batches::floor::check_crcs;
-pub use crate::replay::transactions::loaded::walk::{LogWalk, WalkedRecord};
+pub use crate::replay::transactions::loaded::walk::{LogWalk, SharedWalk, WalkBuffers, WalkedRecord};
 pub use crate::segment::config::SegmentConfig;
 pub use crate::segment::index::live::{IndexRefusal, LiveOffsetIndex, LiveTimeIndex};
 pub use crate::segment::recover::{Recovered, RecoveryError};

@@ -214,6 +214,7 @@ impl<'a> Records<'a> {
     }
 
     /// The bytes of the records that were not read yet.
+    #[inline]
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.bytes
     }

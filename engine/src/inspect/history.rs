@@ -1,12 +1,14 @@
 //! Sequential reads of a log, and the history of one transactional id.
 
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::batch::legacy::LegacyMessage;
-use crate::batch::{BatchFrame, Decompressor, Limits, Record};
+use crate::batch::{BatchFrame, Decompressor, Limits, Record, RecordError, Records};
 use crate::error::{BrokerView, Corruption, Error, Reason};
 use crate::io::Storage;
 use crate::log::LogListing;
+use crate::machine::prefetch::{fault_ahead, prefetch_far};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::replay::{Cancel, ReplayedPartition, Tail};
 use crate::segment::{Access, Frame, Next, SegmentReader};
@@ -166,11 +168,7 @@ impl<'a> IdHistory<'a> {
             }
 
             let offset = frame.base_offset();
-            let records = frame.without_crc_check().records(&mut decompressor, &self.limits);
-            let mut records = records.map_err(|fault| match Reason::from_records(fault) {
-                Ok(reason) => corrupt(path, position, offset, reason),
-                Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
-            })?;
+            let mut records = records_of(frame, &mut decompressor, &self.limits, path, position)?;
             records.try_for_each(|record| {
                 let record = record.map_err(|fault| corrupt(path, position, offset, fault.into()))?;
                 visit(frame, &record, path, position)
@@ -192,38 +190,147 @@ pub(super) fn each_batch<E: From<Error>>(
     let first = log.segments.partition_point(|segment| segment.base_offset <= start).saturating_sub(1);
     for segment in &log.segments[first..] {
         let path = &*segment.path;
-        // The offset that the next batch is expected to have. It is reported if that batch is corrupt.
-        let mut offset = segment.base_offset;
-        let mut reader = SegmentReader::open(storage, path, offset, segment.len, ACCESS)?;
-        loop {
-            let position = reader.position();
-            if end.is_some_and(|(end_path, end_position)| end_position == position && end_path == path) {
-                return Ok(());
-            }
-
-            let converted;
-            let frame = match reader.next()? {
-                Next::End => break,
-                Next::Bad(fault) => Err(Reason::Frame(fault)),
-                Next::Frame(at) => match at.frame {
-                    Frame::Batch(frame) => frame.verify().map(|_| frame).map_err(Reason::Crc),
-                    Frame::Legacy(message) if log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC => {
-                        converted = convert(message, limits)
-                            .map_err(|reason| corrupt(path, position, offset, reason))?;
-                        BatchFrame::new(&converted).map_err(Reason::Frame)
-                    }
-                    Frame::Legacy(message) => Err(Reason::LegacyFormat(message.magic())),
-                },
-            };
-
-            let frame = frame.map_err(|reason| corrupt(path, position, offset, reason))?;
-            offset = frame.last_offset().next();
-            if offset > start {
-                visit(&frame, path, position)?;
-            }
+        let end_position = end.filter(|(end_path, _)| *end_path == path).map(|(_, position)| position);
+        let mut range = BatchRange {
+            log,
+            reader: &mut SegmentReader::open(storage, path, segment.base_offset, segment.len, ACCESS)?,
+            until: end_position.unwrap_or(segment.len),
+            next_offset: segment.base_offset,
+            checks_crcs: true,
+            limits,
+        };
+        range.each_frame(path, start, |frame, position| {
+            visit(frame, path, position).map(ControlFlow::Continue)
+        })?;
+        if end_position.is_some() {
+            break;
         }
     }
     Ok(())
+}
+
+/// The batches of a segment that start between the position of a reader and a later byte.
+#[derive(Debug)]
+pub struct BatchRange<'a> {
+    /// The log that has the segment.
+    pub log: &'a LogListing,
+    /// The segment. A read leaves it after the last visited batch.
+    pub reader: &'a mut SegmentReader,
+    /// The byte position at which the range ends.
+    pub until: u64,
+    /// The offset that the next batch is expected to have. It is reported if that batch is corrupt.
+    pub next_offset: Offset,
+    /// False if the CRCs are known to be right.
+    pub checks_crcs: bool,
+    /// The decompression limits.
+    pub limits: &'a Limits,
+}
+
+impl BatchRange<'_> {
+    /// Visits the batches that overlap `offsets`, each with its records, until `visit` breaks.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Corrupt`], [`Error::Unsupported`].
+    pub fn for_each(
+        &mut self,
+        offsets: Range<Offset>,
+        mut visit: impl FnMut(&BatchFrame<'_>, PrefetchingRecords<'_>) -> Result<ControlFlow<()>, RecordError>,
+    ) -> Result<(), Error> {
+        let path = self.reader.path().to_owned();
+        let mapping = self.reader.mapped();
+        let mapped_bytes = mapping.as_deref();
+        let limits = self.limits;
+        let mut decompressor = Decompressor::new();
+
+        self.each_frame(&path, offsets.start, |frame, position| {
+            if frame.base_offset() >= offsets.end {
+                return Ok(ControlFlow::Continue(()));
+            }
+            if let Some(bytes) = mapped_bytes {
+                fault_ahead(bytes, position as usize);
+            }
+            let records = records_of(frame, &mut decompressor, limits, &path, position)?;
+            visit(frame, PrefetchingRecords(records))
+                .map_err(|fault| corrupt(&path, position, frame.base_offset(), fault.into()))
+        })
+    }
+
+    /// Visits the batches from offset `start` on, each with its byte position. `path` is that of the segment.
+    fn each_frame<E: From<Error>>(
+        &mut self,
+        path: &Path,
+        start: Offset,
+        mut visit: impl FnMut(&BatchFrame<'_>, u64) -> Result<ControlFlow<()>, E>,
+    ) -> Result<(), E> {
+        while self.reader.position() < self.until {
+            let position = self.reader.position();
+            let offset = self.next_offset;
+            let corrupt = |reason| corrupt(path, position, offset, reason);
+
+            let converted;
+            let frame = match self.reader.next()? {
+                Next::End => break,
+                Next::Bad(fault) => return Err(corrupt(Reason::Frame(fault)).into()),
+                Next::Frame(at) => match at.frame {
+                    Frame::Batch(frame) => {
+                        if self.checks_crcs {
+                            frame.verify().map_err(|fault| corrupt(Reason::Crc(fault)))?;
+                        }
+                        frame
+                    }
+                    Frame::Legacy(message) if self.log.topic_partition.topic == CONSUMER_OFFSETS_TOPIC => {
+                        converted = convert(message, self.limits).map_err(corrupt)?;
+                        BatchFrame::new(&converted).map_err(|fault| corrupt(Reason::Frame(fault)))?
+                    }
+                    Frame::Legacy(message) => {
+                        return Err(corrupt(Reason::LegacyFormat(message.magic())).into());
+                    }
+                },
+            };
+
+            self.next_offset = frame.last_offset().next();
+            if self.next_offset > start && visit(&frame, position)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The records of a batch. Each step also prefetches later bytes of the log, which a mapping has not brought into the
+/// CPU's cache.
+#[derive(Debug)]
+pub struct PrefetchingRecords<'a>(Records<'a>);
+
+impl<'a> Iterator for PrefetchingRecords<'a> {
+    type Item = Result<Record<'a>, RecordError>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        const AHEAD_BYTES: usize = 4 << 10;
+        /// A typical record is about this many cache lines long.
+        const LINES: usize = 2;
+        prefetch_far(self.0.rest(), AHEAD_BYTES, LINES);
+        self.0.next()
+    }
+}
+
+/// The records of the batch at `position` in the segment `path`. Its CRC is not checked again.
+#[inline(always)]
+fn records_of<'a>(
+    frame: &BatchFrame<'a>,
+    decompressor: &'a mut Decompressor,
+    limits: &Limits,
+    path: &Path,
+    position: u64,
+) -> Result<Records<'a>, Error> {
+    let offset = frame.base_offset();
+    frame.without_crc_check().records(decompressor, limits).map_err(|fault| {
+        match Reason::from_records(fault) {
+            Ok(reason) => corrupt(path, position, offset, reason),
+            Err(reason) => Error::Unsupported { path: path.into(), offset, position, reason },
+        }
+    })
 }
 
 fn convert(message: LegacyMessage<'_>, limits: &Limits) -> Result<Vec<u8>, Reason> {

@@ -36,7 +36,7 @@ mod contents;
 mod coordinators;
 mod cross_check;
 mod hanging;
-mod history;
+pub(crate) mod history;
 mod inspector;
 mod markers;
 mod origin;

@@ -77,11 +77,13 @@ impl BatchSizes {
 
         // Only single-record batches have sizes here, so the records of other batches need not be listed.
         let other_records = Vec::new();
-        let mut live = LiveRecords::new(index, other_records, log_bytes);
+        let live = LiveRecords::new(index, other_records, ids, log_bytes);
         self.runs.sort_unstable_by_key(|run| run.address);
         let mut batches = 0;
         let mut bytes = 0;
         for SizeRun { mut address, sizes } in self.runs {
+            let run_bytes: u64 = sizes.iter().copied().map(u64::from).sum();
+            let live = live.range(address..address + run_bytes);
             for size in sizes.iter().copied().map(u64::from) {
                 // Live batches come at random, so count them without a branch.
                 let is_live = live.has_single(address);

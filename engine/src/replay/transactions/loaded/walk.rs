@@ -1,5 +1,5 @@
-//! One sequential pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of
-//! its id.
+//! One pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of its id.
+//! Several threads can share the pass, each with its own ranges of the segments.
 //!
 //! The profiler uses this to explain what a log consists of. The walk reads each segment a *window* of bytes at a time.
 //! For *runs* of adjacent single-record batches, it reuses the framing and CRC checks of the replay's fast path. That
@@ -7,18 +7,21 @@
 //! each record's fields in the view. The walk reads any other batch record by record.
 
 use std::hint::select_unpredictable;
+use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use super::partition_map::PartitionMap;
-use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, single_timestamp};
+use crate::batch::{BatchFrame, Decompressor, HEADER_LEN, Limits, single_timestamp};
 use crate::error::Error;
 use crate::hash::IdHasher;
+use crate::io::Storage;
 use crate::log::LogListing;
 use crate::machine::cpu::{BLOCK, Cpu, Work, loops};
 use crate::replay::transactions::batches::fast_path::RunScratch;
 use crate::replay::transactions::batches::framing::Single;
 use crate::replay::transactions::batches::layout::{RUN_START, RunView, batch_size, bytes};
 use crate::replay::transactions::batches::recent::hash_text;
-use crate::replay::transactions::query::{EntryRef, IdLayer, LiveRecords, REPLACED, canonical};
+use crate::replay::transactions::query::{EntryRef, IdLayer, LiveRange, LiveRecords, REPLACED, canonical};
 use crate::scan::{Cancel, IoUsed, ReadBuffer, ScanWindow};
 use crate::segment::{Access, Frame, Next, SegmentReader};
 use crate::transaction_log::value::status_code;
@@ -35,6 +38,8 @@ const CACHE_LINE: u64 = BLOCK as u64;
 
 /// Takes some records, and the hash of each one's id.
 type WalkVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]);
+/// A [`WalkVisitor`] that can ask the walk to stop. It then still gets the rest of the current batch or run.
+type RangeVisitor<'a> = &'a mut dyn FnMut(&[WalkedRecord<'_>], &[u64]) -> ControlFlow<()>;
 
 /// A record that is not in a control batch.
 #[derive(Clone, Copy, Debug)]
@@ -98,8 +103,8 @@ impl<'a> LogWalk<'a> {
         loaded.log_start_offset() == later.log_start_offset() && (0..loaded.segments.len()).all(is_unchanged)
     }
 
-    /// Visits the loaded records in log order, several at a time. It needs at most half as much memory as the map, plus
-    /// 16 bytes for each entry in a compressed or multi-record batch.
+    /// Visits the loaded records in log order, several at a time. It needs up to 8 bytes for each entry of the map, or 16
+    /// for one in a compressed or multi-record batch.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Cancelled`]. [`Error::Changed`] or [`Error::Corrupt`] if the log has changed, or has
@@ -114,82 +119,166 @@ impl<'a> LogWalk<'a> {
     /// # Errors
     /// As for `for_each`.
     pub fn for_each_hashed(&self, visit: WalkVisitor<'_>) -> Result<(), Error> {
+        self.share(|walk| {
+            let log = walk.listing();
+            let files = walk.files();
+            let limits = &walk.layer.records.limits;
+            let access =
+                if walk.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: HEADER_LEN } };
+            let mut buffers = WalkBuffers::default();
+            let mut live_count = 0;
+
+            // Start with the segment that holds the log start offset, and stop at a torn tail.
+            let log_start = log.log_start_offset();
+            let first =
+                log.segments.partition_point(|segment| segment.base_offset <= log_start).saturating_sub(1);
+            for (number, segment) in log.segments.iter().enumerate().skip(first) {
+                let torn = walk.layer.stats.tail.as_ref().filter(|tail| tail.path == segment.path);
+                let len = torn.map_or(segment.len, |tail| tail.position);
+                let mut reader =
+                    SegmentReader::open(&*files, &segment.path, segment.base_offset, len, access)?;
+                live_count +=
+                    walk.range(number, &mut reader, len, limits, &mut buffers, &mut |records, hashes| {
+                        visit(records, hashes);
+                        ControlFlow::Continue(())
+                    })?;
+                if torn.is_some() {
+                    break;
+                }
+            }
+            walk.check_complete(live_count)
+        })
+    }
+
+    /// Finds the live records, and lends `read` a walk that any number of threads can share.
+    ///
+    /// # Errors
+    /// Those of a query of the map, and that of `read`.
+    pub fn share<T>(&self, read: impl FnOnce(&SharedWalk<'_>) -> Result<T, Error>) -> Result<T, Error> {
         let stack = self.map.stack();
         let layer = stack.whole()?;
-        let log = &layer.records.listing;
+        let is_mapped = self.io == IoUsed::Mmap;
+        read(&SharedWalk { layer, live: layer.live_records(), is_mapped, cancel: self.cancel })
+    }
+}
+
+/// A [`LogWalk`] whose caller divides the log into ranges.
+#[derive(Debug)]
+pub struct SharedWalk<'a> {
+    layer: &'a IdLayer,
+    live: LiveRecords,
+    is_mapped: bool,
+    cancel: &'a Cancel,
+}
+
+/// The buffers of one thread of a [`SharedWalk`].
+pub struct WalkBuffers {
+    window: ReadBuffer,
+    scratch: Box<RunScratch>,
+}
+
+impl Default for WalkBuffers {
+    fn default() -> Self {
+        Self { window: ReadBuffer::default(), scratch: RunScratch::boxed() }
+    }
+}
+
+impl std::fmt::Debug for WalkBuffers {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("WalkBuffers").finish_non_exhaustive()
+    }
+}
+
+impl SharedWalk<'_> {
+    /// The segments as they were loaded.
+    pub fn listing(&self) -> &LogListing {
+        &self.layer.records.listing
+    }
+
+    /// A storage in which the paths of the listing lead to the loaded segments.
+    pub fn files(&self) -> Arc<dyn Storage> {
+        self.layer.records.files()
+    }
+
+    /// Visits the batches of segment number `segment` that start between the position of `reader` and byte `until`.
+    /// Leaves the reader after the last visited batch, and returns the number of live records.
+    ///
+    /// # Errors
+    /// As for [`LogWalk::for_each`]. A batch that exceeds `limits` counts as a change.
+    pub fn range(
+        &self,
+        segment: usize,
+        reader: &mut SegmentReader,
+        until: u64,
+        limits: &Limits,
+        buffers: &mut WalkBuffers,
+        visit: RangeVisitor<'_>,
+    ) -> Result<usize, Error> {
+        let until = until.min(reader.len());
+        let segment_start = self.layer.records.addresses.start(segment);
         let mut walker = Walker {
-            layer,
-            live: layer.live_records(),
+            layer: self.layer,
+            live: self.live.range(segment_start + reader.position()..segment_start + until),
             live_count: 0,
-            log_start: log.log_start_offset(),
-            segment_start: 0,
-            is_mapped: self.io == IoUsed::Mmap,
+            log_start: self.listing().log_start_offset(),
+            segment_start,
+            is_mapped: self.is_mapped,
+            is_stopped: false,
             decompressor: Decompressor::new(),
+            limits,
         };
+        walker.walk_range(reader, until, buffers, self.cancel, visit)?;
+        Ok(walker.live_count)
+    }
 
-        let access =
-            if walker.is_mapped { Access::Mapped } else { Access::Positioned { buffer_bytes: HEADER_LEN } };
-        let mut scratch = RunScratch::boxed();
-        let mut buffer = ReadBuffer::default();
-
-        let files = layer.records.files();
-        // Start with the segment that holds the log start offset, and stop at a torn tail.
-        let segments_up_to_start =
-            log.segments.partition_point(|segment| segment.base_offset <= walker.log_start);
-        let first = segments_up_to_start.saturating_sub(1);
-        for (number, segment) in log.segments.iter().enumerate().skip(first) {
-            let torn = layer.stats.tail.as_ref().filter(|tail| tail.path == segment.path);
-            let len = torn.map_or(segment.len, |tail| tail.position);
-            let reader = SegmentReader::open(&*files, &segment.path, segment.base_offset, len, access)?;
-            walker.segment_start = layer.records.addresses.start(number);
-            walker.walk_segment(reader, &mut buffer, &mut scratch, self.cancel, visit)?;
-            if torn.is_some() {
-                break;
-            }
-        }
-
-        // If the walk did not meet every entry of the map, the log has changed. The place of the change is unknown, so
-        // the error names the start of the log.
-        if walker.live_count != layer.counts.total() {
+    /// Checks that the ranges, which had `live_count` live records in all, have met every entry of the map.
+    ///
+    /// # Errors
+    /// [`Error::Changed`]. The place of the change is unknown, so the error names the start of the log.
+    pub fn check_complete(&self, live_count: usize) -> Result<(), Error> {
+        if live_count != self.layer.counts.total() {
             let log_start_address = 0;
-            return Err(layer.records.changed(log_start_address, REPLACED));
+            return Err(self.layer.records.changed(log_start_address, REPLACED));
         }
         Ok(())
     }
 }
 
-/// The state of a walk.
+/// The state of a walk through one range.
 struct Walker<'a> {
     /// The map's index of the whole log, with the reader of its records.
     layer: &'a IdLayer,
-    live: LiveRecords<'a>,
+    live: LiveRange<'a>,
     /// The number of live records so far.
     live_count: usize,
     log_start: Offset,
     /// The address of the current segment: the position of its first byte in the concatenated segments.
     segment_start: u64,
     is_mapped: bool,
+    /// Whether the visitor has asked to stop.
+    is_stopped: bool,
     decompressor: Decompressor,
+    limits: &'a Limits,
 }
 
 impl Walker<'_> {
-    /// Visits the records of one segment, a window at a time.
-    fn walk_segment(
+    /// Visits the batches that start before byte `until`, a window at a time.
+    fn walk_range(
         &mut self,
-        mut reader: SegmentReader,
-        buffer: &mut ReadBuffer,
-        scratch: &mut RunScratch,
+        reader: &mut SegmentReader,
+        until: u64,
+        WalkBuffers { window: buffer, scratch }: &mut WalkBuffers,
         cancel: &Cancel,
-        visit: WalkVisitor<'_>,
+        visit: RangeVisitor<'_>,
     ) -> Result<(), Error> {
         let mapping = reader.mapped();
-        while reader.position() < reader.len() {
+        while reader.position() < until && !self.is_stopped {
             if cancel.is_cancelled() {
                 return Err(Error::Cancelled);
             }
 
             let position = reader.position();
-            let end = reader.len().min(position + WINDOW_BYTES as u64);
+            let end = until.min(position + WINDOW_BYTES as u64);
             let window = match &mapping {
                 Some(mapping) => ScanWindow { bytes: mapping, len: mapping.len().min(end as usize), at: 0 },
                 None => {
@@ -215,7 +304,7 @@ impl Walker<'_> {
                 continue;
             }
 
-            // The batch is larger than a window, or not valid.
+            // The batch is larger than a window, ends after the range, or is not valid.
             let Next::Frame(found) = reader.next()? else { return Err(self.replaced(position)) };
             let Frame::Batch(frame) = found.frame else { return Err(self.replaced(position)) };
             self.walk_batch(&frame, position, visit)?;
@@ -229,23 +318,24 @@ impl Walker<'_> {
         window: ScanWindow<'_>,
         first_index: usize,
         scratch: &mut RunScratch,
-        visit: WalkVisitor<'_>,
+        visit: RangeVisitor<'_>,
     ) -> Result<usize, Error> {
         scratch.forget_window();
         let mut index = first_index;
-        loop {
+        while !self.is_stopped {
             let walked = self.layer.cpu().run(WalkRun { walker: self, window, index, scratch, visit });
             index += walked;
             // The fast path took nothing, so read one batch of any kind.
             if walked == 0 {
                 let Ok((frame, _)) = BatchFrame::parse(&window.log()[index..]) else {
-                    return Ok(index - first_index);
+                    break;
                 };
                 let position = window.at + index as u64;
                 self.walk_batch(&frame, position, visit)?;
                 index += frame.size();
             }
         }
+        Ok(index - first_index)
     }
 
     /// The record of the single-record batch at `start` in a view. `position` is the batch's position in its segment.
@@ -288,7 +378,7 @@ impl Walker<'_> {
         &mut self,
         frame: &BatchFrame<'_>,
         position: u64,
-        visit: WalkVisitor<'_>,
+        visit: RangeVisitor<'_>,
     ) -> Result<(), Error> {
         let records = &self.layer.records;
         let address = self.segment_start + position;
@@ -298,7 +388,7 @@ impl Walker<'_> {
         }
 
         let header_share = HEADER_LEN.div_ceil(frame.records_count().max(1) as usize);
-        let all = batch.records(&mut self.decompressor, &records.limits);
+        let all = batch.records(&mut self.decompressor, self.limits);
         for (found, ordinal) in all.map_err(|fault| records.changed(address, fault))?.zip(0..) {
             let found = found.map_err(|fault| records.changed(address, fault))?;
             let mut record = WalkedRecord {
@@ -317,7 +407,7 @@ impl Walker<'_> {
                 self.live_count += 1;
             }
             let hash = hash_decoded(&self.layer.hasher, record.id.unwrap_or_default());
-            visit(&[record], &[hash]);
+            self.is_stopped |= visit(&[record], &[hash]).is_break();
         }
         Ok(())
     }
@@ -335,7 +425,7 @@ struct WalkRun<'a, 'w> {
     /// The index in the window of the run's first byte.
     index: usize,
     scratch: &'a mut RunScratch,
-    visit: WalkVisitor<'a>,
+    visit: RangeVisitor<'a>,
 }
 
 impl Work for WalkRun<'_, '_> {
@@ -385,7 +475,7 @@ impl Work for WalkRun<'_, '_> {
 
             // Leave out the records below the log start offset.
             let first = records[..count].iter().take_while(|record| record.offset < walker.log_start).count();
-            visit(&records[first..count], &hashes[first..count]);
+            walker.is_stopped |= visit(&records[first..count], &hashes[first..count]).is_break();
             if count < singles.len() {
                 break;
             }

@@ -279,8 +279,8 @@ impl IdLayer {
         wanted
     }
 
-    pub(crate) fn live_records(&self) -> LiveRecords<'_> {
-        LiveRecords::new(&self.index, self.locate_sides(), self.records.listing.bytes())
+    pub(crate) fn live_records(&self) -> LiveRecords {
+        LiveRecords::new(&self.index, self.locate_sides(), self.counts.total(), self.records.listing.bytes())
     }
 
     /// The records with a value that are in compressed or multi-record batches, in log order.

@@ -1,7 +1,11 @@
-//! Tells a sequential reader of a log which records are *live*: the newest of their ids.
+//! Tells the sequential readers of a log which records are *live*: the newest of their ids.
 //!
-//! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index fills a bitmap with a
-//! bit for each *granule* of 64 bytes of the log, which is set if a live batch starts there.
+//! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index finds all live
+//! batches. A reader then gets a bitmap with a bit for each *granule* of 64 bytes of its range of the log, which is set
+//! if a live batch starts there.
+
+use std::borrow::Cow;
+use std::ops::Range;
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::{IdIndex, Mark};
@@ -12,76 +16,111 @@ use crate::transaction_log::TransactionState;
 const GRANULE: u64 = 64;
 /// A record without a key, a value or headers.
 const RECORD_BYTES_MIN: usize = 7;
-/// The size of the bitmap, in words for each line of the index. The bitmap thus takes at most half the index's memory,
-/// and covers 16 KiB of log per line. When the reader passes its end, it is filled again.
-const WORDS_PER_LINE: usize = 4;
+/// The bytes of log for each word of a bitmap.
+const WORD_SPAN: u64 = GRANULE * u64::BITS as u64;
 
 // A batch with a record is at least a granule long, so no two of them start in the same granule.
 const _: () = assert!((HEADER_LEN + RECORD_BYTES_MIN) as u64 >= GRANULE);
 
-/// The live records of a loaded index. They must be asked for in log order.
-pub(crate) struct LiveRecords<'a> {
-    index: &'a IdIndex,
-    /// A bit for each granule from `first_granule` on: whether a live single-record batch starts in it.
-    bits: Vec<u64>,
-    first_granule: u64,
-    /// The live records of compressed and multi-record batches that have not been asked for yet.
-    sides: std::iter::Peekable<std::vec::IntoIter<IdLocation>>,
+/// The live records of a loaded index.
+#[derive(Debug)]
+pub(crate) struct LiveRecords {
+    singles: LiveSingles,
+    /// The live records of compressed and multi-record batches, in log order.
+    sides: Vec<IdLocation>,
 }
 
-impl<'a> LiveRecords<'a> {
+/// The live, uncompressed single-record batches, in the smaller of two forms. They thus take at most 8 bytes each,
+/// however long the log is.
+#[derive(Debug)]
+enum LiveSingles {
+    /// The bitmap of the whole log.
+    Bitmap(Vec<u64>),
+    /// Their sorted addresses.
+    Addresses(Vec<u64>),
+}
+
+/// The live records in a range of the log. They must be asked for in log order.
+pub(crate) struct LiveRange<'a> {
+    bits: Cow<'a, [u64]>,
+    /// The address of the first granule of `bits`.
+    start: u64,
+    /// The live records of compressed and multi-record batches that have not been asked for yet.
+    sides: &'a [IdLocation],
+}
+
+impl LiveRecords {
     /// `sides` are the live records of compressed and multi-record batches, in log order.
-    pub(crate) fn new(index: &'a IdIndex, sides: Vec<IdLocation>, log_bytes: u64) -> Self {
-        let whole_log = log_bytes / GRANULE / u64::from(u64::BITS) + 1;
-        let words = (index.lines().max(1) * WORDS_PER_LINE).min(whole_log as usize);
-        let sides = sides.into_iter().peekable();
-        let mut live = Self { index, bits: vec![0; words], first_granule: 0, sides };
-        live.fill_from(0);
-        live
+    pub(crate) fn new(index: &IdIndex, sides: Vec<IdLocation>, ids: usize, log_bytes: u64) -> Self {
+        let marks = TransactionState::ALL.map(Mark::State);
+        let single_count = ids.saturating_sub(sides.len());
+        let words = log_bytes.div_ceil(WORD_SPAN) as usize;
+
+        let singles = if words <= single_count {
+            let mut bits = vec![0; words];
+            index.for_each_with_marks(marks, |entries| {
+                entries.iter().for_each(|newest| set_bit(&mut bits, newest.address()));
+            });
+            LiveSingles::Bitmap(bits)
+        } else {
+            let mut addresses = Vec::with_capacity(single_count);
+            index.for_each_with_marks(marks, |entries| {
+                addresses.extend(entries.iter().map(|newest| newest.address()));
+            });
+            addresses.sort_unstable();
+            LiveSingles::Addresses(addresses)
+        };
+        Self { singles, sides }
     }
 
-    /// Whether a live, uncompressed single-record batch starts at byte `batch` of the log.
-    #[inline(always)]
-    pub(crate) fn has_single(&mut self, batch: u64) -> bool {
-        let granule = batch / GRANULE;
-        let (word, bit) = word_and_mask(granule - self.first_granule);
-        match self.bits.get(word) {
-            Some(word) => word & bit != 0,
-            None => {
-                // The reader has passed the end of the bitmap. After the refill, this granule has the first bit.
-                self.fill_from(granule);
-                self.bits[0] & 1 != 0
+    /// The live records of the batches that start in a range of addresses.
+    pub(crate) fn range(&self, range: Range<u64>) -> LiveRange<'_> {
+        let sides = &self.sides[self.sides.partition_point(|side| side.batch < range.start)..];
+        match &self.singles {
+            LiveSingles::Bitmap(bits) => LiveRange { bits: Cow::Borrowed(bits), start: 0, sides },
+            LiveSingles::Addresses(addresses) => {
+                let mut bits = vec![0; range.end.saturating_sub(range.start).div_ceil(WORD_SPAN) as usize];
+                let first = addresses.partition_point(|address| *address < range.start);
+                for address in addresses[first..].iter().take_while(|address| **address < range.end) {
+                    set_bit(&mut bits, address - range.start);
+                }
+                LiveRange { bits: Cow::Owned(bits), start: range.start, sides }
             }
         }
+    }
+}
+
+impl LiveRange<'_> {
+    /// Whether a live, uncompressed single-record batch starts at byte `batch` of the log.
+    #[inline(always)]
+    pub(crate) fn has_single(&self, batch: u64) -> bool {
+        let (word, mask) = word_and_mask(batch - self.start);
+        self.bits.get(word).is_some_and(|word| word & mask != 0)
     }
 
     /// Whether record number `ordinal` of the batch at byte `batch` of the log is live. The batch may be of any kind.
     pub(crate) fn has(&mut self, batch: u64, ordinal: u32) -> bool {
-        let is_side = self.sides.next_if(|side| (side.batch, side.ordinal) == (batch, ordinal)).is_some();
-        is_side || (ordinal == 0 && self.has_single(batch))
-    }
-
-    /// Fills the bitmap for the part of the log that starts at `first_granule`.
-    #[cold]
-    fn fill_from(&mut self, first_granule: u64) {
-        self.first_granule = first_granule;
-        let bits = &mut self.bits[..];
-        bits.fill(0);
-        self.index.for_each_with_marks(TransactionState::ALL.map(Mark::State), |entries| {
-            for newest in entries {
-                // For a granule before the bitmap, the subtraction wraps. It is then skipped like one after the bitmap.
-                let (word, bit) = word_and_mask((newest.address() / GRANULE).wrapping_sub(first_granule));
-                if let Some(word) = bits.get_mut(word) {
-                    *word |= bit;
-                }
+        match self.sides {
+            [side, later @ ..] if (side.batch, side.ordinal) == (batch, ordinal) => {
+                self.sides = later;
+                true
             }
-        });
+            _ => ordinal == 0 && self.has_single(batch),
+        }
     }
 }
 
-/// The index of the word that has bit `number` of the bitmap, and the mask of that bit.
+/// Sets the bit of the batch that is `distance` bytes after the start of a bitmap.
 #[inline(always)]
-fn word_and_mask(number: u64) -> (usize, u64) {
-    let word_bits = u64::from(u64::BITS);
-    ((number / word_bits) as usize, 1 << (number % word_bits))
+fn set_bit(bits: &mut [u64], distance: u64) {
+    let (word, mask) = word_and_mask(distance);
+    if let Some(word) = bits.get_mut(word) {
+        *word |= mask;
+    }
+}
+
+/// The index of the word, and the mask of the bit, for the batch that is `distance` bytes after the start of a bitmap.
+#[inline(always)]
+fn word_and_mask(distance: u64) -> (usize, u64) {
+    ((distance / WORD_SPAN) as usize, 1 << (distance % WORD_SPAN / GRANULE))
 }

@@ -14,7 +14,7 @@ mod sorted;
 pub(crate) use entry::{EntryQueue, canonical};
 pub use entry::{EntryRef, TransactionEntry};
 pub(in crate::replay) use layer::{IdLayer, InLayer, id_of};
-pub(in crate::replay) use live::LiveRecords;
+pub(in crate::replay) use live::{LiveRange, LiveRecords};
 pub(in crate::replay) use records::{LogAccess, REPLACED, ReadCursor, RecordReader};
 pub use sorted::SortedEntries;
 pub(in crate::replay) use sorted::{callers_threads, map_on_callers_pool};
