@@ -254,6 +254,26 @@ impl<'a> Records<'a> {
         bytes.get(..len)
     }
 
+    /// The timestamp, key and value of the next record, with the iterator that is past it. It returns `None` if the key
+    /// or the value is null, and does not check the record's offset or headers.
+    #[inline(always)]
+    pub(crate) fn peek_fields(&self) -> Option<(i64, [&'a [u8]; 2], Self)> {
+        if self.state.index >= self.state.count {
+            return None;
+        }
+        let mut later = self.bytes;
+        let body = read_present(&mut later)?;
+        let (_attributes, mut body) = body.split_first()?;
+        let timestamp_delta = read_varlong(&mut body)?;
+        let _offset_delta = read_varint(&mut body)?;
+        let key = read_present(&mut body)?;
+        let value = read_present(&mut body)?;
+
+        let state = RecordsState { index: self.state.index + 1, ..self.state };
+        let timestamp = state.append_time.unwrap_or(state.base_timestamp.wrapping_add(timestamp_delta));
+        Some((timestamp, [key, value], Self { bytes: later, state }))
+    }
+
     #[inline(always)]
     fn read(&mut self) -> Result<Record<'a>, RecordErrorKind> {
         let before = self.bytes.len();
@@ -356,6 +376,16 @@ fn read_nullable<'a>(bytes: &mut &'a [u8], what: &'static str) -> Result<Option<
     let (field, rest) = bytes.split_at_checked(length as usize).ok_or(RecordErrorKind::PastEnd(what))?;
     *bytes = rest;
     Ok(Some(field))
+}
+
+/// Takes a length and that many bytes off the front of `bytes`. Returns `None` if the length is negative or too large.
+#[inline(always)]
+fn read_present<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    // The cast makes a negative length too large.
+    let length = read_varint(bytes)? as usize;
+    let (field, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some(field)
 }
 
 fn read_header<'a>(bytes: &mut &'a [u8]) -> Result<Header<'a>, RecordErrorKind> {

@@ -302,15 +302,39 @@ impl BatchRange<'_> {
 #[derive(Debug)]
 pub struct PrefetchingRecords<'a>(Records<'a>);
 
+impl<'a> PrefetchingRecords<'a> {
+    /// A fast path for records that are known to be valid. It offers the timestamp, key and value of each to `accept`,
+    /// and stops before the first one that is declined, or that lacks a key or a value. Returns how many it took.
+    #[inline(always)]
+    pub fn take_valid(&mut self, mut accept: impl FnMut(i64, &'a [u8], &'a [u8]) -> bool) -> u64 {
+        let mut records = self.0.clone();
+        let mut count = 0;
+        while let Some((timestamp, [key, value], later)) = records.peek_fields()
+            && accept(timestamp, key, value)
+        {
+            Self::prefetch(&later);
+            records = later;
+            count += 1;
+        }
+        self.0 = records;
+        count
+    }
+
+    #[inline(always)]
+    fn prefetch(records: &Records<'_>) {
+        const AHEAD_BYTES: usize = 4 << 10;
+        /// A typical record is about this many cache lines long.
+        const LINES: usize = 2;
+        prefetch_far(records.rest(), AHEAD_BYTES, LINES);
+    }
+}
+
 impl<'a> Iterator for PrefetchingRecords<'a> {
     type Item = Result<Record<'a>, RecordError>;
 
     #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
-        const AHEAD_BYTES: usize = 4 << 10;
-        /// A typical record is about this many cache lines long.
-        const LINES: usize = 2;
-        prefetch_far(self.0.rest(), AHEAD_BYTES, LINES);
+        Self::prefetch(&self.0);
         self.0.next()
     }
 }
