@@ -44,6 +44,7 @@ mod profile_causes;
 mod profile_groups;
 mod profile_kafka;
 mod profile_progress;
+mod profile_threads;
 mod read;
 mod read_latest;
 mod read_old_formats;

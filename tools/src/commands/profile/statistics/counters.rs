@@ -52,6 +52,11 @@ impl Counters {
         Self::with_limits(ids_max, ids_max * (ID_BYTES_MAX / IDS_MAX))
     }
 
+    /// The most memory that the counters for `records` records can need.
+    pub(crate) fn bytes_max(records: u64) -> u64 {
+        records.min(IDS_MAX as u64) * MEMORY_PER_COUNTER as u64
+    }
+
     fn with_limits(ids_max: usize, id_bytes_max: usize) -> Self {
         Self {
             counts: HashTable::new(),

@@ -39,6 +39,13 @@ pub(crate) struct Group {
 }
 
 impl Group {
+    fn add_counts(&mut self, other: &Self) {
+        self.ids += other.ids;
+        self.records += other.records;
+        self.live_bytes += other.live_bytes;
+        self.idle += other.idle;
+    }
+
     /// Takes an id with a record that lists a topic as the example, unless there already is one.
     #[inline]
     pub(crate) fn offer_example(&mut self, id: &[u8]) {
@@ -87,6 +94,29 @@ impl Groups {
         }
     }
 
+    /// Sets the counts of all groups to zero.
+    pub(super) fn clear_counts(&mut self) {
+        for group in self.all.iter_mut().filter(|group| group.ids > 0) {
+            group.ids = 0;
+            group.records = 0;
+            group.live_bytes = 0;
+            group.idle = Work::default();
+        }
+    }
+
+    /// The patterns of the groups from index `first` on, in their order.
+    fn patterns_from(&self, first: usize) -> Vec<&[u8]> {
+        let mut patterns = vec![&[][..]; self.all.len() - first];
+        if !patterns.is_empty() {
+            for (pattern, index) in &self.indexes {
+                if let Some(position) = usize::from(*index).checked_sub(first) {
+                    patterns[position] = pattern;
+                }
+            }
+        }
+        patterns
+    }
+
     #[inline(never)]
     fn index_and_learn(&mut self, id: &[u8]) -> u16 {
         // A template caches the index for ids of the same shape. It never becomes wrong, because a pattern keeps its
@@ -113,15 +143,60 @@ impl Groups {
     }
 }
 
+/// Links the groups that one thread has found in its [chunks](super::chunks) to those of the whole partition.
+///
+/// The first [`GROUPS_MAX`] patterns in log order get a group, and a thread cannot know which those are. That matters
+/// only once the limit is reached. The thread then takes a copy of the partition's patterns, and reads its chunk again.
+#[derive(Default)]
+pub(super) struct GroupLinks {
+    /// The partition's index for each of the thread's groups that has been merged.
+    pub(super) indexes: Vec<u16>,
+}
+
+impl GroupLinks {
+    /// Whether the `own` groups of a thread have each id where the `partition` would have put it.
+    pub(super) fn can_merge(&self, own: &Groups, partition: &Groups) -> bool {
+        let has_final_patterns = self.indexes.len() >= GROUPS_MAX;
+        let unlinked = own.patterns_from(self.indexes.len());
+        let new = unlinked.into_iter().filter(|pattern| !partition.indexes.contains_key(*pattern)).count();
+        has_final_patterns || partition.all.len() + new < GROUPS_MAX
+    }
+
+    /// Replaces the `own` groups of a thread with those of the `partition`.
+    pub(super) fn catch_up(&mut self, own: &mut Groups, partition: &Groups) {
+        *own = Groups { all: partition.all.clone(), indexes: partition.indexes.clone(), ..Groups::default() };
+        self.indexes = (0..own.all.len() as u16).collect();
+    }
+
+    /// Adds the counts and the examples of a thread's `own` groups to the `partition`.
+    pub(super) fn merge(&mut self, own: &Groups, partition: &mut Groups) {
+        let linked = self.indexes.len();
+        for (pattern, group) in own.patterns_from(linked).into_iter().zip(&own.all[linked..]) {
+            let index = partition.indexes.entry(pattern.into()).or_insert_with(|| {
+                let Group { pattern, example, .. } = group.clone();
+                partition.all.push(Group { pattern, example, ..Group::default() });
+                partition.all.len() as u16 - 1
+            });
+            self.indexes.push(*index);
+        }
+
+        for (group, index) in own.all.iter().zip(&self.indexes).filter(|(group, _)| group.ids > 0) {
+            let sum = &mut partition.all[usize::from(*index)];
+            sum.add_counts(group);
+            if group.example_has_topics && !sum.example_has_topics {
+                sum.example.clone_from(&group.example);
+                sum.example_has_topics = true;
+            }
+        }
+    }
+}
+
 /// Merges the groups of several partitions, and sorts them by descending number of ids.
 pub(crate) fn merge<'a>(groups: impl Iterator<Item = &'a Group>) -> Vec<Group> {
     let mut merged = HashMap::<&str, Group>::new();
     for group in groups {
         let add = |sum: &mut Group| {
-            sum.ids += group.ids;
-            sum.records += group.records;
-            sum.live_bytes += group.live_bytes;
-            sum.idle += group.idle;
+            sum.add_counts(group);
             if group.example_has_topics {
                 sum.offer_example(group.example.as_bytes());
             }

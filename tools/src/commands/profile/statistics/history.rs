@@ -1,36 +1,65 @@
 //! Statistics of the superseded records, and whether Kafka's cleaner could remove them. A record is live if it is the
 //! latest of its key, and otherwise superseded.
 //!
-//! To find the busiest transactional ids, a pass over the log counts each id's records. An id needs a counter only
-//! between its first record and its live one, so a compacted log needs almost no counters.
-//!
 //! Amounts of records are given as `Work`: the counts that determine how long Kafka takes to load them.
 
-use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::hint::select_unpredictable;
-use std::mem;
 
-use redrive::batch::HEADER_LEN;
-use redrive::internals::{ValueOutline, WalkedRecord, status_code};
 use redrive::log::SegmentInfo;
-use redrive::transaction_log::{TransactionState, decode_utf8};
 use redrive::types::Offset;
 
-use super::counters::Counters;
-use super::groups::Group;
-use super::ids::{BusiestId, IDS_MAX, rank};
+use super::ids::BusiestId;
 use super::latest::Wide;
 use crate::load_model::Work;
 
-const SAMPLE_RECORDS: u64 = 256;
+/// The least number of records for each sampled timestamp.
+const SAMPLE_RECORDS_MIN: u64 = 256;
+/// A long log has more records for each sample, so that it has no more samples than this.
+const SAMPLES_MAX: u64 = 1 << 14;
 
-/// Where the closed segments of a log end, and where its load ended.
+/// Where the closed segments of a log end.
 pub(crate) struct Layout<'a> {
     pub(crate) segments: &'a [SegmentInfo],
-    /// The number of bytes before the broker's active segment.
-    pub(crate) closed_bytes: u64,
-    /// The end of the load. A running broker may have appended more.
-    pub(crate) end: Offset,
+    /// The segment and the byte position at which the broker's active segment starts. In a mirror, that can be within a
+    /// file.
+    active_segment: usize,
+    active_position: u64,
+}
+
+impl<'a> Layout<'a> {
+    /// `closed_bytes` is the number of bytes before the broker's active segment.
+    pub(super) fn new(segments: &'a [SegmentInfo], closed_bytes: u64) -> Self {
+        let mut layout = Self { segments, active_segment: 0, active_position: closed_bytes };
+        for segment in segments {
+            let Some(position) = layout.active_position.checked_sub(segment.len) else { break };
+            layout.active_segment += 1;
+            layout.active_position = position;
+        }
+        layout
+    }
+
+    /// The number of a segment's bytes that are before the broker's active segment.
+    pub(super) fn closed_bytes_in(&self, segment: usize) -> u64 {
+        match segment.cmp(&self.active_segment) {
+            Ordering::Less => self.segments[segment].len,
+            Ordering::Equal => self.active_position,
+            Ordering::Greater => 0,
+        }
+    }
+
+    /// The index of the segment that holds an offset.
+    pub(super) fn segment_of(&self, offset: Offset) -> usize {
+        self.segments.partition_point(|segment| segment.base_offset <= offset).saturating_sub(1)
+    }
+}
+
+/// The part of a log that all records of a [chunk](super::chunks) are in.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) segment: usize,
+    /// Whether they are in the broker's active segment.
+    pub(super) is_active: bool,
 }
 
 /// Statistics of the records that are not live.
@@ -49,7 +78,7 @@ pub(crate) struct History {
     pub(crate) last_gap: i64,
     /// The first timestamp of each segment that has records.
     pub(crate) first_ms: Vec<Option<i64>>,
-    /// The timestamp of one record in every [`SAMPLE_RECORDS`].
+    /// The timestamps of evenly spaced records.
     pub(crate) sampled_ms: Vec<i64>,
     /// The superseded records that list very many partitions.
     pub(crate) wide: Wide,
@@ -76,217 +105,91 @@ impl History {
     }
 }
 
-/// Collects the [`History`] of a partition of the transaction log.
-pub(crate) struct HistoryPass<'a> {
-    partition: i32,
-    cursor: Cursor<'a>,
-    history: History,
-    counters: Counters,
-    /// Whether every counter keeps the text of its id. That is needed if the pass may not reach each id's live record.
-    pub(crate) names_all_ids: bool,
+/// The timestamps of a chunk's records, and the last gap in their offsets.
+#[derive(Default)]
+pub(super) struct ChunkTimes {
+    timestamps: Vec<i64>,
+    /// The offset after the last record.
+    next_offset: i64,
+    /// The index of the record from which the offsets have no gap.
+    gapless_from: usize,
 }
 
-/// The position of a pass in the log.
-pub(crate) struct Cursor<'a> {
-    layout: &'a Layout<'a>,
-    pub(crate) segment: usize,
-    /// The size of the segments before `segment`.
-    bytes_before: u64,
-    /// The base offset of the next segment. It starts at the minimum, so that the first record enters a segment too.
-    segment_end: Offset,
+impl ChunkTimes {
+    pub(super) fn clear(&mut self) {
+        self.timestamps.clear();
+        self.gapless_from = 0;
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.timestamps)
+    }
+
+    #[inline(always)]
+    pub(super) fn add(&mut self, offset: Offset, timestamp: i64) {
+        self.add_timestamp(timestamp);
+        self.add_offsets(offset, 1);
+    }
+
+    /// Adds a record whose offset follows in [`add_offsets`](Self::add_offsets).
+    #[inline(always)]
+    pub(super) fn add_timestamp(&mut self, timestamp: i64) {
+        self.timestamps.push(timestamp);
+    }
+
+    /// Notes that the last `count` records, at least one, have consecutive offsets from `first` on.
+    #[inline(always)]
+    pub(super) fn add_offsets(&mut self, first: Offset, count: usize) {
+        // In a compacted log, gaps come at random, so a branch on `is_gap` would often be mispredicted.
+        let is_gap = first.0 != self.next_offset;
+        self.gapless_from = select_unpredictable(is_gap, self.timestamps.len() - count, self.gapless_from);
+        self.next_offset = first.0.wrapping_add(count as i64);
+    }
+}
+
+/// The position of a pass in the log. It fills in the times and the last gap of a [`History`].
+pub(super) struct Cursor {
     /// The offset of the next record if there is no gap.
-    next_offset: Offset,
+    next_offset: i64,
     /// The number of records so far.
     records: u64,
-    pub(crate) is_in_active: bool,
+    /// The number of records for each sampled timestamp.
+    sample_records: u64,
 }
 
-impl<'a> Cursor<'a> {
-    pub(crate) fn new(layout: &'a Layout<'a>) -> (Self, History) {
+impl Cursor {
+    /// Starts a pass over about `records` records.
+    pub(super) fn new(layout: &Layout<'_>, records: u64) -> (Self, History) {
         let history = History { first_ms: vec![None; layout.segments.len()], ..History::default() };
-        let cursor = Self {
-            layout,
-            segment: 0,
-            bytes_before: 0,
-            segment_end: Offset(i64::MIN),
-            next_offset: Offset(0),
-            records: 0,
-            is_in_active: false,
-        };
-        (cursor, history)
+        let sample_records = records.div_ceil(SAMPLES_MAX).max(SAMPLE_RECORDS_MIN);
+        (Self { next_offset: 0, records: 0, sample_records }, history)
     }
 
-    /// Moves to a record, whose batch is at `position` in its segment. Returns whether it is the first record of the
-    /// active segment.
-    #[inline(always)]
-    pub(crate) fn advance(
-        &mut self,
-        offset: Offset,
-        timestamp: i64,
-        position: u64,
-        history: &mut History,
-    ) -> bool {
-        if offset >= self.segment_end {
-            self.enter_segment(offset);
-            history.first_ms[self.segment].get_or_insert(timestamp);
+    /// Moves past the next chunk. Returns whether it has the first record of the active segment.
+    pub(super) fn advance(&mut self, chunk: &ChunkTimes, place: Place, history: &mut History) -> bool {
+        let ChunkTimes { ref timestamps, next_offset, gapless_from } = *chunk;
+        let Some(first_ms) = timestamps.first() else { return false };
+        history.first_ms[place.segment].get_or_insert(*first_ms);
+
+        let first_sample = self.sample_records - 1 - self.records % self.sample_records;
+        history
+            .sampled_ms
+            .extend(timestamps.iter().skip(first_sample as usize).step_by(self.sample_records as usize));
+        self.records += timestamps.len() as u64;
+
+        let gapless_offset = next_offset.wrapping_sub((timestamps.len() - gapless_from) as i64);
+        let has_gap = gapless_offset != self.next_offset;
+        self.next_offset = next_offset;
+        if has_gap {
+            history.last_gap = gapless_offset;
         }
 
-        self.records += 1;
-        if self.records.is_multiple_of(SAMPLE_RECORDS) {
-            history.sampled_ms.push(timestamp);
+        let enters_active_segment = place.is_active && history.active_since_ms.is_none();
+        if enters_active_segment || (place.is_active && has_gap) {
+            history.active_since_ms = Some(timestamps[gapless_from]);
         }
-
-        // In a compacted log, gaps come at random, so a branch on `is_gap` would often be mispredicted.
-        let expected_offset = mem::replace(&mut self.next_offset, offset.next());
-        let is_gap = expected_offset != offset;
-        history.last_gap = select_unpredictable(is_gap, offset.0, history.last_gap);
-
-        let was_in_active = self.is_in_active;
-        self.is_in_active |= self.bytes_before + position >= self.layout.closed_bytes;
-        if self.is_in_active {
-            let since_ms = history.active_since_ms.unwrap_or(timestamp);
-            history.active_since_ms = Some(select_unpredictable(is_gap, timestamp, since_ms));
-        }
-        self.is_in_active && !was_in_active
+        enters_active_segment
     }
-
-    #[cold]
-    fn enter_segment(&mut self, offset: Offset) {
-        let segments = self.layout.segments;
-        while segments.get(self.segment + 1).is_some_and(|next| next.base_offset <= offset) {
-            self.bytes_before += segments[self.segment].len;
-            self.segment += 1;
-        }
-        self.segment_end = segments.get(self.segment + 1).map_or(Offset(i64::MAX), |next| next.base_offset);
-    }
-}
-
-impl<'a> HistoryPass<'a> {
-    pub(crate) fn new(partition: i32, layout: &'a Layout<'a>, counters: Counters) -> Self {
-        let (cursor, history) = Cursor::new(layout);
-        Self { partition, cursor, history, counters, names_all_ids: false }
-    }
-
-    /// Adds the next record, with the hash of its id. `group` is `None` for a superseded record. For a live record, it
-    /// is the set of ids with the same name pattern, and the id's superseded records are added to it.
-    #[inline(always)]
-    pub(crate) fn add(&mut self, record: &WalkedRecord<'_>, hash: u64, group: Option<&mut Group>) {
-        let enters_active_segment =
-            self.cursor.advance(record.offset, record.timestamp, record.position, &mut self.history);
-        if enters_active_segment {
-            // An id that still has a counter has had no live record yet. Either a tombstone has deleted it, or its live
-            // record is in the active segment.
-            let ids_live_in_active =
-                (self.counters.len() as u64).saturating_sub(self.history.tombstones.records);
-            self.history.keep_cleanable(ids_live_in_active);
-        }
-
-        let Some(id) = record.id else { return };
-        let Some(group) = group else { return self.add_superseded(id, hash, record.value, record.size) };
-
-        let id = canonical(id);
-        let superseded = self.counters.take(hash);
-        group.records += superseded;
-        // A completed transaction lists no topics, but the record before it does. So this id can serve as the group's
-        // example, which should lead to a topic.
-        if superseded > 0 && !group.example_has_topics && record.value.is_some_and(is_completed) {
-            group.offer_completed(&id);
-        }
-        self.rank(&id, superseded + 1);
-    }
-
-    #[inline(always)]
-    fn add_superseded(&mut self, id: &[u8], hash: u64, value: Option<&[u8]>, size: usize) {
-        self.counters.add(hash);
-        let history = &mut self.history;
-        let outline = value.and_then(ValueOutline::of);
-        if outline.is_none() || self.names_all_ids {
-            // There is no outline for a tombstone or a value of an unknown version. After either, the id may have no
-            // live record to read its text from, so the text is kept now.
-            self.counters.name(hash, &canonical(id));
-        }
-
-        if value.is_none() {
-            // Tombstones share batches, so no batch header is added to their size.
-            history.tombstones += Work { records: 1, bytes: size as u64, ..Work::default() };
-            return;
-        }
-
-        let topic_partitions = outline.map_or(0, |value| value.partitions);
-        let is_live = false;
-        history.wide.measure(id, topic_partitions, is_live);
-        // Coordinators write each value in its own batch.
-        let bytes = (HEADER_LEN + size) as u64;
-        let total = if self.cursor.is_in_active { &mut history.active } else { &mut history.cleanable };
-        *total += Work { records: 1, bytes, topic_partitions, ..Work::default() };
-    }
-
-    /// Offers an id to the ranking of the busiest. More records rank first, and then the lower id.
-    #[inline(always)]
-    fn rank(&mut self, id: &[u8], records: u64) {
-        let stays_ahead = move |other: &BusiestId| {
-            other.records > records
-                || (other.records == records && is_after(id, other.transactional_id.as_bytes()))
-        };
-        let partition = self.partition;
-        let busy = move || BusiestId {
-            partition,
-            transactional_id: decode_utf8(id).into_owned(),
-            records,
-            records_error: 0,
-        };
-        rank(&mut self.history.busiest, stays_ahead, busy);
-    }
-
-    pub(crate) fn finish(mut self) -> History {
-        // An id that still has a counter had no live record, so it has expired. It can still be among the busiest.
-        let counters = mem::replace(&mut self.counters, Counters::new(0));
-        let error = counters.error();
-        counters.top(IDS_MAX).iter().for_each(|(id, records)| self.rank(id, *records));
-        self.history.busiest.iter_mut().for_each(|id| id.records_error = error);
-        self.history
-    }
-}
-
-/// The UTF-8 bytes of the text that Kafka decodes from an id.
-#[inline(always)]
-fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
-    if is_ascii(id) {
-        return Cow::Borrowed(id);
-    }
-    match decode_utf8(id) {
-        Cow::Borrowed(_) => Cow::Borrowed(id),
-        Cow::Owned(text) => Cow::Owned(text.into_bytes()),
-    }
-}
-
-/// A faster [`slice::is_ascii`]. It combines the id's 16-byte words with OR, and tests the high bits once. The last 16
-/// bytes are read as a further word, which may overlap the one before, so that no loop over single bytes is needed.
-#[inline(always)]
-fn is_ascii(id: &[u8]) -> bool {
-    const HIGH_BITS: u128 = u128::from_be_bytes([0x80; 16]);
-    let Some(last) = id.last_chunk() else { return id.is_ascii() };
-    let (words, _) = id.as_chunks::<16>();
-    let all = words.iter().fold(u128::from_be_bytes(*last), |all, word| all | u128::from_be_bytes(*word));
-    all & HIGH_BITS == 0
-}
-
-/// Computes `id > other`. It compares 16 bytes at a time, which avoids a call to `memcmp` if the ids differ early.
-#[inline(always)]
-fn is_after(id: &[u8], other: &[u8]) -> bool {
-    let (parts, _) = id.as_chunks::<16>();
-    let (other_parts, _) = other.as_chunks::<16>();
-    for (part, other_part) in parts.iter().zip(other_parts) {
-        if part != other_part {
-            return u128::from_be_bytes(*part) > u128::from_be_bytes(*other_part);
-        }
-    }
-    id > other
-}
-
-fn is_completed(value: &[u8]) -> bool {
-    let state = status_code(value).and_then(TransactionState::from_code);
-    matches!(state, Some(TransactionState::CompleteCommit | TransactionState::CompleteAbort))
 }
 
 #[cfg(test)]
@@ -294,19 +197,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons_by_words_agree_with_those_by_bytes() {
-        let mut ids = Vec::new();
-        for len in [0, 1, 15, 16, 17, 32, 41] {
-            ids.push(vec![b'm'; len]);
-            for (at, byte) in (0..len).flat_map(|at| [(at, b'a'), (at, 0x80)]) {
-                let mut id = vec![b'm'; len];
-                id[at] = byte;
-                ids.push(id);
-            }
+    fn a_log_of_a_billion_records_samples_one_in_61036() {
+        let segments =
+            [SegmentInfo { base_offset: Offset(0), path: "0.log".into(), len: 1, has_index: false }];
+        let (mut cursor, mut history) = Cursor::new(&Layout::new(&segments, 0), 1_000_000_000);
+        for start in (0..150_000).step_by(1000) {
+            let mut chunk = ChunkTimes::default();
+            (start..start + 1000).for_each(|offset| chunk.add(Offset(offset), offset + 1));
+            cursor.advance(&chunk, Place::default(), &mut history);
         }
-        for id in &ids {
-            assert_eq!(is_ascii(id), id.is_ascii(), "{id:?}");
-            ids.iter().for_each(|other| assert_eq!(is_after(id, other), id > other, "{id:?} {other:?}"));
-        }
+        assert_eq!(history.sampled_ms, [61_036, 122_072]);
     }
 }

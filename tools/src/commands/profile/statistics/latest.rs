@@ -6,7 +6,7 @@ use redrive::internals::ValueOutline;
 use redrive::replay::{Cancel, EntryRef};
 use redrive::transaction_log::{TransactionState, decode_utf8};
 
-use super::groups::Groups;
+use super::groups::{GroupLinks, Groups};
 use super::ids::{LargestId, OpenTransaction, owned_id, rank};
 use super::owners::Owners;
 use crate::load_model::Work;
@@ -66,6 +66,15 @@ impl Wide {
         }
     }
 
+    /// Adds the statistics of later records.
+    pub(super) fn merge(&mut self, later: &Self) {
+        self.records += later.records;
+        self.excess += later.excess;
+        if later.widest.0 > self.widest.0 {
+            self.widest.clone_from(&later.widest);
+        }
+    }
+
     fn add(&mut self, id: &[u8], width: u64, is_live: bool) {
         self.records += 1;
         self.excess.topic_partitions += width - NARROW;
@@ -92,7 +101,32 @@ pub(crate) struct Latest {
     pub(crate) open_by_age: [u64; AGES.len()],
 }
 
-/// Collects the [`Latest`] of a partition of the transaction log.
+impl Latest {
+    /// Forgets all records, but keeps the indexes of the groups.
+    pub(super) fn clear(&mut self) {
+        *self = Self { groups: std::mem::take(&mut self.groups), ..Self::default() };
+        self.groups.clear_counts();
+    }
+
+    /// Adds the statistics of later records.
+    pub(super) fn merge(&mut self, later: &Self, links: &mut GroupLinks) {
+        self.work += later.work;
+        self.expired += later.expired;
+        self.wide.merge(&later.wide);
+        links.merge(&later.groups, &mut self.groups);
+        for id in &later.largest {
+            rank(&mut self.largest, |other| other.bytes >= id.bytes, || id.clone());
+        }
+        for open in &later.oldest {
+            rank(&mut self.oldest, |other| other.age_ms >= open.age_ms, || open.clone());
+        }
+        for (sum, count) in self.open_by_age.iter_mut().zip(later.open_by_age) {
+            *sum += count;
+        }
+    }
+}
+
+/// Collects the [`Latest`] of a part of the transaction log.
 pub(crate) struct LatestPass {
     pub(crate) latest: Latest,
     partition: i32,

@@ -3,25 +3,26 @@
 //! A record is live if it is the latest of its key, and otherwise superseded. A scan has the statistics of the live
 //! records in `latest`, and those of the superseded ones in `history`. A `PinnedLog` lists the segments of a partition.
 
+use std::cmp::Reverse;
 use std::num::NonZero;
 use std::time::Instant;
 
 use redrive::batch::Limits;
-use redrive::inspect::IdHistory;
-use redrive::internals::{LogWalk, read_small};
+use redrive::internals::{ColdSort, LogWalk, memory_headroom, read_small};
 use redrive::io::FileSystem;
 use redrive::log::LogListing;
 use redrive::log_dir::PinnedLog;
 use redrive::log_dir::files::OffsetCheckpoint;
-use redrive::replay::{
-    IoUsed, LoadedOffsets, OffsetsPartition, PartitionMap, PartitionStats, ReplayedPartition,
-};
+use redrive::replay::{IoUsed, LoadedOffsets, OffsetMap, PartitionMap, PartitionStats};
+use redrive::types::TopicPartition;
 
+use super::chunks::{CHUNK_BYTES, ChunkedLog};
 use super::commit_pass;
 use super::counters::Counters;
 use super::history::Layout;
 use super::latest::Context;
 use super::scan::{STALLED_AFTER, Scan};
+use super::threads::ScanThreads;
 use super::transactions;
 use crate::failure::Failure;
 use crate::input::load::Load;
@@ -35,8 +36,8 @@ const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Scanner<'a> {
     pub(crate) context: Context<'a>,
     pub(crate) threads: NonZero<usize>,
-    /// The memory for the counters of one thread.
-    pub(crate) counter_bytes: u64,
+    /// The value of `--memory`.
+    pub(crate) memory: Option<u64>,
     pub(crate) limits: Limits,
     /// The size of the brokers' segments, if the log is a mirror: a copy that was fetched from a cluster.
     pub(crate) mirrored_segment_bytes: Option<u64>,
@@ -44,9 +45,46 @@ pub(crate) struct Scanner<'a> {
 
 type ReadResult = Result<(), Box<dyn std::error::Error>>;
 
+/// A partition that was loaded into a map of type `M`.
+struct ScanJob<'a, M> {
+    name: &'a TopicPartition,
+    map: &'a M,
+    stats: &'a PartitionStats,
+    log: Option<&'a PinnedLog>,
+    /// See [`ChunkedLog::is_mapped`].
+    is_mapped: bool,
+    threads: NonZero<usize>,
+}
+
+impl<'a, M> ScanJob<'a, M> {
+    /// `is_moving` says that a broker is running. It may truncate a segment, and reading a mapping beyond the new end
+    /// would crash the process.
+    fn new(
+        name: &'a TopicPartition,
+        (map, stats): &'a (M, PartitionStats),
+        log: Option<&'a PinnedLog>,
+        io: IoUsed,
+        is_moving: bool,
+    ) -> Self {
+        let is_mapped = io == IoUsed::Mmap && !is_moving && !stats.skipped.any();
+        Self { name, map, stats, log, is_mapped, threads: NonZero::<usize>::MIN }
+    }
+}
+
 impl Scanner<'_> {
     pub(crate) fn transactions(&self, load: &Load, logs: &[Option<PinnedLog>]) -> Result<Vec<Scan>, Failure> {
-        self.each(&load.loaded.partitions, logs, |outcome, log| self.scan_transactions(load, outcome, log))
+        let loaded = &load.loaded;
+        let jobs = loaded.partitions.iter().zip(logs).filter_map(|(outcome, log)| {
+            let result = outcome.result.as_ref().ok()?;
+            Some(ScanJob::new(&outcome.topic_partition, result, log.as_ref(), loaded.io, loaded.is_moving))
+        });
+
+        let counter_bytes = self.counter_bytes();
+        let memory = |job: &ScanJob<'_, PartitionMap>| {
+            let superseded = job.stats.records.saturating_sub(job.map.len() as u64);
+            2 * job.stats.map_bytes + Counters::bytes_max(superseded).min(counter_bytes)
+        };
+        self.each(jobs.collect(), memory, |job| self.scan_transactions(load, job, counter_bytes))
     }
 
     pub(crate) fn offsets(
@@ -54,69 +92,77 @@ impl Scanner<'_> {
         loaded: &LoadedOffsets,
         logs: &[Option<PinnedLog>],
     ) -> Result<Vec<Scan>, Failure> {
-        self.each(&loaded.partitions, logs, |outcome, log| self.scan_offsets(outcome, log))
+        let jobs = loaded.partitions.iter().zip(logs).filter_map(|(outcome, log)| {
+            let result = outcome.result.as_ref().ok()?;
+            Some(ScanJob::new(&outcome.topic_partition, result, log.as_ref(), loaded.io, loaded.is_moving))
+        });
+        self.each(jobs.collect(), |job| 3 * job.stats.map_bytes, |job| self.scan_offsets(job))
     }
 
-    /// Scans the partitions that were not refused, in the order of the load. Read errors go to [`Scan::error`].
-    fn each<T: Sync>(
+    /// The memory for the counters of one partition. It decides how exact they are, so it is a fixed share of `--memory`
+    /// on any number of threads, unless the maps have left less.
+    fn counter_bytes(&self) -> u64 {
+        let Some(headroom) = memory_headroom() else { return u64::MAX };
+        (self.memory.unwrap_or(headroom) / 4).min(headroom - headroom / 4)
+    }
+
+    /// Scans the partitions, and returns the results in their order. `memory` estimates the bytes that the totals of a
+    /// partition need. Read errors go to [`Scan::error`].
+    fn each<M: Sync>(
         &self,
-        partitions: &[T],
-        logs: &[Option<PinnedLog>],
-        scan: impl Fn(&T, Option<&PinnedLog>) -> Option<Scan> + Sync,
+        mut jobs: Vec<ScanJob<'_, M>>,
+        memory: impl Fn(&ScanJob<'_, M>) -> u64,
+        scan: impl Fn(&ScanJob<'_, M>) -> Scan + Sync,
     ) -> Result<Vec<Scan>, Failure> {
-        let partitions: Vec<_> = partitions.iter().zip(logs).collect();
-        let scans = parallel_map(&partitions, self.threads, |(outcome, log)| scan(outcome, log.as_ref()))?;
-        if self.context.cancel.is_cancelled() {
-            Err(Failure::Interrupted)
-        } else {
-            Ok(scans.into_iter().flatten().collect())
+        let partition_bytes = jobs.iter().map(memory).max().unwrap_or(0);
+        let plan = ScanThreads::new(self.threads, partition_bytes, memory_headroom());
+        let total_bytes = jobs.iter().map(|job| job.stats.bytes).sum();
+        for job in &mut jobs {
+            job.threads = plan.of_partition(job.stats.bytes, total_bytes);
         }
+
+        let mut largest_first = Vec::from_iter(0..jobs.len());
+        largest_first.cold_sort_by_key(|index| Reverse(jobs[*index].stats.bytes));
+        let mut scans =
+            parallel_map(&largest_first, plan.partitions_at_once, |index| (*index, scan(&jobs[*index])))?;
+        if self.context.cancel.is_cancelled() {
+            return Err(Failure::Interrupted);
+        }
+        scans.cold_sort_by_key(|(index, _)| *index);
+        Ok(scans.into_iter().map(|(_, scan)| scan).collect())
     }
 
-    fn scan_transactions(
-        &self,
-        load: &Load,
-        outcome: &ReplayedPartition,
-        log: Option<&PinnedLog>,
-    ) -> Option<Scan> {
-        let (map, stats) = outcome.result.as_ref().ok()?;
-        let name = &outcome.topic_partition;
+    fn scan_transactions(&self, load: &Load, job: &ScanJob<'_, PartitionMap>, counter_bytes: u64) -> Scan {
+        let &ScanJob { name, map, stats, .. } = job;
         let started = Instant::now();
         let mut scan = Scan { partition: name.partition, ..Scan::default() };
 
-        // `is_moving` says that a broker is running. It may truncate a segment, and reading a mapping beyond the new
-        // end would crash the process.
-        let io = if load.loaded.is_moving { IoUsed::Pread } else { load.loaded.io };
-        let walk = LogWalk::new(map, io, self.context.cancel);
         // One pass is not possible if a lenient load has skipped corrupt data.
         let has_skipped_data = stats.skipped.any();
-        let is_read = !has_skipped_data && self.read_in_one_pass(&mut scan, &walk, log, stats);
-        let read = if is_read { Ok(()) } else { self.read_in_two_passes(&mut scan, load, map, log, stats) };
+        let is_read = !has_skipped_data && self.read_in_one_pass(&mut scan, job, counter_bytes);
+        let read =
+            if is_read { Ok(()) } else { self.read_in_two_passes(&mut scan, load, job, counter_bytes) };
 
         scan.error = read.err().map(|error| format!("{name}: {error}"));
         scan.decode = started.elapsed();
         let counted = scan.latest.work + scan.history.cleanable + scan.history.active;
         scan.work = Work { records: stats.records, bytes: stats.bytes, ids: map.len() as u64, ..counted };
-        Some(scan)
+        scan
     }
 
     /// Reads all statistics in one pass. Returns false if the files have changed since the load, or cannot be read. The
     /// caller then falls back to two passes, which also report the error.
-    fn read_in_one_pass(
-        &self,
-        scan: &mut Scan,
-        walk: &LogWalk<'_>,
-        log: Option<&PinnedLog>,
-        stats: &PartitionStats,
-    ) -> bool {
-        let starts_with_loaded_files = log.is_some_and(|log| walk.is_start_of(&log.snapshot));
+    fn read_in_one_pass(&self, scan: &mut Scan, job: &ScanJob<'_, PartitionMap>, counter_bytes: u64) -> bool {
+        let io = if job.is_mapped { IoUsed::Mmap } else { IoUsed::Pread };
+        let walk = LogWalk::new(job.map, io, self.context.cancel);
+        let starts_with_loaded_files = job.log.is_some_and(|log| walk.is_start_of(&log.snapshot));
         if !starts_with_loaded_files {
             return false;
         }
-        let read = self.read_history(scan, log, stats, |scan, _, layout| {
-            let counters = Counters::new(self.counter_bytes);
+        let read = self.read_history(scan, job, |scan, log| {
+            let counters = Counters::new(counter_bytes);
             (scan.latest, scan.history) =
-                transactions::read_all(scan.partition, walk, layout, counters, &self.context)?;
+                transactions::read_all(scan.partition, &walk, log, counters, &self.context)?;
             scan.live_bytes = Some(Ok(scan.latest.work.bytes));
             Ok(())
         });
@@ -128,37 +174,35 @@ impl Scanner<'_> {
         &self,
         scan: &mut Scan,
         load: &Load,
-        map: &PartitionMap,
-        log: Option<&PinnedLog>,
-        stats: &PartitionStats,
+        job: &ScanJob<'_, PartitionMap>,
+        counter_bytes: u64,
     ) -> ReadResult {
         let partition = scan.partition;
-        let read =
-            load.read_map((partition, map), |map| transactions::read_latest(partition, map, &self.context));
+        let read = load
+            .read_map((partition, job.map), |map| transactions::read_latest(partition, map, &self.context));
         if let Err(error) = &read {
             scan.live_bytes = Some(Err(error.to_string()));
         }
         let (latest, live) = read?;
         scan.live_bytes = Some(Ok(latest.work.bytes));
         scan.latest = latest;
-        self.read_history(scan, log, stats, |scan, records, layout| {
-            let counters = Counters::new(self.counter_bytes);
-            scan.history =
-                transactions::read_history(partition, records, layout, counters, &mut scan.latest, live)?;
+        self.read_history(scan, job, |scan, log| {
+            let counters = Counters::new(counter_bytes);
+            scan.history = transactions::read_history(partition, log, counters, &mut scan.latest, live)?;
             Ok(())
         })
     }
 
-    fn scan_offsets(&self, outcome: &OffsetsPartition, log: Option<&PinnedLog>) -> Option<Scan> {
-        let (map, stats) = outcome.result.as_ref().ok()?;
+    fn scan_offsets(&self, job: &ScanJob<'_, OffsetMap>) -> Scan {
+        let &ScanJob { name, map, stats, .. } = job;
         let started = Instant::now();
-        let mut scan = Scan { partition: outcome.topic_partition.partition, ..Scan::default() };
+        let mut scan = Scan { partition: name.partition, ..Scan::default() };
 
         let is_validated = !stats.skipped.any();
-        let read = self.read_history(&mut scan, log, stats, |scan, records, layout| {
-            Ok(commit_pass::read(scan, map, records, layout, &self.context, is_validated)?)
+        let read = self.read_history(&mut scan, job, |scan, log| {
+            Ok(commit_pass::read(scan, map, log, &self.context, is_validated)?)
         });
-        scan.error = read.err().map(|error| format!("{}: {error}", outcome.topic_partition));
+        scan.error = read.err().map(|error| format!("{name}: {error}"));
         scan.live_bytes = match &scan.error {
             Some(error) => Some(Err(error.clone())),
             None => Some(Ok(scan.latest.work.bytes)),
@@ -174,29 +218,36 @@ impl Scanner<'_> {
             collections: scan.commits.collections,
             ..scan.latest.work
         };
-        Some(scan)
+        scan
     }
 
     /// Runs a pass over the records, and checks whether the cleaner has stalled.
-    fn read_history(
+    fn read_history<M>(
         &self,
         scan: &mut Scan,
-        log: Option<&PinnedLog>,
-        stats: &PartitionStats,
-        pass: impl FnOnce(&mut Scan, &IdHistory<'_>, &Layout<'_>) -> ReadResult,
+        job: &ScanJob<'_, M>,
+        pass: impl FnOnce(&mut Scan, &ChunkedLog<'_>) -> ReadResult,
     ) -> ReadResult {
-        let PinnedLog { snapshot, storage, .. } = log.ok_or("its segments can no longer be listed")?;
+        let PinnedLog { snapshot, storage, .. } = job.log.ok_or("its segments can no longer be listed")?;
         // A mirror has its own segment boundaries, so the broker's active segment is unknown, and is taken to be full.
         let is_mirror = self.mirrored_segment_bytes.is_some();
         let last_segment_bytes = snapshot.segments.last().map_or(0, |last| last.len);
         scan.active_bytes = if is_mirror { None } else { Some(last_segment_bytes) };
         let active_bytes = self.mirrored_segment_bytes.unwrap_or(last_segment_bytes);
         let closed_bytes = snapshot.bytes().saturating_sub(active_bytes);
-        let layout = Layout { segments: &snapshot.segments, closed_bytes, end: stats.log_end_offset };
 
-        let records =
-            IdHistory::new(&**storage, snapshot).until_tail(stats.tail.as_ref()).limits(self.limits.clone());
-        pass(scan, &records.cancel(self.context.cancel.clone()), &layout)?;
+        let log = ChunkedLog {
+            storage: &**storage,
+            listing: snapshot,
+            layout: &Layout::new(&snapshot.segments, closed_bytes),
+            stats: job.stats,
+            is_mapped: job.is_mapped,
+            limits: &self.limits,
+            cancel: self.context.cancel,
+            threads: job.threads,
+            chunk_bytes_max: CHUNK_BYTES,
+        };
+        pass(scan, &log)?;
 
         // The time at which compaction became due depends on the broker's segment rolls, which a mirror does not show.
         if !is_mirror && scan.history.cleanable.records > 0 {
