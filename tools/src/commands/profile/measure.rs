@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use redrive::inspect::Assignments;
 use redrive::io::FileSystem;
 use redrive::log_dir::{LogDir, PinnedLog};
-use redrive::replay::{Cancel, Checkpoints};
+use redrive::replay::{Cancel, Checkpoints, IoChoice};
 
 use super::args::{ProfileArgs, ProfileFlags};
 use super::explanation::advice::{Advisor, SEGMENT_MS};
@@ -28,6 +28,7 @@ use super::statistics::latest::Context;
 use super::statistics::owners::{self, Owners};
 use super::statistics::scan::Scan;
 use super::statistics::scanner::Scanner;
+use super::timing::first::should_fill_cache;
 use super::timing::runs::{RunKind, TimedLoad, more_runs};
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::{Directories, Facts, LostStart, Subject};
@@ -43,7 +44,6 @@ use crate::load_model::Loader as KafkaLoader;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::{counted, now_ms};
-use crate::process::memory;
 
 /// The default of `transactional.id.expiration.ms`.
 const ID_EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
@@ -125,6 +125,9 @@ impl Input<'_> {
         loader.replay = loader.replay.checkpoints(Checkpoints::Off);
 
         let dirs = replay_with_checkpoints.directories()?;
+        if should_fill_cache(&load_args, &dirs) {
+            loader.replay = loader.replay.io(IoChoice::Pread);
+        }
         let (facts, lost_start) = live_facts.unwrap_or_else(|| {
             let facts = self.selected(Directories::new(dirs.clone()).facts(of, topic));
             let lost_start = LostStart::find(of, &facts);
@@ -239,7 +242,7 @@ impl Input<'_> {
     fn scanner<'a>(&self, cluster: &Cluster<'a>, cancel: &'a Cancel, view: &LoadView<'_>) -> Scanner<'a> {
         let settings = &cluster.facts.settings;
         let is_mirror = !cluster.advisor.has_directories;
-        let threads = scan_threads(view);
+        let threads = NonZero::new(view.threads).unwrap_or(NonZero::<usize>::MIN);
         let timeout_ms =
             settings.broker_max("transaction.max.timeout.ms").unwrap_or(TRANSACTION_TIMEOUT_MS_MAX);
         Scanner {
@@ -251,7 +254,7 @@ impl Input<'_> {
                 cancel,
             },
             threads,
-            counter_bytes: memory::share(threads) / 2,
+            memory: self.args.load.memory,
             limits: self.flags.load.limit.limits(),
             mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
         }
@@ -369,11 +372,6 @@ pub(super) fn running_brokers(directories: &[PathBuf]) -> Vec<Option<i32>> {
 pub(super) fn stopped_brokers(directories: &[PathBuf]) -> Vec<i32> {
     let unheld = open(directories).into_iter().filter(|dir| !dir.is_held());
     unheld.filter_map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
-}
-
-/// The number of scans that fit in memory at once. A scan needs up to twice the memory of its partition's map.
-fn scan_threads(view: &LoadView<'_>) -> NonZero<usize> {
-    view.threads_holding(|stats| 2 * stats.map_bytes)
 }
 
 /// Chooses the model for a group coordinator of unknown version. Kafka 4.0 has the new loader, but writes the same
