@@ -187,10 +187,10 @@ pub use self::{
     replay::replay,
     store::{
         Ack, Append, Broker, CommittedOffsets, FetchParams, FetchPartition, FetchedOffset, FetchedPartition,
-        GroupPartition, ListOffsetsParams, ListOffsetsPartition, Metrics, OffsetsTransaction, Partition,
-        PartitionSnapshot, ProduceParams, ProducePartition, Producer, Record, Records, Result, Store,
-        StoreError, StoreOptions, Table, TableIter, TableOptions, TableStats, Topic, TopicConfig,
-        TopicSnapshot, Transaction, block_on,
+        FollowerFetch, GroupPartition, ListOffsetsParams, ListOffsetsPartition, Metrics, OffsetsTransaction,
+        Partition, PartitionSnapshot, ProduceParams, ProducePartition, Producer, Record, Records, Result,
+        Store, StoreError, StoreOptions, Table, TableIter, TableOptions, TableStats, Topic, TopicConfig,
+        TopicSnapshot, Transaction, VerificationRequest, VerificationResponse, VerificationSender, block_on,
     },
     types::{Offset, ProducerId, TopicPartition},
 };

@@ -66,6 +66,11 @@ impl ProducerIdFile {
         Ok(Self { storage, path: path.to_path_buf(), reserved })
     }
 
+    /// The id that would be handed out next.
+    pub(crate) fn peek(&self) -> ProducerId {
+        ProducerId(self.reserved.lock().left.start)
+    }
+
     /// Skips the ids below `next`. This keeps a file that was restored from an older copy from issuing them again.
     pub(crate) fn skip_to(&self, next: ProducerId) {
         let left = &mut self.reserved.lock().left;

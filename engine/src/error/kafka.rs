@@ -25,10 +25,12 @@ error_codes! {
     OFFSET_OUT_OF_RANGE = 1,
     CORRUPT_MESSAGE = 2,
     UNKNOWN_TOPIC_OR_PARTITION = 3,
+    LEADER_NOT_AVAILABLE = 5,
     NOT_LEADER_OR_FOLLOWER = 6,
     REQUEST_TIMED_OUT = 7,
     MESSAGE_TOO_LARGE = 10,
     OFFSET_METADATA_TOO_LARGE = 12,
+    NETWORK_EXCEPTION = 13,
     COORDINATOR_LOAD_IN_PROGRESS = 14,
     COORDINATOR_NOT_AVAILABLE = 15,
     NOT_COORDINATOR = 16,
@@ -39,6 +41,8 @@ error_codes! {
     INVALID_REQUIRED_ACKS = 21,
     ILLEGAL_GENERATION = 22,
     INVALID_COMMIT_OFFSET_SIZE = 28,
+    TOPIC_AUTHORIZATION_FAILED = 29,
+    CLUSTER_AUTHORIZATION_FAILED = 31,
     INVALID_TIMESTAMP = 32,
     UNSUPPORTED_VERSION = 35,
     TOPIC_ALREADY_EXISTS = 36,
@@ -60,8 +64,10 @@ error_codes! {
     FENCED_LEADER_EPOCH = 74,
     UNKNOWN_LEADER_EPOCH = 75,
     UNSUPPORTED_COMPRESSION_TYPE = 76,
+    OFFSET_NOT_AVAILABLE = 78,
     INVALID_RECORD = 87,
     PRODUCER_FENCED = 90,
+    INCONSISTENT_TOPIC_ID = 103,
     TRANSACTIONAL_ID_NOT_FOUND = 105,
     TRANSACTION_ABORTABLE = 120,
     INVALID_REGULAR_EXPRESSION = 128,
@@ -95,11 +101,14 @@ pub(crate) fn error_name(code: i16) -> &'static str {
 /// | requests to a coordinator | NOT_LEADER_OR_FOLLOWER (6), KAFKA_STORAGE_ERROR (56) | NOT_COORDINATOR (16) |
 /// | offset requests | UNKNOWN_TOPIC_OR_PARTITION (3) for the coordinator's topic | COORDINATOR_NOT_AVAILABLE (15) |
 /// | offset requests | MESSAGE_TOO_LARGE (10), RECORD_LIST_TOO_LARGE (18) | INVALID_COMMIT_OFFSET_SIZE (28) |
-/// | OffsetCommit before v9, TxnOffsetCommit | GROUP_ID_NOT_FOUND (69) | ILLEGAL_GENERATION (22) |
+/// | OffsetCommit before v9, TxnOffsetCommit before v6 | GROUP_ID_NOT_FOUND (69) | ILLEGAL_GENERATION (22) |
 /// | TxnOffsetCommit | CONCURRENT_TRANSACTIONS (51) | COORDINATOR_NOT_AVAILABLE (15) |
 /// | TxnOffsetCommit before v2 | COORDINATOR_LOAD_IN_PROGRESS (14) | COORDINATOR_NOT_AVAILABLE (15) |
 ///
 /// The offset requests are OffsetCommit, OffsetFetch and TxnOffsetCommit.
+///
+/// With [`StoreError::Unverified`](crate::StoreError::Unverified), the coordinator may be on another broker. Produce then
+/// gets 19 for NOT_COORDINATOR and NETWORK_EXCEPTION (13), and TxnOffsetCommit gets 14 for the latter.
 pub fn error_code_for(code: i16, api_key: i16, version: i16) -> i16 {
     match api_key {
         PRODUCE => for_produce(code, version),
@@ -118,6 +127,17 @@ pub fn error_code_for(code: i16, api_key: i16, version: i16) -> i16 {
     }
 }
 
+/// Like [`error_code_for`], for the answer of a transaction coordinator that may be on another broker.
+pub(crate) fn for_unverified(code: i16, api_key: i16, version: i16) -> i16 {
+    // The client has come to the right broker, so it should retry here.
+    let code = match (api_key, code) {
+        (PRODUCE, NOT_COORDINATOR | NETWORK_EXCEPTION) => NOT_ENOUGH_REPLICAS,
+        (TXN_OFFSET_COMMIT, NETWORK_EXCEPTION) => COORDINATOR_LOAD_IN_PROGRESS,
+        _ => code,
+    };
+    error_code_for(code, api_key, version)
+}
+
 fn for_produce(code: i16, version: i16) -> i16 {
     match code {
         // The coordinator and the partition's leader are the same broker, so the client must look for a new leader.
@@ -133,7 +153,7 @@ fn for_produce(code: i16, version: i16) -> i16 {
 }
 
 /// A coordinator whose log has stopped sends its clients to another coordinator.
-fn for_coordinator(code: i16) -> i16 {
+pub(crate) fn for_coordinator(code: i16) -> i16 {
     match code {
         NOT_LEADER_OR_FOLLOWER | KAFKA_STORAGE_ERROR => NOT_COORDINATOR,
         code => code,
@@ -151,7 +171,7 @@ fn for_offsets(code: i16) -> i16 {
 
 fn for_txn_offset_commit(code: i16, version: i16) -> i16 {
     match code {
-        GROUP_ID_NOT_FOUND => ILLEGAL_GENERATION,
+        GROUP_ID_NOT_FOUND if version < 6 => ILLEGAL_GENERATION,
         PRODUCER_FENCED => INVALID_PRODUCER_EPOCH,
         TRANSACTION_ABORTABLE if version < 4 => INVALID_TXN_STATE,
         CONCURRENT_TRANSACTIONS => COORDINATOR_NOT_AVAILABLE,

@@ -597,7 +597,7 @@ impl Log {
             last_offset: last.last_offset,
         };
         if writer.active().should_roll(&incoming, now_ms)?.is_some() {
-            self.roll_at(writer, first.base_offset.max(self.log_end_offset()), now_ms)?;
+            self.roll_for(writer, first.base_offset..=last.last_offset, now_ms)?;
         }
         if self.core.is_in_synced_mode()
             && self.core.storage.is_sync_required()
@@ -720,7 +720,7 @@ impl Log {
             let BatchFacts { size, base_offset, last_offset, max_timestamp } = facts;
             let incoming = Incoming { bytes: size.into(), max_timestamp, last_offset };
             if writer.active().should_roll(&incoming, now_ms)?.is_some() {
-                self.roll_at(writer, base_offset, now_ms)?;
+                self.roll_for(writer, base_offset..=last_offset, now_ms)?;
             }
             let (batch, after) = rest.split_at((size as usize).min(rest.len()));
             let coalesces = writer.coalesces;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::log::Log;
 use crate::error::Error;
 use crate::producer_state::ProducerStateManager;
+use crate::types::ProducerId;
 
 /// The writer lock is unfair, so without a pause expiration would take it again before a waiting append wakes up.
 const EXPIRATION_PAUSE: Duration = Duration::from_micros(100);
@@ -65,6 +66,19 @@ impl Log {
     /// idle producers before it looks at them.
     pub(crate) fn clone_producers_without_io(&self) -> ProducerStateManager {
         self.lock().producers.clone()
+    }
+
+    /// The coordinator epoch of a producer's last marker, or −1.
+    pub(crate) fn coordinator_epoch(&self, producer_id: ProducerId) -> i32 {
+        let producers = &mut self.lock().producers;
+        // If the read fails, so does the producer's next append.
+        let entry = producers.read_idle(producer_id).ok().and_then(|()| producers.entry(producer_id));
+        entry.map_or(-1, |entry| entry.coordinator_epoch())
+    }
+
+    /// Invalidates every guard that [`start_verification`](Self::start_verification) has returned.
+    pub(crate) fn cancel_verifications(&self) {
+        self.lock().producers.cancel_verifications();
     }
 
     /// Removes the producers and verifications that have not been used for `producer.id.expiration.ms`, and returns the

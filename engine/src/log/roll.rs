@@ -1,7 +1,9 @@
 //! Rolls a log: seals the active segment, takes a producer snapshot and starts a new segment.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::compaction_marker::raise_marker;
 use super::log::Log;
 use super::recovery::CheckpointFile;
 use super::state_files::remove_snapshot;
@@ -35,6 +37,31 @@ impl Log {
         SyncedLog::sync_segments(&*self.core)?;
         self.roll(now_ms)?;
         self.with_segment_files(|| self.sync_directory_if_required())
+    }
+
+    /// Starts a segment for batches with these offsets. On a follower, they may come after a gap that the leader's
+    /// cleaner has left.
+    ///
+    /// Kafka starts the segment after the gap. But a gap between two segments looks like a lost segment, because the
+    /// follower's own cleaner has not been there. So the gap becomes the start of the new segment.
+    pub(super) fn roll_for(
+        &self,
+        writer: &mut Writer,
+        offsets: RangeInclusive<Offset>,
+        now_ms: i64,
+    ) -> Result<(), Error> {
+        let log_end = self.log_end_offset();
+        let fits_in_segment = i32::try_from(offsets.end().0 - log_end.0).is_ok();
+        if fits_in_segment || *offsets.start() <= log_end {
+            return self.roll_at(writer, log_end, now_ms);
+        }
+
+        // No segment can span this gap, so the cleaner's marker must explain it.
+        if writer.config.cleanup_policy.compact {
+            raise_marker(&*self.core.storage, &writer.directory, *offsets.start())?;
+            self.core.storage.sync(&writer.directory)?;
+        }
+        self.roll_at(writer, *offsets.start(), now_ms)
     }
 
     /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.

@@ -82,7 +82,11 @@ impl Log {
         if topic == TRANSACTION_STATE_TOPIC || topic == CONSUMER_OFFSETS_TOPIC {
             self.refuse_in_store("Log::increment_log_start_offset", "Topic::compact")?;
         }
+        self.increment_log_start_offset_unguarded(offset)
+    }
 
+    /// Like [`increment_log_start_offset`](Self::increment_log_start_offset), also on a store's internal topic.
+    pub(crate) fn increment_log_start_offset_unguarded(&self, offset: Offset) -> Result<bool, Error> {
         // Write the producer snapshot that a roll has deferred, if any, before taking the writer lock. A failure is
         // ignored here, because `raise_log_start` tries again if the new start requires the snapshot.
         let _ = self.write_deferred_snapshot();

@@ -438,6 +438,10 @@ impl ProducerStateManager {
         Ok(Some(verifications.begin(producer_id, sequence, producer_epoch, supports_epoch_bump, now_ms)))
     }
 
+    pub(crate) fn cancel_verifications(&mut self) {
+        self.verifications.remove_expired(|_| true);
+    }
+
     /// The producer's pending verification, if any.
     pub(crate) fn pending_verification(&self, producer_id: ProducerId) -> Option<&VerificationStateEntry> {
         self.verifications.get(producer_id)

@@ -9,6 +9,7 @@
 //! Locks are named after their fields. In each of these chains, a lock is taken before those that follow it:
 //!
 //! - the store's `changing`, `directory`, `roles`, and a log's locks;
+//! - a partition's `following`, and `directory`;
 //! - `directory`, and the locks of the topics, whose contents change only under it;
 //! - the commit queue's `running` or an offsets partition's `state`, and `roles`;
 //! - the journal's `spare`, a log's locks, and the journal's `writer` and `queue`;
@@ -90,6 +91,8 @@ pub(crate) struct Context {
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
+    /// Writes Kafka's checkpoint files, for a partition, which cannot reach the catalog. It takes `directory`.
+    pub(crate) checkpoint_directory: OnceLock<Box<dyn Fn() -> Result<()> + Send + Sync>>,
     /// Every write shares this lock. It is held exclusively for work that no write may overlap: making a partition a
     /// leader or a follower (its *role*), checking a transaction's reads, and taking a consistent snapshot.
     pub(crate) roles: RwLock<()>,
@@ -177,6 +180,7 @@ impl Context {
             journal: journal.map(Arc::new),
             holders: Arc::default(),
             coordinator: OnceLock::new(),
+            checkpoint_directory: OnceLock::new(),
             roles: RwLock::default(),
             alarm: Event::new(),
             next_serial: AtomicUsize::new(0),

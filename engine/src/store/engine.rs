@@ -137,6 +137,10 @@ impl Engine {
             directory,
         });
 
+        let weak_catalog = Arc::downgrade(&catalog);
+        let checkpoint = move || maintenance::checkpoint(&*weak_catalog.upgrade().ok_or(StoreError::Closed)?);
+        let _ = context.checkpoint_directory.set(Box::new(checkpoint));
+
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);
         let clock = Arc::clone(&services.clock);
@@ -156,6 +160,7 @@ impl Engine {
             coordinator,
             offsets: Arc::default(),
             principal: "".into(),
+            is_authorized: false,
             retry_timeout: context.request_timeout(),
         };
         Ok(Self {
@@ -489,6 +494,10 @@ impl Drop for Engine {
 fn check_options(options: &StoreOptions) -> Result<()> {
     if options.durability == Durability::OnFlush && !options.is_replicated {
         let reason = "commits would never return with Durability::OnFlush; use Group or PageCache";
+        return Err(StoreError::InvalidConfig(reason.to_owned()));
+    }
+    if options.verifications.is_some() && (options.markers.is_none() || options.producer_ids.is_none()) {
+        let reason = "a store with StoreOptions::verifications is one of several brokers; set markers and producer_ids too";
         return Err(StoreError::InvalidConfig(reason.to_owned()));
     }
     Settings::parse(&options.properties).map(drop)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::coordinator::CoordinatorError;
 use crate::error::{Error, kafka};
 use crate::log::{AppendError, Log};
+use crate::log_dir::files::Uuid;
 use crate::types::TopicPartition;
 
 /// An error keeps this much of a name, which is more than any valid topic name has.
@@ -147,6 +148,30 @@ pub enum StoreError {
         /// Its log end offset.
         end: i64,
     },
+    /// A [verification](super::VerificationSender) has failed, for example because the coordinator is loading, has
+    /// moved or cannot be reached. Nothing was appended.
+    #[error("cannot verify the transaction with the leader of {coordinator}: {} ({code}); retry", kafka::error_name(*.code))]
+    #[non_exhaustive]
+    Unverified {
+        /// The transactional id's partition of `__transaction_state`.
+        coordinator: TopicPartition,
+        /// The coordinator's error code, or NETWORK_EXCEPTION (13) if it has not answered.
+        code: i16,
+    },
+    /// A follower's topic has the name of its leader's, but another id.
+    #[error(
+        "topic {topic:?} has id {leader} on the leader and {follower} on the follower; \
+         delete the follower's topic, and create it with TopicConfig::id"
+    )]
+    #[non_exhaustive]
+    InconsistentTopicId {
+        /// The topic.
+        topic: String,
+        /// The leader's id.
+        leader: Uuid,
+        /// The follower's id.
+        follower: Uuid,
+    },
 }
 
 impl StoreError {
@@ -184,7 +209,8 @@ impl StoreError {
             }
             Self::Rejected(error) => error.code().unwrap_or(kafka::UNKNOWN_SERVER_ERROR),
             Self::Coordinator(error) => error.error_code(),
-            Self::Protocol { code, .. } => *code,
+            Self::Protocol { code, .. } | Self::Unverified { code, .. } => *code,
+            Self::InconsistentTopicId { .. } => kafka::INCONSISTENT_TOPIC_ID,
             Self::NotReplicated { .. } => kafka::CONCURRENT_TRANSACTIONS,
         }
     }
@@ -194,6 +220,7 @@ impl StoreError {
     pub fn error_code_for(&self, api_key: i16, version: i16) -> i16 {
         match self {
             Self::Protocol { code, .. } => *code,
+            Self::Unverified { code, .. } => kafka::for_unverified(*code, api_key, version),
             _ => kafka::error_code_for(self.error_code(), api_key, version),
         }
     }
@@ -206,6 +233,7 @@ impl StoreError {
             | Self::OffsetBeyondEnd { .. }
             | Self::TooLarge { .. }
             | Self::NotFollower(_)
+            | Self::InconsistentTopicId { .. }
             | Self::Protocol { .. } => ErrorKind::InvalidInput,
             Self::TopicExists(_) => ErrorKind::AlreadyExists,
             Self::UnknownPartition(_) => ErrorKind::NotFound,
@@ -219,6 +247,7 @@ impl StoreError {
             Self::Conflict { .. }
             | Self::OffsetConflict { .. }
             | Self::Unavailable(_)
+            | Self::Unverified { .. }
             | Self::NotLeader(_)
             | Self::Background { .. }
             | Self::Forked

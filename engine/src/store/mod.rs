@@ -51,11 +51,12 @@ mod upkeep;
 
 pub use self::metrics::Metrics;
 pub use broker::{
-    Broker, FetchParams, FetchPartition, FetchedPartition, ListOffsetsParams, ListOffsetsPartition,
-    ProduceParams, ProducePartition,
+    Broker, FetchParams, FetchPartition, FetchedPartition, FollowerFetch, ListOffsetsParams,
+    ListOffsetsPartition, ProduceParams, ProducePartition,
 };
 pub use config::TopicConfig;
 pub use config::options::StoreOptions;
+pub use config::verification_sender::{VerificationRequest, VerificationResponse, VerificationSender};
 pub use error::{Result, StoreError};
 pub use offsets::{FetchedOffset, GroupPartition, OffsetsTransaction};
 pub use producer::{CommittedOffsets, Producer, Transaction};

@@ -14,7 +14,10 @@ pub enum CoordinatorError {
     #[error("the coordinator is not available; find the coordinator again and retry")]
     CoordinatorNotAvailable,
     /// Another broker is the coordinator.
-    #[error("this broker is not the coordinator; find the coordinator again")]
+    #[error(
+        "this broker is not the coordinator; find the coordinator again \
+         (a partition's leader can ask another broker's coordinator only with StoreOptions::verifications)"
+    )]
     NotCoordinator,
     /// Keeping a prepared transaction (KIP-939) is not supported.
     #[error("keeping a prepared transaction is not supported")]

@@ -6,18 +6,15 @@ use std::time::Duration;
 
 use super::requests::Requests;
 use super::services::write_markers;
-use crate::batch::BatchFrame;
 use crate::cold::ColdSort;
 use crate::coordinator::{
     CoordinatorError, InitProducerIdRequest, Listing, PartitionSet, ProducerIdAndEpoch,
     TransactionCoordinator, TransactionFilter, TransactionStateMachine, TransactionVersion,
 };
-use crate::log::AppendError;
 use crate::log_dir::EndedTransaction;
-use crate::producer_state::VerificationGuard;
 use crate::store::engine::SharedEngine;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::{Ack, Partition};
+use crate::store::topic::partition::Partition;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 
 /// Kafka's requests on a [`Store`](crate::store::Store), without the wire format. Open the store with
@@ -28,6 +25,7 @@ use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 /// | Produce, Fetch, ListOffsets | [`produce`](Self::produce), [`fetch`](Self::fetch), [`list_offsets`](Self::list_offsets) |
 /// | InitProducerId, AddPartitionsToTxn, EndTxn | [`init_producer_id`](Self::init_producer_id), [`add_partitions_to_txn`](Self::add_partitions_to_txn), [`end_transaction`](Self::end_transaction) |
 /// | WriteTxnMarkers | [`write_markers`](Self::write_markers) |
+/// | a broker's AddPartitionsToTxn, a follower's Fetch | [`verify_transaction`](Self::verify_transaction), [`fetch_for_follower`](Self::fetch_for_follower) |
 /// | DescribeTransactions, ListTransactions | [`describe_transaction`](Self::describe_transaction), [`list_transactions`](Self::list_transactions) |
 /// | OffsetCommit, OffsetFetch | [`commit_offsets`](Self::commit_offsets), [`fetch_offsets`](Self::fetch_offsets) |
 /// | AddOffsetsToTxn, TxnOffsetCommit | [`add_offsets`](Self::add_offsets), [`verify_offsets`](Self::verify_offsets) |
@@ -119,6 +117,12 @@ impl Broker {
         partitions: &PartitionSet,
         version: TransactionVersion,
     ) -> Result<()> {
+        self.check_addable(partitions)?;
+        self.requests.add(id, producer, partitions, version).await
+    }
+
+    /// Fails unless the partitions can get a transaction's markers.
+    pub(super) fn check_addable(&self, partitions: &PartitionSet) -> Result<()> {
         for (topic, number) in partitions.iter() {
             match self.partition(&String::from_utf8_lossy(topic), number) {
                 Ok(partition) if partition.is_transaction_state() => {
@@ -130,8 +134,7 @@ impl Broker {
                 _ => {}
             }
         }
-        self.engine.context().check_accepting()?;
-        self.requests.add(id, producer, partitions, version).await
+        self.engine.context().check_accepting()
     }
 
     /// Handles AddPartitionsToTxn with `VerifyOnly`, and returns the partitions that are not in the transaction.
@@ -145,7 +148,7 @@ impl Broker {
     }
 
     /// Handles EndTxn, whose `version` is [`TransactionVersion::of_end_txn`]. It returns the producer's next id and
-    /// epoch once the decision is final, and the markers follow. As in Kafka, the client must wait for the [`Ack`] of
+    /// epoch once the decision is final, and the markers follow. As in Kafka, the client must wait for the [`Ack`](crate::Ack) of
     /// every batch before it commits.
     pub async fn end_transaction(
         &self,
@@ -176,69 +179,6 @@ impl Broker {
     pub fn list_transactions(&self, filter: &TransactionFilter) -> Result<Listing> {
         self.engine.context().check_process()?;
         Ok(self.coordinator().list(&self.requests.principal, filter)?)
-    }
-
-    /// Appends a batch to one partition, and returns once it is written. For a client's request, use
-    /// [`produce`](Self::produce) instead. This call also accepts `__consumer_offsets`, to which only a group
-    /// coordinator may write.
-    ///
-    /// `transaction` is the request's transactional id and version. Version 2 adds the partition to the transaction.
-    /// Older versions get TransactionAbortable unless the client has added it (KIP-890).
-    pub async fn append(
-        &self,
-        partition: &Partition,
-        batch: &mut [u8],
-        transaction: Option<(&[u8], TransactionVersion)>,
-    ) -> Result<Ack> {
-        partition.check_writable()?;
-        let frame = BatchFrame::parse(batch).ok().map(|(frame, _)| frame);
-        // Only a transactional batch with a transactional id needs the coordinator.
-        let (Some(frame), Some((id, version))) = (frame.filter(BatchFrame::is_transactional), transaction)
-        else {
-            let no_guard = None;
-            return partition.append(batch, no_guard);
-        };
-        let producer =
-            ProducerIdAndEpoch { producer_id: frame.producer_id(), producer_epoch: frame.producer_epoch() };
-        let guard = self.verify(partition, id, producer, frame.base_sequence(), version).await?;
-        partition.append(batch, guard)
-    }
-
-    /// Checks with the coordinator that a batch may start a transaction in a partition. Returns the guard to pass to
-    /// the append, or `None` without asking the coordinator if the transaction is already ongoing in that partition.
-    pub(crate) async fn verify(
-        &self,
-        partition: &Partition,
-        id: &[u8],
-        producer: ProducerIdAndEpoch,
-        sequence: i32,
-        version: TransactionVersion,
-    ) -> Result<Option<VerificationGuard>> {
-        let ProducerIdAndEpoch { producer_id, producer_epoch } = producer;
-        // With transaction version 2, the broker adds the partition. With older versions, the client must have done so.
-        let broker_adds_partition = version == TransactionVersion::V2;
-        let now_ms = self.engine.context().now_ms();
-        let guard = partition.log().start_verification(
-            producer_id,
-            sequence,
-            producer_epoch,
-            broker_adds_partition,
-            now_ms,
-        );
-        let guard = guard.map_err(AppendError::from)?;
-        if guard.is_some() {
-            let name = partition.topic_partition();
-            let partitions = PartitionSet::from_iter([(&name.topic, name.partition)]);
-            if broker_adds_partition {
-                self.add_partitions(id, producer, &partitions, version).await?;
-            } else {
-                let not_in_transaction = self.verify_partitions(id, producer, &partitions).await?;
-                if !not_in_transaction.is_empty() {
-                    return Err(CoordinatorError::TransactionAbortable.into());
-                }
-            }
-        }
-        Ok(guard)
     }
 
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for

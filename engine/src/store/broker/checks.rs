@@ -1,6 +1,8 @@
 //! Kafka's rules for the partitions that a request names: whether each exists, who leads it, and what a client may do
 //! with it.
 
+use std::collections::BTreeSet;
+
 use super::broker::Broker;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::error::kafka;
@@ -9,7 +11,7 @@ use crate::offsets_log::OffsetCommit;
 use crate::producer_state::Isolation;
 use crate::store::error::{Result, StoreError};
 use crate::store::offsets::FetchedOffset;
-use crate::store::topic::catalog::is_internal;
+use crate::store::topic::catalog::{is_internal, warn_of_stale_offsets};
 use crate::store::topic::partition::Partition;
 use crate::types::{Offset, TopicPartition};
 
@@ -52,7 +54,8 @@ impl Broker {
     }
 
     /// Handles a client's AddPartitionsToTxn, of `version` 0 to 3, and returns a result for each topic and partition
-    /// index, in order. If a partition is unknown, none is added, and the others get OPERATION_NOT_ATTEMPTED.
+    /// index, in order. If a partition is unknown or of an [internal topic](Self::is_internal), none is added, and the
+    /// others get OPERATION_NOT_ATTEMPTED.
     ///
     /// # Errors
     /// Those of [`add_partitions`](Self::add_partitions); [`StoreError::Protocol`].
@@ -67,7 +70,14 @@ impl Broker {
         let must_be_local = self.requests.catalog.context.options.markers.is_none();
         let mut checks = Vec::with_capacity(partitions.len());
         for (topic, index) in partitions {
-            checks.push(if must_be_local { self.partition(topic, *index).map(drop) } else { Ok(()) });
+            checks.push(if is_internal(topic) {
+                let reason = "a client cannot add an internal topic to its transaction";
+                Err(StoreError::Protocol { code: kafka::TOPIC_AUTHORIZATION_FAILED, reason })
+            } else if must_be_local {
+                self.partition(topic, *index).map(drop)
+            } else {
+                Ok(())
+            });
         }
 
         let added = if checks.iter().all(Result::is_ok) {
@@ -80,7 +90,7 @@ impl Broker {
             )
             .await
         } else {
-            let reason = "another partition of the request is unknown";
+            let reason = "another partition of the request is unknown or internal";
             Err(StoreError::Protocol { code: kafka::OPERATION_NOT_ATTEMPTED, reason })
         };
         checks.into_iter().map(|check| check.and_then(|()| added.clone())).collect()
@@ -113,15 +123,21 @@ impl Broker {
     /// Replaces the offsets of deleted topics with [`FetchedOffset::None`], for the response to OffsetFetch. Such
     /// offsets remain if a leader fails after deleting a topic and before deleting its offsets. They would make a group
     /// skip records of a later topic with the same name.
+    ///
+    /// A replica whose topic lacks its leader's [id](crate::TopicConfig::id) looks the same, so each call that hides
+    /// offsets logs a warning.
     pub fn hide_stale_offsets(&self, offsets: &mut [(TopicPartition, FetchedOffset)]) {
+        let mut hidden = BTreeSet::new();
         for (name, offset) in offsets {
             if let FetchedOffset::Committed(commit) = offset
                 && commit.topic_id.is_some()
                 && commit.topic_id != self.topic_id(&name.topic)
             {
                 *offset = FetchedOffset::None;
+                hidden.insert(name.topic.as_str());
             }
         }
+        hidden.into_iter().for_each(warn_of_stale_offsets);
     }
 
     fn topic_id(&self, topic: &str) -> Option<[u8; 16]> {
@@ -145,7 +161,7 @@ impl Partition {
     }
 
     /// Checks one partition of DeleteRecords on a [leader](Broker::leader_partition), and returns the offset for
-    /// [`Topic::delete_records`](crate::Topic::delete_records) on every replica. An `offset` of −1 means the high
+    /// [`Topic::delete_records`](crate::Topic::delete_records). An `offset` of −1 means the high
     /// watermark.
     ///
     /// # Errors

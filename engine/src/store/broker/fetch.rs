@@ -16,8 +16,8 @@ use crate::store::topic::partition::Partition;
 use crate::store::topic::wait::first_ready;
 use crate::types::Offset;
 
-/// The fields of a consumer's Fetch request that apply to all of its partitions. There is no replica id, because no
-/// fetch passes the high watermark.
+/// The fields of a consumer's Fetch request that apply to all of its partitions. There is no replica id, because
+/// followers use [`Broker::fetch_for_follower`].
 #[derive(Clone, Copy, Debug)]
 pub struct FetchParams {
     /// 0 for `read_uncommitted`, or 1 for `read_committed`.
@@ -59,6 +59,14 @@ pub struct FetchedPartition {
     pub aborted_transactions: Option<Vec<AbortedTransaction>>,
     /// Where the client must truncate, if it has read records that this log does not have. There are no records then.
     pub diverging_epoch: Option<EpochEndOffset>,
+}
+
+impl FetchedPartition {
+    /// Builds a response that has arrived over the network, for [`Partition::apply_fetch`]. Of the leader's `offsets`,
+    /// that call uses the log start offset and the high watermark.
+    pub fn new(offsets: LogOffsets, records: Region, diverging_epoch: Option<EpochEndOffset>) -> Self {
+        Self { offsets, records, aborted_transactions: None, diverging_epoch }
+    }
 }
 
 impl Broker {

@@ -18,6 +18,8 @@ const MAX_TIMESTAMP: i64 = -3;
 const MAX_TIMESTAMP_VERSION: i16 = 7;
 /// The first version whose response has a leader epoch.
 const LEADER_EPOCH_VERSION: i16 = 4;
+/// The first version whose clients know OFFSET_NOT_AVAILABLE (KIP-207).
+const OFFSET_NOT_AVAILABLE_VERSION: i16 = 5;
 /// The replica id with which a tool asks any replica for its own offsets.
 const DEBUGGING_REPLICA_ID: i32 = -2;
 /// The bytes of a topic name that are compared to find repeated partitions: one more than the longest valid name. The
@@ -61,6 +63,10 @@ impl Broker {
     /// Handles ListOffsets, and returns a result for each partition, in order. `None` means that no record matches:
     /// respond with −1 for the offset and the timestamp. A search by time blocks while it reads the log.
     ///
+    /// A new leader's high watermark may be below its predecessor's. Until it has reached the log end offset of the
+    /// election, the latest offset and a search that finds nothing get OFFSET_NOT_AVAILABLE (78), or
+    /// LEADER_NOT_AVAILABLE (5) before version 5 (KIP-207).
+    ///
     /// # Errors
     /// Those of [`leader_partition`](Self::leader_partition) and
     /// [`Log::find_by_timestamp`](crate::log::Log::find_by_timestamp); [`StoreError::Protocol`] for a repeated
@@ -97,13 +103,15 @@ impl Broker {
         wanted: &ListOffsetsPartition<'_>,
     ) -> Result<Option<TimestampedRecord>> {
         let is_debugging = params.replica_id == DEBUGGING_REPLICA_ID;
-        let partition = if is_debugging {
-            self.partition(wanted.topic, wanted.partition)?
-        } else {
-            self.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?
-        };
+        let partition = self.partition(wanted.topic, wanted.partition)?;
+        let role = partition.role();
         let log = partition.log();
         let offsets = partition.offsets();
+        if !is_debugging {
+            self.leader_partition(wanted.topic, wanted.partition, wanted.current_leader_epoch)?;
+            // The offsets count only if they were read in this leadership.
+            partition.check_role(role)?;
+        }
         let start = offsets.log_start_offset;
         let isolation = isolation_of(params.isolation_level)?;
         let end = if is_debugging {
@@ -115,10 +123,20 @@ impl Broker {
             }
         };
 
+        let check_end_is_known = || {
+            if is_debugging || offsets.high_watermark >= role.elected_at {
+                return Ok(());
+            }
+            let is_known_code = params.version >= OFFSET_NOT_AVAILABLE_VERSION;
+            let code = if is_known_code { kafka::OFFSET_NOT_AVAILABLE } else { kafka::LEADER_NOT_AVAILABLE };
+            let reason = "the new leader's high watermark has not reached the start of its epoch; retry";
+            Err(StoreError::Protocol { code, reason })
+        };
+
         let boundary =
             |offset, leader_epoch| Ok(Some(TimestampedRecord { timestamp: -1, offset, leader_epoch }));
         let found = match wanted.timestamp {
-            LATEST => return boundary(end, partition.leader_epoch()),
+            LATEST => return check_end_is_known().and(boundary(end, role.leader_epoch)),
             EARLIEST => return boundary(start, log.leader_epochs().epoch_for_offset(start)),
             MAX_TIMESTAMP if params.version >= MAX_TIMESTAMP_VERSION => {
                 log.find_max_timestamp(&log.limits())?
@@ -129,6 +147,9 @@ impl Broker {
                 return Err(StoreError::Protocol { code: kafka::UNSUPPORTED_VERSION, reason });
             }
         };
-        Ok(found.filter(|found| found.offset < end))
+        match found {
+            Some(found) if found.offset < end => Ok(Some(found)),
+            _ => check_end_is_known().map(|()| None),
+        }
     }
 }

@@ -1,9 +1,11 @@
 //! Kafka's rules for a Produce request (KafkaApis.handleProduceRequest and ReplicaManager.handleProduceAppend).
 
 use super::broker::Broker;
+use super::verification::UnverifiedBatch;
 use crate::batch::{BatchFrame, Compression, FrameError};
-use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
+use crate::coordinator::TransactionVersion;
 use crate::error::kafka;
+use crate::producer_state::VerificationGuard;
 use crate::store::error::{Result, StoreError};
 use crate::store::topic::catalog::is_internal;
 use crate::store::topic::partition::{Ack, Partition};
@@ -37,8 +39,8 @@ pub struct ProducePartition<'a> {
 struct CheckedBatch<'a> {
     partition: Partition,
     bytes: &'a [u8],
-    /// The batch's producer, if the batch is transactional.
-    producer: Option<ProducerIdAndEpoch>,
+    /// The coordinator's permission, if the batch starts a transaction in its partition.
+    guard: Option<VerificationGuard>,
 }
 
 impl Broker {
@@ -78,7 +80,9 @@ impl Broker {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Cost: a copy of each batch, and at most one coordinator record for all partitions.
+    /// Cost: a copy of each batch, and one [verification](crate::VerificationSender) for all partitions in which the
+    /// transaction is not open yet. A coordinator on another broker needs
+    /// [`StoreOptions::verifications`](crate::StoreOptions::verifications).
     ///
     /// # Errors
     /// Those of [`append`](Self::append); [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an
@@ -100,24 +104,36 @@ impl Broker {
         }
 
         let mut batches = Vec::from_iter(partitions.iter().map(|wanted| self.check_batch(params, wanted)));
-        let version = TransactionVersion::of_produce(params.version);
-        // With several partitions, one request to the coordinator replaces one for each append.
-        if let Some(id) = params.transactional_id
-            && batches.len() > 1
-        {
-            self.consult_coordinator(id, version, &mut batches).await;
+        if let Some(id) = params.transactional_id {
+            self.verify_batches(id, TransactionVersion::of_produce(params.version), &mut batches).await;
         }
 
-        let transaction = params.transactional_id.map(|id| (id, version));
-        let mut results = Vec::with_capacity(batches.len());
-        for batch in batches {
-            results.push(match batch {
-                // The log assigns the offsets in place, so it gets a copy.
-                Ok(batch) => self.append(&batch.partition, &mut batch.bytes.to_vec(), transaction).await,
-                Err(error) => Err(error),
-            });
-        }
-        results
+        // The log assigns the offsets in place, so it gets a copy.
+        let append = |batch: CheckedBatch<'_>| batch.partition.append(&mut batch.bytes.to_vec(), batch.guard);
+        batches.into_iter().map(|batch| batch.and_then(append)).collect()
+    }
+
+    /// Appends a batch to one partition, and returns once it is written. For a client's request, use
+    /// [`produce`](Self::produce) instead. This call also accepts `__consumer_offsets`, to which only a group
+    /// coordinator may write.
+    ///
+    /// `transaction` is the request's transactional id and version. Version 2 adds the partition to the transaction.
+    /// Older versions get TransactionAbortable unless the client has added it (KIP-890).
+    pub async fn append(
+        &self,
+        partition: &Partition,
+        batch: &mut [u8],
+        transaction: Option<(&[u8], TransactionVersion)>,
+    ) -> Result<Ack> {
+        partition.check_writable()?;
+        let guard = match (transaction, UnverifiedBatch::parse(partition, batch)) {
+            (Some((id, version)), Some(unverified)) => {
+                self.verify(id, version, &[unverified]).await.remove(0)?
+            }
+            // Only a transactional batch with a transactional id needs the coordinator.
+            _ => None,
+        };
+        partition.append(batch, guard)
     }
 
     /// Checks one partition's batch by the rules that apply before the coordinator and the log check it.
@@ -149,44 +165,33 @@ impl Broker {
             return refuse(kafka::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1");
         }
         partition.check_writable()?;
-
-        let producer = frame.filter(BatchFrame::is_transactional).map(|frame| ProducerIdAndEpoch {
-            producer_id: frame.producer_id(),
-            producer_epoch: frame.producer_epoch(),
-        });
-        Ok(CheckedBatch { partition, bytes: wanted.records, producer })
+        Ok(CheckedBatch { partition, bytes: wanted.records, guard: None })
     }
 
-    /// Asks the coordinator about all of the producer's partitions at once, and fails their batches if it refuses.
-    ///
-    /// Without this step, each append would ask by itself. Each would then wait for a coordinator record of its own.
-    /// And if the id is busy, each would be held for `redrive.hold.max.ms` in turn.
-    async fn consult_coordinator(
+    /// Gives each transactional batch its guard, or replaces it with the coordinator's refusal.
+    async fn verify_batches(
         &self,
         id: &[u8],
         version: TransactionVersion,
         batches: &mut [Result<CheckedBatch<'_>>],
     ) {
-        let Some(producer) = batches.iter().flatten().find_map(|batch| batch.producer) else { return };
-        let is_of_producer = |batch: &CheckedBatch<'_>| batch.producer == Some(producer);
-        let mut names = Vec::new();
-        for batch in batches.iter().flatten() {
-            if is_of_producer(batch) {
-                let name = batch.partition.topic_partition();
-                names.push((&name.topic, name.partition));
+        let mut indexes = Vec::new();
+        let mut unverified = Vec::new();
+        for (index, batch) in batches.iter().enumerate() {
+            if let Ok(batch) = batch
+                && let Some(batch) = UnverifiedBatch::parse(&batch.partition, batch.bytes)
+            {
+                indexes.push(index);
+                unverified.push(batch);
             }
         }
-        let partitions = PartitionSet::from_iter(names);
 
-        let answer = match version {
-            TransactionVersion::V2 => self.add_partitions(id, producer, &partitions, version).await,
-            // Each append then finds out for itself whether its partition is missing from the transaction.
-            _ => self.verify_partitions(id, producer, &partitions).await.map(drop),
-        };
-        let Err(error) = answer else { return };
-        for batch in batches {
-            if batch.as_ref().is_ok_and(is_of_producer) {
-                *batch = Err(error.clone());
+        let guards = self.verify(id, version, &unverified).await;
+        for (index, guard) in indexes.into_iter().zip(guards) {
+            match (&mut batches[index], guard) {
+                (Ok(batch), Ok(guard)) => batch.guard = guard,
+                (batch, Err(error)) => *batch = Err(error),
+                (Err(_), Ok(_)) => unreachable!("only checked batches are verified"),
             }
         }
     }

@@ -28,6 +28,8 @@ pub(crate) struct Requests {
     pub(crate) coordinator: Arc<TransactionCoordinator>,
     pub(crate) offsets: Arc<Offsets>,
     pub(crate) principal: Arc<str>,
+    /// Whether another broker has already authorized the client, so that `principal` is not checked.
+    pub(crate) is_authorized: bool,
     /// How long a request is retried while its id is busy or loading.
     pub(crate) retry_timeout: Duration,
 }
@@ -102,7 +104,12 @@ impl Requests {
         let mut listener = None;
         loop {
             context.check()?;
-            let result = match self.coordinator.hold(&self.principal, Some(id)).await {
+            let held = if self.is_authorized {
+                self.coordinator.hold_authorized(Some(id))
+            } else {
+                self.coordinator.hold(&self.principal, Some(id))
+            };
+            let result = match held.await {
                 Ok(shard) => {
                     if listener.is_some() {
                         // This is a retry, probably because the high watermark has risen. The background job that shows

@@ -4,6 +4,7 @@
 //! file, markers that are appended to the local partitions, and the handling of the coordinator's events.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,14 +38,24 @@ const MARKER_CHANNELS: u32 = 8;
 /// The name of the file from which the store hands out producer ids.
 pub(crate) const PRODUCER_IDS: &str = "redrive-producer-ids";
 
-/// Reads the file of producer ids.
+/// Reads the file of producer ids, and skips the ids that a later version of that file may have handed out. The file
+/// may have been lost, or restored from a backup, while the clients with those ids still run.
 pub(crate) fn producer_id_file(options: &StoreOptions, directory: &Path) -> Result<ProducerIdFile, Error> {
-    // If there is no file, the first id is the Unix time in ms times 1,024. That is far above the ids of a Kafka
-    // controller, which counts from 0. It grows with the clock, so it is also above the ids that a lost file had
-    // handed out. The clamp keeps the product from overflowing.
+    // Each run starts at the Unix time in ms times 1,024, and so above the ids of all earlier runs. That is also far
+    // above the ids of a Kafka controller, which counts from 0. The clamp keeps the product from overflowing.
     let now_ms = options.clock.now_ms().clamp(0, 1 << 50);
     let first = ProducerId((now_ms << 10).max(OWN_IDS_FROM));
-    ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)
+    let file = ProducerIdFile::open(Arc::clone(&options.storage), &directory.join(PRODUCER_IDS), first)?;
+
+    // If the file is ahead of the clock, only chance can keep two runs from the same file apart.
+    let stored = file.peek();
+    if stored > first {
+        let gap = RandomState::new().hash_one(0) as u32;
+        file.skip_to(ProducerId(stored.0.saturating_add(gap.into())));
+    } else {
+        file.skip_to(first);
+    }
+    Ok(file)
 }
 
 /// Builds the coordinator's services. The ids below `next_producer_id` are in use, whatever the file of producer ids
@@ -122,6 +133,7 @@ pub(crate) fn owner(catalog: Arc<Catalog>) -> Owner {
         {
             // Call the user's `on_append`. Then raise the high watermark, or stop the store if the log is poisoned.
             partition.announce();
+            partition.announce_readable();
             partition.advance();
         }
     });

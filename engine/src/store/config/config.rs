@@ -56,7 +56,7 @@ impl TopicConfig {
         self.set("cleanup.policy", "compact")
     }
 
-    /// Sets the topic id, which is random by default.
+    /// Sets the topic id, which is random by default. All replicas of a topic need the same one.
     pub fn id(mut self, id: Uuid) -> Self {
         self.id = Some(id);
         self

@@ -6,6 +6,7 @@
 mod config;
 pub(crate) mod file;
 pub(super) mod options;
+pub(super) mod verification_sender;
 
 pub(super) use config::Settings;
 pub use config::TopicConfig;

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::config::Properties;
+use super::verification_sender::VerificationSender;
 use crate::coordinator::{Authorizer, Clock, CoordinatorObserver, MarkerSender, ProducerIds, SystemClock};
 use crate::durability::{Durability, GroupCommit};
 use crate::io::{FileSystem, Storage};
@@ -36,6 +37,7 @@ pub struct StoreOptions {
     pub(crate) on_append: Option<Arc<OnAppend>>,
     pub(crate) producer_ids: Option<Arc<dyn ProducerIds>>,
     pub(crate) markers: Option<Arc<dyn MarkerSender>>,
+    pub(crate) verifications: Option<Arc<dyn VerificationSender>>,
     pub(crate) authorizer: Arc<dyn Authorizer>,
     pub(crate) observer: Arc<dyn CoordinatorObserver>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -58,6 +60,7 @@ impl Default for StoreOptions {
             on_append: None,
             producer_ids: None,
             markers: None,
+            verifications: None,
             authorizer: Arc::new(()),
             observer: Arc::new(()),
             clock: Arc::new(SystemClock),
@@ -127,6 +130,9 @@ impl StoreOptions {
 
     /// Calls `callback` after a leader appends records, markers or transaction state. One call may cover several
     /// appends. The callback must not block or call the store. If it panics during a commit, the store stops.
+    ///
+    /// In the synced durability modes, followers can read an append only once it is durable. A
+    /// [replicated](Self::replicated) store calls `callback` again then, on the thread that has synced the log.
     pub fn on_append(mut self, callback: impl Fn(&TopicPartition) + Send + Sync + 'static) -> Self {
         self.on_append = Some(Arc::new(callback));
         self
@@ -141,6 +147,14 @@ impl StoreOptions {
     /// Sets the transport for markers. By default they are written to this store's partitions.
     pub fn markers(mut self, markers: Arc<dyn MarkerSender>) -> Self {
         self.markers = Some(markers);
+        self
+    }
+
+    /// Sets the transport with which this store's leaders ask the coordinators on other brokers. By default they ask
+    /// only this store's. It needs [`producer_ids`](Self::producer_ids) and [`markers`](Self::markers), whose
+    /// [`leader`](MarkerSender::leader) of a partition of `__transaction_state` is the broker to ask.
+    pub fn verifications(mut self, verifications: Arc<dyn VerificationSender>) -> Self {
+        self.verifications = Some(verifications);
         self
     }
 

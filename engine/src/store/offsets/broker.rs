@@ -10,6 +10,7 @@ use super::shard::OffsetsShard;
 use crate::coordinator::{PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use crate::offsets_log::{CONSUMER_OFFSETS_TOPIC, OffsetCommit};
 use crate::store::broker::Broker;
+use crate::store::broker::verification::UnverifiedBatch;
 use crate::store::error::Result;
 use crate::types::TopicPartition;
 
@@ -111,8 +112,8 @@ impl Broker {
         self.requests.catalog.context.check_process()?;
         let partition = Offsets::partition_for_write(&self.requests.catalog, group)?;
         partition.check_writable()?;
-        let base_sequence = 0;
-        let guard = self.verify(&partition, id, producer, base_sequence, version).await?;
+        let batch = UnverifiedBatch { partition: &partition, producer, base_sequence: 0 };
+        let guard = self.verify(id, version, &[batch]).await.remove(0)?;
         Ok(OffsetsTransaction { producer, guard })
     }
 

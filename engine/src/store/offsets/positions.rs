@@ -15,6 +15,7 @@ use crate::store::producer::{PositionRecord, Transaction};
 use crate::store::store::Store;
 use crate::store::task::block_on;
 use crate::store::topic::Topic;
+use crate::store::topic::catalog::warn_of_stale_offsets;
 use crate::transaction_log::STRING_BYTES_MAX;
 use crate::types::TopicPartition;
 
@@ -92,8 +93,12 @@ impl Store {
             (Some(stored_id), Some(current_id)) => stored_id == current_id.0,
             _ => true,
         };
+        if commit.as_ref().is_some_and(|commit| !is_of_topic(commit)) {
+            warn_of_stale_offsets(topic.name());
+            return Ok(None);
+        }
         // A Kafka client commits -1 for no position.
-        Ok(commit.filter(is_of_topic).map(|commit| commit.offset).filter(|offset| *offset >= 0))
+        Ok(commit.map(|commit| commit.offset).filter(|offset| *offset >= 0))
     }
 
     /// Returns a reader's committed offset for one partition. If an open transaction has set that offset, it is

@@ -420,6 +420,7 @@ impl Catalog {
             log.set_reclaim(config.reclaim(&log, &self.context.settings, self.context.options.is_broker()));
             if let Ok(partition) = topic.partition(number) {
                 log.record_topic_id(topic_id);
+                *partition.0.topic_id.lock() = config.id;
                 partition.config_changed();
                 continue;
             }
@@ -428,6 +429,7 @@ impl Catalog {
             self.prepare_log(&log, topic_id, syncer)?;
             let partition =
                 Partition::new(Arc::clone(&self.context), log, topic.serial, Arc::clone(&topic.clock));
+            *partition.0.topic_id.lock() = config.id;
             if partition.is_transaction_state() {
                 self.context
                     .coordinator()?
@@ -573,6 +575,15 @@ fn new_partitions(directory: &Directory, name: &str, config: &TopicConfig) -> Ve
 /// Whether a coordinator keeps its state in this topic, and finds a key's partition by the partition count.
 pub(crate) fn is_internal(name: &str) -> bool {
     [TRANSACTION_STATE_TOPIC, CONSUMER_OFFSETS_TOPIC].contains(&name)
+}
+
+/// Reports that a reader does not get its committed offsets, because they have another topic id than the catalog.
+pub(crate) fn warn_of_stale_offsets(topic: &str) {
+    tracing::warn!(
+        ?topic,
+        "ignoring offsets that were committed under another topic id; \
+         unless the topic was deleted, create it on every store with the same TopicConfig::id"
+    );
 }
 
 /// Applies `change` to an existing topic's settings. Properties that it does not mention are kept.

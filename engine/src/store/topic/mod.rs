@@ -1,7 +1,8 @@
 //! Topics and their partitions: creation, deletion, appends outside transactions, reads and waits.
 //!
 //! Start with `topic`, the application's handle, and `partition`, which has one log's role and high watermark.
-//! `partition_wait` has the waits for one partition. `catalog` creates and finds topics, and `deletion` removes them.
+//! `partition_wait` has the waits for one partition, and `follower_writes` a follower's appends and truncations.
+//! `catalog` creates and finds topics, and `deletion` removes them.
 //! `append`, `records` and `wait` implement the calls of those names. `additions` and `clock` order a key's records
 //! after a topic has grown. `moment` and `recovered_commits` give readers whole transactions.
 
@@ -10,6 +11,7 @@ pub(super) mod append;
 pub(super) mod catalog;
 mod clock;
 mod deletion;
+mod follower_writes;
 pub(super) mod moment;
 pub(super) mod partition;
 mod partition_wait;

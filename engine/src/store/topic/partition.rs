@@ -23,7 +23,8 @@ use crate::log::{
     AppendError, AppendInfo, Appended, Fetch, FetchLimits, LeaderRequest, Log, LogConfig, LogOffsets,
     Verified,
 };
-use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
+use crate::log_dir::files::Uuid;
+use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::producer_state::VerificationGuard;
 use crate::read_committed::Isolation;
@@ -66,6 +67,16 @@ pub(crate) struct Replica {
     pub(crate) changed: Event,
     /// The log end offset at the last call of `on_append`, the user's callback for a log that has grown.
     announced: AtomicI64,
+    /// The end of the records that followers could read when `grown` was last notified.
+    announced_readable: AtomicI64,
+    /// Notified when a leader has more for its followers to read. `changed` would wake every pending `Ack` too.
+    pub(crate) grown: Event,
+    /// Held while a fetch is built or applied, and during an election.
+    pub(crate) following: Mutex<Following>,
+    /// Whether a follower has raised its log start offset, and not yet checkpointed it.
+    pub(super) is_start_unsaved: AtomicBool,
+    /// A copy of the topic's id.
+    pub(crate) topic_id: Mutex<Option<Uuid>>,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
     pub(crate) committing: Mutex<Vec<FirstOffset>>,
     /// An offset for each [`Marking`](super::moment::Marking) that has not ended. A marking shows that a transaction is
@@ -79,6 +90,16 @@ pub(crate) struct Replica {
     pub(crate) batch_bytes_max: AtomicUsize,
     /// A copy of all of the log's settings, to read without the log's lock.
     pub(crate) config: ArcSwap<LogConfig>,
+}
+
+/// What a follower remembers between two fetches.
+#[derive(Default)]
+pub(crate) struct Following {
+    /// The newest epoch in which the partition has fetched or led.
+    pub(crate) leader_epoch: i32,
+    /// The Unix time in ms of the last fetch, from when the log was empty until it reaches its leader's high watermark.
+    /// During such a *full copy*, the age of the records says nothing about how long the follower has been away.
+    pub(crate) copied_ms: Option<i64>,
 }
 
 /// How far the caller has replicated a log.
@@ -103,6 +124,9 @@ pub(crate) enum FirstOffset {
 pub(crate) struct Role {
     /// `None` on a follower.
     pub(crate) leader_epoch: Option<i32>,
+    /// The log end offset when this role began, or 0 without replicas. An earlier leader's high watermark may have
+    /// been that high.
+    pub(crate) elected_at: Offset,
     /// Distinguishes two leaderships with the same epoch, between which offsets may have been reused.
     changes: u64,
     /// Whether the topic is deleted, which is the last role.
@@ -199,8 +223,8 @@ impl Partition {
         self.wait_as_reader(offset, offset, isolation).await
     }
 
-    /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) with another
-    /// broker's coordinator. With a local coordinator, use [`Broker::produce`](crate::store::Broker::produce).
+    /// Appends a client's batch whose transaction the caller has [verified](Log::start_verification) itself.
+    /// [`Broker::produce`](crate::store::Broker::produce) does that, and has Kafka's other rules too.
     ///
     /// # Errors
     /// [`StoreError::NotLeader`]; [`StoreError::Rejected`], also if the batch starts a transaction without a guard;
@@ -347,13 +371,18 @@ impl Partition {
     /// [`StoreError::InvalidConfig`] if the epoch is negative or older than the partition's.
     pub fn become_leader(&self, epoch: i32) -> Result<()> {
         self.check_replicated()?;
-        self.lead(epoch)
+        let mut following = self.0.following.lock();
+        self.lead(epoch)?;
+        *following = Following { leader_epoch: epoch, copied_ms: None };
+        Ok(())
     }
 
     /// Stops leading. Pending acknowledgements fail, and no leader append happens after this returns.
     pub fn become_follower(&self) -> Result<()> {
         self.check_replicated()?;
         self.resign();
+        // A follower can miss the marker that would invalidate a guard, as when it is reset.
+        self.log().cancel_verifications();
         Ok(())
     }
 
@@ -368,55 +397,6 @@ impl Partition {
         }
         drop(replicated);
         self.advance();
-        Ok(())
-    }
-
-    /// Appends the leader's batches unchanged. An incomplete last batch is ignored. The leader has accepted them, so an
-    /// append above `segment.bytes` gets a segment of its own instead of an error.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFollower`], or those of [`Log::append_as_follower`].
-    pub fn append_as_follower(&self, batches: &[u8]) -> Result<()> {
-        let appended = self.write_as_follower(|log, now_ms| {
-            // The leader has accepted the batches, so limit neither their size nor their leader epoch.
-            let bytes_max = Some(i32::MAX as u32);
-            let leader_epoch = i32::MAX;
-            log.append_as_follower_unguarded(bytes_max, batches, leader_epoch, now_ms)
-        })?;
-        if let Some(appended) = appended {
-            self.0.clock.observe(appended.max_timestamp);
-            self.advance_after(appended.ticket);
-        }
-        Ok(())
-    }
-
-    /// Removes every batch with a record at or after `offset`.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFollower`], or those of [`Log::truncate_to`].
-    pub fn truncate_to(&self, offset: Offset) -> Result<()> {
-        self.write_as_follower(|log, now_ms| {
-            self.limit_replicated(offset);
-            // Whole batches are removed, so the log may then end below `offset`.
-            log.truncate_to_unguarded(offset, now_ms).map(|_| self.limit_replicated(log.log_end_offset()))
-        })?;
-        // A waiting reader's offset may now be beyond the end.
-        self.notify();
-        Ok(())
-    }
-
-    /// Removes all records and restarts the log at `start`.
-    ///
-    /// # Errors
-    /// [`StoreError::NotFollower`], or those of [`Log::truncate_fully_and_start_at`].
-    pub fn reset(&self, start: Offset) -> Result<()> {
-        self.write_as_follower(|log, now_ms| {
-            self.limit_replicated(start);
-            // Without a separate log start offset, the log starts at `start`.
-            let log_start_offset = None;
-            log.truncate_fully_unguarded(start, log_start_offset, now_ms)
-        })?;
-        self.notify();
         Ok(())
     }
 
@@ -444,6 +424,11 @@ impl Partition {
             replicated: Mutex::new(Replicated { offset: replicated, raised_at: None }),
             changed: Event::new(),
             announced: AtomicI64::new(0),
+            announced_readable: AtomicI64::new(0),
+            grown: Event::new(),
+            following: Mutex::default(),
+            is_start_unsaved: AtomicBool::new(false),
+            topic_id: Mutex::default(),
             committing: Mutex::default(),
             markings: Mutex::default(),
             failed_deletion: Mutex::default(),
@@ -551,7 +536,7 @@ impl Partition {
     /// Ends all writes and waits for good. The caller holds `roles` exclusively.
     pub(crate) fn mark_deleted(&self) {
         let mut role = self.0.role.lock();
-        *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true };
+        *role = Role { leader_epoch: None, changes: role.changes + 1, is_deleted: true, ..*role };
         drop(role);
         self.notify();
     }
@@ -568,11 +553,21 @@ impl Partition {
         }
     }
 
+    /// Fails if the partition has left `role`.
+    pub(crate) fn check_role(&self, role: Role) -> Result<()> {
+        let current = self.role();
+        self.check_exists(current)?;
+        if current == role { Ok(()) } else { Err(StoreError::NotLeader(self.topic_partition().clone())) }
+    }
+
     fn set_role(&self, leader_epoch: Option<i32>) {
+        let elected_at =
+            if self.0.context.options.is_replicated { self.log().log_end_offset() } else { Offset(0) };
         let mut role = self.0.role.lock();
         if role.leader_epoch != leader_epoch {
-            *role = Role { leader_epoch, changes: role.changes + 1, ..*role };
+            *role = Role { leader_epoch, elected_at, changes: role.changes + 1, ..*role };
             self.0.announced.store(NOT_ANNOUNCED, Ordering::Relaxed);
+            self.0.announced_readable.store(NOT_ANNOUNCED, Ordering::Relaxed);
         }
         drop(role);
         self.notify();
@@ -589,7 +584,7 @@ impl Partition {
         role.leader_epoch.ok_or_else(|| StoreError::NotLeader(self.topic_partition().clone()))
     }
 
-    fn check_replicated(&self) -> Result<()> {
+    pub(crate) fn check_replicated(&self) -> Result<()> {
         if !self.0.context.options.is_replicated {
             let reason =
                 "the store controls leadership and high watermarks; open it with StoreOptions::replicated";
@@ -598,23 +593,9 @@ impl Partition {
         self.0.context.check()
     }
 
-    /// Runs a change that only a follower may make. `change` gets the log and the Unix time in ms.
-    fn write_as_follower<T, E: Into<StoreError>>(
-        &self,
-        change: impl FnOnce(&Log, i64) -> Result<T, E>,
-    ) -> Result<T> {
-        self.0.context.check_process()?;
-        let _roles = self.0.context.roles.read();
-        self.check_replicated()?;
-        if self.leader_epoch().is_some() {
-            return Err(StoreError::NotFollower(self.topic_partition().clone()));
-        }
-        self.check_write(change(self.log(), self.0.context.now_ms()))
-    }
-
     /// Lowers the replicated offset to `offset`, so that records that replace truncated ones do not count as
     /// replicated.
-    fn limit_replicated(&self, offset: Offset) {
+    pub(super) fn limit_replicated(&self, offset: Offset) {
         let mut replicated = self.0.replicated.lock();
         replicated.offset = offset.min(replicated.offset);
     }
@@ -654,18 +635,43 @@ impl Partition {
         }
     }
 
+    /// The end of the records that are as durable as the store's mode requires, and that followers can therefore read.
+    pub(crate) fn readable_end(&self) -> Offset {
+        let Replica { context, log, .. } = &*self.0;
+        if context.options.durability.is_synced() { log.durable_offset() } else { log.log_end_offset() }
+    }
+
+    /// Wakes the followers' fetches if a leader has more for them to read. If that has taken a sync, it also calls
+    /// `on_append` again.
+    pub(crate) fn announce_readable(&self) {
+        let options = &self.0.context.options;
+        if !options.is_replicated || self.leader_epoch().is_none() {
+            return;
+        }
+        let end = self.readable_end().0;
+        if self.0.announced_readable.swap(end, Ordering::AcqRel) == end {
+            return;
+        }
+        self.0.grown.notify(usize::MAX);
+        if let Some(on_append) = options.on_append.as_ref().filter(|_| options.durability.is_synced()) {
+            on_append(self.topic_partition());
+        }
+    }
+
     /// Calls `advance` once the append of `ticket` is as durable as the store's mode requires.
     pub(crate) fn advance_after(&self, ticket: Ticket) {
         let partition = self.clone();
-        ticket.on_done(move |_| partition.advance());
+        ticket.on_done(move |_| {
+            partition.advance();
+            partition.announce_readable();
+        });
     }
 
     /// Raises the high watermark over the records that are both durable and replicated.
     pub(crate) fn advance(&self) {
         let Replica { context, log, .. } = &*self.0;
         context.stop_if_poisoned(log);
-        let end =
-            if context.options.durability.is_synced() { log.durable_offset() } else { log.log_end_offset() };
+        let end = self.readable_end();
         if end <= log.high_watermark() {
             return;
         }

@@ -110,12 +110,8 @@ impl Partition {
         until(&self.0.changed, || {
             // The offsets are read first, because they count only if the role is still the same afterwards.
             let is_done = is_done(self.offsets());
-            let current = self.role();
-            if let Err(deleted) = self.check_exists(current) {
-                return Some(Err(deleted));
-            }
-            if current != role {
-                return Some(Err(StoreError::NotLeader(self.topic_partition().clone())));
+            if let Err(error) = self.check_role(role) {
+                return Some(Err(error));
             }
             if is_done { Some(Ok(())) } else { self.0.context.stopped.get().map(Err) }
         })

@@ -55,7 +55,8 @@ impl Topic {
         self.state.config.read().partitions
     }
 
-    /// The current settings, without the [id](Self::id), so that they can configure another topic.
+    /// The current settings, without the [id](Self::id), so that they can configure another topic. **A replica
+    /// needs the id too:** add it with [`TopicConfig::id`].
     pub fn config(&self) -> TopicConfig {
         TopicConfig { id: None, ..self.state.config.read().clone() }
     }
