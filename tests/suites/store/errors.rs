@@ -31,6 +31,7 @@ fn a_code_that_a_client_does_not_expect_is_replaced() {
         ("OffsetCommit on a failed disk", OFFSET_COMMIT, 56, [2, 9], [16, 16]),
         ("TxnOffsetCommit during a load", TXN_OFFSET_COMMIT, 14, [1, 2], [15, 14]),
         ("TxnOffsetCommit while the id is busy", TXN_OFFSET_COMMIT, 51, [0, 5], [15, 15]),
+        ("TxnOffsetCommit for an unknown group", TXN_OFFSET_COMMIT, 69, [5, 6], [22, 69]),
     ] {
         assert_eq!(versions.map(|version| error_code_for(code, api_key, version)), expected, "{case}");
     }

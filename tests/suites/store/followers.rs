@@ -1,0 +1,321 @@
+//! A follower's fetches, and a leader's first moments.
+
+use std::future::{pending, ready};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::task::{Context, Waker};
+
+use redrive::batch::BatchBuilder;
+use redrive::io::Storage;
+use redrive::replay::Replay;
+use redrive::testing::{CrashStorage, ManualClock};
+use redrive::{
+    Clock, Durability, FetchedPartition, FollowerFetch, ListOffsetsParams, ListOffsetsPartition, NewRecord,
+    Offset, Partition, ReadUpTo, Store, StoreError, StoreOptions, Topic, TopicConfig, Uuid, block_on,
+};
+
+use super::support::{
+    DAY_MS, DIR, Outcome, START_MS, STATE, assert_verifies, clock, eventually, in_memory, init, on, values,
+    with_orders,
+};
+
+const FETCH_BYTES: u32 = 1 << 20;
+
+struct Replica {
+    storage: CrashStorage,
+    clock: Arc<ManualClock>,
+    store: Store,
+    topic: Topic,
+    partition: Partition,
+}
+
+/// Only the tests compact.
+fn options(storage: &CrashStorage) -> StoreOptions {
+    on(storage).replicated().set("log.cleaner.backoff.ms", i32::MAX)
+}
+
+fn replicas<const N: usize>() -> [Replica; N] {
+    let config = TopicConfig::partitions(1).id(Uuid([1; 16])).compacted().set("segment.bytes", 1024);
+    let clock = clock();
+    [(); N].map(|()| Replica::open(config.clone(), &clock).expect("a store"))
+}
+
+impl Replica {
+    fn open(config: TopicConfig, clock: &Arc<ManualClock>) -> Outcome<Self> {
+        let storage = CrashStorage::new(0);
+        let store = options(&storage).clock(clock.clone()).open(DIR)?;
+        let topic = store.topic("orders", config)?;
+        Ok(Self { storage, clock: clock.clone(), store, partition: topic.partition(0)?, topic })
+    }
+
+    /// Appends one batch. A word is a record's key and value, or with a leading minus that key's tombstone.
+    fn append(&self, words: &str) -> Outcome {
+        let mut batch = BatchBuilder::new(Offset(0));
+        for word in words.split(' ') {
+            let key = word.trim_start_matches('-');
+            let value = (key == word).then_some(word.as_bytes());
+            batch.push(&NewRecord {
+                timestamp: self.clock.now_ms(),
+                key: Some(key.as_bytes()),
+                value,
+                headers: &[],
+            })?;
+        }
+        drop(self.partition.append(&mut batch.build()?, None)?);
+        Ok(self.partition.log().sync()?)
+    }
+
+    fn commit(&self, words: &str) -> Outcome {
+        self.append(words)?;
+        Ok(self.partition.set_high_watermark(Offset(i64::MAX))?)
+    }
+
+    /// Returns the response, and whether the request counts as progress.
+    fn answer(&self, request: &FollowerFetch) -> Result<(FetchedPartition, bool), StoreError> {
+        let mut counts = false;
+        let requests = [request.clone()];
+        let mut results =
+            block_on(
+                self.store.broker().fetch_for_follower(&requests, FETCH_BYTES, ready(()), |_| counts = true),
+            );
+        Ok((results.remove(0)?, counts))
+    }
+
+    /// Fetches until nothing changes, and returns the offsets that have counted as progress.
+    fn follow(&self, leader: &Self) -> Outcome<Vec<i64>> {
+        self.partition.become_follower()?;
+        let epoch = leader.partition.leader_epoch().ok_or("no leader")?;
+        let mut counted = Vec::new();
+        for _ in 0..100 {
+            let request = self.partition.next_fetch(epoch)?;
+            let (fetched, counts) = leader.answer(&request)?;
+            counted.extend(counts.then_some(request.fetch_offset.0));
+            self.partition.apply_fetch(&request, &fetched)?;
+            if self.partition.next_fetch(epoch)? == request {
+                return Ok(counted);
+            }
+        }
+        Err("the follower does not catch up".into())
+    }
+
+    fn words(&self) -> String {
+        values(&self.topic, 0).join(" ")
+    }
+}
+
+#[test]
+fn on_append_comes_again_and_a_long_poll_ends_once_the_bytes_can_be_read() -> Outcome {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = calls.clone();
+    let options = in_memory().replicated().durability(Durability::OnFlush);
+    let (store, orders) = with_orders(options.on_append(move |_| _ = counter.fetch_add(1, SeqCst)))?;
+    let partition = orders.partition(0)?;
+    let requests = [partition.next_fetch(0)?];
+    partition.become_leader(0)?;
+
+    let broker = store.broker();
+    let mut fetch = pin!(broker.fetch_for_follower(&requests, FETCH_BYTES, pending(), |_| {}));
+    let mut batch = BatchBuilder::new(Offset(0)).push(&NewRecord::default())?.build()?;
+    drop(partition.append(&mut batch, None)?);
+    assert!(fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert_eq!(calls.load(SeqCst), 1);
+
+    partition.log().sync()?;
+    assert_eq!(*block_on(fetch).remove(0)?.records, batch);
+    eventually(|| calls.load(SeqCst) == 2);
+    Ok(())
+}
+
+#[test]
+fn a_follower_that_has_diverged_in_two_epochs_counts_only_after_its_truncation() -> Outcome {
+    let [a, b] = replicas();
+    a.partition.become_leader(0)?;
+    a.commit("shared")?;
+    b.follow(&a)?;
+    for (leader, epoch, words) in [(&a, 1, "a1"), (&b, 2, "b2 b2"), (&a, 3, "a3 a3"), (&b, 4, "b4")] {
+        leader.partition.become_leader(epoch)?;
+        leader.append(words)?;
+    }
+    b.commit("last")?;
+
+    assert_eq!(a.follow(&b)?, [1, 5]);
+    assert_eq!(a.words(), "shared b2 b2 b4 last");
+    Ok(())
+}
+
+#[test]
+fn a_late_response_of_an_earlier_leader_truncates_nothing() -> Outcome {
+    let [follower, empty] = replicas();
+    follower.partition.become_leader(0)?;
+    follower.append("kept")?;
+    follower.partition.become_follower()?;
+    empty.partition.become_leader(1)?;
+    let request = follower.partition.next_fetch(1)?;
+    let (late, _) = empty.answer(&request)?;
+    assert!(late.diverging_epoch.is_some());
+
+    follower.partition.next_fetch(2)?;
+    follower.partition.apply_fetch(&request, &late)?;
+    assert_eq!(follower.partition.offsets().log_end_offset, Offset(1));
+    assert_eq!(follower.partition.next_fetch(1).map_err(|error| error.error_code()), Err(74));
+    Ok(())
+}
+
+#[test]
+fn a_divergence_that_compaction_has_hidden_from_the_leader_is_truncated() -> Outcome {
+    let [old, second, third] = replicas();
+    old.partition.become_leader(0)?;
+    old.commit("shared")?;
+    second.follow(&old)?;
+    old.append("diverged")?;
+
+    // The third replica never sees offset 1, where epoch 1 has begun.
+    second.partition.become_leader(1)?;
+    second.commit("key")?;
+    second.commit("key")?;
+    second.topic.compact()?;
+    third.follow(&second)?;
+    third.partition.become_leader(2)?;
+
+    old.follow(&third)?;
+    assert_eq!(old.words(), "shared key");
+    Ok(())
+}
+
+#[test]
+fn a_follower_that_has_missed_a_tombstone_copies_the_log_again() -> Outcome {
+    let [leader, follower] = replicas();
+    leader.partition.become_leader(0)?;
+    leader.commit("deleted kept")?;
+    follower.follow(&leader)?;
+    leader.commit("-deleted")?;
+    for _ in 0..2 {
+        leader.commit("later")?;
+        leader.topic.compact()?;
+        leader.clock.advance(2 * DAY_MS);
+    }
+    assert_eq!(leader.words(), "kept later");
+
+    follower.follow(&leader)?;
+    assert_eq!(follower.words(), "kept later");
+    Ok(())
+}
+
+#[test]
+fn a_follower_with_another_topic_id_is_refused_with_the_remedy() -> Outcome {
+    let [leader] = replicas();
+    leader.partition.become_leader(0)?;
+    let follower = Replica::open(leader.topic.config(), &leader.clock)?;
+    let error = leader.answer(&follower.partition.next_fetch(0)?).expect_err("a refusal");
+    assert_eq!(error.error_code(), 103);
+    assert!(error.to_string().contains("TopicConfig::id"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_reset_inside_a_batch_keeps_its_records_deleted_through_a_power_loss() -> Outcome {
+    let [leader, fetching, copying] = replicas();
+    leader.partition.become_leader(0)?;
+    leader.commit("a b")?;
+    leader.commit("c d e")?;
+    leader.topic.delete_records(0, 3)?;
+
+    fetching.follow(&leader)?;
+    copying.partition.reset(Offset(3))?;
+    let read = leader.partition.log().read(Offset(3), FETCH_BYTES, ReadUpTo::LogEnd, true)?;
+    copying.partition.append_as_follower(&read.bytes)?;
+    copying.partition.set_high_watermark(Offset(5))?;
+
+    for follower in [fetching, copying] {
+        assert_eq!(follower.words(), "d e");
+        follower.storage.set_fault(follower.storage.operations(), redrive::testing::CrashFault::Stop);
+        let _ = follower.store.close();
+        follower.storage.power_loss(0);
+        let offsets = options(&follower.storage).open(DIR)?.broker().partition("orders", 0)?.offsets();
+        assert_eq!(offsets.log_start_offset..offsets.log_end_offset, Offset(3)..Offset(5));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_new_leader_lists_no_end_until_its_high_watermark_has_reached_its_epoch() -> Outcome {
+    const LATEST: i64 = -1;
+    const EARLIEST: i64 = -2;
+    let [replica] = replicas();
+    replica.partition.become_leader(0)?;
+    replica.commit("a")?;
+    replica.clock.advance(1);
+    replica.append("b")?;
+    replica.partition.become_leader(1)?;
+    replica.append("c")?;
+    let list = |version, timestamp| {
+        let params = ListOffsetsParams { version, replica_id: -1, isolation_level: 0 };
+        let wanted =
+            ListOffsetsPartition { topic: "orders", partition: 0, current_leader_epoch: -1, timestamp };
+        let found = replica.store.broker().list_offsets(&params, &[wanted]).remove(0);
+        found.map(|found| found.map(|found| found.offset.0)).map_err(|error| error.error_code())
+    };
+
+    let times = [LATEST, EARLIEST, START_MS, START_MS + 1, START_MS + 2];
+    assert_eq!(times.map(|time| list(5, time)), [Err(78), Ok(Some(0)), Ok(Some(0)), Err(78), Err(78)]);
+    assert_eq!(list(4, LATEST), Err(5));
+    replica.partition.set_high_watermark(Offset(2))?;
+    assert_eq!(times.map(|time| list(5, time)), [Some(2), Some(0), Some(0), Some(1), None].map(Ok));
+    Ok(())
+}
+
+#[test]
+fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segment() -> Outcome {
+    let source = in_memory().open(DIR)?;
+    init(&source.broker(), b"id")?;
+    let record = source.broker().partition(STATE, 0)?.log().read(Offset(0), 1, ReadUpTo::LogEnd, true)?.bytes;
+    let ten_from = |first: i64| {
+        let at = |offset: i64| [&offset.to_be_bytes(), &record[size_of::<i64>()..]].concat();
+        Vec::from_iter((first..first + 10).flat_map(at))
+    };
+
+    // The second gap is longer than any segment.
+    for after_gap in [50, 1 << 32] {
+        let storage = CrashStorage::new(0);
+        let store = options(&storage).set("transaction.state.log.segment.bytes", 1500).open(DIR)?;
+        for first in [0, after_gap, after_gap + 10, after_gap + 20, after_gap + 30] {
+            store.broker().partition(STATE, 0)?.append_as_follower(&ten_from(first))?;
+        }
+        store.close()?;
+        let checkpoint = format!("{DIR}/cleaner-offset-checkpoint");
+        if storage.content(&checkpoint).is_none() {
+            storage.create_file(checkpoint.as_ref())?.write_at(0, b"0\n0\n")?;
+        }
+        let replay = || Replay::open(Arc::new(storage.clone()), [DIR])?.run();
+        assert!(replay()?.is_complete());
+        assert_verifies(&storage, DIR)?;
+
+        for extension in ["log", "index", "timeindex"] {
+            storage.remove_file(format!("{DIR}/{STATE}-0/{:020}.{extension}", after_gap + 20).as_ref())?;
+        }
+        assert!(!replay()?.is_complete(), "after {after_gap}");
+    }
+    Ok(())
+}
+
+#[test]
+fn two_runs_from_one_backup_issue_different_producer_ids() -> Outcome {
+    for (case, step_ms) in [("the clock advances", 10), ("the file is ahead of the clock", 0)] {
+        let clock = clock();
+        let options = in_memory().clock(clock.clone());
+        let next_id = |store: &Store| {
+            block_on(store.broker().init_producer_id(None, &redrive::InitProducerIdRequest::new(1)))
+        };
+        let store = options.clone().open(DIR)?;
+        next_id(&store)?;
+        store.backup("/backup")?;
+        store.close()?;
+
+        clock.advance(step_ms);
+        let running = next_id(&options.clone().open(DIR)?)?;
+        clock.advance(step_ms);
+        assert_ne!(next_id(&options.open("/backup")?)?, running, "{case}");
+    }
+    Ok(())
+}
