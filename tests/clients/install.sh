@@ -6,12 +6,12 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 mkdir -p "$1"
 cd "$1"
-cp "$here"/{subscribe.*,go.mod,go.sum} .
+cp "$here"/{subscribe.*,transact.py,go.mod,go.sum} .
 
 python3 -m venv venv
 venv/bin/pip install --quiet aiokafka==0.15.0 confluent-kafka==2.16.2 kafka-python==3.0.13 mypy==2.5.0 ruff==0.17.8
-venv/bin/ruff check --line-length 120 subscribe.py
-venv/bin/mypy --strict --ignore-missing-imports subscribe.py
+venv/bin/ruff check --line-length 120 subscribe.py transact.py
+venv/bin/mypy --strict --ignore-missing-imports subscribe.py transact.py
 
 go vet subscribe.go
 go build -o subscribe-go subscribe.go

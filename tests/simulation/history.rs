@@ -71,7 +71,7 @@ pub(crate) enum Focus {
 pub(crate) enum Mode {
     Default,
     KeepsOpenTransactions,
-    /// The simulation elects leaders and raises high watermarks.
+    /// The store is the only replica, and the simulation elects it and raises its high watermarks.
     Replicated,
 }
 
@@ -174,7 +174,7 @@ pub(crate) enum Operation {
     ChangeRole,
     /// Truncates a follower, which then gets the same batches again.
     Refetch,
-    /// Gives a follower the batches of a deposed leader, and truncates them.
+    /// Makes new batches visible on a follower, and truncates them, as an unclean election does.
     Diverge,
     Close,
     Crash,

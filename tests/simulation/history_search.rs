@@ -24,7 +24,7 @@ pub(crate) const SHORT_RUN: u64 = 120;
 /// A run stops after so many failed histories.
 const FAILURES_MAX: usize = 40;
 
-fn variable(name: &str) -> Option<u64> {
+pub(crate) fn variable(name: &str) -> Option<u64> {
     env::var(name).ok().map(|value| value.parse().unwrap_or_else(|error| panic!("{name}={value}: {error}")))
 }
 
@@ -108,7 +108,6 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "damaged recovery checkpoints",
         "deferred snapshots",
         "deleted segments",
-        "diverged followers",
         "ended waits",
         "expired ids",
         "files of an older version",
@@ -139,6 +138,7 @@ fn check_floors(coverage: &Coverage, histories: u64) {
         "table checkpoints",
         "tables from checkpoints",
         "tables with shared keys",
+        "unclean truncations",
         "updates of id offsets",
         "updates of recovery checkpoints",
         "verified directories",

@@ -9,6 +9,7 @@
 //! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
 //! | `damage`, `routes` | damage copies of its directory, and compare an open of one with `recover` and a salvage |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
+//! | `cluster/` | three stores that replicate each other, with spread leaders |
 //! | `races/` | a denser workload that checks every concurrent read, also on the real kernel |
 //! | `serializable/` | transactions that read, and a checker that searches for their serial order |
 //! | `history_search`, `planted`, `public_api` | the tests |
@@ -21,6 +22,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+mod cluster;
 mod damage;
 mod disk;
 mod events;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The methods that the simulation calls, by type.
-const SIMULATED: [(&str, &str); 16] = [
+const SIMULATED: [(&str, &str); 20] = [
     (
         "Store",
         "options topic create_topic get_topic topic_by_id topics delete_topic producer producer_async properties broker \
@@ -14,7 +14,8 @@ const SIMULATED: [(&str, &str); 16] = [
     ),
     (
         "StoreOptions",
-        "open set durability keep_open_transactions replicated read_only strict_offsets on_append storage",
+        "open set durability keep_open_transactions replicated read_only strict_offsets on_append storage \
+         producer_ids markers verifications",
     ),
     (
         "Topic",
@@ -40,13 +41,18 @@ const SIMULATED: [(&str, &str); 16] = [
         "with_principal partition partitions init_producer_id add_partitions verify_partitions end_transaction \
          describe_transaction list_transactions append write_markers commit_offsets fetch_offsets \
          wait_for_stable_offsets add_offsets verify_offsets delete_topic_offsets group_partition group_partitions \
-         are_offsets_loaded",
+         are_offsets_loaded produce add_partitions_to_txn list_offsets leader_partition check_offset_commit \
+         hide_stale_offsets verify_transaction fetch_for_follower",
     ),
     (
         "Partition",
         "topic_partition leader_epoch offsets log fetch wait_for append become_leader become_follower \
-         set_high_watermark append_as_follower truncate_to reset",
+         set_high_watermark append_as_follower truncate_to reset next_fetch apply_fetch",
     ),
+    ("FollowerFetch", "new"),
+    ("FetchedPartition", "new"),
+    ("VerificationRequest", "new"),
+    ("VerificationResponse", "answer"),
     (
         "GroupPartition",
         "partition acknowledged group groups fetch commit store_group delete_group delete_offsets expire",
@@ -54,25 +60,17 @@ const SIMULATED: [(&str, &str); 16] = [
 ];
 
 /// The other methods, with the reason.
-const EXCEPTIONS: [(&str, &str); 10] = [
+const EXCEPTIONS: [(&str, &str); 9] = [
+    ("Broker::fetch", "it only reads, through `Partition::fetch`; the server's tests compare it with Kafka"),
     (
-        "Broker::produce Broker::add_partitions_to_txn",
-        "they check a request in memory, and write only through `append` and the calls that add partitions",
-    ),
-    (
-        "Broker::fetch Broker::list_offsets",
-        "they only read, through `Partition::fetch` and the log's lookups; the server's tests compare them with Kafka",
-    ),
-    (
-        "Broker::is_internal Broker::leader_partition Broker::check_offset_commit Broker::hide_stale_offsets \
-         Partition::check_delete_records Partition::epoch_end",
+        "Broker::is_internal Partition::check_delete_records Partition::epoch_end",
         "they use no file and change nothing",
     ),
     ("SalvageReport::has_loss SalvagedLog::has_loss", "they only read a report"),
     ("Store::open Store::position_async", "`StoreOptions::open` and `Store::position` run the same code"),
     ("StoreOptions::accept_data_loss", "it gives up the invariants; the journal's tests cover it"),
     (
-        "StoreOptions::producer_ids StoreOptions::markers StoreOptions::authorizer StoreOptions::observer",
+        "StoreOptions::authorizer StoreOptions::observer",
         "they replace a part of the store with the caller's code",
     ),
     ("StoreOptions::clock", "the system clock itself is simulated"),

@@ -40,6 +40,10 @@ pub(crate) enum Invariant {
     Verify,
     /// An open, `recover`, a salvage and their dry runs agree about a directory.
     Routes,
+    /// Replicas have the same batches below their high watermarks.
+    Replicas,
+    /// A broker answers with Kafka's error codes, and asks a coordinator no more often than Kafka does.
+    Protocol,
     /// No thread panics.
     NoPanic,
 }

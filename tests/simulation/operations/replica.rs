@@ -1,4 +1,7 @@
-//! The replication layer of a replicated store. Its other replicas are imagined, and always have what it has.
+//! A replicated store that is the only replica of its partitions. The [cluster](crate::cluster) has real followers.
+//!
+//! That cluster elects only in-sync replicas, so it never truncates below a high watermark. A replay of a Raft log and an
+//! unclean election do, so here the store's log is truncated, and gets the same batches again or others.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -24,7 +27,7 @@ use crate::world::World;
 pub(crate) struct Replicator {
     state: Mutex<State>,
     changed: Condvar,
-    /// The partition whose last batches the other replicas lack. The lock is held while high watermarks are raised.
+    /// The partition whose last batches are about to be lost. The lock is held while high watermarks are raised.
     diverged: Mutex<Option<TopicPartition>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -158,7 +161,7 @@ impl Action<'_> {
     }
 
     pub(super) fn diverge(&mut self) -> Checked {
-        self.as_follower(Self::follow_deposed_leader)
+        self.as_follower(Self::lose_visible_batches)
     }
 
     /// Makes a partition a follower for the time of `follow`, which gets the latest leader epoch.
@@ -183,18 +186,19 @@ impl Action<'_> {
     }
 
     /// Later records reuse the truncated offsets, so nothing that was derived from the old ones may remain.
-    fn follow_deposed_leader(&mut self, partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
+    fn lose_visible_batches(&mut self, partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
         let name = partition.topic_partition().clone();
         let Some(topic) = self.store().get_topic(&name.topic) else { return Ok(()) };
+        if !self.may_expose(&topic) {
+            return Ok(());
+        }
         partition.log().sync()?;
-        let is_unclean = self.may_expose(&topic) && !self.random.once_in(3);
-        let batches =
-            if is_unclean { self.unrelated_batches(&topic) } else { self.repeated_batches(partition)? };
+        let batches = self.unrelated_batches(&topic);
 
         let offsets = partition.offsets();
         let replicator = self.process.replicator.as_ref().expect("a replicated store");
         *lock(&replicator.diverged) = Some(name.clone());
-        trace(|| format!("  {name} diverges at {offsets:?}, in an unclean election: {is_unclean}"));
+        trace(|| format!("  {name} diverges at {offsets:?}"));
         *lock(&self.world.unfetched) = Some(Unfetched {
             partition: name,
             topic_id: topic.id(),
@@ -210,28 +214,11 @@ impl Action<'_> {
             partition.append_as_follower(&batch)?;
         }
 
-        if is_unclean {
-            self.expose(&topic, partition)?;
-        } else {
-            thread::sleep(Duration::from_millis(*self.random.pick(&[0, 20, 200])));
-        }
+        self.expose(&topic, partition)?;
         catch_up(self.world, self.store())?;
         *lock(&replicator.diverged) = None;
-        self.world.count_event("diverged followers", 1);
+        self.world.count_event("unclean truncations", 1);
         Ok(())
-    }
-
-    /// Copies of old batches and markers, which would reopen or end transactions and restore old values.
-    fn repeated_batches(&mut self, partition: &Partition) -> Result<Vec<Vec<u8>>, StoreError> {
-        let mut batches = read_batches(partition)?;
-        // As in Kafka, the cleaner keeps the header of a producer's last batch, even if that may still be truncated.
-        let compacts = partition.log().config().cleanup_policy.compact || !self.concurrent.is_empty();
-        batches.retain(|(_, batch)| {
-            let frame = BatchFrame::new(batch).expect("a whole batch");
-            frame.records_count() > 0 && !(compacts && frame.producer_id().is_some())
-        });
-        let count = self.random.below(6).min(batches.len() as u64);
-        Ok((0..count).map(|_| self.random.pick(&batches).1.clone()).collect())
     }
 
     /// Batches that supersede nothing.

@@ -97,7 +97,7 @@ async fn serve(store: &Store, mut stream: TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-async fn respond(store: &Store, address: SocketAddr, call: Call) -> io::Result<Bytes> {
+pub(crate) async fn respond(store: &Store, address: SocketAddr, call: Call) -> io::Result<Bytes> {
     let broker = &store.broker();
     let served =
         APIS.iter().find(|(api, versions)| *api as i16 == call.key && versions.contains(&call.version));
@@ -121,28 +121,28 @@ async fn respond(store: &Store, address: SocketAddr, call: Call) -> io::Result<B
 }
 
 /// A request that has arrived, and the start of its header.
-struct Call {
-    key: i16,
-    version: i16,
+pub(crate) struct Call {
+    pub(crate) key: i16,
+    pub(crate) version: i16,
     correlation_id: i32,
     frame: Bytes,
 }
 
 impl Call {
-    fn new(frame: Bytes) -> Self {
+    pub(crate) fn new(frame: Bytes) -> Self {
         let mut header = frame.clone();
         Self { key: header.get_i16(), version: header.get_i16(), correlation_id: header.get_i32(), frame }
     }
 
     /// kafka-protocol's own `decode` allocates whatever an array's length claims, so `redrive_wire` bounds it.
-    fn decode<M: Decodable + HeaderVersion>(&self) -> io::Result<M> {
+    pub(crate) fn decode<M: Decodable + HeaderVersion>(&self) -> io::Result<M> {
         let mut input = self.frame.clone();
         redrive_wire::decode::<RequestHeader>(&mut input, M::header_version(self.version), REQUEST_FIELDS_MAX)
             .and_then(|_| redrive_wire::decode(&mut input, self.version, REQUEST_FIELDS_MAX))
             .map_err(io::Error::other)
     }
 
-    fn reply(&self, response: impl Encodable + HeaderVersion) -> io::Result<Bytes> {
+    pub(crate) fn reply(&self, response: impl Encodable + HeaderVersion) -> io::Result<Bytes> {
         redrive_wire::encode_response(&response, self.version, self.correlation_id).map_err(io::Error::other)
     }
 
@@ -152,7 +152,7 @@ impl Call {
     }
 }
 
-fn api_versions() -> ApiVersionsResponse {
+pub(crate) fn api_versions() -> ApiVersionsResponse {
     let apis = APIS.iter().map(|(api, versions)| {
         let entry = api_versions_response::ApiVersion::default().with_api_key(*api as i16);
         entry.with_min_version(*versions.start()).with_max_version(*versions.end())

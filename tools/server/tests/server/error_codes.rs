@@ -349,6 +349,8 @@ impl Script {
     fn add_partitions(&mut self, version: i16) {
         let producer = self.producer();
         let fenced = if version < 2 { 47 } else { 90 };
+        let mut internal = producer.add(&[0]);
+        internal.v3_and_below_topics[0].name = text("__transaction_state");
         for (case, request, codes) in [
             ("a known and an unknown partition", producer.add(&[0, UNKNOWN_PARTITION]), &[55, 3][..]),
             (
@@ -358,6 +360,7 @@ impl Script {
             ),
             ("another producer id", producer.with_wrong_producer_id().add(&[0]), &[49]),
             ("a fenced producer", self.fenced_producer().add(&[0]), &[fenced]),
+            ("an internal topic", internal, &[29]),
             ("a known partition", producer.add(&[0]), &[0]),
             ("the same partition again", producer.add(&[0]), &[0]),
         ] {

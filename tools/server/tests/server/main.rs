@@ -15,4 +15,5 @@ mod programs;
 mod protocol;
 mod released;
 mod requests;
+mod spread;
 mod volume;

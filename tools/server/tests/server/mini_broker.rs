@@ -2,7 +2,7 @@
 
 #[path = "../../examples/mini_broker.rs"]
 #[expect(dead_code, reason = "the tests call `run` instead of `main`")]
-mod example;
+pub(crate) mod example;
 
 use std::env;
 use std::io::Write;
@@ -35,7 +35,7 @@ fn start(dir: &Path, address: SocketAddr) -> Process {
     process
 }
 
-fn free_address() -> SocketAddr {
+pub(crate) fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], free_port().unwrap()))
 }
 

@@ -31,7 +31,7 @@ impl Program {
         Self::spawn(kafka.java(&[]).args(arguments.split(' ')))
     }
 
-    fn spawn(command: &mut Command) -> Self {
+    pub(crate) fn spawn(command: &mut Command) -> Self {
         let printed = NamedTempFile::new().unwrap();
         let file = printed.reopen().unwrap();
         command.stdin(Stdio::piped()).stdout(file.try_clone().unwrap()).stderr(file);
@@ -68,7 +68,7 @@ impl Program {
     }
 }
 
-fn join(addresses: &[SocketAddr]) -> String {
+pub(crate) fn join(addresses: &[SocketAddr]) -> String {
     Vec::from_iter(addresses.iter().map(SocketAddr::to_string)).join(",")
 }
 

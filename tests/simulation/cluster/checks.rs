@@ -1,0 +1,297 @@
+//! Compares the replicas with the ledger and with each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+
+use redrive::batch::BatchFrame;
+use redrive::inspect::verify::{Severity, Verify};
+use redrive::io::Storage;
+use redrive::replay::Replay;
+use redrive::{
+    FetchedOffset, ListOffsetsParams, ListOffsetsPartition, ReadUpTo, StoreError, TopicPartition,
+    TransactionFilter,
+};
+
+use super::client::{coordinator_of, name_of};
+use super::cluster::Cluster;
+use super::ledger::{BatchIdentity, CLIENTS, Fate, RECORDS_PER_BATCH};
+use super::network::with_timeout;
+use super::node::{Node, directory};
+use super::plan::{Bug, CLICKS, OFFSETS, ORDERS, STOCK, all_partitions, data_partitions};
+use crate::rules::{Checked, Invariant};
+use crate::scheduler::lock;
+
+const LATEST: i64 = -1;
+const OFFSET_NOT_AVAILABLE: i16 = 78;
+const READ_UNCOMMITTED: i8 = 0;
+const READ_COMMITTED: i8 = 1;
+
+/// The serial number of each committed record, by offset.
+type Committed = BTreeMap<i64, usize>;
+
+impl Cluster {
+    /// Asks each current leader for its latest offsets, which must not have gone back.
+    pub(super) fn check_latest_offsets(&self) -> Checked {
+        for name in data_partitions() {
+            let assignment = self.assignment(&name);
+            let Some(node) = self.node(assignment.leader) else { continue };
+            let wanted = ListOffsetsPartition {
+                topic: &name.topic,
+                partition: name.partition,
+                current_leader_epoch: assignment.epoch,
+                timestamp: LATEST,
+            };
+            for isolation_level in [READ_UNCOMMITTED, READ_COMMITTED] {
+                // Retention can raise the last stable offset, and each replica applies it at another time.
+                if name.topic == CLICKS && isolation_level == READ_COMMITTED {
+                    continue;
+                }
+                let params = ListOffsetsParams { version: 7, replica_id: -1, isolation_level };
+                let latest = match node.broker.list_offsets(&params, &[wanted]).remove(0) {
+                    Ok(found) => found.expect("a latest offset").offset.0,
+                    Err(error) if error.error_code() != OFFSET_NOT_AVAILABLE => continue,
+                    Err(_) if self.has_bug(Bug::ListsOffsetsAtOnce) => {
+                        node.partition(&name).offsets().high_watermark.0
+                    }
+                    Err(_) => {
+                        self.count("offsets that were not available");
+                        continue;
+                    }
+                };
+                let seen = lock(&self.ledger).latest_offsets.insert((name.clone(), isolation_level), latest);
+                Invariant::Lookups.require(seen <= Some(latest), || {
+                    format!("the latest offset of {name} at level {isolation_level} has fallen from {seen:?} to {latest}")
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a group's offset against all that its client knows. Returns it, unless it is unstable or unavailable.
+    pub(super) fn check_committed_offset(&self, client: usize) -> Checked<Option<Option<i64>>> {
+        let known = lock(&self.ledger).committed_offsets[client];
+        let Some(offset) = self.fetch_offset(client) else { return Ok(None) };
+        self.count("fetched offsets");
+
+        let mut ledger = lock(&self.ledger);
+        let fate = offset.map(|serial| ledger.transactions[serial as usize].fate);
+        Invariant::Positions.require(offset >= known && fate != Some(Fate::Uncommitted), || {
+            format!("client {client} has offset {offset:?}, which is {fate:?}, after {known:?}")
+        })?;
+        ledger.committed_offsets[client] = ledger.committed_offsets[client].max(offset);
+        Ok(Some(offset))
+    }
+
+    fn fetch_offset(&self, client: usize) -> Option<Option<i64>> {
+        let name = coordinator_of(OFFSETS, client);
+        let assignment = self.assignment(&name);
+        let node = self.node(assignment.leader)?;
+        // OffsetFetch has no epoch, so as in Kafka, a deposed coordinator would give an old answer.
+        node.broker.leader_partition(OFFSETS, name.partition, assignment.epoch).ok()?;
+
+        let wanted = [TopicPartition::new(ORDERS, 0)];
+        let require_stable = true;
+        let mut offsets =
+            with_timeout(node.broker.fetch_offsets(&name_of(client), Some(&wanted), require_stable))?.ok()?;
+        node.broker.hide_stale_offsets(&mut offsets);
+        match &offsets[0].1 {
+            FetchedOffset::Committed(commit) => Some(Some(commit.offset)),
+            FetchedOffset::None => Some(None),
+            _ => None,
+        }
+    }
+
+    /// Compares the batches below every high watermark with those that any replica has had there.
+    pub(super) fn check_replicas(&self) -> Checked {
+        for node in self.live_nodes() {
+            for name in all_partitions() {
+                let batches = node.expect("a read", replicated_batches(&node, &name)).unwrap_or_default();
+                let mut ledger = lock(&self.ledger);
+                let replicated = ledger.replicated.entry(name.clone()).or_default();
+                for (offset, batch) in batches {
+                    let known = *replicated.entry(offset).or_insert(batch);
+                    Invariant::Replicas.require(known == batch, || {
+                        format!(
+                            "node {} has {batch:?} in {name}, and another has had {known:?}",
+                            node.link.id
+                        )
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// No replica that could be elected may have deleted records.
+    pub(super) fn check_deletions(&self) -> Checked {
+        let name = TopicPartition::new(CLICKS, 0);
+        let deleted_below = lock(&self.ledger).deleted_below;
+        for node in self.assignment(&name).in_sync.into_iter().filter_map(|id| self.node(id)) {
+            let start = node.partition(&name).offsets().log_start_offset;
+            Invariant::Durability.require(start >= deleted_below, || {
+                format!(
+                    "{name} starts at {start} on node {}, but was deleted up to {deleted_below}",
+                    node.link.id
+                )
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Describes a replica that lags, or a transaction that has not ended.
+    pub(super) fn unsettled(&self) -> Option<String> {
+        for node in self.live_nodes() {
+            let listing = match node.broker.list_transactions(&TransactionFilter::default()) {
+                Ok(listing) => listing,
+                Err(error) => return Some(error.to_string()),
+            };
+            let mut rows = listing.transactions.iter();
+            if let Some(row) =
+                rows.find(|row| row.state.is_pending_completion() || row.state.name() == "Ongoing")
+            {
+                return Some(format!("{row:?}"));
+            }
+        }
+
+        for name in all_partitions() {
+            let assignment = self.assignment(&name);
+            let offsets_on = |id| self.node(id).expect("every node runs").partition(&name).offsets();
+            let end = offsets_on(assignment.leader).log_end_offset;
+            for &id in &assignment.replicas {
+                let offsets = offsets_on(id);
+                if offsets.last_stable_offset != end
+                    || offsets.log_end_offset != end
+                    || !assignment.in_sync.contains(&id)
+                {
+                    return Some(format!(
+                        "{name} ends at {end} with {assignment:?}, and node {id} has {offsets:?}"
+                    ));
+                }
+            }
+        }
+        None
+    }
+
+    /// Checks that each replica of a settled cluster has every committed transaction once, and no other.
+    pub(super) fn check_transactions(&self) -> Checked {
+        let mut replicas = Vec::new();
+        for name in data_partitions() {
+            for node in self.assignment(&name).replicas.into_iter().filter_map(|id| self.node(id)) {
+                let records = node.expect("a read", read_committed(&node, &name)).unwrap_or_default();
+                let start = node.partition(&name).offsets().log_start_offset.0;
+                replicas.push((name.clone(), node.link.id, start, records));
+            }
+        }
+
+        // A transaction whose client has had no answer counts as committed if any replica shows it.
+        let visible =
+            BTreeSet::from_iter(replicas.iter().flat_map(|(.., records)| records.values().copied()));
+        let mut committed = Vec::from_iter(lock(&self.ledger).transactions.iter().cloned().enumerate());
+        committed.retain(|(serial, one)| {
+            one.fate == Fate::Committed || one.fate == Fate::Unknown && visible.contains(serial)
+        });
+
+        for (name, id, start, records) in replicas {
+            let mut expected = Committed::new();
+            for (serial, transaction) in &committed {
+                for (_, base) in transaction.batches.iter().filter(|(written, _)| *written == name) {
+                    expected.extend((*base..base + RECORDS_PER_BATCH).map(|offset| (offset, *serial)));
+                }
+            }
+            let extra = records.iter().find(|(offset, serial)| expected.get(offset) != Some(serial));
+            Invariant::Atomicity.require(extra.is_none(), || {
+                format!("{name} on node {id} shows the aborted or repeated (offset, transaction) {extra:?}")
+            })?;
+
+            let kept = if name.topic == STOCK { RECORDS_PER_BATCH as usize } else { usize::MAX };
+            let lost =
+                expected.range(start..).rev().take(kept).find(|(offset, _)| !records.contains_key(offset));
+            Invariant::Durability.require(lost.is_none(), || {
+                format!("{name} on node {id} lacks (offset, transaction) {lost:?}")
+            })?;
+        }
+
+        for client in 0..CLIENTS {
+            let last = committed.iter().rfind(|(_, one)| one.client == client && one.has_offset);
+            let expected = last.map(|(serial, _)| *serial as i64);
+            let offset = self.check_committed_offset(client)?;
+            Invariant::Positions.require(offset == Some(expected), || {
+                format!("client {client} has {offset:?} instead of {expected:?}")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Runs `verify` and a replay on a closed store.
+    pub(super) fn check_directory(&self, id: usize) -> Checked {
+        let directory = directory(id);
+        if self.has_bug(Bug::RollsAfterGap) {
+            self.move_gaps_between_segments(id);
+        }
+        let failed = |error: redrive::Error| Invariant::Verify.violated(error.to_string());
+        let verify = Verify::open(self.disks[id].mount(), [&directory]).map_err(failed)?;
+        let report = verify.run(&AtomicBool::new(false), &mut |_| {}).map_err(failed)?;
+        let alarm =
+            report.all_findings().find(|finding| finding.severity == Severity::Error || finding.is_latent());
+        Invariant::Verify.require(alarm.is_none(), || format!("{alarm:?}"))?;
+
+        let replay = Replay::open(self.disks[id].mount(), [&directory]).map_err(failed)?;
+        let loaded = replay.run().map_err(failed)?;
+        Invariant::Verify.require(loaded.is_complete(), || format!("the replay of {directory} is incomplete"))
+    }
+
+    /// Names each later segment after its first batch, and removes its other files, which a broker can rebuild.
+    fn move_gaps_between_segments(&self, id: usize) {
+        let storage = &self.disks[id].storage;
+        for (path, _) in self.disks[id].walk(Path::new(&directory(id))) {
+            let is_segment = path.extension().is_some_and(|extension| extension == "log");
+            let bytes = storage.content(&path).filter(|_| is_segment).unwrap_or_default();
+            let Ok((first, _)) = BatchFrame::parse(&bytes) else { continue };
+            let named = |offset: i64| path.with_file_name(format!("{offset:020}.log"));
+            if path != named(0) && path != named(first.base_offset().0) {
+                storage.rename(&path, &named(first.base_offset().0)).expect("a disk without faults");
+                for extension in ["index", "timeindex", "snapshot"] {
+                    let _ = storage.remove_file(&path.with_extension(extension));
+                }
+            }
+        }
+    }
+}
+
+/// The batch at each offset below the high watermark.
+fn replicated_batches(node: &Node, name: &TopicPartition) -> Result<Vec<(i64, BatchIdentity)>, StoreError> {
+    let is_compacted = ![ORDERS, CLICKS].contains(&name.topic.as_str());
+    let view = node.partition(name).log().view();
+    let mut next = view.offsets().log_start_offset;
+    let mut batches = Vec::new();
+    loop {
+        let at_least_one = true;
+        let read = view.read(next, 1 << 20, ReadUpTo::HighWatermark, at_least_one)?;
+        if read.bytes.is_empty() {
+            return Ok(batches);
+        }
+        let mut rest = &read.bytes[..];
+        while let Ok((frame, after)) = BatchFrame::parse(rest) {
+            let batch = BatchIdentity {
+                base_offset: frame.base_offset(),
+                leader_epoch: frame.partition_leader_epoch(),
+                producer_id: frame.producer_id(),
+                crc: (!is_compacted).then(|| frame.computed_crc()),
+            };
+            next = frame.last_offset().next();
+            batches.extend((batch.base_offset.0..next.0).map(|offset| (offset, batch)));
+            rest = after;
+        }
+    }
+}
+
+fn read_committed(node: &Node, name: &TopicPartition) -> Result<Committed, StoreError> {
+    let mut committed = Committed::new();
+    for record in node.store.get_topic(&name.topic).expect("a topic").read_committed(name.partition, ..)? {
+        let record = record?;
+        let value = String::from_utf8_lossy(record.value().expect("a value"));
+        committed.insert(record.offset(), value.parse().expect("a serial number"));
+    }
+    Ok(committed)
+}

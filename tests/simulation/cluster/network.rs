@@ -1,0 +1,232 @@
+//! A request is a function call on the receiving node. It and its response can be delayed, dropped and repeated.
+
+use std::cell::Cell;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, JoinHandle, Thread};
+use std::time::{Duration, Instant, SystemTime};
+
+use redrive::coordinator::{MarkerResponse, MarkerSender, PartitionLeader};
+use redrive::{
+    EndedTransaction, TopicPartition, VerificationRequest, VerificationResponse, VerificationSender,
+};
+
+use super::cluster::{Cluster, Metadata};
+use super::node::Node;
+use super::plan::REQUEST_TIMEOUT;
+use crate::scheduler::lock;
+use crate::trace;
+
+/// The time after which a sender gives up. Each reading of the simulated clock takes 1 ms, so calls are slow.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+thread_local! {
+    /// The verifications that the requests on this thread have sent.
+    pub(super) static VERIFICATIONS: Cell<u32> = const { Cell::new(0) };
+    /// How long the answers to those verifications are held up.
+    pub(super) static ANSWER_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Prompt,
+    Delayed,
+    Dropped,
+    /// A copy arrives later, perhaps after newer messages.
+    Repeated,
+}
+
+pub(super) fn spawn<T: Send + 'static>(
+    name: String,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    thread::Builder::new().name(name).spawn(work).expect("a thread")
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+/// Runs a future, and calls `park` whenever it is pending. Gives up if that returns `None`.
+pub(super) fn block_with<F: Future>(future: F, mut park: impl FnMut() -> Option<()>) -> Option<F::Output> {
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut future = pin!(future);
+    loop {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return Some(output);
+        }
+        park()?;
+    }
+}
+
+pub(super) fn with_timeout<F: Future>(future: F) -> Option<F::Output> {
+    let deadline = Instant::now() + TIMEOUT;
+    block_with(future, || deadline.checked_duration_since(Instant::now()).map(thread::park_timeout))
+}
+
+impl Cluster {
+    pub(super) fn delay(&self) {
+        thread::sleep(Duration::from_millis(self.pick(&[10, 100, 500, 3000])));
+    }
+
+    /// Decides the fate of one message, and waits for its delay.
+    pub(super) fn deliver(&self) -> Delivery {
+        if !self.has_faults.load(Relaxed) || !lock(&self.random).once_in(self.plan.message_fault_rate) {
+            return Delivery::Prompt;
+        }
+        let delivery = self.pick(&[Delivery::Delayed, Delivery::Dropped, Delivery::Repeated]);
+        if delivery == Delivery::Delayed {
+            self.count("delayed messages");
+            self.delay();
+        } else if delivery == Delivery::Dropped {
+            self.count("dropped messages");
+        }
+        delivery
+    }
+
+    /// Sends a request that arrives at most once, and only while its sender waits. `from` is `None` for a client.
+    pub(super) fn call_once<T>(
+        &self,
+        from: Option<&Link>,
+        to: usize,
+        handle: impl FnOnce(&Node) -> Option<T>,
+    ) -> Option<T> {
+        let node = self.node(to)?;
+        let arrives = || {
+            self.deliver() != Delivery::Dropped
+                && node.link.is_alive()
+                && from.is_none_or(|from| from.reaches(&node.link))
+        };
+        if !arrives() {
+            return None;
+        }
+        handle(&node).filter(|_| arrives())
+    }
+
+    /// Sends a request that may arrive again later.
+    pub(super) fn call<T>(
+        self: &Arc<Self>,
+        from: Option<&Arc<Link>>,
+        to: usize,
+        handle: impl FnOnce(&Node) -> Option<T> + Clone + Send + 'static,
+    ) -> Option<T> {
+        if self.deliver() == Delivery::Repeated {
+            let from = from.cloned();
+            let handle = handle.clone();
+            self.repeat(move |cluster| drop(cluster.call_once(from.as_deref(), to, handle)));
+        }
+        self.call_once(from.map(|link| &**link), to, handle)
+    }
+
+    pub(super) fn repeat(self: &Arc<Self>, arrive: impl FnOnce(&Self) + Send + 'static) {
+        self.count("repeated messages");
+        let cluster = Arc::clone(self);
+        spawn("repeated".to_owned(), move || {
+            cluster.delay();
+            arrive(&cluster);
+        });
+    }
+}
+
+/// One process's connection to the others.
+pub(super) struct Link {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) id: usize,
+    process: u64,
+    pub(super) metadata: Mutex<Arc<Metadata>>,
+    pub(super) reaches_controller: AtomicBool,
+    pub(super) reaches_nodes: AtomicBool,
+}
+
+impl Link {
+    pub(super) fn new(cluster: &Arc<Cluster>, id: usize) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            id,
+            process: cluster.disks[id].process(),
+            metadata: Mutex::default(),
+            reaches_controller: AtomicBool::new(true),
+            reaches_nodes: AtomicBool::new(true),
+        })
+    }
+
+    /// The threads of a dead process run until its store is closed, but reach neither the disk nor the network.
+    pub(super) fn is_alive(&self) -> bool {
+        self.cluster.disks[self.id].process() == self.process
+    }
+
+    /// Whether no fault of the disk excuses an error.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.is_alive() && self.cluster.disks[self.id].struck().is_none()
+    }
+
+    pub(super) fn reaches(&self, other: &Self) -> bool {
+        let is_connected = self.reaches_nodes.load(Relaxed) && other.reaches_nodes.load(Relaxed);
+        self.is_alive() && (is_connected || self.id == other.id)
+    }
+}
+
+pub(super) struct Transport(pub(super) Arc<Link>);
+
+impl MarkerSender for Transport {
+    fn leader(&self, name: &TopicPartition) -> PartitionLeader {
+        let metadata = lock(&self.0.metadata);
+        metadata
+            .get(name)
+            .map_or(PartitionLeader::Unknown, |found| PartitionLeader::Broker(found.leader as i32))
+    }
+
+    fn send(&self, broker: i32, transactions: &[EndedTransaction], response: MarkerResponse) {
+        // Before transaction version 2, a marker that comes after its retry would end the next transaction, as in Kafka.
+        let may_be_late = transactions.iter().all(|ended| ended.transaction_version == 2);
+        let deadline = SystemTime::now() + REQUEST_TIMEOUT / 2;
+        let transactions = transactions.to_vec();
+        let write = move |node: &Node| {
+            let mut clock = Some(lock(&node.link.cluster.clock));
+            if !may_be_late && SystemTime::now() > deadline {
+                return None;
+            }
+            // The first poll appends the markers.
+            let mut written = pin!(node.broker.write_markers(&transactions));
+            let codes = with_timeout(std::future::poll_fn(|context| {
+                let _clock = clock.take();
+                written.as_mut().poll(context)
+            }));
+            trace(|| format!("  node {broker} answers {codes:?} to {transactions:?}"));
+            codes
+        };
+
+        let link = Arc::clone(&self.0);
+        spawn(format!("markers-{}", link.id), move || {
+            let codes = match may_be_late {
+                true => link.cluster.call(Some(&link), broker as usize, write),
+                false => link.cluster.call_once(Some(&link), broker as usize, write),
+            };
+            if let Some(codes) = codes {
+                response.answer(codes);
+            }
+        });
+    }
+}
+
+impl VerificationSender for Transport {
+    fn send(&self, broker: i32, request: VerificationRequest, response: VerificationResponse) {
+        VERIFICATIONS.set(VERIFICATIONS.get() + 1);
+        let answer_delay = ANSWER_DELAY.get();
+        let link = Arc::clone(&self.0);
+        link.cluster.count(if request.verify_only { "remote verifications" } else { "remote additions" });
+        spawn(format!("verification-{}", link.id), move || {
+            let verify = move |node: &Node| with_timeout(node.broker.verify_transaction(&request));
+            if let Some(codes) = link.cluster.call(Some(&link), broker as usize, verify) {
+                thread::sleep(answer_delay);
+                response.answer(codes);
+            }
+        });
+    }
+}

@@ -1,0 +1,173 @@
+//! The choices of one run.
+
+use std::time::Duration;
+
+use redrive::{Durability, GroupCommit, Store, StoreOptions, TopicConfig, TopicPartition};
+use redrive_tests::logs::Rng;
+
+pub(super) const NODES: usize = 3;
+pub(super) const STATE: &str = "__transaction_state";
+pub(super) const OFFSETS: &str = "__consumer_offsets";
+/// Keeps every record. Each transaction writes to it, so it shows which ones were committed.
+pub(super) const ORDERS: &str = "orders";
+/// Is compacted.
+pub(super) const STOCK: &str = "stock";
+/// Loses records to retention and DeleteRecords.
+pub(super) const CLICKS: &str = "clicks";
+pub(super) const COORDINATOR_PARTITIONS: i32 = 2;
+/// The age at which ids, producers, markers and tombstones expire. Only [`Event::StepClock`] gets that far.
+pub(super) const EXPIRATION: Duration = Duration::from_secs(7200);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A fault of the engine, imitated around its API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Bug {
+    AsksOnlyOwnCoordinator,
+    AsksForEachPartition,
+    AsksForOpenTransaction,
+    MovedCoordinatorMeansNotLeader,
+    TakesGuardAfterAnswer,
+    IgnoresDivergence,
+    AnnouncesOnlyBeforeSync,
+    DrawsOwnTopicIds,
+    ListsOffsetsAtOnce,
+    ResetsToStartOfBatch,
+    RollsAfterGap,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// The node stays down, and leaves the in-sync replicas.
+    Kill,
+    /// The node restarts before the controller has noticed, and so stays in sync.
+    Bounce,
+    /// One of the node's next storage calls fails, or ends its process.
+    DiskFault,
+    /// The node loses its partitions, but is not told.
+    Depose,
+    /// The same, and only clients can still reach it.
+    Isolate,
+    /// Every node runs again, and learns the current metadata.
+    Heal,
+    MoveLeaders,
+    DeleteRecords,
+    Compact,
+    StepClock,
+}
+
+/// How a follower learns that its leader has more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wakeup {
+    LongPoll,
+    OnAppend,
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) durability: Durability,
+    pub(super) wakeup: Wakeup,
+    pub(super) fetch_bytes: u32,
+    /// One in so many messages meets a fault.
+    pub(super) message_fault_rate: u64,
+    pub(super) thresholds: u64,
+    pub(super) events: Vec<Event>,
+    hold_ms: u32,
+    checkpoint_bytes: u32,
+    /// By node, so that some followers compact before their leaders, and some after them.
+    cleaner_backoff_ms: [u32; NODES],
+}
+
+impl Plan {
+    pub(super) fn generate(random: &mut Rng) -> Self {
+        use Event::*;
+        let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(20) };
+        let durabilities = [
+            Durability::Group(GroupCommit::default()),
+            Durability::Group(delayed),
+            Durability::EachAppend,
+            Durability::OnFlush,
+            Durability::PageCache,
+        ];
+
+        // In each round a node fails, the others go on without it, and it usually returns.
+        let mut events = Vec::new();
+        for _ in 0..*random.pick(&[1, 1, 1, 1, 2]) {
+            events.push(*random.pick(&[Bounce, DiskFault, MoveLeaders]));
+            events.push(*random.pick(&[Kill, Kill, Depose, Isolate]));
+            for _ in 0..1 + random.below(3) {
+                events.push(*random.pick(&[
+                    DeleteRecords,
+                    DeleteRecords,
+                    Compact,
+                    Compact,
+                    StepClock,
+                    MoveLeaders,
+                ]));
+            }
+            events.push(*random.pick(&[Heal, Heal, Heal, Isolate]));
+        }
+
+        Self {
+            durability: *random.pick(&durabilities),
+            wakeup: *random.pick(&[Wakeup::LongPoll, Wakeup::LongPoll, Wakeup::OnAppend]),
+            fetch_bytes: *random.pick(&[300, 1 << 20, 1 << 20]),
+            message_fault_rate: *random.pick(&[8, 24, 100]),
+            thresholds: if random.once_in(3) { 0 } else { random.draw() },
+            events,
+            hold_ms: *random.pick(&[0, 3000, 3000]),
+            checkpoint_bytes: *random.pick(&[128, 512, 1024, 1 << 20]),
+            cleaner_backoff_ms: [(); NODES].map(|()| *random.pick(&[5000, 15_000, 3_600_000])),
+        }
+    }
+
+    /// Sizes and intervals are small, so that every background job runs.
+    pub(super) fn options(&self, node: usize) -> StoreOptions {
+        Store::options()
+            .replicated()
+            .durability(self.durability)
+            .set("transaction.state.log.num.partitions", COORDINATOR_PARTITIONS)
+            .set("transaction.state.log.segment.bytes", 1024)
+            .set("transactional.id.expiration.ms", EXPIRATION.as_millis())
+            .set("producer.id.expiration.ms", EXPIRATION.as_millis())
+            .set("transaction.remove.expired.transaction.cleanup.interval.ms", 10_000)
+            .set("request.timeout.ms", REQUEST_TIMEOUT.as_millis())
+            .set("redrive.hold.max.ms", self.hold_ms)
+            .set("redrive.checkpoint.min.bytes", self.checkpoint_bytes)
+            .set("redrive.max.open.files", 1000)
+            .set("log.cleaner.backoff.ms", self.cleaner_backoff_ms[node])
+            .set("log.cleaner.dedupe.buffer.size", 1 << 16)
+            .set("log.retention.check.interval.ms", 10_000)
+            .set("log.flush.offset.checkpoint.interval.ms", 15_000)
+            .set("log.index.size.max.bytes", 1024)
+            .set("num.recovery.threads.per.data.dir", 1)
+            .set("num.io.threads", 1)
+    }
+}
+
+pub(super) fn topics() -> [(&'static str, TopicConfig); 5] {
+    let compacted =
+        |config: TopicConfig| config.compacted().set("delete.retention.ms", EXPIRATION.as_millis());
+    [
+        (ORDERS, TopicConfig::partitions(2)),
+        (STOCK, compacted(TopicConfig::partitions(1)).set("segment.bytes", 512)),
+        (CLICKS, TopicConfig::partitions(1).set("segment.bytes", 512).set("retention.bytes", 1024)),
+        (
+            OFFSETS,
+            compacted(TopicConfig::consumer_offsets(COORDINATOR_PARTITIONS)).set("segment.bytes", 1024),
+        ),
+        (STATE, compacted(TopicConfig::partitions(COORDINATOR_PARTITIONS))),
+    ]
+}
+
+pub(super) fn data_partitions() -> [TopicPartition; 4] {
+    [(ORDERS, 0), (ORDERS, 1), (STOCK, 0), (CLICKS, 0)]
+        .map(|(topic, index)| TopicPartition::new(topic, index))
+}
+
+pub(super) fn all_partitions() -> Vec<TopicPartition> {
+    let mut partitions = Vec::from(data_partitions());
+    for topic in [OFFSETS, STATE] {
+        partitions.extend((0..COORDINATOR_PARTITIONS).map(|index| TopicPartition::new(topic, index)));
+    }
+    partitions
+}

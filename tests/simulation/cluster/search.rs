@@ -1,0 +1,112 @@
+//! Runs many seeds, without and with planted bugs.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use redrive_tests::isolation::ran_in_child;
+
+use super::plan::Bug;
+use super::run::run;
+use crate::IS_TRACING;
+use crate::history_search::variable;
+use crate::rules::Invariant;
+
+const SHORT_RUN: u64 = 20;
+/// The seeds within which each planted bug must show.
+const PLANTED_SEEDS_MAX: u64 = 300;
+
+/// The least count of each event in 100 seeds.
+const FLOORS: &[(&str, u64)] = &[
+    ("aborts during a Produce", 20),
+    ("acknowledged deletions", 15),
+    ("commits before version 2", 150),
+    ("commits in version 2", 150),
+    ("compaction swaps", 500),
+    ("delayed messages", 500),
+    ("deleted segments", 500),
+    ("disk faults", 10),
+    ("diverged followers", 80),
+    ("dropped messages", 500),
+    ("ExpireIds", 200),
+    ("ExpireProducers", 200),
+    ("fetched offsets", 200),
+    ("fetches across a gap", 50),
+    ("index checkpoints", 50),
+    ("offsets checkpoints", 50),
+    ("offsets that were not available", 200),
+    ("recovery checkpoints", 200),
+    ("remote additions", 200),
+    ("remote verifications", 200),
+    ("repeated messages", 150),
+    ("resets inside a batch", 4),
+    ("Retention", 200),
+    ("timeouts", 20),
+];
+
+/// Each bug, the invariant that it violates, and a part of the violation's text.
+const PLANTED: [(Bug, Invariant, &str); 11] = [
+    (Bug::AsksOnlyOwnCoordinator, Invariant::Protocol, "denies it"),
+    (Bug::AsksForEachPartition, Invariant::Protocol, "instead of 1"),
+    (Bug::AsksForOpenTransaction, Invariant::Protocol, "instead of 0"),
+    (Bug::MovedCoordinatorMeansNotLeader, Invariant::Protocol, "denies it"),
+    (Bug::TakesGuardAfterAnswer, Invariant::Atomicity, "aborted"),
+    (Bug::IgnoresDivergence, Invariant::Replicas, "another has had"),
+    (Bug::AnnouncesOnlyBeforeSync, Invariant::Progress, ""),
+    (Bug::DrawsOwnTopicIds, Invariant::Positions, "has offset None"),
+    (Bug::ListsOffsetsAtOnce, Invariant::Lookups, "has fallen"),
+    (Bug::ResetsToStartOfBatch, Invariant::Durability, "deleted"),
+    (Bug::RollsAfterGap, Invariant::Verify, "cleaner-offset-checkpoint"),
+];
+
+#[test]
+fn no_cluster_violates_an_invariant() {
+    if let Some(seed) = variable("REDRIVE_CLUSTER") {
+        IS_TRACING.store(true, Ordering::Relaxed);
+        return assert_eq!(run(seed, None).result, Ok(()));
+    }
+    if ran_in_child() {
+        return;
+    }
+
+    let first = variable("REDRIVE_FIRST_SEED").unwrap_or(0);
+    let seeds = variable("REDRIVE_SEEDS").unwrap_or(SHORT_RUN);
+    let mut counts = BTreeMap::<_, u64>::new();
+    let mut failures = Vec::new();
+    for seed in first..first + seeds {
+        let outcome = run(seed, None);
+        outcome.counts.into_iter().for_each(|(event, count)| *counts.entry(event).or_default() += count);
+        if let Err(violation) = outcome.result {
+            println!("seed {seed}: {:?}: {}", violation.invariant, violation.detail);
+            failures.push(seed);
+        }
+    }
+
+    println!("{counts:?}");
+    let rerun = "REDRIVE_CLUSTER=SEED cargo test -p redrive-simulation -- --nocapture no_cluster";
+    assert!(failures.is_empty(), "seeds {failures:?} have failed; trace one with {rerun}");
+    for (event, floor) in FLOORS {
+        let count = counts.get(event).copied().unwrap_or(0);
+        assert!(count >= floor * seeds / 100, "only {count} {event}");
+    }
+    println!("{seeds} clusters from seed {first} without a violation");
+}
+
+#[test]
+#[ignore = "is slow, and tests only the simulation; run by .ci/deep long"]
+fn each_planted_bug_of_a_cluster_is_found() {
+    if ran_in_child() {
+        return;
+    }
+    for (bug, invariant, text) in PLANTED {
+        let shows = |seed: &u64| {
+            run(*seed, Some(bug))
+                .result
+                .is_err_and(|found| found.invariant == invariant && found.detail.contains(text))
+        };
+        let seed = (0..PLANTED_SEEDS_MAX)
+            .find(shows)
+            .unwrap_or_else(|| panic!("{bug:?} does not violate {invariant:?}"));
+        assert_eq!(run(seed, None).result, Ok(()), "seed {seed} fails without {bug:?} too");
+        println!("{bug:?} violates {invariant:?} with seed {seed}");
+    }
+}
