@@ -25,6 +25,8 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + 
 const BROKERS: i32 = 3;
 const FETCH_BYTES_MAX: u32 = 1 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
+/// Well below `request.timeout.ms`, after which a coordinator sends its markers again.
+const MARKER_DELAY_MAX: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Duration = Duration::from_millis(5);
 
 /// The parts that a broker's author supplies: a controller, and a network, which here is a function call.
@@ -176,7 +178,13 @@ impl MarkerSender for Cluster {
         let Ok(broker) = self.broker(node) else { return };
         if !self.loses_markers.load(SeqCst) {
             let transactions = transactions.to_vec();
-            self.runtime.spawn(async move { response.answer(broker.write_markers(&transactions).await) });
+            // Before transaction version 2, a marker that arrived after its retry could end the next transaction.
+            let deadline = Instant::now() + MARKER_DELAY_MAX;
+            self.runtime.spawn(async move {
+                if Instant::now() < deadline {
+                    response.answer(broker.write_markers(&transactions).await);
+                }
+            });
         }
     }
 }

@@ -49,6 +49,11 @@ pub(crate) const OF_CONFLICTS: &[(&str, &str)] = &[
     ("flushed appends for a reader", "appends flushed for readers"),
     ("stopped the writers for a snapshot", "writers stopped for snapshots"),
 ];
+/// The same for a [`cluster`](crate::cluster).
+const OF_CLUSTERS: &[(&str, &str)] = &[
+    ("lagged for longer than delete.retention.ms", "copies after a long absence"),
+    ("committed under another topic id", "warnings of another topic id"),
+];
 /// Warnings that only a fault can explain.
 const FAILURES: [&str; 4] = ["failed", "poisoned", "cannot checkpoint", "cannot serve"];
 /// A merge makes no storage call, and would otherwise take no time.
@@ -105,7 +110,8 @@ fn note(event: &Event<'_>) -> Option<&'static str> {
     if is_warning && FAILURES.iter().any(|part| text.contains(part)) {
         heard.failure.get_or_insert_with(|| text.clone());
     }
-    let (_, name) = COUNTED.iter().chain(OF_CONFLICTS).find(|(part, _)| text.contains(part))?;
+    let (_, name) =
+        COUNTED.iter().chain(OF_CONFLICTS).chain(OF_CLUSTERS).find(|(part, _)| text.contains(part))?;
     *heard.counts.entry(name).or_default() += 1;
     Some(name)
 }

@@ -13,6 +13,7 @@ use crate::journal::SyncedLog;
 use crate::segment::config::SegmentConfig;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
+use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::Offset;
 
 impl Log {
@@ -51,16 +52,20 @@ impl Log {
         now_ms: i64,
     ) -> Result<(), Error> {
         let log_end = self.log_end_offset();
+        let is_compacted =
+            writer.config.cleanup_policy.compact || self.topic_partition().topic == TRANSACTION_STATE_TOPIC;
+        if !is_compacted {
+            // Here a gap is a loss, and must stay visible.
+            return self.roll_at(writer, log_end.max(*offsets.start()), now_ms);
+        }
         let fits_in_segment = i32::try_from(offsets.end().0 - log_end.0).is_ok();
         if fits_in_segment || *offsets.start() <= log_end {
             return self.roll_at(writer, log_end, now_ms);
         }
 
         // No segment can span this gap, so the cleaner's marker must explain it.
-        if writer.config.cleanup_policy.compact {
-            raise_marker(&*self.core.storage, &writer.directory, *offsets.start())?;
-            self.core.storage.sync(&writer.directory)?;
-        }
+        raise_marker(&*self.core.storage, &writer.directory, *offsets.start())?;
+        self.core.storage.sync(&writer.directory)?;
         self.roll_at(writer, *offsets.start(), now_ms)
     }
 

@@ -91,8 +91,8 @@ pub(crate) struct Context {
     pub(crate) holders: Arc<Holders>,
     /// Weak, because the coordinator's services refer to this context.
     pub(crate) coordinator: OnceLock<Weak<TransactionCoordinator>>,
-    /// Writes Kafka's checkpoint files, for a partition, which cannot reach the catalog. It takes `directory`.
-    pub(crate) checkpoint_directory: OnceLock<Box<dyn Fn() -> Result<()> + Send + Sync>>,
+    /// Checkpoints the log start offsets, for a partition, which cannot reach the catalog. It takes `directory`.
+    pub(crate) save_log_starts: OnceLock<Box<dyn Fn() -> Result<()> + Send + Sync>>,
     /// Every write shares this lock. It is held exclusively for work that no write may overlap: making a partition a
     /// leader or a follower (its *role*), checking a transaction's reads, and taking a consistent snapshot.
     pub(crate) roles: RwLock<()>,
@@ -180,7 +180,7 @@ impl Context {
             journal: journal.map(Arc::new),
             holders: Arc::default(),
             coordinator: OnceLock::new(),
-            checkpoint_directory: OnceLock::new(),
+            save_log_starts: OnceLock::new(),
             roles: RwLock::default(),
             alarm: Event::new(),
             next_serial: AtomicUsize::new(0),

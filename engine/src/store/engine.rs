@@ -138,8 +138,8 @@ impl Engine {
         });
 
         let weak_catalog = Arc::downgrade(&catalog);
-        let checkpoint = move || maintenance::checkpoint(&*weak_catalog.upgrade().ok_or(StoreError::Closed)?);
-        let _ = context.checkpoint_directory.set(Box::new(checkpoint));
+        let save = move || maintenance::save_log_starts(&*weak_catalog.upgrade().ok_or(StoreError::Closed)?);
+        let _ = context.save_log_starts.set(Box::new(save));
 
         let services = services(&catalog, &path, next_producer_id)?;
         let producer_ids = Arc::clone(&services.producer_ids);

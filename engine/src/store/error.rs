@@ -161,7 +161,7 @@ pub enum StoreError {
     /// A follower's topic has the name of its leader's, but another id.
     #[error(
         "topic {topic:?} has id {leader} on the leader and {follower} on the follower; \
-         delete the follower's topic, and create it with TopicConfig::id"
+         take the follower out of the in-sync replicas, delete its topic, and create it with TopicConfig::id"
     )]
     #[non_exhaustive]
     InconsistentTopicId {

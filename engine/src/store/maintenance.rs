@@ -6,6 +6,7 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::context::Context;
 use super::error::Result;
@@ -197,6 +198,26 @@ pub(crate) fn checkpoint_longest_logs(catalog: &Catalog) -> Result<Option<Due>, 
 /// Writes Kafka's checkpoint files of the log directory. It writes nothing if no offset has changed.
 pub(crate) fn checkpoint(catalog: &Catalog) -> Result<()> {
     Ok(catalog.directory()?.root.checkpoint()?)
+}
+
+/// Makes the log start offsets that followers have raised durable, all with one checkpoint.
+pub(crate) fn save_log_starts(catalog: &Catalog) -> Result<()> {
+    let directory = catalog.directory()?;
+    let mut unsaved = Vec::new();
+    for partition in catalog.partitions() {
+        let count = partition.0.unsaved_starts.load(Ordering::Acquire);
+        if count > 0 {
+            // A checkpoint stores no start offset beyond the flushed part of the log.
+            partition.check_write(partition.log().flush(partition.log().log_start_offset()))?;
+            unsaved.push((partition, count));
+        }
+    }
+
+    directory.root.checkpoint()?;
+    for (partition, count) in unsaved {
+        partition.0.unsaved_starts.fetch_sub(count, Ordering::AcqRel);
+    }
+    Ok(())
 }
 
 /// The logs that were appended to since the store was opened.

@@ -179,7 +179,8 @@ impl Cluster {
         for name in data_partitions() {
             for node in self.assignment(&name).replicas.into_iter().filter_map(|id| self.node(id)) {
                 let records = node.expect("a read", read_committed(&node, &name)).unwrap_or_default();
-                let start = node.partition(&name).offsets().log_start_offset.0;
+                let start =
+                    if name.topic == CLICKS { node.partition(&name).offsets().log_start_offset.0 } else { 0 };
                 replicas.push((name.clone(), node.link.id, start, records));
             }
         }
@@ -229,6 +230,16 @@ impl Cluster {
         if self.has_bug(Bug::RollsAfterGap) {
             self.move_gaps_between_segments(id);
         }
+        // Gaps are checked strictly only once the cleaner has compacted any log, and so has written its checkpoint.
+        let storage = &self.disks[id].storage;
+        let checkpoint = Path::new(&directory).join("cleaner-offset-checkpoint");
+        if storage.content(&checkpoint).is_none() {
+            storage
+                .create_file(&checkpoint)
+                .and_then(|file| file.write_at(0, b"0\n0\n"))
+                .expect("a disk without faults");
+        }
+
         let failed = |error: redrive::Error| Invariant::Verify.violated(error.to_string());
         let verify = Verify::open(self.disks[id].mount(), [&directory]).map_err(failed)?;
         let report = verify.run(&AtomicBool::new(false), &mut |_| {}).map_err(failed)?;

@@ -142,7 +142,8 @@ fn apply(node: &Node, request: &FollowerFetch, fetched: &FetchedPartition) -> Op
         || fetched.diverging_epoch.is_some()
         || leader.high_watermark > request.high_watermark
         || leader.log_start_offset > request.log_start_offset;
-    if !is_news {
+    // Applying every empty response would slow the simulation.
+    if !is_news && !lock(&cluster.random).once_in(4) {
         return Some(false);
     }
 
@@ -176,5 +177,5 @@ fn apply(node: &Node, request: &FollowerFetch, fetched: &FetchedPartition) -> Op
             fetched.diverging_epoch
         )
     });
-    Some(true)
+    Some(is_news)
 }

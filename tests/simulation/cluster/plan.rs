@@ -12,6 +12,8 @@ pub(super) const OFFSETS: &str = "__consumer_offsets";
 pub(super) const ORDERS: &str = "orders";
 /// Is compacted.
 pub(super) const STOCK: &str = "stock";
+/// Is compacted too, but has no markers, so that a pass leaves only one gap. Each batch fills a segment.
+pub(super) const PRICES: &str = "prices";
 /// Loses records to retention and DeleteRecords.
 pub(super) const CLICKS: &str = "clicks";
 pub(super) const COORDINATOR_PARTITIONS: i32 = 2;
@@ -144,12 +146,13 @@ impl Plan {
     }
 }
 
-pub(super) fn topics() -> [(&'static str, TopicConfig); 5] {
+pub(super) fn topics() -> [(&'static str, TopicConfig); 6] {
     let compacted =
         |config: TopicConfig| config.compacted().set("delete.retention.ms", EXPIRATION.as_millis());
     [
         (ORDERS, TopicConfig::partitions(2)),
         (STOCK, compacted(TopicConfig::partitions(1)).set("segment.bytes", 512)),
+        (PRICES, compacted(TopicConfig::partitions(1)).set("segment.bytes", 256)),
         (CLICKS, TopicConfig::partitions(1).set("segment.bytes", 512).set("retention.bytes", 1024)),
         (
             OFFSETS,
@@ -166,6 +169,7 @@ pub(super) fn data_partitions() -> [TopicPartition; 4] {
 
 pub(super) fn all_partitions() -> Vec<TopicPartition> {
     let mut partitions = Vec::from(data_partitions());
+    partitions.push(TopicPartition::new(PRICES, 0));
     for topic in [OFFSETS, STATE] {
         partitions.extend((0..COORDINATOR_PARTITIONS).map(|index| TopicPartition::new(topic, index)));
     }

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
+use redrive::batch::BatchBuilder;
 use redrive::internals::vary_thresholds;
-use redrive::{Durability, Offset, TopicPartition};
+use redrive::{Durability, NewRecord, Offset, TopicPartition};
 use redrive_tests::logs::Rng;
 
 use super::client::{Client, Ending, TRANSACTION_TIMEOUT};
@@ -15,7 +16,7 @@ use super::cluster::Cluster;
 use super::ledger::CLIENTS;
 use super::network::spawn;
 use super::node::Node;
-use super::plan::{Bug, CLICKS, EXPIRATION, Event, NODES, OFFSETS, STATE, STOCK};
+use super::plan::{Bug, CLICKS, EXPIRATION, Event, NODES, OFFSETS, PRICES, STATE, STOCK};
 use crate::faults::{Fault, FaultKind};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::{Failure, Scheduler, lock, simulate};
@@ -80,6 +81,7 @@ impl Runner<'_> {
         }));
         for &event in &cluster.plan.events {
             self.reseed();
+            self.update_prices();
             self.let_clients_work()?;
             self.inject(event)?;
             cluster.check_committed_offset(self.random.below(CLIENTS as u64) as usize)?;
@@ -263,8 +265,22 @@ impl Runner<'_> {
         self.scheduler.step_wall_clock(step);
     }
 
+    /// Appends a batch without a producer, which supersedes all earlier ones. An election may lose it.
+    fn update_prices(&self) {
+        let name = TopicPartition::new(PRICES, 0);
+        let Some(node) = self.cluster.node(self.cluster.assignment(&name).leader) else { return };
+        let timestamp = self.scheduler.now_ms();
+        let mut batch = BatchBuilder::new(Offset(0));
+        for key in 0..10 {
+            batch
+                .push(&NewRecord { timestamp, key: Some(&[key]), value: Some(b"1"), headers: &[] })
+                .expect("a small record");
+        }
+        drop(node.partition(&name).append(&mut batch.build().expect("a batch"), None));
+    }
+
     fn compact(&self) {
-        for topic in [STOCK, OFFSETS, STATE] {
+        for topic in [STOCK, PRICES, OFFSETS, STATE] {
             let name = TopicPartition::new(topic, 0);
             if let Some(node) = self.cluster.node(self.cluster.assignment(&name).leader) {
                 node.expect("compact", node.store.get_topic(topic).expect("a topic").compact());

@@ -13,7 +13,7 @@ use crate::rules::Invariant;
 
 const SHORT_RUN: u64 = 20;
 /// The seeds within which each planted bug must show.
-const PLANTED_SEEDS_MAX: u64 = 300;
+const PLANTED_SEEDS_MAX: u64 = 100;
 
 /// The least count of each event in 100 seeds.
 const FLOORS: &[(&str, u64)] = &[
@@ -22,6 +22,7 @@ const FLOORS: &[(&str, u64)] = &[
     ("commits before version 2", 150),
     ("commits in version 2", 150),
     ("compaction swaps", 500),
+    ("copies after a long absence", 10),
     ("delayed messages", 500),
     ("deleted segments", 500),
     ("disk faults", 10),
@@ -92,21 +93,34 @@ fn no_cluster_violates_an_invariant() {
 }
 
 #[test]
+fn offsets_that_differing_topic_ids_hide_cause_a_warning() {
+    if ran_in_child() {
+        return;
+    }
+    let mut outcomes = (0..PLANTED_SEEDS_MAX).map(|seed| run(seed, Some(Bug::DrawsOwnTopicIds)));
+    let outcome = outcomes.find(|outcome| outcome.result.is_err()).expect("a failover of a group");
+    assert!(outcome.counts.contains_key("warnings of another topic id"), "{:?}", outcome.result);
+}
+
+#[test]
 #[ignore = "is slow, and tests only the simulation; run by .ci/deep long"]
 fn each_planted_bug_of_a_cluster_is_found() {
     if ran_in_child() {
         return;
     }
+    let mut missed = Vec::new();
     for (bug, invariant, text) in PLANTED {
         let shows = |seed: &u64| {
             run(*seed, Some(bug))
                 .result
                 .is_err_and(|found| found.invariant == invariant && found.detail.contains(text))
         };
-        let seed = (0..PLANTED_SEEDS_MAX)
-            .find(shows)
-            .unwrap_or_else(|| panic!("{bug:?} does not violate {invariant:?}"));
+        let Some(seed) = (0..PLANTED_SEEDS_MAX).find(shows) else {
+            missed.push(bug);
+            continue;
+        };
         assert_eq!(run(seed, None).result, Ok(()), "seed {seed} fails without {bug:?} too");
         println!("{bug:?} violates {invariant:?} with seed {seed}");
     }
+    assert_eq!(missed, [], "no seed shows these bugs");
 }

@@ -2,8 +2,7 @@
 
 use std::future::{pending, ready};
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 
 use redrive::batch::BatchBuilder;
@@ -106,10 +105,10 @@ impl Replica {
 
 #[test]
 fn on_append_comes_again_and_a_long_poll_ends_once_the_bytes_can_be_read() -> Outcome {
-    let calls = Arc::new(AtomicUsize::new(0));
+    let calls = Arc::new(Mutex::new(0));
     let counter = calls.clone();
     let options = in_memory().replicated().durability(Durability::OnFlush);
-    let (store, orders) = with_orders(options.on_append(move |_| _ = counter.fetch_add(1, SeqCst)))?;
+    let (store, orders) = with_orders(options.on_append(move |_| *counter.lock().expect("a lock") += 1))?;
     let partition = orders.partition(0)?;
     let requests = [partition.next_fetch(0)?];
     partition.become_leader(0)?;
@@ -119,11 +118,14 @@ fn on_append_comes_again_and_a_long_poll_ends_once_the_bytes_can_be_read() -> Ou
     let mut batch = BatchBuilder::new(Offset(0)).push(&NewRecord::default())?.build()?;
     drop(partition.append(&mut batch, None)?);
     assert!(fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    assert_eq!(calls.load(SeqCst), 1);
 
+    // The caller of `sync` may hold a lock that the callback takes.
+    let held = calls.lock().expect("a lock");
+    assert_eq!(*held, 1);
     partition.log().sync()?;
+    drop(held);
     assert_eq!(*block_on(fetch).remove(0)?.records, batch);
-    eventually(|| calls.load(SeqCst) == 2);
+    eventually(|| *calls.lock().expect("a lock") == 2);
     Ok(())
 }
 
@@ -159,6 +161,7 @@ fn a_late_response_of_an_earlier_leader_truncates_nothing() -> Outcome {
     follower.partition.apply_fetch(&request, &late)?;
     assert_eq!(follower.partition.offsets().log_end_offset, Offset(1));
     assert_eq!(follower.partition.next_fetch(1).map_err(|error| error.error_code()), Err(74));
+    assert!(matches!(follower.partition.become_leader(1), Err(StoreError::InvalidConfig(_))));
     Ok(())
 }
 
@@ -187,7 +190,10 @@ fn a_divergence_that_compaction_has_hidden_from_the_leader_is_truncated() -> Out
 fn a_follower_that_has_missed_a_tombstone_copies_the_log_again() -> Outcome {
     let [leader, follower] = replicas();
     leader.partition.become_leader(0)?;
+    // A timestamp in the future must not make the follower look current.
+    leader.clock.advance(9 * DAY_MS);
     leader.commit("deleted kept")?;
+    leader.clock.advance(-9 * DAY_MS);
     follower.follow(&leader)?;
     leader.commit("-deleted")?;
     for _ in 0..2 {
@@ -275,11 +281,11 @@ fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segmen
         Vec::from_iter((first..first + 10).flat_map(at))
     };
 
-    // The second gap is longer than any segment.
-    for after_gap in [50, 1 << 32] {
+    // The last gap is longer than any segment.
+    for (after_gap, lost) in [(50, 10), (50, 20), (50, 60), (50, 70), (1 << 32, (1_i64 << 32) + 10)] {
         let storage = CrashStorage::new(0);
         let store = options(&storage).set("transaction.state.log.segment.bytes", 1500).open(DIR)?;
-        for first in [0, after_gap, after_gap + 10, after_gap + 20, after_gap + 30] {
+        for first in [0, 10, after_gap, after_gap + 10, after_gap + 20, after_gap + 30] {
             store.broker().partition(STATE, 0)?.append_as_follower(&ten_from(first))?;
         }
         store.close()?;
@@ -292,9 +298,9 @@ fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segmen
         assert_verifies(&storage, DIR)?;
 
         for extension in ["log", "index", "timeindex"] {
-            storage.remove_file(format!("{DIR}/{STATE}-0/{:020}.{extension}", after_gap + 20).as_ref())?;
+            storage.remove_file(format!("{DIR}/{STATE}-0/{lost:020}.{extension}").as_ref())?;
         }
-        assert!(!replay()?.is_complete(), "after {after_gap}");
+        assert!(!replay()?.is_complete(), "without segment {lost}");
     }
     Ok(())
 }

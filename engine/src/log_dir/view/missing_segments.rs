@@ -521,8 +521,11 @@ impl<'a> Evidence<'a> {
         if !has_enough_records || !lacks_several_offsets {
             return Ok(GapVerdict::NoEvidence);
         }
+        // A follower starts a segment with the gap from its leader's compaction. That is no excuse for a gap between two
+        // segments, if a snapshot shows that another segment has started there.
+        let may_start_late = has_checkpoint && inner_snapshots.iter().any(|name| name.offset == previous_end);
         for segment in log.segments[previous_number..].iter().filter(|segment| segment.len > 0) {
-            if !is_contiguous(&**self.dir.storage(), segment)? {
+            if !is_contiguous(&**self.dir.storage(), segment, may_start_late)? {
                 return Ok(GapVerdict::Compacted);
             }
         }

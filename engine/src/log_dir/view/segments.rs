@@ -59,11 +59,19 @@ pub(crate) fn end_of(storage: &dyn Storage, segment: &SegmentInfo) -> Result<Seg
 }
 
 /// Whether a segment has records and shows no sign of compaction.
-pub(crate) fn is_contiguous(storage: &dyn Storage, segment: &SegmentInfo) -> Result<bool, Error> {
+/// With `may_start_late`, a gap before the first batch does not count.
+pub(crate) fn is_contiguous(
+    storage: &dyn Storage,
+    segment: &SegmentInfo,
+    may_start_late: bool,
+) -> Result<bool, Error> {
     let mut reader = open(storage, segment)?;
     let mut next = segment.base_offset;
     while let Next::Frame(at) = reader.next()? {
         let Frame::Batch(frame) = at.frame else { return Ok(false) };
+        if may_start_late && next == segment.base_offset {
+            next = frame.base_offset();
+        }
         next = Offset(next.0.saturating_add(frame.records_count().into()));
         if next != frame.last_offset().next() {
             return Ok(false);

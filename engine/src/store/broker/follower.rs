@@ -7,7 +7,7 @@ use crate::log::epochs::EpochEndOffset;
 use crate::log::{FetchLimits, LogOffsets};
 use crate::log_dir::files::Uuid;
 use crate::store::error::{Result, StoreError};
-use crate::store::topic::partition::Partition;
+use crate::store::topic::partition::{Following, Partition};
 use crate::types::{Offset, TopicPartition};
 
 /// The last epoch of a log without records.
@@ -69,8 +69,8 @@ impl Partition {
     /// Returns this follower's next [request](FollowerFetch) to the leader of `leader_epoch`. From now on, the
     /// responses of earlier leaders are ignored.
     ///
-    /// The request tells the leader what this replica has. So in the synced durability modes, the call blocks until
-    /// the log is durable.
+    /// The request tells the leader what this replica has. So the call blocks until the log start offset is durable,
+    /// and in the synced durability modes the records too.
     ///
     /// # Errors
     /// [`StoreError::NotFollower`]; [`StoreError::Protocol`] if the partition has seen a newer epoch; a storage error.
@@ -83,6 +83,10 @@ impl Partition {
             return Err(StoreError::Protocol { code: kafka::FENCED_LEADER_EPOCH, reason });
         }
         following.leader_epoch = leader_epoch;
+        following.asked_ms = Some(self.0.context.now_ms());
+        if following.current_ms.is_none() {
+            following.current_ms = Some(self.last_write_ms()?);
+        }
         self.save_log_start()?;
 
         let offsets = self.offsets();
@@ -105,7 +109,7 @@ impl Partition {
     /// | has records that the leader lacks | truncates them |
     /// | ends before the leader's log starts | empties the log, and restarts it there |
     /// | lags by `delete.retention.ms`, and the leader has compacted | the same, because it may have missed a marker or tombstone |
-    /// | agrees with the leader | appends, and takes over the high watermark and, durably, the log start offset |
+    /// | agrees with the leader | appends, and takes over the high watermark and the log start offset |
     ///
     /// # Errors
     /// Those of [`append_as_follower`](Self::append_as_follower), [`truncate_to`](Self::truncate_to) and
@@ -119,7 +123,7 @@ impl Partition {
 
         let mut following = self.0.following.lock();
         let own = self.offsets();
-        let is_current = self.leader_epoch().is_none()
+        let is_current = following.asked_ms.is_some()
             && request.current_leader_epoch == following.leader_epoch
             && request.fetch_offset == own.log_end_offset
             && request.last_fetched_epoch == self.last_fetched_epoch()
@@ -134,24 +138,41 @@ impl Partition {
             return self.copy_again(leader, "the follower ends before the leader's log start offset");
         }
         if let Some(diverging) = fetched.diverging_epoch {
-            return self.remove_diverged(diverging, leader);
+            self.remove_diverged(diverging, leader)?;
+            following.current_ms = following.current_ms.min(Some(self.last_write_ms()?));
+            return Ok(());
         }
 
-        let now_ms = self.0.context.now_ms();
-        if own.log_start_offset == own.log_end_offset {
-            following.copied_ms = Some(now_ms);
-        }
-        if self.may_have_missed_deletions(&fetched.records, following.copied_ms, now_ms)? {
-            return self.copy_again(leader, "the follower has lagged for longer than delete.retention.ms");
+        self.append_fetched(&mut following, fetched)
+    }
+
+    /// Applies the response of a leader whose log continues this one.
+    fn append_fetched(&self, following: &mut Following, fetched: &FetchedPartition) -> Result<()> {
+        let own = self.offsets();
+        let leader = fetched.offsets;
+        let is_empty = own.log_start_offset == own.log_end_offset;
+        if !has_every_offset(&fetched.records, own.log_end_offset) {
+            if !self.0.config.load().cleanup_policy.compact {
+                let partition = self.topic_partition();
+                let after = own.log_end_offset;
+                tracing::warn!(%partition, %after, "the leader lacks records of a topic that is not compacted; verify its log");
+            } else if !is_empty && self.may_have_missed_deletions(following) {
+                return self
+                    .copy_again(leader, "the follower has lagged for longer than delete.retention.ms");
+            }
         }
         self.append_as_follower(&fetched.records)?;
-        let is_copying =
-            following.copied_ms.is_some() && self.offsets().log_end_offset < leader.high_watermark;
-        following.copied_ms = is_copying.then_some(now_ms);
+
+        let has_caught_up = self.offsets().log_end_offset >= leader.high_watermark;
+        // A deposed leader cannot raise its high watermark, and catching up with one would prove nothing.
+        let is_current = has_caught_up && leader.high_watermark > own.high_watermark;
+        following.is_copying = (following.is_copying || is_empty) && !has_caught_up;
+        if is_current || following.is_copying {
+            following.current_ms = following.asked_ms;
+        }
 
         self.set_high_watermark(leader.high_watermark)?;
-        self.write_as_follower(|_, _| self.raise_log_start(leader.log_start_offset))?;
-        self.save_log_start()
+        self.write_as_follower(|_, _| self.raise_log_start(leader.log_start_offset))
     }
 
     fn last_fetched_epoch(&self) -> i32 {
@@ -200,25 +221,25 @@ impl Partition {
 
     /// Whether the leader's cleaner may have removed a marker or a tombstone for records that this log has. They would
     /// then stay undeleted, or be ended by the marker of their producer's next transaction.
-    ///
-    /// Such a marker is newer than this log's records, and the cleaner keeps it for `delete.retention.ms`.
-    fn may_have_missed_deletions(&self, batches: &[u8], copied_ms: Option<i64>, now_ms: i64) -> Result<bool> {
-        let config = self.0.config.load();
-        if !config.cleanup_policy.compact || has_every_offset(batches, self.offsets().log_end_offset) {
-            return Ok(false);
+    fn may_have_missed_deletions(&self, following: &Following) -> bool {
+        let context = &self.0.context;
+        let mut limit_ms = self.0.config.load().delete_retention_ms;
+        if following.is_copying {
+            // With a very short retention, a copy would otherwise never end.
+            limit_ms = limit_ms.max(context.request_timeout().as_millis() as i64);
         }
-        if let Some(copied_ms) = copied_ms {
-            // Only a stalled copy starts again. A slow one would never end.
-            let timeout_ms = self.0.context.request_timeout().as_millis() as i64;
-            return Ok(now_ms.saturating_sub(copied_ms) >= config.delete_retention_ms.max(timeout_ms));
-        }
+        following.current_ms.is_none_or(|current_ms| context.now_ms().saturating_sub(current_ms) >= limit_ms)
+    }
 
+    /// Estimates when the leader appended this log's last record, as Unix time in ms. The record's timestamp may be in
+    /// the future, and its file may have been written long after it, so the earlier of the two counts.
+    fn last_write_ms(&self) -> Result<i64> {
         let view = self.log().view();
-        let Some(last) = view.pinned_segments().iter().rfind(|segment| segment.size() > 0) else {
-            return Ok(false);
-        };
-        let lag_ms = now_ms.saturating_sub(last.largest_timestamp()?);
-        Ok(lag_ms >= config.delete_retention_ms)
+        match view.pinned_segments().iter().rfind(|segment| segment.size() > 0) {
+            // Some storages keep no modification times.
+            Some(last) => Ok(last.largest_timestamp()?.min(last.modified_ms().unwrap_or(i64::MAX))),
+            None => Ok(self.0.context.now_ms()),
+        }
     }
 }
 

@@ -132,7 +132,7 @@ impl StoreOptions {
     /// appends. The callback must not block or call the store. If it panics during a commit, the store stops.
     ///
     /// In the synced durability modes, followers can read an append only once it is durable. A
-    /// [replicated](Self::replicated) store calls `callback` again then, on the thread that has synced the log.
+    /// [replicated](Self::replicated) store calls `callback` again then, on one of its own threads.
     pub fn on_append(mut self, callback: impl Fn(&TopicPartition) + Send + Sync + 'static) -> Self {
         self.on_append = Some(Arc::new(callback));
         self

@@ -85,8 +85,8 @@ impl Partition {
         }
     }
 
-    /// Raises the log start offset to the leader's, which is at most the log end offset. The caller holds `roles`, and
-    /// must call [`save_log_start`](Self::save_log_start) after releasing it.
+    /// Raises the log start offset to the leader's, which is at most the log end offset. The caller holds `roles`.
+    /// The new offset is durable only after [`save_log_start`](Self::save_log_start).
     pub(crate) fn raise_log_start(&self, start: Offset) -> Result<()> {
         let log = self.log();
         if start <= log.log_start_offset() {
@@ -95,22 +95,19 @@ impl Partition {
         // The start cannot pass the high watermark, which in the synced modes cannot pass the durable records.
         log.sync()?;
         self.set_high_watermark(start)?;
-        self.0.is_start_unsaved.store(true, Ordering::Release);
-        log.increment_log_start_offset_unguarded(start)?;
+        let raised = log.increment_log_start_offset_unguarded(start);
+        // The offset may have risen in spite of an error.
+        self.0.unsaved_starts.fetch_add(1, Ordering::AcqRel);
+        raised?;
         self.notify();
         Ok(())
     }
 
     /// Makes a raised log start offset durable, so that no crash brings deleted records back.
     pub(crate) fn save_log_start(&self) -> Result<()> {
-        if !self.0.is_start_unsaved.swap(false, Ordering::AcqRel) {
+        if self.0.unsaved_starts.load(Ordering::Acquire) == 0 {
             return Ok(());
         }
-        let checkpoint = self.0.context.checkpoint_directory.get().expect("the open has set it");
-        // A checkpoint stores no start offset beyond the flushed part of the log.
-        let flushed = self.check_write(self.log().flush(self.log().log_start_offset()));
-        flushed
-            .and_then(|()| checkpoint())
-            .inspect_err(|_| self.0.is_start_unsaved.store(true, Ordering::Release))
+        self.0.context.save_log_starts.get().expect("the open has set it")()
     }
 }

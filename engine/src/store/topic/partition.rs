@@ -24,7 +24,7 @@ use crate::log::{
     Verified,
 };
 use crate::log_dir::files::Uuid;
-use crate::machine::sync::{ArcSwap, AtomicBool, AtomicI64, AtomicUsize, Event, Mutex};
+use crate::machine::sync::{ArcSwap, AtomicI64, AtomicUsize, Event, Mutex};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::producer_state::VerificationGuard;
 use crate::read_committed::Isolation;
@@ -73,8 +73,8 @@ pub(crate) struct Replica {
     pub(crate) grown: Event,
     /// Held while a fetch is built or applied, and during an election.
     pub(crate) following: Mutex<Following>,
-    /// Whether a follower has raised its log start offset, and not yet checkpointed it.
-    pub(super) is_start_unsaved: AtomicBool,
+    /// How often a follower has raised its log start offset since it has checkpointed it.
+    pub(crate) unsaved_starts: AtomicUsize,
     /// A copy of the topic's id.
     pub(crate) topic_id: Mutex<Option<Uuid>>,
     /// The first offsets of the [`Producer`](crate::store::Producer) commits that take several steps.
@@ -95,11 +95,14 @@ pub(crate) struct Replica {
 /// What a follower remembers between two fetches.
 #[derive(Default)]
 pub(crate) struct Following {
-    /// The newest epoch in which the partition has fetched or led.
+    /// The newest epoch in which the partition has fetched.
     pub(crate) leader_epoch: i32,
-    /// The Unix time in ms of the last fetch, from when the log was empty until it reaches its leader's high watermark.
-    /// During such a *full copy*, the age of the records says nothing about how long the follower has been away.
-    pub(crate) copied_ms: Option<i64>,
+    /// The Unix time in ms of the last request, unless the partition was elected since.
+    pub(crate) asked_ms: Option<i64>,
+    /// A Unix time in ms at which the log had all acknowledged records, or of the last fetch while `is_copying`.
+    pub(crate) current_ms: Option<i64>,
+    /// Whether the log was empty, and has not reached its leader's high watermark since.
+    pub(crate) is_copying: bool,
 }
 
 /// How far the caller has replicated a log.
@@ -365,15 +368,17 @@ impl Partition {
         let _ = self.log().increment_high_watermark_unguarded(end);
     }
 
-    /// Starts leading, without I/O. On `__transaction_state` this elects the coordinator.
+    /// Starts leading, without I/O, once a follower's write in progress has ended.
+    /// On `__transaction_state` this elects the coordinator.
     ///
     /// # Errors
     /// [`StoreError::InvalidConfig`] if the epoch is negative or older than the partition's.
     pub fn become_leader(&self, epoch: i32) -> Result<()> {
         self.check_replicated()?;
         let mut following = self.0.following.lock();
+        self.check_epoch(epoch, following.leader_epoch.max(self.latest_epoch()))?;
         self.lead(epoch)?;
-        *following = Following { leader_epoch: epoch, copied_ms: None };
+        *following = Following { leader_epoch: following.leader_epoch, ..Following::default() };
         Ok(())
     }
 
@@ -427,7 +432,7 @@ impl Partition {
             announced_readable: AtomicI64::new(0),
             grown: Event::new(),
             following: Mutex::default(),
-            is_start_unsaved: AtomicBool::new(false),
+            unsaved_starts: AtomicUsize::new(0),
             topic_id: Mutex::default(),
             committing: Mutex::default(),
             markings: Mutex::default(),
@@ -503,18 +508,23 @@ impl Partition {
         let _roles = context.roles.write();
         self.check_exists(self.role())?;
         let name = self.topic_partition();
-        let latest = self.latest_epoch();
-        if epoch < latest {
-            return Err(StoreError::InvalidConfig(format!(
-                "leader epoch {epoch} of {name} is stale; use {latest} or more"
-            )));
-        }
+        self.check_epoch(epoch, self.latest_epoch())?;
         self.set_role(Some(epoch));
         if self.is_transaction_state() {
             let leadership = Leadership { epoch, ..context.settings.leadership };
             context.coordinator()?.promote(name.partition, leadership)?;
         } else if name.topic == CONSUMER_OFFSETS_TOPIC {
             self.schedule(Work::LoadOffsets, Due::Now);
+        }
+        Ok(())
+    }
+
+    fn check_epoch(&self, epoch: i32, latest: i32) -> Result<()> {
+        let name = self.topic_partition();
+        if epoch < latest {
+            return Err(StoreError::InvalidConfig(format!(
+                "leader epoch {epoch} of {name} is stale; use {latest} or more"
+            )));
         }
         Ok(())
     }
@@ -654,7 +664,10 @@ impl Partition {
         }
         self.0.grown.notify(usize::MAX);
         if let Some(on_append) = options.on_append.as_ref().filter(|_| options.durability.is_synced()) {
-            on_append(self.topic_partition());
+            // This thread may be in the user's call of `sync`, under a lock that the callback takes.
+            let on_append = Arc::clone(on_append);
+            let name = Arc::clone(&self.0.name);
+            self.0.context.executor.spawn(async move { on_append(&name) });
         }
     }
 

@@ -2,9 +2,11 @@
 //!
 //! Producer ids are allocated in blocks. Each node records the end of the last block in `redrive-producer-ids`, as an
 //! embedded store does. The old directory may have missed the last blocks of its cluster, so a new block also starts no
-//! lower than 1,024 times the Unix time in ms.
+//! lower than 1,024 times the Unix time in ms. If the recorded ids are ahead of the clock, each run skips a random number of
+//! them, so that two runs from one backup differ.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -25,12 +27,14 @@ pub(super) struct ProducerIdFloor {
     path: PathBuf,
     /// The number in the file, or 0.
     recorded: AtomicI64,
+    /// The lowest id of this run.
+    first: i64,
 }
 
 impl ProducerIdFloor {
     pub(super) fn open(dir: &Path) -> Result<Self> {
         let path = dir.join("redrive-producer-ids");
-        let recorded = match fs::read_to_string(&path) {
+        let recorded: i64 = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => 0,
             Err(error) => return Err(Error::file(&path)(error)),
             Ok(text) => text.trim_end().parse().map_err(|_| {
@@ -39,14 +43,13 @@ impl ProducerIdFloor {
                 ))
             })?,
         };
-        Ok(Self { path, recorded: AtomicI64::new(recorded) })
+        let gap = if recorded > floor_from_clock() { RandomState::new().hash_one(0) as u32 } else { 0 };
+        Ok(Self { path, recorded: AtomicI64::new(recorded), first: recorded.saturating_add(gap.into()) })
     }
 
     /// The lowest id that a new block may have.
     pub(super) fn get(&self) -> i64 {
-        let recorded = self.recorded.load(Relaxed);
-        let from_clock = SystemClock.now_ms().clamp(0, TIME_MS_MAX) * IDS_PER_MS;
-        recorded.max(from_clock)
+        self.recorded.load(Relaxed).max(self.first).max(floor_from_clock())
     }
 
     /// Raises the floor by `PRODUCER_ID_GAP`, unless the directory has never recorded a block.
@@ -65,5 +68,24 @@ impl ProducerIdFloor {
             self.recorded.store(next, Relaxed);
         }
         Ok(())
+    }
+}
+
+fn floor_from_clock() -> i64 {
+    SystemClock.now_ms().clamp(0, TIME_MS_MAX) * IDS_PER_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_runs_from_ids_that_are_ahead_of_the_clock_start_apart() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || ProducerIdFloor::open(dir.path()).unwrap();
+        let ahead = floor_from_clock() + PRODUCER_ID_GAP;
+        open().raise(ahead).unwrap();
+        assert_ne!(open().get(), open().get());
+        assert!(open().get() >= ahead);
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kafka_protocol::messages::*;
 use redrive::coordinator::{MarkerSender, PartitionLeader};
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::{Store, TopicPartition, TransactionVersion, block_on};
+use redrive::{Store, TopicPartition, block_on};
 use redrive_kafka::Kafka;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -138,7 +138,7 @@ impl Node {
 }
 
 fn value(id: &str, number: usize) -> String {
-    format!("{}-{id}-{number}", if number % 4 == 3 { "abort" } else { "commit" })
+    format!("{}-{id}-{number}", if number % 7 >= 5 { "abort" } else { "commit" })
 }
 
 fn wait_for_ended(clients: &mut [Program], count: usize) {
@@ -192,10 +192,8 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
         // Every second death comes between a decision and its markers, and the others at any moment.
         let broker = nodes[dead].store.broker();
         let describe = |id: &str| block_on(broker.describe_transaction(id.as_bytes())).unwrap();
-        assert_eq!(
-            IDS.map(|id| describe(id).client_transaction_version()),
-            [TransactionVersion::V2, TransactionVersion::V0]
-        );
+        let has_epoch_bumps = IDS.map(|id| describe(id).producer().producer_epoch as usize >= middle);
+        assert_eq!(has_epoch_bumps, [true, false], "only Java uses transaction version 2");
         eventually("the markers", || IDS.iter().all(|id| !describe(id).state().is_pending_completion()));
         cluster.loses_markers.store(death % 2 == 0, SeqCst);
         send(middle..end, middle + 1);
