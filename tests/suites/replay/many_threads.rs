@@ -107,7 +107,7 @@ impl Observer for Events {
 }
 
 #[test]
-fn what_fits_the_budget_of_one_thread_loads_on_many_and_is_announced_once() {
+fn a_log_that_fits_the_budget_of_one_thread_loads_on_many_and_is_announced_once() {
     let small = log_of(0..1000);
     let add = |root: Root, number| root.partition(&format!("__transaction_state-{number}"), &small);
     let replay = (1..12).fold(Root::of(&log_of(0..6000)), add).replay().io(IoChoice::Pread).chunk_bytes(4000);
