@@ -607,3 +607,21 @@ fn a_leader_epoch_without_records_is_not_called_a_repair() {
     assert!(predicted.status == 0 && !predicted.out.contains("repair"), "{predicted:?}");
     assert!(predicted.out.contains("modified in orders-0: leader-epoch-checkpoint"), "{predicted:?}");
 }
+
+#[test]
+fn a_node_with_only_a_metadata_log_is_told_that_it_has_nothing_to_recover() {
+    let dir = scratch_dir().unwrap();
+    write_topic(dir.path(), "__cluster_metadata-0", &[data(0, 1, &["a"])]);
+    fs::write(
+        dir.path().join("meta.properties"),
+        "version=1\nnode.id=1\ncluster.id=AAAAAAAAAAAAAAAAAAAAAQ\n",
+    )
+    .unwrap();
+    let before = files(dir.path());
+
+    for mode in ["--dry-run", "--in-place"] {
+        let run = run(dir.path(), &[mode]);
+        assert!(run.status == 3 && run.err.contains("has only KRaft's metadata log"), "{run:?}");
+    }
+    assert_eq!(files(dir.path()), before);
+}

@@ -12,11 +12,13 @@ use redrive::log_dir::NoticeKind;
 
 use super::report::{Report, Settings};
 use super::{broker, json, store, text};
+use crate::commands::facts::METADATA_TOPIC;
 use crate::failure::{Failure, Status};
 use crate::input::load::{Format, end_on_interrupt};
 use crate::input::partition::open_root;
 use crate::input::preflight::preflight;
 use crate::output::console::{Console, Style};
+use crate::output::shell::CommandLine;
 use crate::parallel::threads_or_cores;
 use crate::progress::Bar;
 
@@ -95,8 +97,8 @@ const INDEX_BYTES_MIN: i64 = 24;
 /// Runs the command. Partitions that cannot be recovered are reported in the status.
 ///
 /// # Errors
-/// [`Failure::Usage`] for a partition directory; [`Failure::Input`] if a broker is running; [`Failure::Engine`] for a
-/// path without logs, or an I/O error; [`Failure::Output`].
+/// [`Failure::Usage`] for a partition directory; [`Failure::Input`] if a broker is running, or has only a metadata
+/// log; [`Failure::Engine`] for a path without logs, or an I/O error; [`Failure::Output`].
 pub fn run(args: &RecoverArgs, console: &mut Console) -> Result<Status, Failure> {
     run_with(args, &RecoverFlags::default(), console)
 }
@@ -158,6 +160,15 @@ fn recover(
     let future_replicas =
         found.notices().iter().filter(|notice| notice.kind == NoticeKind::Future).map(|notice| &*notice.path);
     let paths: Vec<_> = found.partitions().iter().map(|one| &*one.path).chain(future_replicas).collect();
+    if paths.is_empty() && found.root().join(format!("{METADATA_TOPIC}-0")).is_dir() {
+        return Err(Failure::Input(format!(
+            "{} has only KRaft's metadata log, as on a controller or a broker without partitions, so there is nothing to \
+             recover; Kafka recovers that log at startup, and `{}` checks it",
+            directory.display(),
+            CommandLine::new("verify").path(directory)
+        )));
+    }
+
     // `preflight` returns the storage to write through. In a dry run, that keeps all changes in memory.
     let tracker = ChangeTracker::new(preflight(&found, &paths, settings.is_dry_run)?);
     let storage: Arc<dyn Storage> = Arc::new(tracker.clone());
