@@ -29,7 +29,7 @@ const SATURATED_COLLECTIONS: f64 = 3_500_000.0;
 /// With this many live keys, half of the updates count as scattered. It is assumed, not fitted.
 const HALF_SCATTERED_KEYS: f64 = 30_000.0;
 /// The time for an empty partition.
-const PARTITION_SECONDS: f64 = 0.001;
+pub(crate) const PARTITION_SECONDS: f64 = 0.001;
 /// The additional time for a JVM's first load, however small.
 const CLASS_LOADING_SECONDS: f64 = 0.025;
 /// The most time that a load loses by running at half speed until the JIT compiler has caught up. This is an

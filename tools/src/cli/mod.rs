@@ -28,6 +28,7 @@ use crate::commands::{
 };
 use crate::failure::{Failure, Status};
 use crate::input::load::end_on_interrupt;
+use crate::input::paths::{self, Access};
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
 use crate::process::{memory, signals};
@@ -124,11 +125,7 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         Command::List(args) => list::run_with(args, &parsed(matches)?, console),
         Command::Describe(args) => describe::run_with(args, &parsed(matches)?, console),
         Command::Read(args) => read::run_with(args, &parsed(matches)?, console),
-        Command::Profile(args) => profile::run_with(
-            args,
-            &parsed::<profile::ProfileFlags>(matches)?.with_defaults(matches),
-            console,
-        ),
+        Command::Profile(args) => run_profile(args.clone(), matches, console),
         Command::DescribeProducers(args) => describe_producers::run(args, console),
         Command::FindHanging(args) => find_hanging::run_with(args, &parsed(matches)?, console),
         Command::Dump(args) => run_dump(args, parsed(matches)?, console),
@@ -143,6 +140,17 @@ fn dispatch(root: &ArgMatches, console: &mut Console) -> Result<Status, Failure>
         Command::Completions(args) => manual::completions(args, console),
         Command::Man(args) => manual::man(args, console),
     }
+}
+
+fn run_profile(
+    mut args: profile::ProfileArgs,
+    matches: &ArgMatches,
+    console: &mut Console,
+) -> Result<Status, Failure> {
+    let mut flags = parsed::<profile::ProfileFlags>(matches)?.with_defaults(matches);
+    flags.take_broker_logs(&mut args.directories);
+    args.directories = paths::resolve(&args.directories, Access::Partitions, console)?;
+    profile::run_with(&args, &flags, console)
 }
 
 /// Raises the open file limit to its maximum, because an open log holds a descriptor per segment.

@@ -25,7 +25,8 @@ pub(super) fn inputs(
     match command {
         Command::Replay(args) => args.directories = resolve(&args.directories, Access::Records, console)?,
         Command::List(args) => args.directories = resolve(&args.directories, Access::Records, console)?,
-        Command::Profile(args) => args.directories = resolve(&args.directories, Access::Partitions, console)?,
+        // This command first takes the broker logs out of its paths.
+        Command::Profile(_) => {}
         Command::Verify(args) => args.directories = resolve(&args.directories, Access::Partitions, console)?,
         Command::FindHanging(args) => {
             args.directories = resolve(&args.directories, Access::Partitions, console)?

@@ -1,16 +1,13 @@
 //! The configuration of topics and brokers, read with DescribeConfigs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use redrive::internals::ColdCollect;
 
-use super::client::{Broker, Client};
+use super::client::Broker;
 use super::error::ClusterError;
-use super::topology::{Topology, replication_setting};
-use crate::input::coordinator::Coordinator;
-use crate::output::text::counted;
 
 const TOPIC_RESOURCE: i8 = 2;
 const BROKER_RESOURCE: i8 = 4;
@@ -27,39 +24,6 @@ impl Broker<'_> {
     /// Reads the configuration of this broker, which has `node_id`. It needs DESCRIBE_CONFIGS on the cluster.
     pub(crate) fn broker_configs(&mut self, node_id: i32) -> Result<Configs, ClusterError> {
         describe(self, BROKER_RESOURCE, node_id.to_string())
-    }
-}
-
-impl Topology {
-    /// If a coordinator's topic is absent, says why Kafka cannot create it, as far as the brokers' configuration shows
-    /// that. Only transient errors are returned. A fatal one, such as a missing ACL, gives `None`.
-    pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
-        let Some(coordinator) = self.absent else { return Ok(None) };
-        let mut result = Ok(None);
-        for (id, address) in &self.brokers {
-            match client.broker(address).broker_configs(*id) {
-                Ok(configs) => return Ok(self.lack_of_brokers(coordinator, &configs)),
-                Err(ClusterError::Fatal(_)) => return Ok(None),
-                Err(error) => result = Err(error),
-            }
-        }
-        result
-    }
-
-    /// Returns an explanation if the replication factor of the coordinator's topic exceeds the number of brokers.
-    fn lack_of_brokers(&self, coordinator: Coordinator, configs: &Configs) -> Option<String> {
-        let setting = replication_setting(coordinator);
-        let factor: usize = configs.get(setting)?.parse().ok()?;
-        // Count the brokers that are down too, because the controller also places replicas on them.
-        let assigned = self.replicas.iter().flat_map(|replicas| &replicas.assigned);
-        let brokers = self.brokers.keys().chain(assigned).cold_collect::<BTreeSet<i32>>().len();
-        (factor > brokers).then(|| {
-            format!(
-                "Kafka cannot create {}, because {setting} is {factor} and the cluster has {}; lower that setting, or add brokers",
-                coordinator.topic(),
-                counted(brokers as u64, "broker")
-            )
-        })
     }
 }
 

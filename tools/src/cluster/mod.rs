@@ -22,6 +22,7 @@ pub(crate) use client::{Broker, Client};
 pub(crate) use configs::Configs;
 pub(crate) use error::ClusterError;
 pub(crate) use flags::ClusterFlags;
+pub(crate) use log_dirs::StoredReplica;
 pub(crate) use log_starts::ReplicaId;
 pub(crate) use redrive_security::socket::Wait;
 pub(crate) use topology::{

@@ -3,7 +3,8 @@
 //! A request covers the *coordinators' topics*, which are `__transaction_state` and `__consumer_offsets`, and any
 //! *named* topics that the user has asked for.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
@@ -13,15 +14,19 @@ use redrive::internals::{ColdCollect, ColdSort};
 use redrive::log_dir::files::Uuid;
 
 use super::client::{Broker, Client};
+use super::configs::Configs;
 use super::error::ClusterError;
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::output::console::Console;
+use crate::output::text::counted;
 
 /// Metadata with more partitions in a topic, or with more brokers, is refused. Each partition costs open files, and
 /// each broker may cost a thread.
 const PARTITIONS_MAX: usize = 10_000;
 pub(crate) const BROKERS_MAX: usize = 2_000;
+/// Kafka's default for both coordinators' topics.
+const DEFAULT_REPLICATION_FACTOR: usize = 3;
 
 /// The result of one Metadata request: the live brokers, and the leaders of the topics that were asked for.
 #[derive(Clone, Debug)]
@@ -102,6 +107,8 @@ pub(crate) struct Bootstrap<'a> {
     named: Vec<String>,
     /// The address that answered last is first.
     addresses: Vec<String>,
+    /// A broker's settings, which explain an absent topic. They are read only once, because brokers log each denial.
+    settings: Arc<OnceLock<Configs>>,
 }
 
 pub(crate) fn topic_name(name: &str) -> TopicName {
@@ -171,18 +178,66 @@ fn with_hidden_topic_advice(error: ClusterError) -> ClusterError {
 }
 
 /// The broker setting with the replication factor of a coordinator's topic.
-pub(super) fn replication_setting(coordinator: Coordinator) -> &'static str {
+fn replication_setting(coordinator: Coordinator) -> &'static str {
     coordinator.choose("transaction.state.log.replication.factor", "offsets.topic.replication.factor")
 }
 
-fn absent_topic_error(coordinator: Coordinator, live_brokers: usize) -> ClusterError {
-    let client = coordinator.choose("transactional producer", "consumer group");
+/// Reads the settings of the broker that has sent `response`, if that lacks the topic of one of the `coordinators`.
+fn settings_if_absent<'s>(
+    broker: &mut Broker<'_>,
+    response: &MetadataResponse,
+    coordinators: &[Coordinator],
+    cache: &'s OnceLock<Configs>,
+) -> Option<&'s Configs> {
+    let is_absent =
+        |of: &Coordinator| topic_error_code(response, *of) == ResponseError::UnknownTopicOrPartition.code();
+    if !coordinators.iter().any(is_absent) {
+        return None;
+    }
+    // A broker describes only itself, and a bootstrap address need not be the one that it advertises.
+    let brokers = broker_addresses(response);
+    let (id, _) = brokers.iter().find(|(_, address)| brokers.len() == 1 || *address == broker.address())?;
+    Some(cache.get_or_init(|| broker.broker_configs(*id).unwrap_or_default()))
+}
+
+/// A clause about the replication factor of an absent topic, unless the cluster has enough brokers for it.
+fn replication_doubt(
+    coordinator: Coordinator,
+    live_brokers: usize,
+    settings: Option<&Configs>,
+) -> Option<String> {
+    let setting = replication_setting(coordinator);
+    let factor = settings.and_then(|settings| settings.get(setting)?.parse::<usize>().ok());
+    if factor.unwrap_or(DEFAULT_REPLICATION_FACTOR) <= live_brokers {
+        return None;
+    }
+    let subject = match factor {
+        Some(factor) => format!("but {setting} ({factor})"),
+        None => format!("unless {setting} ({DEFAULT_REPLICATION_FACTOR} by default)"),
+    };
+    Some(format!(", {subject} exceeds the number of brokers ({live_brokers} running)"))
+}
+
+fn absent_topic_error(
+    coordinator: Coordinator,
+    live_brokers: usize,
+    settings: Option<&Configs>,
+) -> ClusterError {
     ClusterError::Absent(format!(
-        "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {client}, unless \
-         {} (3 by default) exceeds the number of brokers ({live_brokers} running)",
+        "the cluster has no {}, or hides it as some managed services do; Kafka creates it for the first {}{}",
         coordinator.topic(),
-        replication_setting(coordinator)
+        coordinator.choose("transactional producer", "consumer group"),
+        replication_doubt(coordinator, live_brokers, settings).unwrap_or_default()
     ))
+}
+
+/// The error for a cluster that has neither topic, although it could create them.
+fn new_cluster_error() -> ClusterError {
+    ClusterError::Absent(
+        "the cluster has no __transaction_state and no __consumer_offsets: no client has needed them yet, or they are \
+         hidden. `redrive probe` with --group ID or --transactional-id ID works in both cases, and creates the topic"
+            .to_owned(),
+    )
 }
 
 /// The reason why a coordinator cannot be used.
@@ -202,27 +257,37 @@ fn no_coordinator_error(obstacles: &[CoordinatorObstacle]) -> ClusterError {
 
 impl Topology {
     pub(crate) fn fetch(broker: &mut Broker<'_>, coordinators: &[Coordinator]) -> Result<Self, ClusterError> {
-        Self::fetch_with(broker, coordinators, &[])
+        let response = fetch_metadata(broker, coordinators, &[])?;
+        let settings = None;
+        Self::parse(response, coordinators, &[], settings).map_err(|error| error.at(broker.address()))
     }
 
     fn fetch_with(
         broker: &mut Broker<'_>,
         coordinators: &[Coordinator],
         named: &[String],
+        settings: &OnceLock<Configs>,
     ) -> Result<Self, ClusterError> {
         let response = fetch_metadata(broker, coordinators, named)?;
-        Self::parse(response, coordinators, named).map_err(|error| error.at(broker.address()))
+        let settings = settings_if_absent(broker, &response, coordinators, settings);
+        Self::parse(response, coordinators, named, settings).map_err(|error| error.at(broker.address()))
     }
 
     /// Like [`Self::fetch`] for both coordinators, but leaves out one whose topic is absent or denied, and says why.
-    fn discover(broker: &mut Broker<'_>, test: AccessTest<'_>) -> Result<Discovered, ClusterError> {
+    fn discover(
+        broker: &mut Broker<'_>,
+        test: AccessTest<'_>,
+        settings: &OnceLock<Configs>,
+    ) -> Result<Discovered, ClusterError> {
         let response = fetch_metadata(broker, &Coordinator::ALL, &[])?;
+        let settings = settings_if_absent(broker, &response, &Coordinator::ALL, settings);
+        let live_brokers = response.brokers.len();
         let mut usable = Vec::new();
         let mut obstacles = Vec::new();
         for coordinator in Coordinator::ALL {
             let code = topic_error_code(&response, coordinator);
             if code == ResponseError::UnknownTopicOrPartition.code() {
-                let error = absent_topic_error(coordinator, response.brokers.len());
+                let error = absent_topic_error(coordinator, live_brokers, settings);
                 obstacles.push(CoordinatorObstacle { coordinator, error });
             } else if is_denial(code) {
                 obstacles.push(CoordinatorObstacle { coordinator, error: denial_error(coordinator, code) });
@@ -245,7 +310,12 @@ impl Topology {
         }
 
         if usable.is_empty() {
-            return Err(no_coordinator_error(&obstacles).at(broker.address()));
+            let are_absent =
+                obstacles.iter().all(|obstacle| matches!(obstacle.error, ClusterError::Absent(_)));
+            let is_new = are_absent
+                && Coordinator::ALL.iter().all(|of| replication_doubt(*of, live_brokers, settings).is_none());
+            let error = if is_new { new_cluster_error() } else { no_coordinator_error(&obstacles) };
+            return Err(error.at(broker.address()));
         }
 
         // One of the two coordinators is usable, so there is at most one obstacle.
@@ -258,8 +328,40 @@ impl Topology {
             omission = Some(format!("left out the {} coordinator: {error}", coordinator.name()));
         }
 
-        let topology = Self::parse(response, &usable, &[]).map_err(|error| error.at(broker.address()))?;
+        let topology =
+            Self::parse(response, &usable, &[], settings).map_err(|error| error.at(broker.address()))?;
         Ok((Self { absent, ..topology }, omission))
+    }
+
+    /// If a coordinator's topic is absent, says why Kafka cannot create it, as far as the brokers' configuration shows
+    /// that. Only transient errors are returned. A fatal one, such as a missing ACL, gives `None`.
+    pub(crate) fn creation_obstacle(&self, client: &Client) -> Result<Option<String>, ClusterError> {
+        let Some(coordinator) = self.absent else { return Ok(None) };
+        let mut result = Ok(None);
+        for (id, address) in &self.brokers {
+            match client.broker(address).broker_configs(*id) {
+                Ok(configs) => return Ok(self.lack_of_brokers(coordinator, &configs)),
+                Err(ClusterError::Fatal(_)) => return Ok(None),
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+
+    /// Returns an explanation if the replication factor of the coordinator's topic exceeds the number of brokers.
+    fn lack_of_brokers(&self, coordinator: Coordinator, configs: &Configs) -> Option<String> {
+        let setting = replication_setting(coordinator);
+        let factor: usize = configs.get(setting)?.parse().ok()?;
+        // Count the brokers that are down too, because the controller also places replicas on them.
+        let assigned = self.replicas.iter().flat_map(|replicas| &replicas.assigned);
+        let brokers = self.brokers.keys().chain(assigned).cold_collect::<BTreeSet<i32>>().len();
+        (factor > brokers).then(|| {
+            format!(
+                "Kafka cannot create {}, because {setting} is {factor} and the cluster has {}; lower that setting, or add brokers",
+                coordinator.topic(),
+                counted(brokers as u64, "broker")
+            )
+        })
     }
 
     /// The partitions of each topic in turn.
@@ -284,6 +386,7 @@ impl Topology {
         mut response: MetadataResponse,
         coordinators: &[Coordinator],
         named: &[String],
+        settings: Option<&Configs>,
     ) -> Result<Self, ClusterError> {
         if response.brokers.len() > BROKERS_MAX {
             return Err(invalid_metadata());
@@ -300,12 +403,13 @@ impl Topology {
         let mut topics = Vec::new();
         let mut partitions = Vec::new();
         for &coordinator in coordinators {
-            let (id, found) = take_topic(&mut response, coordinator).map_err(|error| match visible[..] {
-                [other] if other != coordinator => error.map(|text| {
-                    format!("{text}; for the other log alone, pass --coordinator {}", other.name())
-                }),
-                _ => error,
-            })?;
+            let (id, found) =
+                take_topic(&mut response, coordinator, settings).map_err(|error| match visible[..] {
+                    [other] if other != coordinator => error.map(|text| {
+                        format!("{text}; for the other log alone, pass --coordinator {}", other.name())
+                    }),
+                    _ => error,
+                })?;
             topics.push(Topic { coordinator, id, partitions: found.len() });
             partitions.extend(found);
         }
@@ -342,11 +446,12 @@ fn take_named(response: &mut MetadataResponse, name: &str) -> Result<NamedTopic,
 fn take_topic(
     response: &mut MetadataResponse,
     coordinator: Coordinator,
+    settings: Option<&Configs>,
 ) -> Result<(Uuid, Vec<MetadataResponsePartition>), ClusterError> {
     let name = coordinator.topic();
     let live_brokers = response.brokers.len();
     let topic = find_topic(response, name)
-        .ok_or_else(|| with_hidden_topic_advice(absent_topic_error(coordinator, live_brokers)))?;
+        .ok_or_else(|| with_hidden_topic_advice(absent_topic_error(coordinator, live_brokers, settings)))?;
     if is_denial(topic.error_code) {
         return Err(with_hidden_topic_advice(denial_error(coordinator, topic.error_code)));
     }
@@ -381,6 +486,7 @@ impl<'a> Bootstrap<'a> {
             coordinators: coordinators.to_vec(),
             named: Vec::new(),
             addresses: client.bootstrap.clone(),
+            settings: Arc::default(),
         }
     }
 
@@ -408,13 +514,15 @@ impl<'a> Bootstrap<'a> {
     pub(crate) fn topology(&mut self) -> Result<Topology, ClusterError> {
         let coordinators = self.coordinators.clone();
         let named = self.named.clone();
-        self.ask_any(|broker| Topology::fetch_with(broker, &coordinators, &named))
+        let settings = Arc::clone(&self.settings);
+        self.ask_any(|broker| Topology::fetch_with(broker, &coordinators, &named, &settings))
             .inspect(|topology| self.add_brokers(topology))
     }
 
     /// Finds the coordinators that the cluster has and that the user may access. Later topologies have the same ones.
     pub(crate) fn discover(&mut self, test: AccessTest<'_>) -> Result<Discovered, ClusterError> {
-        let (topology, omission) = self.ask_any(|broker| Topology::discover(broker, test))?;
+        let settings = Arc::clone(&self.settings);
+        let (topology, omission) = self.ask_any(|broker| Topology::discover(broker, test, &settings))?;
         self.coordinators = topology.topics.iter().map(|topic| topic.coordinator).collect();
         self.add_brokers(&topology);
         Ok((topology, omission))

@@ -8,8 +8,9 @@ use flate2::write::GzEncoder;
 use redrive_tests::corpus;
 use serde_json::{Value, json};
 
-use crate::common::{batches, command, value, write_log};
+use crate::common::{batches, command, finish, value, write_log};
 use crate::profile_kafka::{column, profile};
+use crate::profile_progress::unwrapped;
 
 /// 2026-11-30 19:30:00 UTC.
 const START: u32 = 1_796_067_000;
@@ -260,7 +261,7 @@ fn rotated_files_come_from_a_glob_or_standard_input() {
     piped
         .args(["profile", "--broker-log", "-", "--max-window=23s"])
         .stdin(File::open(dir.join("server.log")).unwrap());
-    assert!(piped.output().unwrap().stdout.starts_with(b"  Kafka's longest load window was 24 s"));
+    assert!(unwrapped(&finish(&mut piped).expect(1)).contains("longest load window was at least 24 s"));
     write(dir, "server.log", &[(600, HEARTBEAT.to_owned())]);
     assert!(
         profile(dir, "--broker-log server.log server.log.1").expect(0).text().contains("at least 10 min")
@@ -292,9 +293,14 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
         [json!([0.042, 0.029]), json!([51, 52])]
     );
     assert_eq!(column(&windows[0]["partitions"], "seconds"), json!([0.036, 0.004]));
-    assert!(fs::read_to_string(dir.path().join("out/report.html")).unwrap().contains("window was 42 ms"));
-    profile(dir.path(), "--broker-log=old --max-window=42ms").expect(0);
-    profile(dir.path(), "--broker-log=old --max-window=41ms").expect(1);
+    assert!(
+        fs::read_to_string(dir.path().join("out/report.html")).unwrap().contains("window was at least 42 ms")
+    );
+    // These excerpts lack the elections.
+    for (limit, result) in [("42ms", "cannot be confirmed"), ("41ms", "is exceeded")] {
+        let run = profile(dir.path(), &format!("--broker-log=old --max-window={limit}")).expect(1);
+        assert!(run.stderr.contains(result), "{}", run.stderr);
+    }
     for (name, error) in [
         ("truncated", "cannot read truncated"),
         ("absent", "cannot read absent"),
@@ -310,4 +316,52 @@ fn logs_of_real_brokers_are_read_plain_or_gzipped() {
     assert_eq!(found["verdict"]["level"], "warning");
     profile(dir.path(), "--broker-log=/dev/zero").expect(3);
     profile(dir.path(), "--max-window=1s").expect(2);
+}
+
+#[test]
+fn a_broker_log_needs_no_flag() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&dir.path().join("data"), 0, &batches(&[(b"a", Some(value(4)))]));
+    let settings = vec![(0, "KafkaConfig values:\n\tlog.dirs = /absent\n".to_owned())];
+    write(dir.path(), "server.log", &[settings, load(0, 1, 20)].concat());
+
+    for (args, ids) in [("server.log", Value::Null), ("data server.log", json!(1))] {
+        let found = profile(dir.path(), &format!("{args} --format=json")).expect(0).json();
+        assert_eq!(found["observedWindows"][0]["seconds"], 24.0);
+        assert_eq!(found["ids"], ids);
+    }
+}
+
+#[test]
+fn a_load_that_lacks_its_first_or_last_line_gives_a_lower_bound_and_no_pass() {
+    let dir = tempfile::tempdir().unwrap();
+    for (lines, gap, length) in [(1..4, "elections", "24 s"), (0..3, "completions", "20 s")] {
+        write(dir.path(), "log", &load(0, 1, 20)[lines]);
+        let found = profile(dir.path(), "log --max-window=30s --format=json").expect(1).json();
+        assert_eq!(found["brokerLogCoverage"]["gaps"], json!([gap]));
+        assert_eq!(
+            found["verdict"]["headline"],
+            format!("Kafka's longest load window was at least {length}")
+        );
+    }
+}
+
+#[test]
+fn the_time_between_two_files_is_not_claimed() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "old", &load(0, 1, 1));
+    write(dir.path(), "new", &load(3605, 5, 1));
+    let text = unwrapped(&profile(dir.path(), "new old").expect(0));
+    assert!(
+        text.contains("from 2026-11-30 19:30:00 to 2026-11-30 20:30:10, except for up to 1 h between"),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_startup_without_a_load_explains_a_producers_error_14() {
+    let dir = tempfile::tempdir().unwrap();
+    write(dir.path(), "log", &[coordinator(0, "Starting up.")]);
+    let refusal = profile(dir.path(), "log").expect(3).stderr;
+    assert!(refusal.contains("nothing to load") && refusal.contains("waits for producer ids"), "{refusal}");
 }

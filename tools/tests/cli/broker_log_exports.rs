@@ -305,3 +305,28 @@ fn a_last_record_that_is_cut_off_before_its_time_does_not_refuse_a_log() {
     let cut = &export[..export.rfind("\"ts\"").unwrap()];
     assert_eq!(windows(cut)[0], windows(&export)[0]);
 }
+
+#[test]
+fn an_export_that_says_it_was_cut_gives_a_lower_bound_unless_its_last_page_follows() {
+    // Only the first loads, which have finished.
+    let lines = &broker_log()[..18];
+    let events = each(lines, |line| json!({"message": line.text()}));
+    let hits = |hits: &Value| json!({"hits": {"total": {"value": 18, "relation": "gte"}, "hits": hits}});
+    let pages = [
+        (hits(&events), hits(&json!([]))),
+        (json!({"rows": events, "cursor": "a"}), json!({"rows": []})),
+        (json!({"entries": events, "nextPageToken": "a"}), json!({"entries": []})),
+    ];
+    let mut exports = pages.map(|(first, last)| (first.to_string(), format!("{first}\n{last}"))).to_vec();
+    let grafana = |note| format!("Line limit: \"{note}\"\n{}", plain(lines));
+    exports.push((
+        grafana("18 reached, received logs cover 2% of your selected time range"),
+        grafana("1000 (18 returned)"),
+    ));
+
+    for (cut, whole) in exports {
+        let found = run(&cut).expect(3).json();
+        assert_eq!(found["verdict"]["headline"], "Kafka's longest load window was at least 45 s", "{cut}");
+        assert_eq!(run(&whole).expect(0).json()["brokerLogCoverage"]["gaps"], json!([]), "{whole}");
+    }
+}

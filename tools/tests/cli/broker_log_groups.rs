@@ -161,15 +161,23 @@ fn a_truncated_line_is_counted_and_the_share_coordinator_is_ignored() {
 #[test]
 fn the_loads_of_both_coordinators_are_gated_unless_one_is_selected() {
     let transactions = "[Transaction State Manager 1]: Finished loading 9 transaction metadata from __transaction_state-0 in 5 milliseconds.";
-    let entries = [(1, transactions), (50, &finished(2, 40_000))];
+    let elected = "[TransactionCoordinator id=1] Elected as the txn coordinator for partition 0 at epoch 2";
+    let completed = "[Transaction State Manager 1]: Completed loading transaction metadata from __transaction_state-0 for coordinator epoch 2";
+    let entries = [
+        (0, elected),
+        (1, transactions),
+        (1, completed),
+        (10, &format!("{SCHEDULED} 2")),
+        (50, &finished(2, 40_000)),
+    ];
     let found = run(&entries, "--max-window=30s").expect(1).json();
     assert_eq!(
         (column(&found["observedWindows"], "ids"), &found["verdict"]["longerWindow"]),
         (json!([9]), &json!("__consumer_offsets"))
     );
     run(&entries, "--max-window=30s --coordinator=transaction").expect(0);
-    run(&entries[1..], "--max-window=50s").expect(0);
-    run(&entries[..1], "--max-window=30s --coordinator=both").expect(3);
+    run(&entries[3..], "--max-window=50s").expect(0);
+    run(&entries[..3], "--max-window=30s --coordinator=both").expect(3);
 }
 
 #[test]

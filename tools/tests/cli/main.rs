@@ -4,6 +4,7 @@
 
 mod abort;
 mod broker_log;
+mod broker_log_coverage;
 mod broker_log_exports;
 mod broker_log_groups;
 mod checkpoint;

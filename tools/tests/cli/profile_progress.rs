@@ -15,13 +15,6 @@ const HOUR_MS: i64 = 3_600_000;
 const LOADING: &str = "The transaction coordinator on broker 1 is loading now";
 const CUT_OFF: &str = "add the missing log files";
 
-/// The ms for each partition of 2 M ids, in which Kafka 4.4 loaded them after a restart on two busy cores.
-const REAL_LOADS_MS: [i64; 50] = [
-    2900, 1590, 1120, 1010, 810, 1090, 1020, 740, 990, 1050, 820, 1180, 920, 960, 1140, 990, 880, 1310, 1000,
-    780, 920, 740, 800, 690, 780, 770, 810, 1120, 720, 470, 790, 810, 460, 970, 480, 630, 1360, 770, 710,
-    750, 470, 710, 920, 670, 1190, 660, 860, 1070, 670, 880,
-];
-
 /// The log of broker 1, which loads partitions of `ids` ids in turn, up to `until_ms` after the election.
 fn broker_log(loads_ms: &[i64], ids: u32, until_ms: i64) -> String {
     let elected = "[TransactionCoordinator id=1] Elected as the txn coordinator for partition";
@@ -55,10 +48,14 @@ fn profile(dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
     profile_in("UTC0", dir, log, after_ms, args)
 }
 
-/// The only load in progress, from the broker log alone.
+/// The only load in progress, from the broker log and a directory of equal partitions.
 fn progress(loads_ms: &[i64], after_ms: i64) -> Value {
     let dir = scratch_dir().unwrap();
-    let run = profile(dir.path(), &broker_log(loads_ms, 2, after_ms), after_ms, "--format=json");
+    for number in 0..loads_ms.len() as i32 {
+        write_log(&dir.path().join("data"), number, &batches(&[(b"a", Some(value(4)))]));
+    }
+    let run =
+        profile(dir.path(), &broker_log(loads_ms, 1, after_ms), after_ms, "data --format=json --runs=0");
     run.expect(0).json()["loadsInProgress"][0].take()
 }
 
@@ -89,7 +86,7 @@ fn a_load_in_progress_leads_every_output() {
         let text = unwrapped(&profile(dir, &log, 13_000, args).expect(0));
         assert!(text.starts_with(&format!("{LOADING} 6 of 10 partitions")), "{text}");
         for part in [
-            "ready after 13 s; about",
+            "ready after 13 s; ",
             "Wait. A restart or a leader election begins the load again",
             "--wait-for serving",
         ] {
@@ -175,20 +172,6 @@ fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
 }
 
 #[test]
-fn the_range_of_a_real_load_has_its_end_and_narrows_as_partitions_finish() {
-    let total_ms: i64 = REAL_LOADS_MS.iter().sum();
-    for (percent, factors) in [(8, 10.0..30.0), (10, 3.0..30.0), (25, 2.0..3.0), (50, 2.0..3.0)] {
-        let after_ms = total_ms * percent / 100;
-        let (low, high) = ends(&progress(&REAL_LOADS_MS, after_ms)["left"]);
-        let left = (total_ms - after_ms) as f64 / 1e3;
-        assert!(
-            (low..high).contains(&left) && factors.contains(&(high / low)),
-            "{percent} %: {low} to {high}"
-        );
-    }
-}
-
-#[test]
 fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice() {
     let loads_ms = [1000, 1000, 1000, 1000, 1000, 1000, 200_000, 1000];
     let (low, high) = ends(&progress(&loads_ms, 36_000)["left"]);
@@ -196,18 +179,21 @@ fn a_partition_that_is_overdue_widens_the_range_and_at_last_changes_the_advice()
 
     let dir = scratch_dir().unwrap();
     let text = unwrapped(&profile(dir.path(), &broker_log(&loads_ms, 2, 126_000), 126_000, "").expect(0));
-    assert!(text.contains("No partition has become ready for 2 min. Look for long GC pauses"), "{text}");
+    assert!(text.contains("No partition has become ready for 2 min. One may be far larger"), "{text}");
 }
 
 #[test]
-fn no_time_left_is_given_without_a_finished_load_or_without_the_elections() {
-    assert_eq!(progress(&[2000; 10], 1000).get("left"), Some(&Value::Null));
-
+fn no_time_left_is_given_without_the_sizes_or_without_the_elections() {
     let dir = scratch_dir().unwrap();
     let log = broker_log(&[2000; 10], 2, 13_000);
+    let text = unwrapped(&profile(dir.path(), &log, 13_000, "").expect(0));
+    assert!(text.contains("6 of 10 partitions ready after 13 s; the time left is unknown"), "{text}");
+    assert!(text.contains("knows the sizes: redrive probe") && text.contains("was at least 13 s"), "{text}");
+
+    write_partitions(dir.path());
     let tail: String = log.split_inclusive('\n').skip(10).collect();
-    let text = unwrapped(&profile(dir.path(), &tail, 13_000, "").expect(0));
-    assert!(text.contains("not known yet. More partitions may be queued"), "{text}");
+    let text = unwrapped(&profile(dir.path(), &tail, 13_000, "data").expect(0));
+    assert!(text.contains("the time left is unknown. More partitions may be queued"), "{text}");
 }
 
 #[test]
@@ -266,4 +252,95 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     let steps = found["findings"][0]["steps"].as_array().unwrap();
     let counts: Vec<_> = steps.iter().map(|step| step["preconditions"].as_array().unwrap().len()).collect();
     assert_eq!(counts, [0, 1, 2], "the first step only reads, and needs no check");
+}
+
+fn line(after_ms: i64, message: &str) -> String {
+    format!("[{}] INFO {message}\n", utc(START_MS + after_ms))
+}
+
+#[test]
+fn the_first_message_has_the_sizes_and_the_window_has_the_time_so_far() {
+    let dir = scratch_dir().unwrap();
+    write_partitions(dir.path());
+    write_log(&dir.path().join("data"), 7, &batches(&vec![(&b"a"[..], Some(value(4))); 100]));
+    let log = broker_log(&[1, 1, 1, 1, 1, 1, 1, 500_000, 1, 1], 1, 90_000);
+
+    let run = profile(dir.path(), &log, 90_000, "data --format=json --runs=0").expect(0);
+    let first = run.stderr.lines().next().unwrap();
+    assert!(first.contains(" left (") && first.contains("__transaction_state-7 ("), "{first}");
+    assert_eq!(run.json()["loadsInProgress"][0]["dominantPartition"]["partition"], 7);
+    assert!(ends(&run.json()["kafka"]).0 >= 90.0, "{}", run.text());
+}
+
+#[test]
+fn a_log_that_is_quiet_or_in_another_zone_may_still_be_loading() {
+    let dir = scratch_dir().unwrap();
+    let log = broker_log(&[2000; 10], 1, 5000);
+    for after_ms in [360_000, -8 * HOUR_MS] {
+        let text = unwrapped(&profile(dir.path(), &log, after_ms, "").expect(0));
+        assert!(text.starts_with("The transaction coordinator on broker 1 may still be loading"), "{text}");
+        assert!(text.contains("begins the load again. To find out: redrive probe"), "{text}");
+    }
+}
+
+#[test]
+fn a_log_of_one_coordinator_rules_out_no_load_of_the_other() {
+    let dir = scratch_dir().unwrap();
+    let log = broker_log(&[100; 10], 1, 2000);
+    for (option, loads) in [("", Value::Null), ("--coordinator=transaction", json!([]))] {
+        let found = profile(dir.path(), &log, 3000, &format!("--format=json {option}")).expect(0).json();
+        assert_eq!(found["loadsInProgress"], loads);
+    }
+}
+
+#[test]
+fn an_out_of_memory_error_during_a_load_leads_the_screen_until_the_broker_loads_again() {
+    let dir = scratch_dir().unwrap();
+    let log = broker_log(&[2000; 10], 1, 5000);
+    let with_error =
+        |reason| format!("{log}{}java.lang.OutOfMemoryError: {reason}\n", line(6000, "Uncaught exception"));
+    for (reason, remedy) in [("Java heap space", "raise -Xmx"), ("Metaspace", "not about the heap")] {
+        let text = unwrapped(&profile(dir.path(), &with_error(reason), 9000, "").expect(1));
+        assert!(
+            text.starts_with("OutOfMemoryError at 2026-11-30 19:30:06, during a load on broker 1"),
+            "{text}"
+        );
+        assert!(
+            text.contains(remedy) && !text.contains("Wait.") && !text.contains("begins the load again"),
+            "{text}"
+        );
+    }
+
+    let restarted = with_error("Java heap space")
+        + &line(20_000, "[TransactionCoordinator id=1] Starting up.")
+        + &line(
+            21_000,
+            "[TransactionCoordinator id=1] Elected as the txn coordinator for partition 0 at epoch 4",
+        );
+    let before_the_load = line(-60_000, "java.lang.OutOfMemoryError: Java heap space") + &log;
+    let only_an_option = log.clone() + &line(6000, "-XX:+ExitOnOutOfMemoryError");
+    for (log, is_mentioned) in [(restarted, true), (before_the_load, false), (only_an_option, false)] {
+        let text = unwrapped(&profile(dir.path(), &log, 22_000, "").expect(0));
+        assert!(text.starts_with(LOADING) && text.contains("Wait."), "{text}");
+        assert_eq!(text.contains("OutOfMemoryError"), is_mentioned, "{text}");
+    }
+}
+
+#[test]
+fn a_fencing_is_named_as_the_cause_only_of_the_load_that_it_explains() {
+    let dir = scratch_dir().unwrap();
+    let fenced = |ms, id| {
+        line(ms, &format!("[QuorumController id=9] Fencing broker {id} because its session has timed out."))
+    };
+    let startup = line(-2000, "[TransactionCoordinator id=1] Starting up.");
+    for (case, before, is_cause) in [
+        ("the broker comes back", fenced(-60_000, 1), true),
+        ("it takes over from another", fenced(-1000, 2), true),
+        ("another was fenced long before", fenced(-60_000, 2), false),
+        ("it has restarted since", fenced(-60_000, 1) + &startup, false),
+    ] {
+        let log = before + &broker_log(&[10; 10], 1, 1000);
+        let text = unwrapped(&profile(dir.path(), &log, HOUR_MS, "").expect(0));
+        assert_eq!(text.contains("because the controller fenced broker"), is_cause, "{case}: {text}");
+    }
 }

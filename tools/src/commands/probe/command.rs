@@ -44,7 +44,7 @@ const TICK: Duration = Duration::from_millis(20);
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a closed gate may say why.
 const GATE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a closed gate repeats an unchanged reason, with a new estimate of a load's time left.
+/// How often a closed gate repeats an unchanged reason, with the time that is left.
 const TIME_LEFT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
@@ -152,6 +152,8 @@ struct Update {
     /// The description of the cluster, if the gate's state is reached.
     outcome: Option<String>,
     slowest_load: Option<LoadProgress>,
+    /// See [`Gate::wait_left`].
+    wait_left: Option<Duration>,
     /// The report, if the files in `--out` are due.
     report_to_save: Option<ProbeReport>,
 }
@@ -359,18 +361,17 @@ impl Probe<'_> {
         console: &mut Console,
     ) -> Result<bool, Failure> {
         let Self { args, client, .. } = *self;
-        let load = update.slowest_load.as_ref();
         // Until a coordinator has answered, `--timeout` applies instead of `--duration`.
         let limit = if update.has_answers { args.duration } else { Some(client.timeout()) };
         match self.gate.as_ref().and_then(|gate| gate.obstacle.as_ref()) {
             Some(obstacle) if self.started.elapsed() >= client.timeout() => {
                 let limit = duration(client.timeout());
-                let reason = with_time_left(obstacle, load);
+                let reason = update.with_time_left(obstacle);
                 console.say(Style::Bad, format!("not ready after {limit} (--timeout): {reason}"));
                 Ok(true)
             }
             Some(obstacle) => {
-                messages.say(obstacle, load, console);
+                messages.say(obstacle, update, console);
                 Ok(false)
             }
             None if update.is_locked_out && polling_since.elapsed() >= client.timeout() => {
@@ -395,6 +396,7 @@ impl Probe<'_> {
             is_locked_out: !self.has_covered && state.links.values().any(|link| link.lacks_credentials),
             outcome,
             slowest_load: state.slowest_load(),
+            wait_left: self.gate.as_ref().and_then(|gate| gate.wait_left),
             warnings: mem::take(&mut state.warnings),
             report_to_save: is_save_due.then(|| state.snapshot()),
         }
@@ -441,10 +443,12 @@ impl Probe<'_> {
 }
 
 impl WaitingMessages {
-    fn say(&mut self, obstacle: &str, load: Option<&LoadProgress>, console: &mut Console) {
+    fn say(&mut self, obstacle: &str, update: &Update, console: &mut Console) {
+        let load = update.slowest_load.as_ref();
         let silence = self.said_at.elapsed();
         let has_new_obstacle = obstacle != self.obstacle && silence >= GATE_INTERVAL;
-        let has_new_estimate = load.is_some() && silence >= TIME_LEFT_INTERVAL;
+        let has_time_left = load.is_some() || update.wait_left.is_some();
+        let has_new_estimate = has_time_left && silence >= TIME_LEFT_INTERVAL;
         if !has_new_obstacle && !has_new_estimate {
             return;
         }
@@ -455,14 +459,27 @@ impl WaitingMessages {
             console.say(Style::Warning, format!("{}. {RESTART_WARNING}", load.headline()));
             self.has_warned_about_restart = true;
         }
-        console.say(Style::Dim, format!("waiting: {}", with_time_left(obstacle, load)));
+        console.say(Style::Dim, format!("waiting: {}", update.with_time_left(obstacle)));
         self.said_at = Instant::now();
         obstacle.clone_into(&mut self.obstacle);
     }
 }
 
-fn with_time_left(obstacle: &str, load: Option<&LoadProgress>) -> String {
-    load.map_or_else(|| obstacle.to_owned(), |load| format!("{obstacle}; {}", load.time_left()))
+impl Update {
+    /// Adds to a gate's obstacle for how long it will last, if that is known.
+    fn with_time_left(&self, obstacle: &str) -> String {
+        if let Some(left) = self.wait_left {
+            let whole_seconds = Duration::from_secs(left.as_secs_f64().ceil() as u64);
+            return format!("{obstacle}, so the state must last {} longer", duration(whole_seconds));
+        }
+        let Some(load) = &self.slowest_load else { return obstacle.to_owned() };
+        let text = format!("{obstacle}; {}", load.time_left());
+        match load.dominant_clause() {
+            Some(clause) => format!("{text}; {clause}"),
+            None if load.bytes.is_none() => format!("{text}, which need DESCRIBE on the cluster"),
+            None => text,
+        }
+    }
 }
 
 fn spawn<'scope>(

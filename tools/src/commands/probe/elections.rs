@@ -2,12 +2,20 @@
 //!
 //! A Kafka 4 broker can resign and be elected again while it is still loading. When that first load ends, it activates
 //! an empty coordinator, which answers without an error until a second load has filled it. Such an answer is
-//! *premature*. The only sign of it that a client can see is that the leader epoch has risen more than once.
+//! *premature*. A client can see only the leader epochs, and these three steps take one epoch each.
+//!
+//! So an answer is in doubt only if the epoch has risen three times since the partition was last served, or twice since
+//! the same broker was seen loading it. A failover takes one epoch. A restart of an only replica takes two, and so does
+//! a failover with its failback. [`last_commit`](super::last_commit) covers the one exception, a quick restart after a crash.
 
 use std::collections::BTreeMap;
 
 use crate::cluster::Leader;
 
+/// An election, a resignation and another election.
+const EPOCHS_OF_PREMATURE_ANSWER: i32 = 3;
+/// The default of `offsets.load.buffer.size`. The loader takes a partition of up to this size in one read.
+pub(super) const ONE_READ_BYTES: u64 = 5 << 20;
 /// The second load may take this many times as long as the first. It reads the same log, but the broker is now also
 /// serving requests.
 const SECOND_LOAD_FACTOR: u64 = 2;
@@ -21,9 +29,10 @@ const UNKNOWN_LOAD_MS: u64 = 30_000;
 /// The elections of one partition of `__consumer_offsets`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Elections {
-    /// The epoch from which elections are counted. It is the leader epoch of the last answer, or else the earliest that
-    /// is known.
-    settled_epoch: Option<i32>,
+    /// The last leader epoch in which the partition was served, as far as that is known.
+    settled_epoch: i32,
+    /// The Unix time in ms until which a second load may run, after an answer that was in doubt.
+    doubted_until_ms: u64,
     /// The time since which a load may have been running, in Unix ms.
     loading_since_ms: Option<u64>,
     /// For each broker whose load was not seen to end, the epoch of that load. Such a load can still be in the broker's
@@ -31,8 +40,58 @@ pub(super) struct Elections {
     unfinished: BTreeMap<i32, i32>,
     /// Whether a coordinator has reported a load or has answered.
     has_response: bool,
-    /// The least time to allow for a repeat of the current load, in ms.
-    assumed_load_ms: u64,
+    /// Set if the current load began before the probe.
+    missed_load: Option<MissedLoad>,
+}
+
+/// The part of a broker's load that it may have to repeat, if the probe has missed its start.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MissedLoad {
+    /// The least time to allow for the second load, in ms.
+    assumed_ms: u64,
+    /// The share of the load's bytes that is in doubt.
+    share: f64,
+}
+
+/// What a broker says about a partition that it leads, when the probe first finds it loading.
+pub(super) struct PartitionHistory {
+    pub(super) is_loading: bool,
+    /// By how much the leader epoch has risen since the last record. A record proves that its epoch was served.
+    pub(super) epochs_since_write: i32,
+    pub(super) bytes: Option<u64>,
+}
+
+impl PartitionHistory {
+    fn has_repeated_elections(&self) -> bool {
+        self.epochs_since_write >= EPOCHS_OF_PREMATURE_ANSWER
+    }
+}
+
+impl MissedLoad {
+    /// Returns `None` if the partitions of this broker give no reason to expect a second load.
+    pub(super) fn of(partitions: &[PartitionHistory]) -> Option<Self> {
+        let loading: Vec<_> = partitions.iter().filter(|one| one.is_loading).collect();
+        let doubtful: Vec<_> = loading.iter().copied().filter(|one| one.has_repeated_elections()).collect();
+
+        // An idle partition collects the epochs of all ordinary restarts since its last commit. If it is small, its
+        // load can outlast two elections only in the queue after a large one, which would then be in doubt too.
+        let has_busy_partition = partitions.iter().any(|one| !one.has_repeated_elections());
+        let are_small = doubtful.iter().all(|one| one.bytes.is_some_and(|bytes| bytes <= ONE_READ_BYTES));
+        if doubtful.is_empty() || (has_busy_partition && are_small) {
+            return None;
+        }
+
+        let total = |of: &[&PartitionHistory]| {
+            of.iter().try_fold(0, |sum: u64, one| Some(sum.saturating_add(one.bytes?)))
+        };
+        Some(match total(&doubtful).zip(total(&loading)) {
+            Some((doubtful_bytes, loading_bytes)) => Self {
+                assumed_ms: (doubtful_bytes / SLOW_BYTES_PER_MS).min(ASSUMED_LOAD_MS_MAX),
+                share: doubtful_bytes as f64 / loading_bytes.max(1) as f64,
+            },
+            None => Self { assumed_ms: UNKNOWN_LOAD_MS, share: 1.0 },
+        })
+    }
 }
 
 impl Elections {
@@ -41,18 +100,15 @@ impl Elections {
         !self.has_response
     }
 
-    /// Counts the elections from this epoch on, unless an earlier one is known.
-    pub(super) fn count_from(&mut self, epoch: i32) {
-        if epoch >= 0 {
-            self.settled_epoch = Some(self.settled_epoch.map_or(epoch, |known| known.min(epoch)));
-        }
+    /// Starts at the leader that the probe finds first. That leader may not have loaded yet.
+    pub(super) fn new(leader: Leader) -> Self {
+        Self { settled_epoch: leader.epoch.saturating_sub(1), ..Self::default() }
     }
 
-    /// Records that the current load began before the probe. `bytes` is the total size of the partitions of this topic
-    /// that its broker leads.
-    pub(super) fn missed_start(&mut self, bytes: Option<u64>) {
-        self.assumed_load_ms =
-            bytes.map_or(UNKNOWN_LOAD_MS, |bytes| (bytes / SLOW_BYTES_PER_MS).min(ASSUMED_LOAD_MS_MAX));
+    /// Records that the current load began before the probe, and the last earlier epoch that has a record.
+    pub(super) fn missed_start(&mut self, written_epoch: i32, load: MissedLoad) {
+        self.settled_epoch = self.settled_epoch.min(written_epoch);
+        self.missed_load = Some(load);
     }
 
     /// Records that the partition has a new leader, which may be too busy to report its load.
@@ -70,17 +126,28 @@ impl Elections {
     /// Records an answer. If it may be premature, returns how many ms the real load may still take.
     pub(super) fn answered(&mut self, leader: Leader, now_ms: u64) -> Option<u64> {
         self.has_response = true;
-        let settled_epoch = self.settled_epoch.replace(leader.epoch);
+        let settled_epoch = std::mem::replace(&mut self.settled_epoch, leader.epoch);
         let unfinished_epoch = self.unfinished.remove(&leader.id);
-        let assumed_ms = std::mem::take(&mut self.assumed_load_ms);
+        let missed_load = self.missed_load.take();
         let since_ms = self.loading_since_ms.take()?;
 
-        // An answer is suspect if the epoch has risen more than once since the last answer, or since this broker's
-        // unfinished load began.
-        let earliest_epoch = settled_epoch.into_iter().chain(unfinished_epoch).min()?;
-        let may_be_premature = leader.epoch.saturating_sub(earliest_epoch) > 1;
-        let first_load_ms = now_ms.saturating_sub(since_ms);
-        may_be_premature.then(|| assumed_ms.max(SECOND_LOAD_FACTOR * first_load_ms))
+        // This is the last epoch before any election whose load may still have been running.
+        let last_safe_epoch =
+            unfinished_epoch.map_or(settled_epoch, |epoch| settled_epoch.min(epoch.saturating_sub(1)));
+        let has_repeated_elections =
+            leader.epoch.saturating_sub(last_safe_epoch) >= EPOCHS_OF_PREMATURE_ANSWER;
+        let follows_second_load = since_ms < self.doubted_until_ms;
+        if !has_repeated_elections && !follows_second_load {
+            return None;
+        }
+
+        let watched_ms = SECOND_LOAD_FACTOR * now_ms.saturating_sub(since_ms);
+        let doubt_ms = match missed_load {
+            Some(load) => load.assumed_ms.max((watched_ms as f64 * load.share) as u64),
+            None => watched_ms,
+        };
+        self.doubted_until_ms = now_ms + doubt_ms;
+        Some(doubt_ms)
     }
 }
 
@@ -93,10 +160,23 @@ mod tests {
         let mut elections = Elections::default();
         assert_eq!(elections.answered(Leader { id: 1, epoch: 0 }, 0), None);
         elections.loading(Leader { id: 2, epoch: 1 }, 100);
-        assert_eq!(elections.answered(Leader { id: 1, epoch: 2 }, 150), Some(100));
-        for (id, epoch, doubt_ms) in [(2, 3, Some(8000)), (1, 4, None), (2, 5, None)] {
-            elections.loading(Leader { id, epoch }, 1000);
-            assert_eq!(elections.answered(Leader { id, epoch }, 5000), doubt_ms, "epoch {epoch}");
+        assert_eq!(elections.answered(Leader { id: 1, epoch: 2 }, 150), None);
+
+        for (id, epoch, start_ms, doubt_ms) in
+            [(2, 3, 1000, Some(8000)), (1, 4, 20_000, None), (2, 5, 30_000, None)]
+        {
+            elections.loading(Leader { id, epoch }, start_ms);
+            assert_eq!(elections.answered(Leader { id, epoch }, start_ms + 4000), doubt_ms, "epoch {epoch}");
+        }
+    }
+
+    #[test]
+    fn an_election_during_a_possible_second_load_is_in_doubt_too() {
+        let mut elections = Elections::default();
+        for (epoch, start_ms, doubt_ms) in [(3, 0, Some(2000)), (5, 2000, Some(2000)), (7, 6000, None)] {
+            let leader = Leader { id: 1, epoch };
+            elections.loading(leader, start_ms);
+            assert_eq!(elections.answered(leader, start_ms + 1000), doubt_ms, "epoch {epoch}");
         }
     }
 }

@@ -31,6 +31,8 @@ pub(super) struct Gate {
     stable_period: Option<StablePeriod>,
     /// Why the gate is closed, or `None` once it is open.
     pub(super) obstacle: Option<String>,
+    /// The time until the gate opens, while it waits for a possible second load.
+    pub(super) wait_left: Option<Duration>,
 }
 
 /// A period in which the goal has held, without a window or an election.
@@ -47,12 +49,14 @@ impl Gate {
             goal,
             stable_for,
             stable_period: None,
+            wait_left: None,
             obstacle: Some("no coordinator has been probed".to_owned()),
         }
     }
 
     /// Returns a description of the cluster if the gate opens.
     pub(super) fn update(&mut self, state: &PollerState) -> Option<String> {
+        self.wait_left = None;
         self.obstacle = self.find_obstacle(state);
         if self.obstacle.is_some() {
             self.stable_period = None;
@@ -66,8 +70,8 @@ impl Gate {
         if let Some(doubt) = doubt
             && held_for <= self.stable_for.saturating_add(doubt)
         {
-            self.obstacle =
-                Some(format!("{REPEATED_ELECTION}, so the state must last {} longer", duration(doubt)));
+            self.obstacle = Some(REPEATED_ELECTION.to_owned());
+            self.wait_left = Some(self.stable_for.saturating_add(doubt) - held_for);
             return None;
         }
         if held_for <= self.stable_for {

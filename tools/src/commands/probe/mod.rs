@@ -1,8 +1,8 @@
 //! `redrive probe`: records when the coordinators of a live cluster are unavailable.
 //!
 //! `command` starts a `poller`, whose threads send each coordinator a `question`. They record the periods without a
-//! good answer as `windows`. `discovery` and `names` find the coordinators, and `elections` decides whether an answer
-//! can be trusted. `gate` and `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and
+//! good answer as `windows`. `discovery` and `names` find the coordinators, and `elections` and `last_commit` decide
+//! whether an answer can be trusted. `gate` and `restart` implement `--wait-for`, and `loading` estimates the time left. `formats` and
 //! `http` present the result.
 
 mod command;
@@ -11,6 +11,7 @@ mod elections;
 mod formats;
 mod gate;
 mod http;
+mod last_commit;
 pub(super) mod loading;
 mod names;
 mod poller;

@@ -11,6 +11,7 @@
 //! instead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,9 @@ use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
-use super::elections::Elections;
-use super::loading::{LoadProgress, LoadWatch};
+use super::elections::{Elections, MissedLoad, ONE_READ_BYTES, PartitionHistory};
+use super::last_commit;
+use super::loading::{LoadProgress, LoadWatch, Sizes};
 use super::names::Names;
 use super::question::{Answer, ask, previous_epochs, probe_ids};
 use super::windows::{Cause, DELAY_MS_MAX, Partition, ProbeReport, Subject, USUAL_MIN_ISR};
@@ -152,8 +154,7 @@ impl<'a> Poller<'a> {
                     if state.is_named { Subject::Name(id.to_string()) } else { Subject::Partition(number) };
                 if topic.coordinator == Coordinator::Group {
                     let index = state.report.partitions.len();
-                    let epoch = found.leaders[range.start + number].epoch;
-                    state.elections.entry(index).or_default().count_from(epoch);
+                    state.elections.insert(index, Elections::new(found.leaders[range.start + number]));
                 }
                 state.report.partitions.push(Partition {
                     topic: topic.coordinator,
@@ -258,6 +259,7 @@ impl<'a> Poller<'a> {
         }
 
         let response = ask(broker, coordinator, ids.iter().cloned())?;
+        let premature = self.premature_answers(link, broker, &asked, &response);
         let mut state = self.state.lock();
         let now_ms = state.record_answer(link);
         if u128::try_from(response.throttle_time_ms).is_ok_and(|ms| ms > self.settings.interval.as_millis()) {
@@ -275,6 +277,7 @@ impl<'a> Poller<'a> {
             }
             match response.cause(asked_id) {
                 Ok(cause) => {
+                    let cause = if premature.contains(&partition) { Some(Cause::Loading) } else { cause };
                     if let Subject::Partition(number) = state.report.partitions[partition].subject {
                         answers.push((number as i32, cause));
                     }
@@ -293,6 +296,46 @@ impl<'a> Poller<'a> {
         self.follow_load(link, broker, &answers);
         self.read_missed_elections(link, broker, &loads_without_history);
         Ok(true)
+    }
+
+    /// Finds the large group partitions that seem to have finished a load, but lack their [`last_commit`].
+    fn premature_answers(
+        &self,
+        link @ (_, coordinator): LinkId,
+        broker: &mut Broker<'_>,
+        asked: &[usize],
+        response: &Answer,
+    ) -> Vec<usize> {
+        let state = self.state.lock();
+        let (Coordinator::Group, Some(Link { load, .. }), Some(count)) =
+            (coordinator, state.links.get(&link), NonZero::new(state.elections.len() as u32))
+        else {
+            return Vec::new();
+        };
+        let pending = load.pending();
+        let mut newly_ready = Vec::new();
+        for &partition in asked {
+            let Subject::Partition(number) = state.report.partitions[partition].subject else { continue };
+            let number = number as i32;
+            let is_large = load.sizes.bytes([&number]).is_some_and(|bytes| bytes > ONE_READ_BYTES);
+            if is_large
+                && pending.contains(&number)
+                && matches!(response.cause(&state.ids[partition]), Ok(None))
+            {
+                newly_ready.push((partition, number));
+            }
+        }
+        drop(state);
+
+        let mut premature = Vec::new();
+        for (partition, number) in newly_ready {
+            if last_commit::is_missing(broker, number, count) {
+                self.state.lock().warn_once(format!("__consumer_offsets-{number} answers without the last commit in its log, so it still loads, and \
+                     consumers can get missing or old offsets; `redrive profile --broker-log` shows for how long"));
+                premature.push(partition);
+            }
+        }
+        premature
     }
 
     /// Fetches a broker's view of the leaders, and merges it into the topology.
@@ -338,44 +381,55 @@ impl<'a> Poller<'a> {
             return;
         }
 
-        // Without the sizes, which need DESCRIBE on the cluster, the estimate counts partitions.
         let numbers: Vec<_> = answers.iter().map(|(number, _)| *number).collect();
-        let bytes = broker.partition_sizes(coordinator.topic(), &numbers).unwrap_or_default();
+        let sizes = Sizes::fetch(broker, coordinator, &numbers);
         if broker.is_connected() {
             let mut state = self.state.lock();
             state.record_answer(link);
-            state.links.entry(link).or_default().load.bytes = bytes;
+            state.links.entry(link).or_default().load.sizes = sizes;
         }
     }
 
     /// Finds the elections that preceded the probe, for group partitions that were already loading at their first
-    /// response. `loads` has the numbers of those partitions, with their leader epochs.
+    /// response. `loads` has the numbers of those partitions.
     ///
     /// A partition was served in the last epoch that has a record, so its elections are counted from that epoch.
-    fn read_missed_elections(&self, link: LinkId, broker: &mut Broker<'_>, loads: &[(i32, i32)]) {
+    fn read_missed_elections(&self, link: LinkId, broker: &mut Broker<'_>, loads: &[i32]) {
         if loads.is_empty() {
             return;
         }
-        let epochs = match previous_epochs(broker, loads) {
-            Ok(epochs) => epochs,
-            Err(error) => return tracing::debug!(%error, "cannot read the previous leader epochs"),
-        };
 
         // `elections` has the group partitions in order, so a position in it is a partition's number.
         let state = self.state.lock();
-        let numbered = state.elections.keys().zip(0..);
-        let led: Vec<i32> =
-            numbered.filter(|(index, _)| state.link_of(**index) == link).map(|(_, number)| number).collect();
+        let led = state.elections.keys().zip(0..).filter(|(index, _)| state.link_of(**index) == link);
+        let epochs: Vec<_> =
+            led.map(|(index, number)| (number, state.topology.leaders[*index].epoch)).collect();
         drop(state);
 
-        let sizes = broker.partition_sizes(Coordinator::Group.topic(), &led).ok();
-        let bytes = sizes.map(|sizes| sizes.into_values().fold(0, u64::saturating_add));
+        let mut written_epochs = match previous_epochs(broker, &epochs) {
+            Ok(epochs) => epochs,
+            Err(error) => return tracing::debug!(%error, "cannot read the previous leader epochs"),
+        };
+        // A partition without a record has no such epoch.
+        written_epochs.retain(|_, epoch| *epoch >= 0);
+        let sizes = broker.partition_sizes(Coordinator::Group.topic(), loads).unwrap_or_default();
+        let history = |(number, epoch): &(i32, i32)| {
+            Some(PartitionHistory {
+                is_loading: loads.contains(number),
+                epochs_since_write: epoch.saturating_sub(*written_epochs.get(number)?),
+                bytes: sizes.get(number).copied(),
+            })
+        };
+        let histories: Vec<_> = epochs.iter().filter_map(history).collect();
+
         let mut state = self.state.lock();
         state.record_answer(link);
+        let Some(missed_load) = MissedLoad::of(&histories) else { return };
         for (elections, number) in state.elections.values_mut().zip(0..) {
-            if let Some(epoch) = epochs.get(&number) {
-                elections.count_from(*epoch);
-                elections.missed_start(bytes);
+            if loads.contains(&number)
+                && let Some(epoch) = written_epochs.get(&number)
+            {
+                elections.missed_start(*epoch, missed_load);
             }
         }
     }
@@ -472,8 +526,8 @@ impl PollerState {
     }
 
     /// Finds the group partitions that are loading at their first response, and whose epoch shows more than one
-    /// election. Returns the number and the leader epoch of each.
-    fn loads_without_history(&self, asked: &[usize], response: &Answer) -> Vec<(i32, i32)> {
+    /// election. Returns their numbers.
+    fn loads_without_history(&self, asked: &[usize], response: &Answer) -> Vec<i32> {
         let mut loads = Vec::new();
         for &partition in asked {
             let epoch = self.topology.leaders[partition].epoch;
@@ -482,7 +536,7 @@ impl PollerState {
                 && self.elections.get(&partition).is_some_and(Elections::lacks_history)
                 && matches!(response.cause(&self.ids[partition]), Ok(Some(Cause::Loading)))
             {
-                loads.push((number as i32, epoch));
+                loads.push(number as i32);
             }
         }
         loads

@@ -4,14 +4,17 @@
 use std::collections::BTreeMap;
 use std::num::NonZero;
 
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{
-    DescribeTransactionsRequest, ListOffsetsRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
+    DescribeTransactionsRequest, FetchRequest, ListOffsetsRequest, OffsetFetchRequest,
+    OffsetForLeaderEpochRequest,
 };
 use kafka_protocol::protocol::StrBytes;
 use redrive::internals::ColdCollect;
@@ -27,6 +30,11 @@ pub(super) const DEFAULT_ID_PREFIX: &str = "redrive-probe-";
 const CONSUMER: i32 = -1;
 /// Makes ListOffsets return the record with the largest timestamp (KIP-734).
 const MAX_TIMESTAMP: i64 = -3;
+/// Makes ListOffsets return the high watermark.
+const LATEST_TIMESTAMP: i64 = -1;
+/// The last version of Fetch that a leader answers itself, without naming a preferred read replica.
+const FETCH_VERSION: i16 = 10;
+pub(super) const FETCH_BYTES: i32 = 1 << 20;
 
 /// A coordinator's response.
 pub(super) struct Answer {
@@ -112,6 +120,37 @@ pub(super) fn last_write_ms(
     // The timestamp is -1 for an empty partition, and after an error.
     let found = response.topics.iter().flat_map(|topic| &topic.partitions);
     Ok(found.filter_map(|partition| u64::try_from(partition.timestamp).ok()).max())
+}
+
+/// Reads up to [`FETCH_BYTES`] of a partition of `__consumer_offsets`, from so many `records` before its end. Returns
+/// `None` after any error, such as a missing ACL.
+pub(super) fn newest_batches(leader: &mut Broker<'_>, partition: i32, records: u64) -> Option<NewestBatches> {
+    let name = topic_name(Coordinator::Group.topic());
+    let latest =
+        ListOffsetsPartition::default().with_partition_index(partition).with_timestamp(LATEST_TIMESTAMP);
+    let topic = ListOffsetsTopic::default().with_name(name.clone()).with_partitions(vec![latest]);
+    let request = ListOffsetsRequest::default().with_replica_id(CONSUMER.into()).with_topics(vec![topic]);
+    let response = leader.call(&request, 7..=7).ok()?;
+    leader.throttle(response.throttle_time_ms);
+    let end = response.topics.first()?.partitions.first().filter(|found| found.error_code == 0)?.offset;
+
+    let newest = FetchPartition::default()
+        .with_partition(partition)
+        .with_fetch_offset(end.saturating_sub_unsigned(records).max(0))
+        .with_partition_max_bytes(FETCH_BYTES);
+    let topic = FetchTopic::default().with_topic(name).with_partitions(vec![newest]);
+    let request = FetchRequest::default().with_max_bytes(FETCH_BYTES).with_topics(vec![topic]);
+    let response = leader.call(&request, FETCH_VERSION..=FETCH_VERSION).ok()?;
+    leader.throttle(response.throttle_time_ms);
+    let bytes = response.responses.first()?.partitions.first()?.records.clone()?;
+    Some(NewestBatches { bytes, end })
+}
+
+/// The result of [`newest_batches`].
+pub(super) struct NewestBatches {
+    pub(super) bytes: Bytes,
+    /// The high watermark, which `bytes` do not reach if the records are large.
+    pub(super) end: i64,
 }
 
 /// Tests whether the user may ask about ids with this prefix, and returns the error code for one such id.

@@ -21,7 +21,7 @@ pub(super) const DELAY_MS_MAX: u64 = 1000;
 pub(super) const USUAL_MIN_ISR: usize = 2;
 
 /// The reason why the end of a window is uncertain.
-pub(super) const REPEATED_ELECTION: &str = "a group coordinator's leader epoch rose more than once, after which Kafka 4 can \
+pub(super) const REPEATED_ELECTION: &str = "a group coordinator may have been elected twice, after which Kafka 4 can \
                                             answer with missing or old offsets while it still loads";
 
 /// The reason why a client cannot use a coordinator.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 
+use super::explanation::broker_log::is_broker_log;
 use crate::cluster::ClusterFlags;
 use crate::commands::facts::LossFlags;
 use crate::input::coordinator::Coordinators;
@@ -15,7 +16,7 @@ use crate::load_model::Loader;
 /// Options of `redrive profile`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ProfileArgs {
-    /// Log directories, partitions or server.properties
+    /// Log directories, partitions, server.properties or server.log
     #[arg(value_name = "LOG_DIR", required = true)]
     pub directories: Vec<PathBuf>,
 
@@ -82,7 +83,7 @@ pub(crate) struct ProfileFlags {
     /// Exit with 1 if Kafka's window is longer, such as 30s
     ///
     /// Applies to the slowest broker's estimate, or with only --broker-log to the longest observed window. A load
-    /// in progress, one in the broker log that never finished, or a line about one that cannot be parsed, also gives 1.
+    /// in progress, or a broker log that lacks the election or the end of a load, also gives 1.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) max_window: Option<Duration>,
 
@@ -128,6 +129,11 @@ pub(crate) struct ProfileFlags {
 }
 
 impl ProfileFlags {
+    /// Takes the broker logs that were given without `--broker-log`.
+    pub(crate) fn take_broker_logs(&mut self, arguments: &mut Vec<PathBuf>) {
+        self.broker_log.extend(arguments.extract_if(.., |path| is_broker_log(path)));
+    }
+
     /// Records which options of [`ProfileArgs`] were omitted.
     pub(crate) fn with_defaults(self, matches: &clap::ArgMatches) -> Self {
         Self { has_default_runs: matches.value_source("runs") == Some(ValueSource::DefaultValue), ..self }

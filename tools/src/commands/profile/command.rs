@@ -12,8 +12,9 @@ use std::path::PathBuf;
 
 use super::args::{ProfileArgs, ProfileFlags};
 use super::explanation::broker_log::{self, BrokerLog};
-use super::explanation::logged_load::{self, LoggedLoad};
+use super::explanation::logged_load::LoggedLoad;
 use super::measure::{self, Input};
+use super::presentation::largest::LargestPartition;
 use super::presentation::out::Out;
 use super::presentation::report::Report;
 use super::presentation::situation::{Evidence, Situation};
@@ -22,7 +23,7 @@ use super::presentation::verdict::{OpenLoads, Section, unparsed};
 use super::presentation::{metrics, screen, text};
 use crate::cluster::Client;
 use crate::commands::mirror::{self, Scope};
-use crate::commands::probe::loading::{Survey, SurveyResult};
+use crate::commands::probe::loading::{NO_TRANSACTION_LOG, Survey, SurveyResult, TimeRange};
 use crate::commands::temporary_mirror::MirrorPlace;
 use crate::failure::{Failure, Status};
 use crate::input::coordinator::{Coordinator, Coordinators};
@@ -109,14 +110,27 @@ pub(crate) fn run_with(
         }
     }
 
-    let profile = profiler.conclude(reports, survey.as_ref(), console)?;
+    // An export that was cut still shows lower bounds, but is not enough for an answer.
+    let cut_export = profiler.cut_export();
+    let profile = match profiler.conclude(reports, survey.as_ref(), console) {
+        Ok(profile) => profile,
+        Err(failure) => return Err(cut_export.unwrap_or(failure)),
+    };
     if let Some(path) = &flags.metrics_file {
         metrics::save(path, &profile, flags.max_window)?;
     }
-    print(&profile, out, args.format, shows_details, console)
+    let status = print(&profile, out, args.format, shows_details, console)?;
+    cut_export.map_or(Ok(status), Err)
 }
 
 impl Profiler<'_> {
+    fn cut_export(&self) -> Option<Failure> {
+        let shortfall = self.logs.iter().find_map(|log| log.coverage.shortfall.as_ref())?;
+        Some(Failure::Input(format!(
+            "the export of the broker log is only partial, because {shortfall}; export all pages, or a shorter period"
+        )))
+    }
+
     /// Finds the loads in progress in the broker logs, given the node ids of the brokers that are known to run.
     fn find_logged_loads(&mut self, running: &[Option<i32>]) {
         // An unknown node id, on either side, matches every broker.
@@ -131,22 +145,35 @@ impl Profiler<'_> {
         for &of in self.selected.unwrap_or(&Coordinator::ALL) {
             let mut loads = LoggedLoad::find(&self.logs[of as usize], self.read_ms, is_running);
             loads.retain(|logged| !is_stopped(logged.load.broker));
+            for LoggedLoad { load, .. } in &mut loads {
+                load.sizes =
+                    measure::sizes(&self.args.directories, of, load.broker, self.logs[of as usize].loader);
+            }
             self.logged_loads[of as usize] = loads;
         }
     }
 
     /// The indexes of a coordinator's windows that were open when the broker logs were read.
     fn open_windows(&self, of: Coordinator) -> Vec<usize> {
-        self.logged_loads[of as usize].iter().map(|logged| logged.window).collect()
+        self.logged_loads[of as usize]
+            .iter()
+            .filter(|logged| logged.is_current)
+            .map(|logged| logged.window)
+            .collect()
     }
 
-    /// Reports any load in progress at once. Then profiles a copy of the logs, while a survey keeps asking the cluster
-    /// about that load. Returns the reports and the survey's result.
+    /// Reports any load in progress and any large partition at once. Then profiles a copy of the logs, while a survey
+    /// keeps asking the cluster about that load. Returns the reports and the survey's result.
     fn measure_cluster(
         &mut self,
         console: &mut Console,
     ) -> Result<(ByCoordinator<Option<Report>>, SurveyResult), Failure> {
-        let place = MirrorPlace::create()?;
+        // A broker that has run out of memory may not answer.
+        let logged = self.situation(None, &NO_REPORTS);
+        if logged.has_alarm() {
+            logged.messages().iter().for_each(|message| console.say(Style::Bad, message));
+        }
+
         let client = self.flags.cluster.client(console)?;
         let scope = Scope {
             topics: &[],
@@ -158,12 +185,31 @@ impl Profiler<'_> {
         Survey::connect(&client, self.selected, console)?.during(|first_answers| {
             let loading_brokers = Vec::from_iter(first_answers.loads.iter().map(|load| load.broker));
             self.find_logged_loads(&loading_brokers);
-            if !first_answers.loads.is_empty() {
-                self.announce(&self.situation(Some(&first_answers), &NO_REPORTS), console)?;
-            }
-            mirror::copy(&client, &place.path(), scope, console)?;
-            self.measure(&[place.path()], Some(&client), console)
-        })
+            let situation = self.situation(Some(&first_answers), &NO_REPORTS);
+let is_loading = !first_answers.loads.is_empty();
+if is_loading { self.announce(&situation, console)?; }
+let mut largest = LargestPartition::find(&first_answers, situation.loads());
+if let Some(large) = largest.take_if(|largest| largest.is_large()) { self.announce_largest(&large, console)?; }
+if is_loading {
+console.say(Style::Warning, "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops");
+}
+
+let copy = MirrorPlace::create().and_then(|place| mirror::copy(&client, &place.path(), scope, console).map(|()| place));
+// Without a copy, even a small partition's size is the only answer.
+if let (Err(Failure::Input(_)), Some(largest)) = (&copy, &largest) { self.announce_largest(largest, console)?; }
+let place = copy?;
+self.measure(&[place.path()], Some(&client), console)
+})
+    }
+
+    fn announce_largest(&self, largest: &LargestPartition, console: &mut Console) -> Result<(), Failure> {
+        if self.args.format != Format::Text {
+            console.say(Style::Warning, format!("{} {}", largest.describe(), largest.command()));
+            return Ok(());
+        }
+        let lines = console.wrap().at_most(screen::COLUMNS).lines("  ", 2, &largest.describe());
+        let written = writeln!(console.out, "{}\n    {}\n", lines.join("\n"), largest.command());
+        console.finish(written, Status::Fine).map(drop)
     }
 
     /// Prints the loads in progress before the copy, which can take minutes.
@@ -175,10 +221,6 @@ impl Profiler<'_> {
         } else {
             situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
         }
-        console.say(
-            Style::Warning,
-            "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops",
-        );
         Ok(())
     }
 
@@ -187,7 +229,7 @@ impl Profiler<'_> {
     fn announce_logged_loads(&self, console: &mut Console) {
         let survey = None;
         let situation = self.situation(survey, &NO_REPORTS);
-        if !situation.loads().is_empty() {
+        if situation.is_urgent() {
             situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
             console.say(
                 Style::Warning,
@@ -213,10 +255,14 @@ impl Profiler<'_> {
         };
         let coordinators = match self.selected {
             Some(selected) => selected.to_vec(),
-            None => or_transaction(input.coordinators()),
+            None => input.coordinators(),
         };
+        if coordinators.is_empty() && client.is_none() {
+            console.say(Style::Dim, NO_TRANSACTION_LOG);
+        }
+
         let mut reports = NO_REPORTS;
-        for of in coordinators {
+        for of in or_transaction(coordinators) {
             let log = &self.logs[of as usize];
             reports[of as usize] = Some(input.measure(of, log, &self.open_windows(of), console)?);
         }
@@ -227,9 +273,16 @@ impl Profiler<'_> {
     fn situation(&self, survey: Option<&SurveyResult>, reports: &ByCoordinator<Option<Report>>) -> Situation {
         let connection = measure::arguments(self.args, &self.flags.cluster).connection;
         let token = self.flags.cluster.token_placeholder();
+        // A broker log without a line of some coordinator does not show that it is idle. Only the lack of its topic does.
+        let has_report = reports.iter().any(Option::is_some);
+        let in_question = if has_report {
+            self.covered_coordinators(reports)
+        } else {
+            self.selected.unwrap_or(&Coordinator::ALL).to_vec()
+        };
         Situation::new(&Evidence {
             survey,
-            has_recent_broker_log: self.logs.iter().any(|log| logged_load::is_recent(log, self.read_ms)),
+            logs: in_question.iter().map(|of| &self.logs[*of as usize]).collect(),
             logged: self.logged_loads.iter().flatten().collect(),
             read_ms: self.read_ms,
             now_ms: self.flags.now.unwrap_or_else(now_ms),
@@ -241,8 +294,8 @@ impl Profiler<'_> {
 
     /// Gives a verdict on each coordinator that is selected, or else on each that the input has.
     fn conclude(
-        self,
-        reports: ByCoordinator<Option<Report>>,
+        mut self,
+        mut reports: ByCoordinator<Option<Report>>,
         survey: Option<&SurveyResult>,
         console: &mut Console,
     ) -> Result<Profile, Failure> {
@@ -252,6 +305,7 @@ impl Profiler<'_> {
         self.check_logs_have_loads(&covered, has_report, console)?;
 
         let situation = self.situation(survey, &reports);
+        self.lengthen_windows(&mut reports, &situation, survey);
         let open_windows = Coordinator::ALL.map(|of| self.open_windows(of));
         let mut sections = Vec::new();
         for ((of, report), log) in Coordinator::ALL.into_iter().zip(reports).zip(self.logs) {
@@ -265,6 +319,36 @@ impl Profiler<'_> {
         // must therefore say that the other log was not checked.
         let names_other_log = self.selected.is_none() && max_window.is_some();
         Ok(Profile::new(situation, sections, names_other_log))
+    }
+
+    /// Makes each window at least as long as a load that was seen running.
+    fn lengthen_windows(
+        &mut self,
+        reports: &mut ByCoordinator<Option<Report>>,
+        situation: &Situation,
+        survey: Option<&SurveyResult>,
+    ) {
+        let mut include = |of: Coordinator, broker, window| {
+            if let Some(report) = &mut reports[of as usize] {
+                report.analysis.kafka.include_load(broker, window);
+            }
+        };
+        for (&(broker, of), seconds) in survey.iter().flat_map(|survey| &survey.watched_seconds) {
+            include(of, Some(broker), TimeRange::exactly(*seconds));
+        }
+        for load in situation.loads() {
+            include(load.coordinator, load.broker, load.window());
+        }
+
+        for logged in self.logged_loads.iter().flatten() {
+            let of = logged.load.coordinator;
+            let window = &mut self.logs[of as usize].windows[logged.window];
+            // The time since the log's last line counts too, unless the cluster itself was asked.
+            if logged.is_current && survey.is_none() {
+                window.seconds = window.seconds.max(logged.at(self.read_ms).age.min_seconds);
+            }
+            include(of, window.broker, TimeRange::exactly(window.seconds));
+        }
     }
 
     /// The coordinators that get a verdict: those that the user has named, or else those that the input has.
@@ -328,12 +412,19 @@ fn selection(args: &ProfileArgs, flags: &ProfileFlags) -> Result<Option<&'static
 
 /// The message for a broker log that has no load of the coordinator `of`.
 fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
+    if !log.coverage.brokers.is_empty() && log.coverage.is_complete() {
+        let error_14 = of.choose(format!("; {NO_TRANSACTION_LOG}"), String::new());
+        return format!(
+            "the broker log has a startup but no load of {}, so unless it was filtered, this broker had nothing to load{error_14}",
+            of.topic()
+        );
+    }
     let line = of.choose(
         "\"Finished loading N transaction metadata\" line",
         "\"Finished loading\" line about __consumer_offsets",
     );
     format!(
-        "the broker log has no {line}; pass a server.log, plain or gzip, that covers a startup or leader change at INFO level{}",
+        "the broker log has no {line}; pass a server.log, plain or gzip, that covers a startup or leader change at INFO level; a load that began earlier may still be running, which `redrive probe --wait-for serving` shows{}",
         unparsed(log).map_or(String::new(), |text| format!(". {text}"))
     )
 }
@@ -368,6 +459,7 @@ fn print(
     // The rows of NDJSON have no place for these warnings, so they go to standard error.
     if format == Format::Ndjson {
         profile.situation.messages().iter().for_each(|message| console.say(Style::Warning, message));
+        profile.verdict.period.iter().for_each(|period| console.say(Style::Dim, period));
     }
     for Section { coordinator, verdict, .. } in &profile.sections {
         if format == Format::Ndjson {
@@ -380,9 +472,12 @@ fn print(
             let reason = if is_loading {
                 "a load is in progress"
             } else {
-                "the broker log has failed or unfinished loads, or unparsed lines"
+                "the broker log is incomplete, or has a failed load"
             };
-            console.say(Style::Bad, format!("--max-window cannot be confirmed: {reason}"));
+            console.say(
+                Style::Bad,
+                format!("--max-window cannot be confirmed: {reason} ({})", coordinator.topic()),
+            );
         }
     }
     Ok(status)

@@ -30,9 +30,10 @@ use super::statistics::scan::Scan;
 use super::statistics::scanner::Scanner;
 use super::timing::runs::{RunKind, TimedLoad, more_runs};
 use crate::cluster::{Client, ClusterFlags};
-use crate::commands::facts::{Directories, Facts, LostStart, Subject};
+use crate::commands::facts::{Directories, Facts, LostStart, Subject, node_id};
 use crate::commands::find_hanging::Connection;
 use crate::commands::mirror;
+use crate::commands::probe::loading::Sizes;
 use crate::failure::Failure;
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
@@ -363,6 +364,18 @@ fn open(directories: &[PathBuf]) -> Vec<LogDir> {
 pub(super) fn running_brokers(directories: &[PathBuf]) -> Vec<Option<i32>> {
     let held = open(directories).into_iter().filter(LogDir::is_held);
     held.map(|dir| dir.meta_properties().and_then(|meta| meta.node_id)).collect()
+}
+
+/// The sizes of a coordinator's partitions, by the replicas of `broker` where the directories have those.
+pub(super) fn sizes(
+    directories: &[PathBuf],
+    of: Coordinator,
+    broker: Option<i32>,
+    group_loader: Option<KafkaLoader>,
+) -> Sizes {
+    let mut dirs = open(directories);
+    dirs.sort_by_key(|dir| node_id(dir) != broker);
+    Sizes::list(&dirs, of, group_loader)
 }
 
 /// The node ids of the directories that no broker holds.

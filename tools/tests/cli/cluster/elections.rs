@@ -3,13 +3,14 @@
 use kafka_protocol::messages::ApiKey;
 use nix::sys::signal::Signal;
 
-use super::mock::Mock;
+use super::mock::{Mock, Partition};
+use crate::offsets_log::OffsetsLog;
 
 const LOADING: i16 = 14;
 
 #[test]
 fn only_a_group_window_with_several_elections_is_uncertain() {
-    for (leaders, is_uncertain) in [(&[1][..], false), (&[1, 0, 1], true)] {
+    for (leaders, is_uncertain) in [(&[1][..], false), (&[-1, 1], false), (&[1, 0, 1], true)] {
         let (mock, session) = Mock::with_both_coordinators();
         let wait_for_polls = || {
             for key in [ApiKey::OffsetFetch, ApiKey::DescribeTransactions].repeat(2) {
@@ -41,7 +42,7 @@ fn only_a_group_window_with_several_elections_is_uncertain() {
 
 #[test]
 fn a_gate_that_starts_during_a_load_waits_longer_if_several_elections_followed_the_last_write() {
-    for (written_epoch, is_distrusted) in [(6, false), (4, true)] {
+    for (written_epoch, is_distrusted) in [(6, false), (5, false), (4, true)] {
         let (mock, session) = Mock::with_both_coordinators();
         mock.state().partition_bytes = Some(2000);
         mock.state().offsets[0].epoch = 7;
@@ -66,5 +67,57 @@ fn a_gate_that_has_missed_the_start_of_a_load_waits_according_to_its_size() {
     let mut gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
     mock.wait_for(0, ApiKey::OffsetFetch);
     mock.state().offsets[0].error = 0;
-    gate.wait_for("the state must last 2 min");
+    // The wait is 2 min, and counts down.
+    gate.wait_for("the state must last 1 min ");
+}
+
+#[test]
+fn an_idle_partition_beside_a_busy_one_is_in_doubt_only_if_it_is_large() {
+    for (idle_bytes, is_distrusted) in [(300_000, false), (6_000_000, true)] {
+        let (mock, session) = Mock::start();
+        let written_in = |epoch| Partition {
+            epoch: 20,
+            written_epoch: Some(epoch),
+            error: LOADING,
+            ..Partition::default()
+        };
+        mock.state().offsets = vec![written_in(19), written_in(3)];
+        mock.state().partition_bytes = Some(700_000_000);
+        mock.state().replica_bytes.insert((0, 1), idle_bytes);
+
+        let gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
+        mock.wait_for(0, ApiKey::OffsetFetch);
+        mock.state().offsets.iter_mut().for_each(|partition| partition.error = 0);
+        let run = gate.finish().expect(0);
+        assert_eq!(run.stderr.contains("a possible second load"), is_distrusted, "{}", run.stderr);
+    }
+}
+
+#[test]
+fn a_gate_stays_closed_while_a_coordinator_lacks_the_last_commit_in_its_log() {
+    let (mock, session) = Mock::start();
+    let partition = |log: &OffsetsLog, error| Partition {
+        batches: log.segments.concat(),
+        end: log.end,
+        error,
+        ..Partition::default()
+    };
+    // The mock's coordinator answers with offset 30.
+    let mut log = OffsetsLog::at(0);
+    log.commit("billing", 1, 31);
+    mock.state().offsets = vec![partition(&log, LOADING)];
+    mock.state().held = Some(vec!["billing"]);
+    mock.state().partition_bytes = Some(10_000_000);
+
+    let mut gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
+    mock.wait_for(0, ApiKey::OffsetFetch);
+    mock.state().offsets[0].error = 0;
+    gate.wait_for("__consumer_offsets-0 answers without the last commit");
+    gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS)");
+
+    // A coordinator does not serve a commit of an open transaction.
+    log.commit("billing", 1, 30).producer_id = Some(7);
+    log.commit("billing", 1, 99);
+    mock.state().offsets[0] = partition(&log, 0);
+    gate.finish().expect(0);
 }

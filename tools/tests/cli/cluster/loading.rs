@@ -50,7 +50,7 @@ fn a_live_profile_reports_a_load_before_it_copies_and_says_when_it_has_ended() {
     mock.wait_for(0, ApiKey::OffsetFetch);
     mock.state().partitions[0].stops_at = None;
     let text = unwrapped(&running.finish().expect(0));
-    assert!(text.contains("--wait-for serving The load has ended."), "{text}");
+    assert!(text.contains("redrive profile LOG_DIR The load has ended."), "{text}");
 }
 
 #[test]
@@ -63,6 +63,8 @@ fn a_load_in_progress_is_in_the_json_and_fails_a_limit() {
         run.stderr
     );
     let load = run.json()["loadsInProgress"][0].take();
+    let (shortest_window, _) = ends(&run.json()["consumerOffsets"]["kafka"]);
+    assert!(shortest_window >= load["elapsed"]["minSeconds"].as_f64().unwrap(), "{load}");
     assert_eq!(
         json!([load["topic"], load["broker"], load["partitionsReady"], load["partitions"], load["bytes"]]),
         json!(["__consumer_offsets", 0, 1, 4, 4_000_000_000_u64])
@@ -92,6 +94,40 @@ fn a_gate_shows_the_time_that_a_load_has_left() {
     gate.wait_for("(COORDINATOR_LOAD_IN_PROGRESS); about 1 min");
     finish_loads(&mock);
     gate.finish().expect(0);
+}
+
+#[test]
+fn a_gate_names_the_partition_with_most_of_the_work_and_gives_no_time_without_sizes() {
+    let (mock, session) = loading_groups();
+    mock.state().replica_bytes.insert((0, 3), 90_000_000_000);
+    session
+        .spawn("probe @ --wait-for serving")
+        .wait_for("__consumer_offsets-3 (90.0 GB) holds most of the work");
+
+    mock.state().partition_bytes = None;
+    session.spawn("probe @ --wait-for serving").wait_for("unknown without the sizes, which need DESCRIBE");
+}
+
+#[test]
+fn a_partition_that_is_too_large_to_copy_still_gets_its_range_and_the_next_step() {
+    let (mock, session) = Mock::start();
+    mock.state().partition_bytes = Some(1000);
+    mock.state().replica_bytes.insert((1, 1), 9_000_000_000_000_000);
+
+    let run = session.run("profile @").expect(3);
+    assert!(run.stderr.contains("cannot keep a temporary mirror"), "{}", run.stderr);
+    let text = unwrapped(&run);
+    assert!(
+        text.starts_with("The largest partition is __transaction_state-1, with 9.0 PB on broker 1."),
+        "{text}"
+    );
+    assert!(
+        text.contains("takes about ") && text.ends_with("on broker 1: redrive profile LOG_DIR"),
+        "{text}"
+    );
+
+    let run = session.run("profile @ --format json").expect(3);
+    assert!(run.stdout.is_empty() && run.stderr.contains("The largest partition"), "{}", run.stderr);
 }
 
 /// The Unix time in ms of a line in a real broker's log, as if that were in UTC.
@@ -144,14 +180,16 @@ fn a_real_load_is_reported_while_it_runs_and_ends_within_the_range() {
             log.split_inclusive('\n').take_while(|line| time_ms(line).is_none_or(|ms| ms <= now_ms));
         fs::write(session.path("cut.log"), written.collect::<String>()).unwrap();
         let found = session
-            .run(&format!("profile --broker-log cut.log --now {now_ms} --format json"))
+            .run(&format!(
+                "profile {} cut.log --now {now_ms} --runs 0 --format json",
+                broker.log_dir().display()
+            ))
             .expect(0)
             .json();
         let range = &found["loadsInProgress"][0]["left"];
         let left = (end_ms - now_ms) as f64 / 1e3;
         println!("at {percent} %, {left} s were left: {range}");
-        // At first, no partition may have finished, so that the broker log alone gives no range.
-        let (low, high) = if range.is_null() { (0.0, 0.0) } else { ends(range) };
+        let (low, high) = ends(range);
         misses.extend((!(low..=high).contains(&left)).then_some(percent));
         assert!(percent < 50 || high <= 3.0 * low, "{range}");
     }

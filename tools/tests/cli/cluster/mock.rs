@@ -41,6 +41,9 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use super::session::Session;
 use crate::common::{value, wait_for};
 
+/// A request with this leader epoch is not checked against the partition's.
+const NO_EPOCH: i32 = -1;
+
 pub(super) struct Mock(Arc<Mutex<State>>);
 
 #[derive(Default)]
@@ -229,7 +232,7 @@ impl Partition {
     }
 
     fn error_for(&self, broker: i32, epoch: i32) -> i16 {
-        match (broker == self.leader, epoch == self.epoch) {
+        match (broker == self.leader, epoch == self.epoch || epoch == NO_EPOCH) {
             (false, _) => 6,
             (_, false) => 74,
             // The log can be read while its coordinator loads.

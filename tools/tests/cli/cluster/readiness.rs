@@ -98,6 +98,19 @@ fn an_absent_topic_names_its_replication_factor() {
 }
 
 #[test]
+fn a_new_cluster_with_enough_brokers_is_told_how_to_get_its_topics() {
+    let (mock, session) = Mock::start();
+    mock.state().partitions.clear();
+    mock.state().settings =
+        vec![("offsets.topic.replication.factor", "2"), ("transaction.state.log.replication.factor", "1")];
+
+    let message = session.run(&format!("{GATE} --timeout 0s")).expect(3).stderr;
+    assert!(message.contains("no client has needed them yet") && message.contains("--group ID"), "{message}");
+    assert!(!message.contains("replication.factor"), "{message}");
+    session.says("profile @", 3, "while a broker waits for producer ids");
+}
+
+#[test]
 fn the_gate_stays_closed_if_a_topic_cannot_be_created() {
     let (mock, session) = Mock::start();
     mock.state().settings = vec![("offsets.topic.replication.factor", "2")];

@@ -1,14 +1,18 @@
 //! A load that is running now: how far it has come, and how much longer it will take. `profile` uses this too.
 //!
-//! Read `pace` first, which predicts later loads from finished ones, and then `progress`, which applies it to one
-//! coordinator. `watch` follows a load through a coordinator's answers, and `survey` collects those for `profile`.
+//! `sizes` gives each partition a modelled time, with the help of an `excerpt`. `pace` predicts later loads from
+//! finished ones, and `progress` applies both to one coordinator. `watch` follows a load through a coordinator's
+//! answers, and `survey` collects those for `profile`.
 
+mod excerpt;
 mod pace;
 mod progress;
+mod sizes;
 mod survey;
 mod watch;
 
-pub(crate) use pace::{Sample, TimeRange, pace};
+pub(crate) use pace::{Remaining, Sample, TimeRange, pace};
 pub(crate) use progress::{Age, FinishedLoad, LoadProgress, OpenLoad, RESTART_WARNING};
-pub(crate) use survey::{Survey, SurveyResult};
+pub(crate) use sizes::{LARGE_BYTES, Sizes};
+pub(crate) use survey::{NO_TRANSACTION_LOG, Survey, SurveyResult};
 pub(super) use watch::LoadWatch;

@@ -13,10 +13,13 @@ const WIDEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 4.0, high
 /// The range with full evidence. What remains is mostly the change in the machine's other work, and
 /// the garbage collector, which takes longer as the heap fills.
 const NARROWEST: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0 / 1.65, high_seconds: 1.65 };
-/// The evidence is full once `ENOUGH_LOADS` loads of similar size have finished, and they are at least `ENOUGH_SHARE`
-/// of the work.
+/// The range is narrowest once this many loads of similar size have finished.
 const ENOUGH_LOADS: f64 = 4.0;
+/// The finished loads replace the assumed pace once they are this share of the work.
 const ENOUGH_SHARE: f64 = 0.07;
+/// A finished load says how fast a partition of up to this many times its size will load. A far larger one has other
+/// records, and its time does not depend on the fixed costs that dominate a small load.
+const SIMILAR_SIZE_FACTOR: f64 = 2.0;
 /// The measured pace is that of the newest loads that make up this share of the finished work.
 const RECENT_SHARE: f64 = 0.5;
 
@@ -49,6 +52,21 @@ impl TimeRange {
         }
     }
 
+    /// Raises the estimate and both ends to those of `least`.
+    pub(crate) fn at_least(self, least: Self) -> Self {
+        self.zip(least, f64::max)
+    }
+
+    /// A time without a range.
+    pub(crate) fn exactly(seconds: f64) -> Self {
+        Self::around(seconds, 1.0)
+    }
+
+    /// Moves towards `other` by a `weight` from 0 to 1. Errors are factors, so the scale is logarithmic.
+    fn towards(self, other: Self, weight: f64) -> Self {
+        self.zip(other, |from, to| from.powf(1.0 - weight) * to.powf(weight))
+    }
+
     /// Keeps the estimate, and widens the range to include another.
     pub(crate) fn including(self, other: Self) -> Self {
         Self {
@@ -66,32 +84,30 @@ pub(crate) struct Sample {
     pub(crate) seconds: f64,
 }
 
-/// The time per unit of size for the loads that are left, whose total size is `size_left`.
+/// The loads that are left, in the unit of a [`Sample`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Remaining {
+    pub(crate) total: f64,
+    pub(crate) largest: f64,
+}
+
+/// The time per unit of size for the loads that are left.
 ///
 /// `loads` is the number of loads that have finished. `samples` has the most recent of them, oldest first. `assumed` is
-/// the pace before any load has finished. The result is `None` if there is neither a sample nor an assumed pace.
-pub(crate) fn pace(
-    samples: &[Sample],
-    loads: usize,
-    size_left: f64,
-    assumed: Option<TimeRange>,
-) -> Option<TimeRange> {
+/// the pace before any load has finished.
+pub(crate) fn pace(samples: &[Sample], loads: usize, remaining: Remaining, assumed: TimeRange) -> TimeRange {
     let Some(measured) = recent_pace(samples) else { return assumed };
     // The JVM keeps warming up. After one load, the remaining ones are expected to take half of the measured time per
     // unit of size. After two loads they take two thirds, and so on.
     let expected = measured * loads as f64 / (loads as f64 + 1.0);
 
     let narrowest = NARROWEST.map(|factor| factor * expected);
-    let mut widest = WIDEST.map(|factor| factor * expected);
-    if let Some(assumed) = assumed {
-        widest = widest.including(assumed);
-        // With little evidence, the estimate is the geometric mean of the expected and the assumed pace.
-        widest.seconds = (expected * assumed.seconds).sqrt();
-    }
+    let mut widest = WIDEST.map(|factor| factor * expected).including(assumed);
+    // After a single load, the estimate is the geometric mean of the expected and the assumed pace.
+    widest.seconds = (expected * assumed.seconds).sqrt();
 
-    // The errors are factors, so the two ranges are mixed on a logarithmic scale.
-    let weight = evidence(samples, size_left);
-    Some(widest.zip(narrowest, |wide, narrow| wide.powf(1.0 - weight) * narrow.powf(weight)))
+    let observed = widest.towards(narrowest, weight_by_count(samples));
+    assumed.towards(observed, weight_by_size(samples, remaining))
 }
 
 /// The pace of the newest loads, or `None` if they took no measurable time.
@@ -109,14 +125,22 @@ fn recent_pace(samples: &[Sample]) -> Option<f64> {
     (seconds > 0.0).then(|| seconds / size)
 }
 
-/// How much the samples say about the remaining loads: 0 for a single one, and 1 if more would not narrow the range.
-fn evidence(samples: &[Sample], size_left: f64) -> f64 {
+/// How well the samples' own pace is known: 0 for a single one, and 1 if more would not narrow the range.
+fn weight_by_count(samples: &[Sample]) -> f64 {
     let finished: f64 = samples.iter().map(|sample| sample.size).sum();
     let squares: f64 = samples.iter().map(|sample| sample.size * sample.size).sum();
     // This is Kish's effective sample size: one large load among empty partitions counts as one.
     let loads = finished * finished / squares;
 
-    let by_count = (loads - 1.0) / (ENOUGH_LOADS - 1.0);
-    let by_share = finished / (finished + size_left) / ENOUGH_SHARE;
-    by_count.min(by_share).clamp(0.0, 1.0)
+    ((loads - 1.0) / (ENOUGH_LOADS - 1.0)).clamp(0.0, 1.0)
+}
+
+/// How much the samples say about the remaining loads, from 0 to 1.
+fn weight_by_size(samples: &[Sample], remaining: Remaining) -> f64 {
+    let finished: f64 = samples.iter().map(|sample| sample.size).sum();
+    let largest = samples.iter().map(|sample| sample.size).fold(0.0, f64::max);
+
+    let by_share = finished / (finished + remaining.total) / ENOUGH_SHARE;
+    let by_similarity = SIMILAR_SIZE_FACTOR * largest / remaining.largest;
+    by_share.min(by_similarity).min(1.0)
 }

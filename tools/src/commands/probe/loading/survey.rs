@@ -10,13 +10,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::progress::OpenLoad;
+use super::sizes::{LARGE_BYTES, Sizes};
 use super::watch::LoadWatch;
 use crate::cluster::{Bootstrap, Broker, Client, ClusterError, Topic, Topology};
 use crate::commands::probe::question::{DEFAULT_ID_PREFIX, ask, last_write_ms, probe_ids};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
-use crate::output::console::Console;
+use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
+
+/// Explains error 14 from a cluster that has nothing to load.
+pub(crate) const NO_TRANSACTION_LOG: &str = "without __transaction_state, no load delays a producer; an idempotent \
+    producer also gets COORDINATOR_LOAD_IN_PROGRESS (14) while a broker waits for producer ids, and retries; if that \
+    lasts, check the controller";
 
 /// The time between the requests to a broker during a load.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -24,7 +30,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(5);
 /// How long a load is timed before its first report, which should come within two seconds of the command.
 const TIMING_PERIOD: Duration = Duration::from_millis(1200);
-/// How long to wait for a silent broker if no other one is loading.
+/// How long to wait for a silent broker if no other one is loading or has a large partition.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A node id, and one of that broker's coordinators.
@@ -49,6 +55,10 @@ struct Answers {
     /// The brokers whose first requests have not ended.
     awaited: BTreeSet<i32>,
     has_seen_load: bool,
+    sizes: BTreeMap<CoordinatorId, Sizes>,
+    /// The partitions whose sizes were last asked for.
+    sized_partitions: BTreeMap<CoordinatorId, Vec<i32>>,
+    watched_seconds: BTreeMap<CoordinatorId, f64>,
 }
 
 /// What a survey knows at one moment.
@@ -58,6 +68,10 @@ pub(crate) struct SurveyResult {
     pub(crate) has_seen_load: bool,
     /// Why some coordinator's state is unknown.
     pub(crate) obstacle: Option<String>,
+    /// The sizes of the partitions that each broker leads.
+    pub(crate) sizes: BTreeMap<CoordinatorId, Sizes>,
+    /// The longest time for which each coordinator was seen loading, even if that load has ended.
+    pub(crate) watched_seconds: BTreeMap<CoordinatorId, f64>,
 }
 
 impl<'a> Survey<'a> {
@@ -69,11 +83,24 @@ impl<'a> Survey<'a> {
         console: &mut Console,
     ) -> Result<Self, Failure> {
         let mut bootstrap = Bootstrap::new(client, chosen.unwrap_or(&Coordinator::ALL));
-        let topology = client.retry_and_warn(console, || match chosen {
-            Some(_) => bootstrap.topology(),
-            // A denial shows in the answers, so no request tests the ACLs.
-            None => bootstrap.discover(&|_, _| Ok(0)).map(|(topology, _)| topology),
-        })?;
+        let mut lacks_transaction_log = false;
+        let topology = client.retry_and_warn(console, || {
+            let found = match chosen {
+                Some(_) => bootstrap.topology(),
+                // A denial shows in the answers, so no request tests the ACLs.
+                None => bootstrap.discover(&|_, _| Ok(0)).map(|(topology, _)| topology),
+            };
+            lacks_transaction_log = match &found {
+                Ok(topology) => topology.absent == Some(Coordinator::Transaction),
+                Err(ClusterError::Absent(_)) => matches!(chosen, None | Some([Coordinator::Transaction])),
+                Err(_) => false,
+            };
+            found
+        });
+        if lacks_transaction_log {
+            console.say(Style::Dim, NO_TRANSACTION_LOG);
+        }
+        let topology = topology?;
 
         let answers = Answers { awaited: topology.brokers.keys().copied().collect(), ..Answers::default() };
         let started = Instant::now();
@@ -116,7 +143,10 @@ impl<'a> Survey<'a> {
         } else if answers.has_seen_load {
             elapsed >= TIMING_PERIOD
         } else {
-            answers.awaited.is_empty() || elapsed >= SILENCE_MAX
+            let mut largest = answers.sizes.values().filter_map(Sizes::largest);
+            let has_large_partition = largest.any(|(_, replica)| replica.bytes >= LARGE_BYTES);
+            let limit = if has_large_partition { TIMING_PERIOD } else { SILENCE_MAX };
+            answers.awaited.is_empty() || elapsed >= limit
         }
     }
 
@@ -132,6 +162,8 @@ impl<'a> Survey<'a> {
             loads: loads.collect(),
             has_seen_load: answers.has_seen_load,
             obstacle: error.or(silence),
+            sizes: answers.sizes.clone(),
+            watched_seconds: answers.watched_seconds.clone(),
         }
     }
 
@@ -201,6 +233,10 @@ impl<'a> Survey<'a> {
             }
         }
 
+        // The sizes come first, so that even the first report of a load has them.
+        let numbers: Vec<_> = led.iter().map(|(number, _)| *number).collect();
+        self.update_sizes((id, of), broker, &numbers);
+
         let mut causes = Vec::new();
         if !led.is_empty() {
             let answer = ask(broker, of, led.iter().map(|&(_, name)| name.clone()))?;
@@ -218,23 +254,40 @@ impl<'a> Survey<'a> {
 
         let mut answers = self.answers.lock();
         let watch = answers.watches.entry((id, of)).or_default();
-        let has_new_partitions = watch.observe(self.now_ms(), &causes);
+        let now_ms = self.now_ms();
+        let has_new_partitions = watch.observe(now_ms, &causes);
+        let pending = watch.pending();
+        if let Some(load) = watch.open_load(id, of, now_ms) {
+            let longest = answers.watched_seconds.entry((id, of)).or_default();
+            *longest = longest.max(load.age.min_seconds);
+        }
         if !has_new_partitions {
             return Ok(());
         }
-        let pending = watch.pending();
         answers.has_seen_load = true;
+        let sizes = answers.sizes.get(&(id, of)).cloned().unwrap_or_default();
+        answers.watches.entry((id, of)).or_default().sizes = sizes;
         drop(answers);
 
-        // The sizes and the last write are optional. If the user may not read them, the load is reported without them.
-        let numbers: Vec<_> = led.iter().map(|(number, _)| *number).collect();
-        let bytes = broker.partition_sizes(of.topic(), &numbers).unwrap_or_default();
+        // If the user may not read the last write, the load is reported without it.
         let last_write_ms = last_write_ms(broker, of, &pending).ok().flatten();
-        let mut answers = self.answers.lock();
-        let watch = answers.watches.entry((id, of)).or_default();
-        watch.bytes = bytes;
-        watch.last_write_ms = last_write_ms;
+        self.answers.lock().watches.entry((id, of)).or_default().last_write_ms = last_write_ms;
         Ok(())
+    }
+
+    /// Reads the sizes of the partitions that a broker leads, once for each set of partitions.
+    fn update_sizes(&self, key @ (_, of): CoordinatorId, broker: &mut Broker<'_>, led: &[i32]) {
+        if led.is_empty() || self.answers.lock().sized_partitions.get(&key).is_some_and(|known| known == led)
+        {
+            return;
+        }
+        let sizes = Sizes::fetch(broker, of, led);
+        let mut answers = self.answers.lock();
+        answers.sizes.insert(key, sizes);
+        // A request without a response is repeated in the next round.
+        if broker.is_connected() {
+            answers.sized_partitions.insert(key, led.to_vec());
+        }
     }
 }
 

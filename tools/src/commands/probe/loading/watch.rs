@@ -1,8 +1,9 @@
 //! Follows a load through the answers of one coordinator, and times each partition that becomes ready.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::progress::{Age, FinishedLoad, OpenLoad};
+use super::sizes::Sizes;
 use crate::commands::probe::windows::Cause;
 use crate::input::coordinator::Coordinator;
 
@@ -23,7 +24,7 @@ pub(crate) struct LoadWatch {
     pending: BTreeSet<i32>,
     finished: Vec<FinishedLoad>,
     /// The size of each partition, if the broker has told it.
-    pub(crate) bytes: BTreeMap<i32, u64>,
+    pub(crate) sizes: Sizes,
     /// The time of the last write to a pending partition, which preceded the load.
     pub(crate) last_write_ms: Option<u64>,
 }
@@ -76,7 +77,7 @@ impl LoadWatch {
     }
 
     /// The partitions that are not ready yet.
-    pub(super) fn pending(&self) -> Vec<i32> {
+    pub(crate) fn pending(&self) -> Vec<i32> {
         self.pending.iter().copied().collect()
     }
 
@@ -97,8 +98,9 @@ impl LoadWatch {
             finished: self.finished.clone(),
             current_seconds: seconds(self.last_ready_ms.unwrap_or(first_seen_ms), now_ms),
             age: Age { min_seconds, max_seconds: idle_seconds.filter(|idle| *idle <= IDLE_SECONDS_MAX) },
-            bytes: self.bytes.clone(),
-            ..OpenLoad::default()
+            sizes: self.sizes.clone(),
+            has_missed_start: self.last_ready_ms.is_none(),
+            has_unknown_queue: false,
         })
     }
 }

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::broker_log::{ObservedLoad, Outcome, Size, Window};
 use super::logged_load::ZONE_MS_MAX;
-use crate::commands::probe::loading::{Sample, TimeRange, pace};
+use crate::commands::probe::loading::{Remaining, Sample, TimeRange, pace};
 use crate::commands::profile::statistics::scan::Scan;
 use crate::load_model::Model;
 use crate::output::text::counted;
@@ -238,8 +238,9 @@ impl Calibration {
             |load: &Comparison| Sample { size: load.modelled_seconds, seconds: load.observed_seconds };
         let samples: Vec<_> = loads.iter().map(sample).collect();
         let unobserved_seconds = (window_seconds - total.modelled_seconds).max(0.0);
-        let rest =
-            pace(&samples, samples.len(), unobserved_seconds, Some(UNCALIBRATED)).unwrap_or(UNCALIBRATED);
+        let largest = model.loads(scans.iter().map(|scan| scan.work)).fold(0.0, f64::max);
+        let remaining = Remaining { total: unobserved_seconds, largest: largest.min(unobserved_seconds) };
+        let rest = pace(&samples, samples.len(), remaining, UNCALIBRATED);
         let rest = rest.including(TimeRange::around(rest.seconds, range));
         // The result is the mean of the observed part and the rest, weighted by their shares of the window.
         let share = (total.modelled_seconds / window_seconds).min(1.0);
@@ -292,12 +293,14 @@ mod tests {
                 seconds,
                 failed: false,
                 outcome: Outcome::Finished,
+                is_open: false,
             };
             Window {
                 topic: Coordinator::Transaction,
                 broker: Some(broker),
                 start: None,
                 start_ms: Some(0),
+                lacks_elections: false,
                 seconds,
                 size: Size::Ids(ids),
                 partitions: vec![load],
@@ -317,6 +320,7 @@ mod tests {
             seconds: 1.0,
             failed: false,
             outcome: Outcome::Finished,
+            is_open: false,
         };
         // A broker log's time zone is unknown, so a record from shortly before the load can be from after it.
         for (written_ms, lowers) in [(-20 * HOUR_MS, true), (-HOUR_MS, false)] {
@@ -353,12 +357,14 @@ mod tests {
                 seconds,
                 failed: false,
                 outcome: Outcome::Finished,
+                is_open: false,
             }];
             let window = Window {
                 topic: Coordinator::Transaction,
                 broker: None,
                 start: None,
                 start_ms: Some(0),
+                lacks_elections: false,
                 seconds,
                 size: Size::Ids(ids),
                 partitions,

@@ -279,6 +279,15 @@ pub(crate) struct Takeover {
 }
 
 impl Estimate {
+    /// Lengthens the window to that of a load on `broker` that was seen running, whatever the model says.
+    pub(crate) fn include_load(&mut self, broker: Option<i32>, window: TimeRange) {
+        self.window = self.window.at_least(window);
+        for estimate in self.brokers.iter_mut().filter(|one| one.broker.is_none() || one.broker == broker) {
+            estimate.window = estimate.window.at_least(window);
+        }
+        self.brokers.cold_sort_by(|a, b| b.window.seconds.total_cmp(&a.window.seconds));
+    }
+
     /// The broker with the largest live heap.
     pub(crate) fn fullest(&self) -> Option<&BrokerEstimate> {
         self.brokers.iter().max_by_key(|broker| broker.heap_bytes)

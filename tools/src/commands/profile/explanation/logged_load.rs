@@ -1,7 +1,8 @@
 //! Decides whether a broker log ends in a load that is still running, or was only cut off during one.
 //!
 //! The load counts as running if the log's last line is recent. The log's times have no zone, so they are tried both as
-//! UTC and in this machine's zone. If the broker is known to be running, the line may be recent in any zone.
+//! UTC and in this machine's zone. If the broker is known to be running, the line may be recent in any zone. Any other
+//! load that the log ends in may still be running, because a broker can be quiet for as long as one partition takes.
 //!
 //! A *window* is a period in which a broker was loading at least one partition.
 
@@ -17,14 +18,12 @@ use crate::commands::probe::loading::{Age, FinishedLoad, OpenLoad};
 
 /// The largest offset of a time zone from UTC.
 pub(super) const ZONE_MS_MAX: i64 = 14 * 3_600_000;
-/// A last line is recent up to this age. A broker can be silent while it reads one large partition.
+/// A last line is recent up to this age.
 const RECENT_MS: i64 = 300_000;
 /// How far the broker's clock may be ahead of this machine's.
 const CLOCK_SKEW_MS: i64 = 60_000;
-/// Two times that differ by less than this count as equal, because a log's layout may print only whole seconds.
-const RESOLUTION_SECONDS: f64 = 1.1;
 
-/// A load that a broker log ends in, and that is taken to be still running.
+/// A load that a broker log ends in.
 #[derive(Debug)]
 pub(crate) struct LoggedLoad {
     /// The index of its window in the broker log.
@@ -35,13 +34,15 @@ pub(crate) struct LoggedLoad {
     pub(crate) last_line_ms: i64,
     /// The Unix time of that line, if it is recent.
     pub(crate) recent_ms: Option<i64>,
+    /// Whether the load is taken to be running now. If not, it only may be.
+    pub(crate) is_current: bool,
 }
 
 impl LoggedLoad {
     /// Returns at most one load for each broker. `is_running` says whether a broker is known to be running.
     pub(crate) fn find(log: &BrokerLog, now_ms: i64, is_running: impl Fn(Option<i32>) -> bool) -> Vec<Self> {
         let mut found = Vec::new();
-        for (&broker, &last_line_ms) in &log.last_line_ms {
+        for (&broker, &last_line_ms) in &log.coverage.last_line_ms {
             let Some(window) = log.windows.iter().rposition(|window| window.broker == broker) else {
                 continue;
             };
@@ -50,9 +51,10 @@ impl LoggedLoad {
             let recent_ms = recent_time(last_line_ms, now_ms);
             // No zone explains a larger difference, so such a log is an old file even if its broker runs.
             let may_be_recent = now_ms.abs_diff(last_line_ms) <= (ZONE_MS_MAX + RECENT_MS).unsigned_abs();
-            if recent_ms.is_some() || (may_be_recent && is_running(broker)) {
-                found.push(Self { window, load, last_line_ms, recent_ms });
-            }
+            let reaches_present = recent_ms.is_some() || (may_be_recent && is_running(broker));
+            // The end of the load may be in the part of an export that was cut off.
+            let is_current = reaches_present && log.coverage.shortfall.is_none();
+            found.push(Self { window, load, last_line_ms, recent_ms, is_current });
         }
         found
     }
@@ -64,7 +66,8 @@ impl LoggedLoad {
             let silence = read_ms.saturating_sub(recent_ms).max(0) as f64 / 1e3;
             load.current_seconds += silence;
             load.age.min_seconds += silence;
-            load.age.max_seconds = Some(load.age.min_seconds);
+            load.age.max_seconds = (!load.has_unknown_queue).then_some(load.age.min_seconds);
+            load.has_missed_start = false;
         }
         load
     }
@@ -82,12 +85,15 @@ impl LoggedLoad {
 
         if logged.pending == live.pending {
             live.current_seconds = live.current_seconds.max(logged.current_seconds);
+            live.has_missed_start &= logged.has_missed_start;
         }
         if logged.age.min_seconds > live.age.min_seconds {
             live.age = logged.age;
         }
         // After a failover, the broker also serves partitions that were never part of this load.
-        live.ready.retain(|number| logged.ready.contains(number) || logged.pending.contains(number));
+        if !logged.has_unknown_queue {
+            live.ready.retain(|number| logged.ready.contains(number) || logged.pending.contains(number));
+        }
         // Where both sources have timed a partition, the log's time is used. The log's loads are older, so they go
         // first.
         live.finished.retain(|load| load.partitions.iter().all(|number| !logged.ready.contains(number)));
@@ -95,9 +101,9 @@ impl LoggedLoad {
     }
 }
 
-/// Whether a log reaches the present, so that it would show a load in progress.
-pub(crate) fn is_recent(log: &BrokerLog, now_ms: i64) -> bool {
-    log.last_line_ms.values().any(|ms| recent_time(*ms, now_ms).is_some())
+/// Whether a log would show any load that is in progress at `now_ms`.
+pub(crate) fn shows_the_present(log: &BrokerLog, now_ms: i64) -> bool {
+    log.coverage.shows_the_present(|ms| recent_time(ms, now_ms).is_some())
 }
 
 /// The state of a window at the log's last line. Returns `None` if its loads had ended by then, or if the broker's
@@ -106,8 +112,7 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
     // All times below are seconds from the start of the window.
     let end = |load: &ObservedLoad| load.start_seconds + load.wait_seconds + load.seconds;
     let elapsed = last_line_ms.saturating_sub(window.start_ms?) as f64 / 1e3;
-    // An unfinished load lasts until the last line of its process. It is still pending if that is the log's last line.
-    let queue: Vec<_> = window.unfinished().filter(|load| elapsed - end(load) < RESOLUTION_SECONDS).collect();
+    let queue: Vec<_> = window.unfinished().filter(|load| load.is_open).collect();
     let first_election = queue.iter().map(|load| load.start_seconds).reduce(f64::min)?;
     let pending: BTreeSet<_> = queue.iter().map(|load| load.partition).collect();
 
@@ -117,10 +122,6 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
     let timed =
         |load: &&ObservedLoad| FinishedLoad { partitions: vec![load.partition], seconds: load.seconds };
 
-    // If the log lacks the lines about the elections, a partition first appears when the previous one has finished.
-    // More partitions may then be waiting than the log shows.
-    let appeared_after_last_load = !finished.is_empty() && first_election >= last_end - 0.001;
-    let has_unknown_queue = pending.len() == 1 && appeared_after_last_load;
     Some(OpenLoad {
         coordinator: window.topic,
         broker: window.broker,
@@ -129,7 +130,9 @@ fn open_load(window: &Window, last_line_ms: i64) -> Option<OpenLoad> {
             .map(|load| load.partition)
             .filter(|number| !pending.contains(number))
             .collect(),
-        has_unknown_queue,
+        has_unknown_queue: window.lacks_elections,
+        // The time since the last line is unknown, unless that line is recent.
+        has_missed_start: true,
         pending,
         finished: finished.iter().map(timed).collect(),
         current_seconds: (elapsed - last_end.max(first_election)).max(0.0),

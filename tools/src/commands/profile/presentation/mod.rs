@@ -6,6 +6,8 @@
 pub(super) mod content;
 pub(super) mod histograms;
 pub(super) mod html;
+pub(super) mod largest;
+mod log_evidence;
 pub(super) mod metrics;
 pub(super) mod out;
 pub(super) mod partition;

@@ -228,5 +228,11 @@ fn details_hint(profile: &Profile, causes_shown: usize, files: &[PathBuf]) -> St
         others => format!("all steps, {} and the measurements", counted(others as u64, "more cause")),
     };
     let written = files.first().map(|report| format!(" Wrote {}.", shown_path(report)));
+    if profile.sections.iter().all(|section| section.report.is_none()) {
+        return format!(
+            "Add --details for each window, and a log directory or --bootstrap-server for the causes.{}",
+            written.unwrap_or_default()
+        );
+    }
     format!("Add --details for {more}.{}", written.unwrap_or_default())
 }

@@ -6,11 +6,12 @@
 
 use serde::{Serialize, Serializer};
 
+use super::log_evidence::periods;
 use super::report::Report;
 use super::situation::Situation;
-use super::verdict::{Section, Verdict, about, length, time};
+use super::verdict::{Section, Verdict, about, longest_length, time};
 use crate::commands::probe::loading::LoadProgress;
-use crate::commands::profile::explanation::broker_log::{BrokerLog, longest};
+use crate::commands::profile::explanation::broker_log::BrokerLog;
 use crate::input::coordinator::Coordinator;
 use crate::output::html::Tone;
 
@@ -152,6 +153,7 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
         detail: [comparison_sentence.as_slice(), &details].concat().join(" "),
         max_window_exceeded: sections.iter().any(|section| section.verdict.max_window_exceeded),
         longer_window: can_compare.then_some(longer.coordinator),
+        period: periods(sections.map(|section| (section.coordinator, &section.log.coverage))),
         ..first.verdict.clone()
     };
     (verdict, comparison_sentence)
@@ -160,8 +162,8 @@ fn combine(sections: [&Section; 2]) -> (Verdict, Option<String>) {
 /// Describes the length of a section's window, for the comparison.
 fn window(section: &Section) -> String {
     let Some(report) = &section.report else {
-        return match longest(&section.log.windows, 1).pop() {
-            Some(window) => format!("{} observed", length(window)),
+        return match longest_length(&section.log) {
+            Some(length) => format!("{length} observed"),
             None => "no known load".to_owned(),
         };
     };

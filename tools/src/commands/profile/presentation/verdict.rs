@@ -14,6 +14,7 @@ use redrive::internals::ColdCollect;
 use serde::Serialize;
 
 use super::content::{AbandonedGroups, LogContent};
+use super::log_evidence::{fencing, missing_parts, periods};
 use super::report::Report;
 use crate::commands::facts::{Unchecked, broker_names};
 use crate::commands::probe::loading::{LoadProgress, TimeRange};
@@ -78,10 +79,13 @@ pub(crate) struct Verdict {
     pub(crate) max_window_exceeded: bool,
     /// The facts that the input does not show, each with the reason.
     pub(crate) not_checked: Vec<String>,
+    /// The sentence of `detail` about the brokers and the period that a broker log covers.
+    #[serde(skip)]
+    pub(crate) period: Option<String>,
     /// The topic with the longer window, if there are two and that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) longer_window: Option<Coordinator>,
-    /// Whether it is unknown if `--max-window` is met, because a load is in progress or has no known end.
+    /// Whether it is unknown if `--max-window` is met, because a load is in progress or the broker log is incomplete.
     #[serde(skip)]
     pub(crate) is_undecided: bool,
     /// The sentences of `detail` about faults in the broker log.
@@ -101,7 +105,8 @@ pub(crate) struct OpenLoads<'a> {
 /// places, so those two are kept separate and can be left out.
 #[derive(Debug)]
 struct Sentences {
-    load_in_progress: Option<String>,
+    /// The load in progress, and the incidents in the broker log.
+    situation: Vec<String>,
     before_cause: Vec<String>,
     first_cause: Option<String>,
     after_cause: Vec<String>,
@@ -119,7 +124,7 @@ struct Assessment {
 /// What the broker log says about loads that failed or have no known end.
 struct LogFaults {
     /// The sentences about faults that leave a window without a known end: a lockout that lasts too long, loads that
-    /// never finished, and lines that could not be parsed.
+    /// never finished, and the parts that the broker log lacks.
     unknown_ends: Vec<String>,
     /// The sentence about a failed load that only deserves a warning.
     minor_failure: Option<String>,
@@ -144,10 +149,11 @@ impl Verdict {
         self.level == Tone::Bad
     }
 
-    /// The sentence that lists what was not checked. Only a verdict that lets the command pass has one.
+    /// The limits of the verdict: the period of a broker log and, if the command passes, what was not checked.
     pub(crate) fn caveat(&self) -> Option<String> {
         let is_wanted = !self.is_bad() && !self.not_checked.is_empty();
-        is_wanted.then(|| format!("Not checked: {}.", self.not_checked.join("; ")))
+        let not_checked = is_wanted.then(|| format!("Not checked: {}.", self.not_checked.join("; ")));
+        self.period.clone().into_iter().chain(not_checked).reduce(|first, second| format!("{first} {second}"))
     }
 
     pub(crate) fn style(&self) -> Style {
@@ -177,6 +183,7 @@ impl LogFaults {
                 }
             }
         }
+        unknown_ends.extend(missing_parts(&log.coverage));
         unknown_ends.extend(unfinished(closed));
         unknown_ends.extend(unparsed(log));
         Self { unknown_ends, minor_failure, lasting_lockout }
@@ -202,7 +209,8 @@ impl Remarks {
         let lacks_loads = log.is_given && log.windows.is_empty();
         Self {
             longest_observed: longest_window
-                .map(|window| format!("The longest window in the broker log was {}.", length(window))),
+                .and(longest_length(log))
+                .map(|length| format!("The longest window in the broker log was {length}.")),
             was_long: longest_window.is_some_and(|window| is_long(window.seconds, max_window)),
             dead_cleaner: mentions_dead_cleaner.then(|| {
                 "A log cleaner thread has died, so the log grows until that broker restarts.".to_owned()
@@ -229,10 +237,11 @@ impl OpenLoads<'_> {
 }
 
 /// Whether a partition is damaged or cannot be loaded, or the broker log ends during a lockout.
-fn has_partition_fault(report: Option<&Report>, faults: &LogFaults) -> bool {
+fn has_partition_fault(report: Option<&Report>, log: &BrokerLog, faults: &LogFaults) -> bool {
     // A load also fails when the heap runs out. Such a lockout is not a fault of the partition, because its cure is a
     // smaller log and not a repair.
-    let lacks_heap = report.is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
+    let lacks_heap = log.out_of_memory.iter().any(|error| !error.has_loaded_again)
+        || report.is_some_and(|report| report.analysis.kafka.is_heap_exceeded());
     let has_lockout_fault = faults.lasting_lockout.is_some() && !lacks_heap;
     report.is_some_and(Report::has_fault) || has_lockout_fault
 }
@@ -269,7 +278,7 @@ impl Section {
         let analysis = report.as_ref().map(|report| &report.analysis);
         let Assessment { seconds, mut level, mut headline, detail, first_cause } = match &report {
             Some(report) => estimated(report),
-            None => observed(coordinator, &log.windows, max_window),
+            None => observed(coordinator, &log, max_window),
         };
 
         let closed = open.closed_windows(&log);
@@ -281,16 +290,22 @@ impl Section {
             let topic = coordinator.topic();
             headline = format!("Partition {partition} of {topic} failed to load on {}", broker_name(broker));
         }
-        let has_fault = has_partition_fault(report.as_ref(), &faults);
+        if level != Tone::Bad && log.out_of_memory.iter().any(|error| !error.has_loaded_again) {
+            level = Tone::Bad;
+            headline = format!("Kafka ran out of memory while loading {}", coordinator.topic());
+        }
+        let has_fault = has_partition_fault(report.as_ref(), &log, &faults);
 
         // An estimate covers the rest of a load in progress. Without one, the window so far is only a lower bound.
         let is_lower_bound = !open.windows.is_empty() && report.is_none();
         let is_open_ended = level == Tone::Bad || !faults.unknown_ends.is_empty() || is_lower_bound;
-        let log_lacks_an_end = !faults.unknown_ends.is_empty() || !open.windows.is_empty();
+        let log_lacks_an_end = !log.coverage.is_complete() || !faults.unknown_ends.is_empty();
         let is_inconclusive = !log_lacks_an_end && report.as_ref().is_some_and(Report::is_inconclusive);
 
         let has_unended_load = log_lacks_an_end || open.current.is_some();
-        let has_warning = has_unended_load || faults.minor_failure.is_some() || remarks.has_warning();
+        let has_incident = !log.fencings.is_empty() || !log.out_of_memory.is_empty();
+        let has_warning =
+            has_unended_load || has_incident || faults.minor_failure.is_some() || remarks.has_warning();
         if level == Tone::Good && has_warning {
             level = Tone::Warning;
         }
@@ -314,13 +329,15 @@ impl Section {
         let log_warnings =
             early_answers.iter().chain(&faults.unknown_ends).chain(&faults.minor_failure).cloned().collect();
         let is_healthy = level == Tone::Good && report.is_some();
-        let mut sentences = Sentences::new(open.current, before_cause, first_cause);
+        let mut sentences = Sentences::new(open.current, &log, before_cause, first_cause);
         sentences.add_findings(faults, remarks, detail, analysis, is_healthy);
 
+        let period = periods([(coordinator, &log.coverage)]);
         let verdict = Verdict {
             level,
             headline,
-            detail: sentences.join_all(),
+            detail: sentences.join_all(period.as_slice()),
+            period,
             max_window_exceeded,
             not_checked: analysis.map(|analysis| not_checked(&analysis.unchecked)).unwrap_or_default(),
             longer_window: None,
@@ -356,9 +373,19 @@ impl Section {
 }
 
 impl Sentences {
-    fn new(load: Option<&LoadProgress>, before_cause: Vec<String>, first_cause: Option<String>) -> Self {
-        let load_in_progress = load.map(|load| format!("{}: {}.", load.headline(), load.time_left()));
-        Self { load_in_progress, before_cause, first_cause, after_cause: Vec::new() }
+    fn new(
+        load: Option<&LoadProgress>,
+        log: &BrokerLog,
+        before_cause: Vec<String>,
+        first_cause: Option<String>,
+    ) -> Self {
+        let errors = log.out_of_memory.iter().map(|error| match error.has_loaded_again {
+            true => error.retrospect(),
+            false => format!("{}. {}", error.headline(), error.remedy(None)),
+        });
+        let load = load.map(|load| format!("{}: {}.", load.headline(), load.time_left()));
+        let situation = errors.chain(load).chain(fencing([log])).collect();
+        Self { situation, before_cause, first_cause, after_cause: Vec::new() }
     }
 
     /// Adds the remaining sentences. Those that matter most go before the first cause, and the others after it.
@@ -385,11 +412,9 @@ impl Sentences {
         self.after_cause.extend(remarks.no_loads);
     }
 
-    fn join_all(&self) -> String {
-        let Self { load_in_progress, before_cause, first_cause, after_cause } = self;
-        [load_in_progress.as_slice(), before_cause.as_slice(), first_cause.as_slice(), after_cause.as_slice()]
-            .concat()
-            .join(" ")
+    fn join_all(&self, period: &[String]) -> String {
+        let Self { situation, before_cause, first_cause, after_cause } = self;
+        [situation, before_cause, first_cause.as_slice(), after_cause, period].concat().join(" ")
     }
 }
 
@@ -508,8 +533,15 @@ pub(crate) fn unparsed(log: &BrokerLog) -> Option<String> {
 
 /// The length of an observed window.
 pub(crate) fn length(window: &Window) -> String {
-    let bound = if window.unfinished().next().is_some() { "at least " } else { "" };
+    let bound = if window.lacks_elections || window.unfinished().next().is_some() { "at least " } else { "" };
     format!("{bound}{}", time(window.seconds))
+}
+
+/// The length of the longest window in a broker log. It is a lower bound unless the log is complete.
+pub(crate) fn longest_length(log: &BrokerLog) -> Option<String> {
+    let window = longest(&log.windows, 1).pop()?;
+    let bound = if log.coverage.is_complete() { "" } else { "at least " };
+    Some(format!("{bound}{}", time(window.seconds)))
 }
 
 /// Assesses the window that was estimated from the coordinator's log.
@@ -585,17 +617,16 @@ fn assess_failure(report: &Report) -> Option<Assessment> {
 }
 
 /// Assesses the longest window in the broker log, for a run without the coordinator's log.
-fn observed(of: Coordinator, windows: &[Window], max_window: Option<Duration>) -> Assessment {
-    let longest = longest(windows, 1).pop();
-    let seconds = longest.map_or(0.0, |window| window.seconds);
-    let headline = match longest {
-        Some(window) => format!("Kafka's longest load window{} was {}", subject(of), length(window)),
+fn observed(of: Coordinator, log: &BrokerLog, max_window: Option<Duration>) -> Assessment {
+    let seconds = longest(&log.windows, 1).pop().map_or(0.0, |window| window.seconds);
+    let headline = match longest_length(log) {
+        Some(length) => format!("Kafka's longest load window{} was {length}", subject(of)),
         None => format!("No load of {} was found", of.topic()),
     };
-    let detail = format!(
-        "The broker log shows {}. Add a log directory or --bootstrap-server for an estimate and its causes.",
-        counted(windows.len() as u64, "window")
-    );
+    let mut detail = format!("The broker log shows {}.", counted(log.windows.len() as u64, "window"));
+    if !log.windows.is_empty() && !log.coverage.has_load_ends {
+        detail += " No load has finished in it; if a filter has removed those lines, the times are too long.";
+    }
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
     Assessment { seconds, level, headline, detail: Some(detail), first_cause: None }
 }

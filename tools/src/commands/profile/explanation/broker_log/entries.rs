@@ -4,15 +4,18 @@
 //! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's,
 //! and is preferred. The second may be in another time zone, or be the time at which a log service received the line.
 
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use redrive::internals::ColdSort;
 
 use super::cleaner::CleanerEvent;
-use super::events::{self, Event, Unparsed};
+use super::events::{self, Event, GroupEvent, Step, Unparsed};
 use super::group_events;
-use super::time::Time;
+use super::incidents::Incident;
+use super::time::{Period, Time};
 use super::timeline::{Stamp, Timeline};
+use crate::cluster::BROKERS_MAX;
 use crate::input::coordinator::Coordinator;
 
 /// The maximum number of events for each coordinator.
@@ -30,14 +33,14 @@ const MESSAGE_STARTS: [&str; 6] = [
 /// What a line says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// The first line of a process. Log recovery can take long before a coordinator starts.
+    /// An early line of a process. Log recovery can take long before a coordinator starts.
     ProcessStart,
     /// The end of a shutdown. After an error, the coordinators may not have logged theirs.
     ProcessEnd,
     Cleaner(CleanerEvent),
+    Incident(Incident),
     Coordinator {
         of: Coordinator,
-        broker: Option<i32>,
         event: Event,
     },
     /// The line with this number is about a load, but has none of the known forms.
@@ -59,15 +62,30 @@ enum TimeSource {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogEntry {
     pub(super) message: Message,
+    /// The node that the line names as its source.
+    pub(super) node: Option<i32>,
     /// The line's time, with that of the line before it and its sort key.
     pub(super) stamp: Stamp,
     source: TimeSource,
+}
+
+/// A file that has been read.
+pub(super) struct LogFile {
+    /// Oldest first.
+    pub(super) entries: Vec<LogEntry>,
+    /// The stamp of the last line.
+    pub(super) end: Stamp,
+    pub(super) period: Option<Period>,
+    /// Each node that a line names as its source, with the period of those lines if their text has times.
+    pub(super) nodes: BTreeMap<i32, Option<Period>>,
 }
 
 /// The entries of the file that is being read.
 #[derive(Default)]
 pub(super) struct Entries {
     kept: Vec<LogEntry>,
+    /// See [`LogFile::nodes`].
+    nodes: BTreeMap<i32, Option<Period>>,
     /// The times in the text of all lines, including those that are not kept.
     text_times: Timeline,
     /// The times of the JSON or CSV records.
@@ -88,9 +106,18 @@ impl Entries {
         let time = Time::of_line(text);
         let stamp = self.text_times.add(time);
         let source = if time.is_some() { TimeSource::Text } else { TimeSource::EarlierLine };
-        let mut keep = |message| self.kept.push(LogEntry { message, stamp, source });
+        let node = source_node(text);
+        if let Some(id) = node {
+            Period::include(self.nodes.entry(id).or_default(), stamp.time);
+        }
+        if self.nodes.len() > BROKERS_MAX {
+            return Err(io::Error::other(format!("it names more than {BROKERS_MAX} nodes")));
+        }
+        let mut keep = |message| self.kept.push(LogEntry { message, node, stamp, source });
 
-        if text.contains("kafka:type=kafka.Log4jController") {
+        if text.contains("kafka:type=kafka.Log4jController")
+            || text.contains("] Transition from SHUTDOWN to STARTING")
+        {
             keep(Message::ProcessStart);
         }
         if text.contains("] shut down completed") {
@@ -98,6 +125,9 @@ impl Entries {
         }
         if let Some(event) = CleanerEvent::parse(text) {
             keep(Message::Cleaner(event));
+        }
+        if let Some(incident) = Incident::parse(text) {
+            keep(Message::Incident(incident));
         }
         for of in Coordinator::ALL {
             let parsed = match of {
@@ -107,8 +137,7 @@ impl Entries {
             match parsed {
                 Ok(None) => {}
                 Ok(Some(event)) if !has_several_messages(text) => {
-                    let broker = of.choose(events::broker(text), group_events::broker(text));
-                    keep(Message::Coordinator { of, broker, event });
+                    keep(Message::Coordinator { of, event });
                 }
                 Ok(Some(_)) | Err(Unparsed) => keep(Message::Unparsed { of, line }),
             }
@@ -133,18 +162,34 @@ impl Entries {
         }
     }
 
-    /// Returns the entries, oldest first, and the stamp of the file's end.
-    pub(super) fn finish(mut self) -> io::Result<(Vec<LogEntry>, Stamp)> {
+    pub(super) fn finish(mut self) -> io::Result<LogFile> {
         self.drop_copies_without_text_time();
         let has_source = |source| self.kept.iter().any(|entry| entry.source == source);
         let uses_record_times = has_source(TimeSource::Record) || self.text_times.last.time.is_none();
         let timeline = if uses_record_times { &self.record_times } else { &self.text_times };
-        let is_in_order = timeline.is_oldest_first() && !self.is_search_result;
-        if is_in_order && !self.is_export {
-            return Ok((self.kept, timeline.last));
+        if uses_record_times {
+            // Any times in the text may be in another zone.
+            self.nodes.values_mut().for_each(|period| *period = None);
+        }
+        let is_as_written = timeline.is_oldest_first() && !self.is_search_result;
+        if self.is_export || !is_as_written {
+            self.check_times(timeline, is_as_written)?;
         }
 
-        // Each entry now needs a time. Lines that are out of order must be sorted by it. And in an export without times,
+        // Time also steps back between chunks that are out of order, so only evidence of a changed clock keeps such a
+        // file's order.
+        let mut end = timeline.last;
+        let keeps_order = is_as_written && (timeline.is_sorted() || was_clock_set_back(&self.kept));
+        if !keeps_order {
+            sort(&mut self.kept, timeline);
+            end = timeline.sorted_stamp(timeline.last.order);
+        }
+        Ok(LogFile { entries: self.kept, end, period: timeline.period, nodes: self.nodes })
+    }
+
+    /// Fails if an entry about a load has no time.
+    fn check_times(&self, timeline: &Timeline, is_as_written: bool) -> io::Result<()> {
+        // Lines that are out of order must be sorted by time. And in an export without times,
         // loads that overlap would count as separate, shorter windows. A time taken from the preceding line is valid
         // only if the file is in the order in which the broker wrote it.
         let is_undated = |entry: &LogEntry| {
@@ -154,7 +199,7 @@ impl Entries {
         };
         // The last record of a log that is being written may be cut off before its time.
         let complete = match self.kept.split_last() {
-            Some((_, earlier)) if is_in_order && timeline.last.time.is_some() => earlier,
+            Some((_, earlier)) if is_as_written && timeline.last.time.is_some() => earlier,
             _ => &self.kept[..],
         };
         if complete.iter().any(is_undated) {
@@ -163,19 +208,7 @@ impl Entries {
             ));
         }
 
-        if is_in_order {
-            return Ok((self.kept, timeline.last));
-        }
-
-        // The sort is stable and does not reorder lines with the same time. Reversing first puts those oldest first.
-        if timeline.is_mostly_newest_first() {
-            self.kept.reverse();
-        }
-        self.kept.cold_sort_by_key(|entry| entry.stamp.time.map(|time| time.ms));
-        for entry in &mut self.kept {
-            entry.stamp = timeline.sorted_stamp(entry.stamp.time);
-        }
-        Ok((self.kept, timeline.sorted_stamp(timeline.last.order)))
+        Ok(())
     }
 
     /// Drops one copy of a line that a record holds twice: whole, and as a bare message that took the record's time.
@@ -184,6 +217,7 @@ impl Entries {
         self.kept.dedup_by(|later, earlier| {
             let sources = [earlier.source, later.source];
             let is_copy = later.message == earlier.message
+                && later.node == earlier.node
                 && sources.contains(&TimeSource::Text)
                 && sources.contains(&TimeSource::Record);
             // `dedup_by` always removes `later`, so the copy to keep is moved into `earlier`.
@@ -193,6 +227,54 @@ impl Entries {
             is_copy
         });
     }
+}
+
+fn sort(entries: &mut [LogEntry], timeline: &Timeline) {
+    // The sort is stable and does not reorder lines with the same time. Reversing first puts those oldest first.
+    if timeline.is_mostly_newest_first() {
+        entries.reverse();
+    }
+    entries.cold_sort_by_key(|entry| entry.stamp.time.map(|time| time.ms));
+    for entry in entries {
+        entry.stamp = timeline.sorted_stamp(entry.stamp.time);
+    }
+}
+
+/// Whether some load ends at an earlier time than its own election.
+fn was_clock_set_back(entries: &[LogEntry]) -> bool {
+    // The earliest time of each, by node, coordinator, partition and epoch.
+    let mut elections = HashMap::new();
+    let mut ends = HashMap::new();
+    for entry in entries {
+        let (Message::Coordinator { of, event }, Some(time)) = (entry.message, entry.stamp.time) else {
+            continue;
+        };
+        let (times, partition, epoch) = match event {
+            Event::Elected { partition, epoch }
+            | Event::Group(GroupEvent { partition, epoch: Some(epoch), step: Step::Scheduled(_) }) => {
+                (&mut elections, partition, epoch)
+            }
+            Event::Completed { partition, epoch }
+            | Event::Group(GroupEvent { partition, epoch: Some(epoch), step: Step::Finished { .. } }) => {
+                (&mut ends, partition, epoch)
+            }
+            _ => continue,
+        };
+        let earliest = times.entry((entry.node, of, partition, epoch)).or_insert(time);
+        *earliest = time.min(*earliest);
+    }
+    ends.iter().any(|(load, end)| elections.get(load).is_some_and(|election| end < election))
+}
+
+/// The node id in a logging prefix of a coordinator, or in any other of the form `[BrokerServer id=1]`.
+fn source_node(text: &str) -> Option<i32> {
+    let of_any_class = || {
+        let (before, after) = text.split_once(" id=")?;
+        let (_, class) = before.rsplit_once('[')?;
+        let (id, _) = after.split_once([']', ' '])?;
+        id.parse().ok().filter(|_| class.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    };
+    events::broker(text).or_else(|| group_events::broker(text)).or_else(of_any_class)
 }
 
 /// Whether an export in an unknown format has joined several messages into one line. Reading only the first message

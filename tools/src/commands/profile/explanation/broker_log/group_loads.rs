@@ -10,6 +10,8 @@ use super::time::Time;
 #[derive(Clone, Copy)]
 struct Scheduled {
     epoch: Option<i32>,
+    /// The epoch of the last election that has found this load running.
+    latest_epoch: Option<i32>,
     /// The time of the line about the election, if that line has one.
     at: Option<Time>,
     /// The first line that says that the broker has resigned or shut down.
@@ -30,7 +32,14 @@ impl Scheduled {
             None => (now, outcome),
         };
         let outcome = if self.at.is_some() { outcome } else { Outcome::Unfinished };
-        Load { partition, start: self.at, total_ms: elapsed_ms(self.at, end), outcome, ..Load::default() }
+        Load {
+            partition,
+            start: self.at,
+            total_ms: elapsed_ms(self.at, end),
+            outcome,
+            has_election: true,
+            ..Load::default()
+        }
     }
 }
 
@@ -39,8 +48,7 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let mut queues = BTreeMap::<i32, Vec<Scheduled>>::new();
     let mut loads = Vec::new();
     let mut now = None;
-    // The restart that is added at the end closes all loads that are still open.
-    for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
+    for &(time, event) in events {
         // A restart without a time takes that of the event before it.
         now = if event == Event::Restarted { time.or(now) } else { time };
         match event {
@@ -59,6 +67,11 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
             _ => {}
         }
     }
+
+    for (partition, queue) in queues {
+        let open = queue.iter().map(|it| it.cut_short(partition, now, Outcome::Unfinished));
+        loads.extend(open.map(|load| Load { is_open: true, ..load }));
+    }
     loads
 }
 
@@ -67,12 +80,16 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
     let GroupEvent { partition, epoch, step } = event;
     let (times_ms, records) = match step {
         Step::Scheduled(_) => {
-            queue.push(Scheduled { epoch, at: now, stopped: None });
+            queue.push(Scheduled { epoch, latest_epoch: epoch, at: now, stopped: None });
             return;
         }
         // The latest election starts no load after all.
         Step::Skipped => {
-            queue.pop();
+            if let Some(skipped) = queue.pop()
+                && let Some(running) = queue.last_mut()
+            {
+                running.latest_epoch = skipped.epoch;
+            }
             return;
         }
         Step::Finished { times_ms, records, .. } => (times_ms, records),
@@ -90,12 +107,16 @@ fn apply(event: GroupEvent, now: Option<Time>, queue: &mut Vec<Scheduled>, loads
     loads.extend(ended.iter().map(|it| it.cut_short(partition, now, Outcome::Interrupted)));
 
     let mut load = Load { partition, start: now, records, failed: step == Step::Failed, ..Load::default() };
+    load.has_election = own.is_some_and(|own| own.latest_epoch >= epoch);
     // The times in the message are preferred. Without them, the load is timed from the line about its election.
     match (times_ms, own.filter(|own| own.at.is_some())) {
         (Some((total_ms, wait_ms)), _) => {
             load.total_ms = total_ms.into();
             load.wait_ms = wait_ms.into();
             load.start = now.map(|now| Time { ms: now.ms - load.total_ms, ..now });
+            if load.has_election {
+                load.count_from(own.and_then(|own| own.at));
+            }
         }
         (None, Some(own)) => {
             load.start = own.at;

@@ -54,6 +54,26 @@ pub(super) struct Load {
     pub(super) wait_ms: i64,
     pub(super) failed: bool,
     pub(super) outcome: Outcome,
+    /// Whether the log has the line about the election.
+    pub(super) has_election: bool,
+    /// Whether `total_ms` omits the time to install the ids, for lack of a "Completed" message.
+    pub(super) lacks_completion: bool,
+    /// Whether the load was still pending at the broker's last line.
+    pub(super) is_open: bool,
+}
+
+impl Load {
+    /// Moves the start back to the line about the election. Clients wait from then on, but on a busy broker the time in
+    /// a "Finished" message starts later.
+    pub(super) fn count_from(&mut self, election: Option<Time>) {
+        let delay_ms = elapsed_ms(election, self.start);
+        // A longer delay comes from a clock that was set forward.
+        if (1..HOUR_MS / 2).contains(&delay_ms) {
+            self.start = election;
+            self.total_ms += delay_ms;
+            self.wait_ms += delay_ms;
+        }
+    }
 }
 
 /// A load without its "Completed" message.
@@ -61,6 +81,7 @@ pub(super) struct Load {
 struct Pending {
     epoch: i32,
     elected: Option<Time>,
+    has_election: bool,
     /// The line that says that the load has left the queue.
     loading: Option<LoggedLine>,
     /// The first line that says that the broker has resigned or shut down.
@@ -90,6 +111,8 @@ impl Pending {
 struct Tracker {
     loads: Vec<Load>,
     pending: BTreeMap<i32, Pending>,
+    /// The epoch of each partition's last "Elected" message.
+    elected: BTreeMap<i32, i32>,
     /// The epoch of each partition's last "Completed" message.
     completed: BTreeMap<i32, i32>,
     /// Whether an error was logged. It names no partition, and belongs to the next "Finished" message.
@@ -103,11 +126,17 @@ pub(super) fn loads(events: &[Timed]) -> Vec<Load> {
     let has_completions = events.iter().any(|(_, event)| matches!(event, Event::Completed { .. }));
     let mut tracker = Tracker { has_completions, ..Tracker::default() };
     let mut now = None;
-    // The restart that is added at the end closes all loads that are still open.
-    for &(time, event) in events.iter().chain([&(None, Event::Restarted)]) {
+    for &(time, event) in events {
         // A restart without a time takes that of the event before it.
         now = if event == Event::Restarted { time.or(now) } else { time };
         tracker.apply(now, event);
+    }
+
+    while let Some((&partition, &Pending { finished, .. })) = tracker.pending.first_key_value() {
+        let added = tracker.end(partition, now, Outcome::Unfinished);
+        if let Some(index) = added.or(finished.map(|message| message.index)) {
+            tracker.loads[index].is_open = true;
+        }
     }
     tracker.loads
 }
@@ -124,7 +153,10 @@ pub(super) fn elapsed_ms(from: Option<Time>, to: Option<Time>) -> i64 {
 impl Tracker {
     fn apply(&mut self, time: Option<Time>, event: Event) {
         match event {
-            Event::Elected { partition, epoch } => self.begin(partition, epoch, time),
+            Event::Elected { partition, epoch } => {
+                self.elected.insert(partition, epoch);
+                self.begin(partition, epoch, time);
+            }
             Event::Loading { partition, epoch } => {
                 self.begin(partition, epoch, time);
                 if let Some(pending) = self.pending.get_mut(&partition).filter(|it| it.epoch == epoch) {
@@ -165,7 +197,9 @@ impl Tracker {
         let is_over = |it: &Pending| it.epoch < epoch || (it.epoch == epoch && it.finished.is_some());
         if self.pending.get(&partition).is_none_or(is_over) {
             let previous = self.end(partition, elected, Outcome::Interrupted);
-            self.pending.insert(partition, Pending { epoch, elected, previous, ..Pending::default() });
+            let has_election = self.elected.get(&partition).is_some_and(|last| *last >= epoch);
+            self.pending
+                .insert(partition, Pending { epoch, elected, has_election, previous, ..Pending::default() });
         }
     }
 
@@ -188,9 +222,12 @@ impl Tracker {
         // Kafka's loader takes the elections in order. If an interrupted load still lacks its "Finished" message, the
         // message therefore belongs to that load, and the pending load goes on.
         if let Some(index) = pending.previous.take() {
-            self.loads[index] = load;
+            load.count_from(self.loads[index].start);
+            self.loads[index] = Load { has_election: self.loads[index].has_election, ..load };
             return;
         }
+        load.has_election = pending.has_election;
+        load.count_from(pending.elected);
         pending.finished = Some(FinishedMessage { index: self.loads.len(), time });
         self.loads.push(load);
     }
@@ -236,6 +273,8 @@ impl Tracker {
                 if !has_completed {
                     load.outcome = outcome;
                 }
+            } else {
+                load.lacks_completion = load.outcome == Outcome::Finished;
             }
             return None;
         }
@@ -246,7 +285,16 @@ impl Tracker {
         let wait_ms =
             pending.loading.map_or(total_ms, |loading| elapsed_ms(start, loading.time).min(total_ms));
         let outcome = if start.is_some() { outcome } else { Outcome::Unfinished };
-        self.loads.push(Load { partition, start, total_ms, wait_ms, outcome, ..Load::default() });
+        let has_election = pending.has_election;
+        self.loads.push(Load {
+            partition,
+            start,
+            total_ms,
+            wait_ms,
+            outcome,
+            has_election,
+            ..Load::default()
+        });
         Some(self.loads.len() - 1)
     }
 }

@@ -5,14 +5,17 @@
 //! 1. `lines` splits a file. `json` and `csv` pass the fields of an export to `records`, which finds the broker's lines in them.
 //! 2. `entries` keeps the lines that `events`, `group_events` and `cleaner` recognize, and sorts them by time.
 //! 3. `loads` and `group_loads` pair the events of each broker into loads, and `windows` joins the loads that overlap.
+//! 4. `coverage` decides what those loads prove, and `incidents` finds a fencing before them or a full heap during them.
 
 mod cleaner;
+mod coverage;
 mod csv;
 mod early_answers;
 mod entries;
 mod events;
 mod group_events;
 mod group_loads;
+mod incidents;
 mod json;
 mod lines;
 mod loads;
@@ -25,9 +28,11 @@ mod timeline;
 mod windows;
 
 pub(crate) use cleaner::CleanerFaults;
+pub(crate) use coverage::{CoveredBroker, Gap, LogCoverage};
 pub(crate) use early_answers::EarlyAnswers;
 pub(crate) use events::FAILURE;
 pub(crate) use group_events::{GROUP_FAILURES, IGNORED_LOAD};
+pub(crate) use incidents::OutOfMemory;
 pub(crate) use loads::Outcome;
-pub(crate) use read::{BrokerLog, read};
+pub(crate) use read::{BrokerLog, is_broker_log, read};
 pub(crate) use windows::{Lockout, ObservedLoad, Size, Window, longest};

@@ -6,12 +6,21 @@
 pub(super) struct Pages {
     /// The largest number of matches that Elasticsearch or CloudWatch Logs Insights reports.
     matches: u64,
+    /// Whether Elasticsearch has stopped counting at `matches`.
+    has_more_matches: bool,
+    /// The number of hits in Elasticsearch's largest response, and in its smallest.
+    hits_max: u64,
+    hits_min: Option<u64>,
+    /// Whether Grafana says that its download has reached the line limit.
+    has_reached_limit: bool,
     /// The number of results in their responses.
     results: u64,
-    /// The number of CloudWatch responses that list events.
+    /// The number of responses of CloudWatch, Google Cloud Logging or Elasticsearch's SQL that list events.
     event_lists: u64,
     /// The number of responses that point to a further page. In a complete export, the last response does not.
     next_tokens: u64,
+    /// The name of the field that does so.
+    token_name: String,
     /// The last response of GetLogEvents in the current file.
     stream_page: StreamPage,
     /// Whether a file of GetLogEvents' responses ends before its stream does.
@@ -55,7 +64,11 @@ impl Pages {
                 // Logs Insights writes a count with a fraction.
                 self.matches = self.matches.max(value.parse::<f64>().unwrap_or(0.0) as u64);
             }
-            ("", "nextToken" | "NextToken") if is_present => self.next_tokens += 1,
+            ("total", "relation") => self.has_more_matches |= value == "gte",
+            ("", "nextToken" | "NextToken" | "nextPageToken" | "cursor") if is_present => {
+                self.next_tokens += 1;
+                key.clone_into(&mut self.token_name);
+            }
             ("", "nextForwardToken") if is_present => self.stream_page.forward.set(value),
             ("", "nextBackwardToken") if is_present => self.stream_page.backward.set(value),
             ("", "timed_out") => self.has_failed_search |= value == "true",
@@ -72,13 +85,24 @@ impl Pages {
     pub(super) fn add_list(&mut self, key: &str, length: u64) {
         self.has_query_results |= key == "results";
         match key {
-            "hits" | "results" => self.results += length,
+            "hits" => {
+                self.results += length;
+                self.hits_max = self.hits_max.max(length);
+                self.hits_min = Some(self.hits_min.map_or(length, |min| min.min(length)));
+            }
+            "results" => self.results += length,
+            "entries" | "rows" => self.event_lists += 1,
             "events" => {
                 self.event_lists += 1;
                 self.stream_page.is_empty = length == 0;
             }
             _ => {}
         }
+    }
+
+    /// Notes a line of text. Grafana's download begins with one like `Line limit: "1000 reached, received logs …"`.
+    pub(super) fn add_line(&mut self, text: &str) {
+        self.has_reached_limit |= text.starts_with("Line limit") && text.contains("reached");
     }
 
     /// Ends a file. A token does not name its stream, so each file must have the end of its own.
@@ -94,6 +118,13 @@ impl Pages {
         if self.results > 0 && self.results < self.matches {
             return Some(format!("it has {} of the {} results of its search", self.results, self.matches));
         }
+        // Without an exact total, only a page that is not full shows the end of the results.
+        if self.has_more_matches && self.hits_min == Some(self.hits_max) {
+            return Some(format!("its search has over {} results, and its last page is full", self.matches));
+        }
+        if self.has_reached_limit {
+            return Some("it has reached its line limit".to_owned());
+        }
         if self.has_failed_search && self.results > 0 {
             return Some("its search has timed out, or failed on some shards".to_owned());
         }
@@ -106,6 +137,6 @@ impl Pages {
             );
         }
         let lacks_last_page = self.event_lists > 0 && self.next_tokens >= self.event_lists;
-        lacks_last_page.then(|| "its last page has a nextToken".to_owned())
+        lacks_last_page.then(|| format!("its last page has a {}", self.token_name))
     }
 }

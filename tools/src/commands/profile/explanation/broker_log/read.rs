@@ -2,29 +2,34 @@
 //! turns them into windows: the periods in which that broker was loading a coordinator's partitions.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io::{self, Read};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
-use std::{io, mem};
 
 use redrive::internals::ColdSort;
 use serde::Serialize;
 
 use super::cleaner::{CleanerFaults, CleanerLog};
+use super::coverage::{BrokerEvidence, Gap, LogCoverage};
 use super::csv::CsvReader;
 use super::early_answers::{self, EarlyAnswers};
-use super::entries::{EVENTS_MAX, LogEntry, Message, too_many_events};
+use super::entries::{EVENTS_MAX, LogEntry, LogFile, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
+use super::incidents::{BrokerHistory, Fencing, LoggedIncident, OutOfMemory};
 use super::json::JsonReader;
-use super::loads::{LoggedLine, Timed, loads};
+use super::loads::{Timed, loads};
 use super::pages::Pages;
 use super::records::Records;
-use super::time::Time;
-use super::timeline::Stamp;
+use super::time::{Period, Time};
 use super::windows::{Window, windows};
 use super::{group_loads, lines, ties};
 use crate::failure::Failure;
 use crate::input::coordinator::Coordinator;
 use crate::input::load::shown_path;
 use crate::load_model::Loader;
+
+/// A broker log is recognized within this many bytes.
+const RECOGNITION_BYTES: u64 = 64 << 10;
 
 /// What the broker logs say about one coordinator.
 #[derive(Debug, Default, Serialize)]
@@ -42,9 +47,12 @@ pub(crate) struct BrokerLog {
     pub(crate) unparsed_lines: u64,
     /// The file and line number of the first unparsed line.
     pub(crate) first_unparsed_line: Option<String>,
-    /// The time of each broker's last line, in the log's own time zone. A broker that has exited has none.
-    #[serde(skip)]
-    pub(crate) last_line_ms: BTreeMap<Option<i32>, i64>,
+    #[serde(rename = "brokerLogCoverage")]
+    pub(crate) coverage: LogCoverage,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) out_of_memory: Vec<OutOfMemory>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) fencings: BTreeSet<Fencing>,
     /// The version of Kafka's loader that ran the group coordinator's last load.
     #[serde(skip)]
     pub(crate) loader: Option<Loader>,
@@ -56,58 +64,71 @@ pub(crate) struct BrokerLog {
 /// so sorting keeps the file's order even if the clock steps back.
 type Order = Option<Time>;
 
-/// Collects the events of one coordinator.
+/// What the files have of one node.
+#[derive(Default)]
+struct NodeLog {
+    /// The events of each of [`Coordinator::ALL`].
+    events: [Vec<(Order, Timed)>; 2],
+    /// The time of each coordinator's first startup.
+    startup_ms: [Option<i64>; 2],
+    /// The period of the node's lines in each file.
+    files: Vec<Period>,
+    /// Whether a coordinator has logged anything. A controller has none.
+    is_broker: bool,
+    /// The last line of any coordinator, and the end of the last shutdown.
+    last_event: Order,
+    exit: Order,
+}
+
+/// Collects the entries of all files.
 #[derive(Default)]
 struct Reader {
-    coordinator: Coordinator,
-    log: BrokerLog,
-    /// The events of each broker. The key is `None` for lines that name no broker.
-    events: BTreeMap<Option<i32>, Vec<(Order, Timed)>>,
+    logs: [BrokerLog; 2],
+    /// The key is `None` for lines whose node is unknown.
+    nodes: BTreeMap<Option<i32>, NodeLog>,
     /// The events so far, to drop duplicates. Kafka writes the same lines to `server.log` and to standard output.
-    seen: HashSet<(Option<i32>, Time, Event)>,
-    /// The number of events of all brokers.
-    count: usize,
-    /// The last time in the files that have no event, and so name no broker.
-    quiet_end: Option<Time>,
-    /// The brokers that the current file names.
-    brokers: BTreeSet<Option<i32>>,
-    /// The last line of the previous process. It is set from the first line of a new process until that process starts
-    /// its coordinator.
-    before_start: Option<LoggedLine>,
-    /// Whether the current file has had the end of a shutdown since its last event.
-    has_exited: bool,
-    /// For each file that ends with a completed shutdown, its brokers and the time of its last line in ms.
-    exits: BTreeSet<(Option<i32>, i64)>,
+    seen: HashSet<(Option<i32>, Coordinator, Time, Event)>,
+    /// The number of events of each coordinator.
+    counts: [usize; 2],
+    incidents: BTreeSet<LoggedIncident>,
+    cleaner: CleanerLog,
+    pages: Pages,
+}
+
+/// Whether a path that was given as `LOG_DIR` is a broker log: a pipe, or text with dated lines.
+pub(crate) fn is_broker_log(path: &Path) -> bool {
+    if path == Path::new("-") || path.metadata().is_ok_and(|found| found.file_type().is_fifo()) {
+        return true;
+    }
+    if !path.is_file() || path.extension().is_some_and(|extension| extension == "properties") {
+        return false;
+    }
+    let mut start = Vec::new();
+    let read = lines::open(path).and_then(|input| input.take(RECOGNITION_BYTES).read_to_end(&mut start));
+    let is_logged = |line: &str| {
+        !line.starts_with('#') && (Time::of_line(line).is_some() || line.contains("Finished loading"))
+    };
+    // Every segment and tar archive has zero bytes.
+    read.is_ok() && !start.contains(&0) && String::from_utf8_lossy(&start).lines().any(is_logged)
 }
 
 /// Reads the files, and returns what they say about each of [`Coordinator::ALL`].
 pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
-    let mut readers = Coordinator::ALL.map(|coordinator| Reader { coordinator, ..Reader::default() });
-    let mut cleaner = CleanerLog::default();
-    let mut pages = Pages::default();
+    let mut reader = Reader::default();
     for path in paths {
-        read_file(path, &mut readers, &mut cleaner, &mut pages).map_err(|error| {
-            Failure::Input(format!(
+        reader.read_file(path).map_err(|error| {
+Failure::Input(format!(
                 "cannot read {}: {error}; --broker-log takes a broker's server.log, as text, JSON or CSV, or one of those in gzip",
                 path.display()
             ))
         })?;
-        tracing::debug!(?path, events = readers[0].count + readers[1].count, "read a broker log");
+        tracing::debug!(?path, events = reader.counts.iter().sum::<usize>(), "read a broker log");
     }
-    if let Some(shortfall) = pages.shortfall() {
-        return Err(Failure::Input(format!(
-            "the export of the broker log is only partial, because {shortfall}; export all pages, or a shorter period"
-        )));
-    }
-
-    Ok(readers.map(|reader| {
-        let cleaner = cleaner.faults(reader.coordinator);
-        BrokerLog { is_given: !paths.is_empty(), cleaner, ..reader.finish() }
-    }))
+    Ok(reader.finish().map(|log| BrokerLog { is_given: !paths.is_empty(), ..log }))
 }
 
-/// Returns the entries of a file of text, JSON or CSV, oldest first, and the stamp of its end.
-fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<(Vec<LogEntry>, Stamp)> {
+/// Reads a file of text, JSON or CSV.
+fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<LogFile> {
     let mut records = Records::new(pages);
     let outer_depth = 0;
     let mut json = JsonReader::new(outer_depth);
@@ -132,119 +153,198 @@ fn read_entries(path: &Path, pages: &mut Pages) -> io::Result<(Vec<LogEntry>, St
     records.entries.finish()
 }
 
-fn read_file(
-    path: &Path,
-    readers: &mut [Reader],
-    cleaner: &mut CleanerLog,
-    pages: &mut Pages,
-) -> io::Result<()> {
-    let (entries, end) = read_entries(path, pages)?;
-    pages.end_file();
-    for LogEntry { message, stamp, .. } in entries {
-        if let Message::Cleaner(event) = message {
-            cleaner.add(event, stamp.order);
+/// Drops each start of an unnamed process after which a coordinator continues without a startup. That line is from
+/// another process.
+fn drop_foreign_starts(entries: &mut Vec<LogEntry>) {
+    let mut coordinator_continues = false;
+    entries.reverse();
+    entries.retain(|entry| {
+        if let Message::Coordinator { event, .. } = entry.message {
+            coordinator_continues = event != Event::Restarted;
         }
-        readers.iter_mut().try_for_each(|reader| reader.add_message(message, stamp, path))?;
-    }
-
-    // The cleaner's messages name no broker. They are attributed to one only if the file names no other.
-    let brokers: BTreeSet<_> = readers.iter().flat_map(|reader| &reader.brokers).flatten().collect();
-    let only_broker = if brokers.len() == 1 { brokers.first().map(|broker| **broker) } else { None };
-    cleaner.end_file(only_broker);
-    readers.iter_mut().try_for_each(|reader| reader.end_file(end.order, end.time))
+        !(entry.message == Message::ProcessStart && entry.node.is_none() && coordinator_continues)
+    });
+    entries.reverse();
 }
 
 impl Reader {
-    /// Takes in a message of the file `path`, if it concerns this coordinator.
-    fn add_message(&mut self, message: Message, stamp: Stamp, path: &Path) -> io::Result<()> {
+    fn read_file(&mut self, path: &Path) -> io::Result<()> {
+        let LogFile { mut entries, end, period, nodes } = read_entries(path, &mut self.pages)?;
+        self.pages.end_file();
+        drop_foreign_starts(&mut entries);
+
+        // Many lines name no node. They are attributed to one only if the file names no other.
+        let is_shared = nodes.len() > 1;
+        let only_node = nodes.keys().next().copied().filter(|_| !is_shared);
+        for mut entry in entries {
+            entry.node = entry.node.or(only_node);
+            if is_shared {
+                entry.stamp.previous = None;
+            }
+            let is_about_process = matches!(entry.message, Message::ProcessStart | Message::ProcessEnd);
+            let is_of_any_process = is_shared && is_about_process && entry.node.is_none();
+            if !is_of_any_process {
+                self.add_entry(entry, path)?;
+            }
+        }
+        self.cleaner.end_file(only_node);
+
+        if !is_shared {
+            return self.end_file(only_node, period, end.order, end.time);
+        }
+        // The logs that were joined may end at different times.
+        for (id, own_period) in nodes {
+            let period = own_period.or(period);
+            let last_line = period.zip(end.time).map(|(period, time)| Time { ms: period.end_ms, ..time });
+            self.end_file(Some(id), period, last_line, last_line)?;
+        }
+        Ok(())
+    }
+
+    fn add_entry(&mut self, entry: LogEntry, path: &Path) -> io::Result<()> {
+        let LogEntry { message, node, stamp, .. } = entry;
+        let ms = stamp.time.map(|time| time.ms);
+        let log = self.nodes.entry(node).or_default();
+        // A restart gets the time of the previous process's last line, because that process's loads ended then.
+        let restart = (stamp.previous, Event::Restarted);
         match message {
-            Message::ProcessStart => self.before_start = Some(LoggedLine { time: stamp.previous }),
-            Message::ProcessEnd => self.has_exited = true,
-            Message::Coordinator { of, broker, event } if of == self.coordinator => {
-                self.has_exited = false;
-
-                // A restart gets the time of the previous process's last line, because that process's loads ended then.
-                let time = match event {
-                    Event::Restarted => self.before_start.take().map_or(stamp.previous, |line| line.time),
-                    _ => stamp.time,
-                };
-                self.brokers.insert(broker);
-                self.add(broker, stamp.order, (time, event))?;
+            Message::ProcessStart => self.add_to_both(node, stamp.order, restart)?,
+            Message::ProcessEnd => log.exit = log.exit.max(stamp.order),
+            Message::Cleaner(event) => self.cleaner.add(event, stamp.order),
+            Message::Incident(incident) => {
+                self.incidents.insert(LoggedIncident { ms, node, incident });
             }
-            Message::Unparsed { of, line } if of == self.coordinator => {
-                self.log.unparsed_lines += 1;
-                self.log.first_unparsed_line.get_or_insert_with(|| format!("{}:{line}", shown_path(path)));
+            Message::Coordinator { of, event } => {
+                log.is_broker = true;
+                log.last_event = log.last_event.max(stamp.order);
+                if event != Event::Restarted {
+                    return self.add(node, of, stamp.order, (stamp.time, event));
+                }
+                let startup_ms = &mut log.startup_ms[of as usize];
+                *startup_ms = startup_ms.iter().copied().chain(ms).min();
+                self.add(node, of, stamp.order, restart)?;
             }
-            _ => {}
+            Message::Unparsed { of, line } => {
+                let log = &mut self.logs[of as usize];
+                log.unparsed_lines += 1;
+                log.first_unparsed_line.get_or_insert_with(|| format!("{}:{line}", shown_path(path)));
+                log.coverage.gaps.insert(Gap::UnparsedLines);
+            }
         }
         Ok(())
     }
 
-    /// Records the end of a file. `order` and `time` are those of its last line.
-    fn end_file(&mut self, order: Order, time: Option<Time>) -> io::Result<()> {
-        // If the file ends during the startup of a new process, the old process is no longer loading.
-        if let Some(last_line) = self.before_start.take() {
-            for broker in self.brokers.clone() {
-                self.add(broker, order, (last_line.time, Event::Restarted))?;
-            }
-        }
-
-        let has_exited = mem::take(&mut self.has_exited);
-        if has_exited && let Some(time) = time {
-            self.exits.extend(self.brokers.iter().map(|broker| (*broker, time.ms)));
-        }
-        if self.brokers.is_empty() {
-            self.quiet_end = self.quiet_end.max(time);
-        }
-        for broker in mem::take(&mut self.brokers) {
-            self.add(broker, order, (time, Event::End))?;
-        }
-        Ok(())
+    /// Records the end of a node's lines in a file. `order` and `time` are those of the last one.
+    fn end_file(
+        &mut self,
+        node: Option<i32>,
+        period: Option<Period>,
+        order: Order,
+        time: Option<Time>,
+    ) -> io::Result<()> {
+        self.nodes.entry(node).or_default().files.extend(period);
+        self.add_to_both(node, order, (time, Event::End))
     }
 
-    fn finish(self) -> BrokerLog {
-        let mut log = self.log;
-        let is_one_broker = self.events.len() == 1;
-        for (broker, mut events) in self.events {
-            // A file without events can be attributed only if there is a single broker. It then extends that broker's
-            // log.
-            if is_one_broker && let Some(end) = self.quiet_end {
-                let timed = (Some(end), Event::End);
-                events.push((Some(end), timed));
-            }
-            events.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
-            let mut events: Vec<_> = events.into_iter().map(|(_, event)| event).collect();
-            ties::restore_order(&mut events);
-
-            log.loader = last_group_loader(&events).or(log.loader);
-            if let Some(last_line) = events.iter().rev().find_map(|(time, _)| *time)
-                && !self.exits.contains(&(broker, last_line.ms))
-            {
-                log.last_line_ms.insert(broker, last_line.ms);
-            }
-            log.early_answers.extend(early_answers::find(broker, &events));
-
-            let loads = match self.coordinator {
-                Coordinator::Transaction => loads(&events),
-                Coordinator::Group => group_loads::loads(&events),
-            };
-            log.windows.extend(windows(self.coordinator, broker, loads));
-        }
-        log.windows.cold_sort_by_key(|window| window.start_ms);
-        log
+    fn add_to_both(&mut self, node: Option<i32>, order: Order, event: Timed) -> io::Result<()> {
+        Coordinator::ALL.into_iter().try_for_each(|of| self.add(node, of, order, event))
     }
 
     /// Adds an event, unless it is a duplicate. An event without a time is always added.
-    fn add(&mut self, broker: Option<i32>, order: Order, (time, event): Timed) -> io::Result<()> {
-        let is_new = match time {
-            Some(time) => self.seen.insert((broker, time, event)),
-            None => true,
-        };
+    fn add(
+        &mut self,
+        node: Option<i32>,
+        of: Coordinator,
+        order: Order,
+        (time, event): Timed,
+    ) -> io::Result<()> {
+        let is_new = time.is_none_or(|time| self.seen.insert((node, of, time, event)));
         if is_new {
-            self.events.entry(broker).or_default().push((order, (time, event)));
-            self.count += 1;
+            self.nodes.entry(node).or_default().events[of as usize].push((order, (time, event)));
+            self.counts[of as usize] += 1;
         }
-        if self.count > EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
+        if self.counts[of as usize] > EVENTS_MAX { Err(too_many_events()) } else { Ok(()) }
+    }
+
+    /// Adds the files that name no node to the log of the broker, if there is only one.
+    fn attribute_unnamed_files(&mut self) {
+        if self.nodes.get(&None).is_some_and(|unnamed| unnamed.is_broker) {
+            return;
+        }
+        let Some(unnamed) = self.nodes.remove(&None) else { return };
+        let mut brokers: Vec<_> = self.nodes.values_mut().filter(|node| node.is_broker).collect();
+        if let [only] = &mut brokers[..] {
+            only.files.extend(unnamed.files);
+            only.events.iter_mut().zip(unnamed.events).for_each(|(own, others)| own.extend(others));
+        }
+    }
+
+    fn finish(mut self) -> [BrokerLog; 2] {
+        self.attribute_unnamed_files();
+        let incidents = Vec::from_iter(self.incidents);
+        for (of, log) in Coordinator::ALL.into_iter().zip(&mut self.logs) {
+            for (broker, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_broker) {
+                log.add_broker(of, *broker, node, &incidents);
+            }
+            log.windows.cold_sort_by_key(|window| window.start_ms);
+            log.cleaner = self.cleaner.faults(of);
+            log.coverage.shortfall = self.pages.shortfall();
+            if log.coverage.shortfall.is_some() {
+                log.coverage.gaps.insert(Gap::Pages);
+            }
+        }
+        self.logs
+    }
+}
+
+impl BrokerLog {
+    /// Takes one broker's events of the coordinator `of`, and adds what they show.
+    fn add_broker(
+        &mut self,
+        of: Coordinator,
+        broker: Option<i32>,
+        node: &mut NodeLog,
+        incidents: &[LoggedIncident],
+    ) {
+        let mut ordered = std::mem::take(&mut node.events[of as usize]);
+        ordered.cold_sort_by_key(|(order, _)| order.map(|time| time.ms));
+        let times_ms = |is_wanted: fn(&Event) -> bool| {
+            let wanted = ordered.iter().filter(move |(_, (_, event))| is_wanted(event));
+            wanted.filter_map(|(order, _)| order.map(|time| time.ms))
+        };
+        let restarts_ms: Vec<_> = times_ms(|event| *event == Event::Restarted).collect();
+        let interruption_ms = times_ms(|event| {
+            matches!(event, Event::Restarted | Event::ShuttingDown | Event::Resigned { .. })
+        })
+        .next();
+
+        let mut events: Vec<_> = ordered.into_iter().map(|(_, event)| event).collect();
+        ties::restore_order(&mut events);
+        self.loader = last_group_loader(&events).or(self.loader);
+        self.early_answers.extend(early_answers::find(broker, &events));
+        let loads = match of {
+            Coordinator::Transaction => loads(&events),
+            Coordinator::Group => group_loads::loads(&events),
+        };
+
+        let startup_ms = node.startup_ms[of as usize];
+        self.coverage.add(&BrokerEvidence {
+            broker,
+            files: node.files.clone(),
+            loads: &loads,
+            startup_ms,
+            interruption_ms,
+        });
+        let has_exited = node.exit.is_some() && node.exit >= node.last_event;
+        if !has_exited && let Some(last_line) = events.iter().rev().find_map(|(time, _)| *time) {
+            self.coverage.last_line_ms.insert(broker, last_line.ms);
+        }
+
+        let windows = windows(of, broker, loads);
+        let history = BrokerHistory { broker, windows: &windows, restarts_ms: &restarts_ms, incidents };
+        self.out_of_memory.extend(history.out_of_memory());
+        self.fencings.extend(history.fencings());
+        self.windows.extend(windows);
     }
 }
 

@@ -197,6 +197,7 @@ impl<'a> Records<'a> {
         }
         let before = self.entries.count();
         for line in text.split(['\n', '\r']).filter(|line| !line.is_empty()) {
+            self.pages.add_line(line);
             self.entries.add_text(line, self.line)?;
         }
 

@@ -17,6 +17,26 @@ pub(super) struct Time {
     pub(super) is_coarse: bool,
 }
 
+/// The time from one line to another, in the zone of a [`Time`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Period {
+    pub(crate) start_ms: i64,
+    pub(crate) end_ms: i64,
+}
+
+impl Period {
+    /// The shortest period that includes both.
+    pub(super) fn joined(self, other: Self) -> Self {
+        Self { start_ms: self.start_ms.min(other.start_ms), end_ms: self.end_ms.max(other.end_ms) }
+    }
+
+    /// Starts or widens `period` to include `time`, if there is one.
+    pub(super) fn include(period: &mut Option<Self>, time: Option<Time>) {
+        let moment = time.map(|time| Self { start_ms: time.ms, end_ms: time.ms });
+        *period = period.iter().copied().chain(moment).reduce(Self::joined);
+    }
+}
+
 impl Time {
     /// Finds the time near the start of a line of text.
     pub(super) fn of_line(line: &str) -> Option<Self> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use super::time::Time;
+use super::time::{Period, Time};
 
 /// With more intervals than this, their length is doubled, which merges neighbouring pairs.
 const INTERVALS_MAX: usize = 1 << 14;
@@ -29,6 +29,7 @@ pub(super) struct Stamp {
 pub(super) struct Timeline {
     /// The stamp of the last line.
     pub(super) last: Stamp,
+    pub(super) period: Option<Period>,
     /// The number of lines whose time is later than that of the line before, and the number whose time is earlier.
     steps_forward: u64,
     steps_back: u64,
@@ -41,6 +42,7 @@ pub(super) struct Timeline {
 impl Timeline {
     /// Adds the next line. A line without a time continues the previous one.
     pub(super) fn add(&mut self, time: Option<Time>) -> Stamp {
+        Period::include(&mut self.period, time);
         let previous = self.last.time;
         self.last = Stamp { time: time.or(previous), previous, order: time.max(self.last.order) };
 
@@ -64,7 +66,11 @@ impl Timeline {
         *latest = time.max(*latest);
     }
 
-    /// Whether the lines are in the order in which they were written, allowing for a clock that was set back.
+    pub(super) fn is_sorted(&self) -> bool {
+        self.steps_back == 0
+    }
+
+    /// Whether nearly every line follows the one that was written before it.
     pub(super) fn is_oldest_first(&self) -> bool {
         match self.steps_back {
             0 => true,

@@ -30,6 +30,9 @@ pub(crate) struct Window {
     pub(crate) size: Size,
     /// In the order of loading.
     pub(crate) partitions: Vec<ObservedLoad>,
+    /// Whether a load lacks its election. The window may then have more partitions, and be longer.
+    #[serde(skip)]
+    pub(crate) lacks_elections: bool,
 }
 
 /// One partition's part of a [`Window`].
@@ -46,6 +49,9 @@ pub(crate) struct ObservedLoad {
     pub(crate) seconds: f64,
     pub(crate) failed: bool,
     pub(crate) outcome: Outcome,
+    /// Whether the load was still pending at the broker's last line.
+    #[serde(skip)]
+    pub(crate) is_open: bool,
 }
 
 /// The size of a load, as the broker logs it: ids for the transaction coordinator, and records for the group
@@ -149,6 +155,7 @@ fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window
         seconds: seconds(load.total_ms - load.wait_ms),
         failed: load.failed,
         outcome: load.outcome,
+        is_open: load.is_open,
     };
     Window {
         topic,
@@ -158,6 +165,7 @@ fn window(topic: Coordinator, broker: Option<i32>, loads: &mut [Load]) -> Window
         seconds: seconds(loads.iter().map(|load| delay(load) + load.total_ms).max().unwrap_or(0)),
         size: Size::of(topic, loads),
         partitions: loads.iter().map(observed).collect(),
+        lacks_elections: loads.iter().any(|load| !load.has_election),
     }
 }
 

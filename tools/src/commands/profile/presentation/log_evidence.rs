@@ -1,0 +1,127 @@
+//! The sentences about what a broker log covers and lacks, and about the incidents in it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::commands::profile::explanation::broker_log::{
+    BrokerLog, CoveredBroker, Gap, LogCoverage, OutOfMemory,
+};
+use crate::commands::profile::explanation::estimate::broker_name;
+use crate::input::coordinator::Coordinator;
+use crate::output::text::{counted, duration, utc};
+
+/// The number of periods in a sentence. The JSON output has all.
+const PERIODS_SHOWN_MAX: usize = 4;
+/// A broker's coordinators start within this time of each other, and then share one period in the text.
+const SAME_START_MS: u64 = 1000;
+/// A shorter time between two files is not worth mentioning.
+const BETWEEN_FILES_SECONDS_MIN: f64 = 10.0;
+
+/// States the brokers and periods that the logs of these coordinators cover, if they cover any.
+pub(super) fn periods<'a>(logs: impl IntoIterator<Item = (Coordinator, &'a LogCoverage)>) -> Option<String> {
+    let start_ms = |covered: &CoveredBroker| covered.period.map_or(0, |period| period.start_ms);
+    // Each period, with a text such as "50 group" for each coordinator that shares it.
+    let mut periods = Vec::<(&CoveredBroker, Vec<String>)>::new();
+    for (of, coverage) in logs {
+        for covered in &coverage.brokers {
+            let partitions = format!("{} {}", covered.partitions.len(), of.name());
+            let is_same = |other: &CoveredBroker| {
+                other.broker == covered.broker && start_ms(other).abs_diff(start_ms(covered)) < SAME_START_MS
+            };
+            match periods.iter_mut().find(|(other, _)| is_same(other)) {
+                Some((_, counts)) => counts.push(partitions),
+                None => periods.push((covered, vec![partitions])),
+            }
+        }
+    }
+
+    let shown = periods.iter().take(PERIODS_SHOWN_MAX);
+    let mut clauses: Vec<_> = shown
+        .map(|(covered, counts)| format!("{} (partitions: {})", period(covered), counts.join(", ")))
+        .collect();
+    if let more @ 1.. = periods.len().saturating_sub(PERIODS_SHOWN_MAX) {
+        clauses.push(format!("and {}, which --format json lists", counted(more as u64, "more period")));
+    }
+    (!clauses.is_empty()).then(|| format!("The broker log covers {}.", clauses.join("; ")))
+}
+
+fn period(covered: &CoveredBroker) -> String {
+    let broker = broker_name(covered.broker);
+    let Some(period) = covered.period else { return format!("{broker} for an unknown period") };
+    let [start, end] = [period.start_ms, period.end_ms].map(utc);
+    let mut text = format!("{broker} from {} to {}", whole_seconds(&start), whole_seconds(&end));
+    if covered.seconds_between_files >= BETWEEN_FILES_SECONDS_MIN {
+        let longest = Duration::from_secs(covered.seconds_between_files.ceil() as u64);
+        text += &format!(", except for up to {} between its files", duration(longest));
+    }
+    text
+}
+
+fn whole_seconds(time: &str) -> &str {
+    time.split_once('.').map_or(time, |(whole, _)| whole)
+}
+
+/// Names the parts that the logs lack. Unfinished loads and unparsed lines have sentences with their places instead.
+pub(super) fn missing_parts(coverage: &LogCoverage) -> Option<String> {
+    let name = |gap: &Gap| match gap {
+        Gap::Pages => Some("the rest of its export"),
+        Gap::Elections => Some("the elections of some loads"),
+        Gap::Completions => Some("\"Completed loading\" lines"),
+        Gap::Dates => Some("dates"),
+        Gap::Ends | Gap::UnparsedLines => None,
+    };
+    let parts: Vec<_> = coverage.gaps.iter().filter_map(name).collect();
+    (!parts.is_empty()).then(|| {
+        format!("The broker log lacks {}; pass it whole, with any earlier file.", parts.join(" and "))
+    })
+}
+
+/// Names the last fencing that has caused a load.
+pub(super) fn fencing<'a>(logs: impl IntoIterator<Item = &'a BrokerLog>) -> Option<String> {
+    let all: BTreeSet<_> = logs.into_iter().flat_map(|log| &log.fencings).collect();
+    let last = all.last()?;
+    let others = if all.len() > 1 { format!(" (the last of {} fencings)", all.len()) } else { String::new() };
+    Some(format!(
+        "A load began because the controller fenced broker {} at {}, when its session timed out{others}. Look for a \
+         crash, a GC pause, swapping or a network fault on that broker.",
+        last.broker,
+        whole_seconds(&last.time)
+    ))
+}
+
+impl OutOfMemory {
+    pub(super) fn headline(&self) -> String {
+        let time =
+            self.time.as_deref().map(|time| format!(" at {}", whole_seconds(time))).unwrap_or_default();
+        format!("OutOfMemoryError{time}, during a load on {}", broker_name(self.broker))
+    }
+
+    /// What to do. `needed_bytes` is the live heap after the load, if the coordinators' logs were read.
+    pub(super) fn remedy(&self, needed_bytes: Option<u64>) -> String {
+        let check = if self.is_attributed {
+            ""
+        } else {
+            "The line names no node, so check that it is this broker's. "
+        };
+        let action = if self.is_heap {
+            let least =
+                needed_bytes.map(|bytes| format!(", and to at least {}g", (2 * bytes).div_ceil(1 << 30)));
+            format!(
+                "Restart it with more heap: raise -Xmx in KAFKA_HEAP_OPTS to twice its value or more{}.",
+                least.unwrap_or_default()
+            )
+        } else {
+            "The error is not about the heap: raise the limit that it names, and restart the broker."
+                .to_owned()
+        };
+        format!(
+            "{check}Do not wait: the broker may never finish, or may serve with state missing. {action} Kill it if it \
+             does not stop. A broker that takes over needs as much."
+        )
+    }
+
+    /// The sentence about an error that a restart has ended.
+    pub(super) fn retrospect(&self) -> String {
+        format!("Before a restart: {}. It will recur unless the broker now has more memory.", self.headline())
+    }
+}
