@@ -58,7 +58,7 @@ fn counts_equal_those_that_the_broker_logged_and_listed() {
         }
         assert_eq!(
             (&window["seconds"], &report["groups"]),
-            (&json!(), &json!(lines("oracle/groups.jsonl")))
+            (&json!(0.523), &json!(lines("oracle/groups.jsonl")))
         );
         for load in window["partitions"].as_array().unwrap() {
             let estimate =
