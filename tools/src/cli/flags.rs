@@ -96,9 +96,7 @@ fn with_own_flags(command: Command) -> Command {
         "compact" => add::<LimitFlags>(command),
         "verify" => add::<LimitFlags>(command),
         "profile" => add::<ProfileFlags>(command).mut_arg("directories", |dirs| {
-            dirs.required(false)
-                .required_unless_present_any(["broker_log", "bootstrap_server"])
-                .conflicts_with("bootstrap_server")
+            dirs.required(false).required_unless_present_any(["broker_log", "bootstrap_server"])
         }),
         // `DumpFlags` also takes the files as positional arguments, which makes `--files` optional. Its public field
         // still needs a value, so it defaults to the empty list.

@@ -149,6 +149,9 @@ fn run_profile(
 ) -> Result<Status, Failure> {
     let mut flags = parsed::<profile::ProfileFlags>(matches)?.with_defaults(matches);
     flags.take_broker_logs(&mut args.directories);
+    if !args.directories.is_empty() && matches.contains_id("bootstrap_server") {
+        return Err(Failure::Usage("LOG_DIR cannot be used with --bootstrap-server; omit one".to_owned()));
+    }
     args.directories = paths::resolve(&args.directories, Access::Partitions, console)?;
     profile::run_with(&args, &flags, console)
 }

@@ -325,7 +325,8 @@ fn a_broker_log_needs_no_flag() {
     let settings = vec![(0, "KafkaConfig values:\n\tlog.dirs = /absent\n".to_owned())];
     write(dir.path(), "server.log", &[settings, load(0, 1, 20)].concat());
 
-    for (args, ids) in [("server.log", Value::Null), ("data server.log", json!(1))] {
+    write(dir.path(), "server.log.1", &[]);
+    for (args, ids) in [("server.log server.log.1", Value::Null), ("data server.log", json!(1))] {
         let found = profile(dir.path(), &format!("{args} --format=json")).expect(0).json();
         assert_eq!(found["observedWindows"][0]["seconds"], 24.0);
         assert_eq!(found["ids"], ids);

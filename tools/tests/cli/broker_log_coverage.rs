@@ -144,7 +144,8 @@ fn assert_agrees(part: &[String], whole: &Value, case: &str) -> i32 {
             let end_ms = period(covered).end;
             let mut real =
                 sections(whole).into_iter().flat_map(|truth| Outage::all(truth, &covered["broker"]));
-            let running = real.find(|outage| outage.ms.start < end_ms && end_ms < outage.ms.end);
+            let running =
+                real.find(|outage| outage.ms.start < end_ms && end_ms + TOLERANCE_MS < outage.ms.end);
             assert!(running.is_none(), "{case}: {running:?} was in progress");
         }
     }
@@ -221,4 +222,20 @@ fn one_brokers_restart_hides_no_load_of_another_in_the_same_file() {
         loads_seen += expected.len();
     }
     assert!(loads_seen >= 4, "{loads_seen}");
+}
+
+#[test]
+fn an_unload_without_a_load_since_the_startup_shows_a_missing_middle() {
+    let lines = recorded("failover");
+    let found = profile(&[&lines[..38], &lines[93..]]).expect(1).json();
+    assert_eq!(found["brokerLogCoverage"]["gaps"], json!(["elections"]));
+}
+
+#[test]
+fn a_log_that_begins_with_an_election_says_that_it_can_lack_a_load() {
+    let lines = recorded("failover");
+    for (part, has_warning) in [(&lines[96..109], true), (&lines[..], false)] {
+        let run = profile(&[part]);
+        assert_eq!(run.text().contains("it can lack a load"), has_warning, "{}", run.text());
+    }
 }

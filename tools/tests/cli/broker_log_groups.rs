@@ -162,7 +162,8 @@ fn a_truncated_line_is_counted_and_the_share_coordinator_is_ignored() {
 fn the_loads_of_both_coordinators_are_gated_unless_one_is_selected() {
     let transactions = "[Transaction State Manager 1]: Finished loading 9 transaction metadata from __transaction_state-0 in 5 milliseconds.";
     let elected = "[TransactionCoordinator id=1] Elected as the txn coordinator for partition 0 at epoch 2";
-    let completed = "[Transaction State Manager 1]: Completed loading transaction metadata from __transaction_state-0 for coordinator epoch 2";
+    let completed = "[Transaction State Manager 1]: Completed loading transaction metadata from \
+                     __transaction_state-0 for coordinator epoch 2";
     let entries = [
         (0, elected),
         (1, transactions),

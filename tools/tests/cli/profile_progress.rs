@@ -13,7 +13,7 @@ use crate::common::{Run, batches, command, finish, hold, value, write_log};
 const START_MS: i64 = 1_796_067_000_000;
 const HOUR_MS: i64 = 3_600_000;
 const LOADING: &str = "The transaction coordinator on broker 1 is loading now";
-const CUT_OFF: &str = "add the missing log files";
+const CUT_OFF: &str = "had not finished";
 
 /// The log of broker 1, which loads partitions of `ids` ids in turn, up to `until_ms` after the election.
 fn broker_log(loads_ms: &[i64], ids: u32, until_ms: i64) -> String {
@@ -265,6 +265,7 @@ fn the_first_message_has_the_sizes_and_the_window_has_the_time_so_far() {
     write_log(&dir.path().join("data"), 7, &batches(&vec![(&b"a"[..], Some(value(4))); 100]));
     let log = broker_log(&[1, 1, 1, 1, 1, 1, 1, 500_000, 1, 1], 1, 90_000);
 
+    let _lock = hold(&dir.path().join("data"));
     let run = profile(dir.path(), &log, 90_000, "data --format=json --runs=0").expect(0);
     let first = run.stderr.lines().next().unwrap();
     assert!(first.contains(" left (") && first.contains("__transaction_state-7 ("), "{first}");
@@ -324,6 +325,18 @@ fn an_out_of_memory_error_during_a_load_leads_the_screen_until_the_broker_loads_
         assert!(text.starts_with(LOADING) && text.contains("Wait."), "{text}");
         assert_eq!(text.contains("OutOfMemoryError"), is_mentioned, "{text}");
     }
+}
+
+#[test]
+fn an_out_of_memory_error_is_named_in_any_tail_of_the_log() {
+    let dir = scratch_dir().unwrap();
+    let error = line(60_000, "java.lang.OutOfMemoryError: Java heap space");
+    let last_loads: String = broker_log(&[100; 10], 1, 2000).split_inclusive('\n').skip(10).collect();
+
+    let run = profile(dir.path(), &(last_loads + &error), 70_000, "").expect(1);
+    assert!(unwrapped(&run).starts_with("OutOfMemoryError"), "{}", run.text());
+    let run = profile(dir.path(), &error, 70_000, "").expect(3);
+    assert!(run.stderr.contains("has an OutOfMemoryError"), "{}", run.stderr);
 }
 
 #[test]

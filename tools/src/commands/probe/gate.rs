@@ -115,6 +115,10 @@ impl Gate {
                 duration(doubt)
             );
         }
+        if state.has_unchecked_load {
+            caveat +=
+                "; a last commit could not be read, so after a crash, check `redrive profile server.log`";
+        }
         if state.is_named {
             return format!(
                 "ready: the coordinator of each named id answers; other ids were not checked{caveat}"

@@ -16,6 +16,9 @@ use redrive::types::ProducerId;
 use super::question::{FETCH_BYTES, NewestBatches, newest_batches};
 use crate::cluster::{Broker, topic_name};
 
+/// Follows the name of a partition that lacks its last commit.
+pub(super) const MISSING_WARNING: &str = "answers without the last commit in its log, so it still loads, and consumers \
+    can get missing or old offsets; `redrive profile --broker-log` shows for how long";
 /// The number of records in which to look for a commit.
 const RECORDS: u64 = 1000;
 
@@ -33,17 +36,17 @@ struct LoggedCommit {
     pending_for: Option<ProducerId>,
 }
 
-/// Whether the coordinator of one of so many `partitions` is known to lack the last commit in its log. Knowing that
-/// needs READ on `__consumer_offsets`, and DESCRIBE on that commit's group and topic.
-pub(super) fn is_missing(leader: &mut Broker<'_>, partition: i32, partitions: NonZero<u32>) -> bool {
+/// Whether the coordinator of one of so many `partitions` lacks the last commit in its log, or `None` if that is unknown.
+/// It needs READ on `__consumer_offsets`, and DESCRIBE on that commit's group and topic.
+pub(super) fn is_missing(leader: &mut Broker<'_>, partition: i32, partitions: NonZero<u32>) -> Option<bool> {
     let commits = newest_batches(leader, partition, RECORDS).and_then(|newest| live_commits(&newest));
     // A group in the wrong partition is served by another coordinator.
     let is_served = |commit: &LoggedCommit| {
         commit.pending_for.is_none() && partition_for(commit.key.group.as_bytes(), partitions) == partition
     };
-    let Some(last) = commits.into_iter().flatten().rfind(is_served) else { return false };
+    let last = commits?.into_iter().rfind(is_served)?;
     // A reset or a deletion since the fetch gives a lower offset too. The next poll then finds its record.
-    served_offset(leader, last.key).is_some_and(|offset| offset < last.offset)
+    served_offset(leader, last.key).map(|offset| offset < last.offset)
 }
 
 /// The commits that no tombstone or abort has removed, oldest first. Returns `None` unless the log's end was read.

@@ -67,6 +67,8 @@ pub(super) struct PollerState {
     pub(super) warnings: Vec<String>,
     /// Why Kafka cannot create the topic of a coordinator that does not exist yet.
     pub(super) creation_obstacle: Option<String>,
+    /// Whether a large group partition became ready without a check of its [`last_commit`].
+    pub(super) has_unchecked_load: bool,
     /// The warnings that are given only once.
     warned: BTreeSet<String>,
     /// The id to ask about, by partition.
@@ -121,6 +123,7 @@ impl<'a> Poller<'a> {
             fatal: None,
             warnings: Vec::new(),
             creation_obstacle: None,
+            has_unchecked_load: false,
             warned: BTreeSet::new(),
             ids: Vec::new(),
             elections: BTreeMap::new(),
@@ -317,8 +320,8 @@ impl<'a> Poller<'a> {
         for &partition in asked {
             let Subject::Partition(number) = state.report.partitions[partition].subject else { continue };
             let number = number as i32;
-            let is_large = load.sizes.bytes([&number]).is_some_and(|bytes| bytes > ONE_READ_BYTES);
-            if is_large
+            let may_be_large = load.sizes.bytes([&number]).is_none_or(|bytes| bytes > ONE_READ_BYTES);
+            if may_be_large
                 && pending.contains(&number)
                 && matches!(response.cause(&state.ids[partition]), Ok(None))
             {
@@ -329,10 +332,14 @@ impl<'a> Poller<'a> {
 
         let mut premature = Vec::new();
         for (partition, number) in newly_ready {
-            if last_commit::is_missing(broker, number, count) {
-                self.state.lock().warn_once(format!("__consumer_offsets-{number} answers without the last commit in its log, so it still loads, and \
-                     consumers can get missing or old offsets; `redrive profile --broker-log` shows for how long"));
-                premature.push(partition);
+            match last_commit::is_missing(broker, number, count) {
+                Some(false) => {}
+                Some(true) => {
+                    let warning = format!("__consumer_offsets-{number} {}", last_commit::MISSING_WARNING);
+                    self.state.lock().warn_once(warning);
+                    premature.push(partition);
+                }
+                None => self.state.lock().has_unchecked_load = true,
             }
         }
         premature

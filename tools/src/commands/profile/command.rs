@@ -38,6 +38,9 @@ type ByCoordinator<T> = [T; 2];
 /// The reports before any log has been profiled.
 const NO_REPORTS: ByCoordinator<Option<Report>> = [None, None];
 
+const COPY_WARNING: &str =
+    "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops";
+
 /// One run of the command, once its options are checked and its broker logs are read.
 struct Profiler<'a> {
     args: &'a ProfileArgs,
@@ -186,20 +189,27 @@ impl Profiler<'_> {
             let loading_brokers = Vec::from_iter(first_answers.loads.iter().map(|load| load.broker));
             self.find_logged_loads(&loading_brokers);
             let situation = self.situation(Some(&first_answers), &NO_REPORTS);
-let is_loading = !first_answers.loads.is_empty();
-if is_loading { self.announce(&situation, console)?; }
-let mut largest = LargestPartition::find(&first_answers, situation.loads());
-if let Some(large) = largest.take_if(|largest| largest.is_large()) { self.announce_largest(&large, console)?; }
-if is_loading {
-console.say(Style::Warning, "copying the logs to find the causes, which adds to the work of the loading broker; Ctrl-C stops");
-}
+            let is_loading = !first_answers.loads.is_empty();
+            if is_loading {
+                self.announce(&situation, console)?;
+            }
+            let mut largest = LargestPartition::find(&first_answers, situation.loads());
+            if let Some(large) = largest.take_if(|largest| largest.is_large()) {
+                self.announce_largest(&large, console)?;
+            }
+            if is_loading {
+                console.say(Style::Warning, COPY_WARNING);
+            }
 
-let copy = MirrorPlace::create().and_then(|place| mirror::copy(&client, &place.path(), scope, console).map(|()| place));
-// Without a copy, even a small partition's size is the only answer.
-if let (Err(Failure::Input(_)), Some(largest)) = (&copy, &largest) { self.announce_largest(largest, console)?; }
-let place = copy?;
-self.measure(&[place.path()], Some(&client), console)
-})
+            let copy = MirrorPlace::create()
+                .and_then(|place| mirror::copy(&client, &place.path(), scope, console).map(|()| place));
+            // Without a copy, even a small partition's size is the only answer.
+            if let (Err(Failure::Input(_)), Some(largest)) = (&copy, &largest) {
+                self.announce_largest(largest, console)?;
+            }
+            let place = copy?;
+            self.measure(&[place.path()], Some(&client), console)
+        })
     }
 
     fn announce_largest(&self, largest: &LargestPartition, console: &mut Console) -> Result<(), Failure> {
@@ -337,17 +347,22 @@ self.measure(&[place.path()], Some(&client), console)
             include(of, Some(broker), TimeRange::exactly(*seconds));
         }
         for load in situation.loads() {
-            include(load.coordinator, load.broker, load.window());
+            let mut window = load.window();
+            // A copy of a broker log does not prove that the load went on after its last line.
+            if survey.is_none() && self.running_brokers.is_empty() {
+                window.low_seconds = 0.0;
+            }
+            include(load.coordinator, load.broker, window);
         }
 
         for logged in self.logged_loads.iter().flatten() {
             let of = logged.load.coordinator;
             let window = &mut self.logs[of as usize].windows[logged.window];
+            include(of, window.broker, TimeRange::exactly(window.seconds));
             // The time since the log's last line counts too, unless the cluster itself was asked.
             if logged.is_current && survey.is_none() {
                 window.seconds = window.seconds.max(logged.at(self.read_ms).age.min_seconds);
             }
-            include(of, window.broker, TimeRange::exactly(window.seconds));
         }
     }
 
@@ -374,6 +389,11 @@ self.measure(&[place.path()], Some(&client), console)
         console: &mut Console,
     ) -> Result<(), Failure> {
         let has_loads = covered.iter().any(|of| !self.logs[*of as usize].windows.is_empty());
+        if self.logs.iter().all(|log| log.has_memory_error && log.out_of_memory.is_empty()) {
+            let text = "the broker log has an OutOfMemoryError outside the loads that it shows; unless that broker has \
+                        restarted since, restart it with more memory";
+            console.say(Style::Warning, text);
+        }
         let is_error = !has_report && (self.flags.max_window.is_some() || !has_loads);
         for &of in covered {
             let log = &self.logs[of as usize];
@@ -424,7 +444,8 @@ fn no_loads(of: Coordinator, log: &BrokerLog) -> String {
         "\"Finished loading\" line about __consumer_offsets",
     );
     format!(
-        "the broker log has no {line}; pass a server.log, plain or gzip, that covers a startup or leader change at INFO level; a load that began earlier may still be running, which `redrive probe --wait-for serving` shows{}",
+        "the broker log has no {line}; pass a server.log, plain or gzip, that covers a startup or leader change at INFO \
+         level; a load that began earlier may still be running, which `redrive probe --wait-for serving` shows{}",
         unparsed(log).map_or(String::new(), |text| format!(". {text}"))
     )
 }

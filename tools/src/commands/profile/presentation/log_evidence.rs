@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::commands::facts::broker_names;
 use crate::commands::profile::explanation::broker_log::{
     BrokerLog, CoveredBroker, Gap, LogCoverage, OutOfMemory,
 };
@@ -22,8 +23,12 @@ pub(super) fn periods<'a>(logs: impl IntoIterator<Item = (Coordinator, &'a LogCo
     let start_ms = |covered: &CoveredBroker| covered.period.map_or(0, |period| period.start_ms);
     // Each period, with a text such as "50 group" for each coordinator that shares it.
     let mut periods = Vec::<(&CoveredBroker, Vec<String>)>::new();
+    let mut uncovered = BTreeSet::<i32>::new();
+    let mut begins_with_election = false;
     for (of, coverage) in logs {
+        uncovered.extend(&coverage.uncovered);
         for covered in &coverage.brokers {
+            begins_with_election |= covered.begins_with_election && coverage.is_complete();
             let partitions = format!("{} {}", covered.partitions.len(), of.name());
             let is_same = |other: &CoveredBroker| {
                 other.broker == covered.broker && start_ms(other).abs_diff(start_ms(covered)) < SAME_START_MS
@@ -42,7 +47,12 @@ pub(super) fn periods<'a>(logs: impl IntoIterator<Item = (Coordinator, &'a LogCo
     if let more @ 1.. = periods.len().saturating_sub(PERIODS_SHOWN_MAX) {
         clauses.push(format!("and {}, which --format json lists", counted(more as u64, "more period")));
     }
-    (!clauses.is_empty()).then(|| format!("The broker log covers {}.", clauses.join("; ")))
+    uncovered.retain(|id| periods.iter().all(|(covered, _)| covered.broker != Some(*id)));
+    if !uncovered.is_empty() {
+        clauses.push(format!("but not {}", broker_names(&uncovered)));
+    }
+    let cut = if begins_with_election { " If it was cut at its first line, it can lack a load." } else { "" };
+    (!periods.is_empty()).then(|| format!("The broker log covers {}.{cut}", clauses.join("; ")))
 }
 
 fn period(covered: &CoveredBroker) -> String {
@@ -67,7 +77,7 @@ pub(super) fn missing_parts(coverage: &LogCoverage) -> Option<String> {
         Gap::Pages => Some("the rest of its export"),
         Gap::Elections => Some("the elections of some loads"),
         Gap::Completions => Some("\"Completed loading\" lines"),
-        Gap::Dates => Some("dates"),
+        Gap::Dates => Some("dates (%d in Log4j's pattern, or journalctl -o short-iso)"),
         Gap::Ends | Gap::UnparsedLines => None,
     };
     let parts: Vec<_> = coverage.gaps.iter().filter_map(name).collect();
@@ -114,10 +124,11 @@ impl OutOfMemory {
             "The error is not about the heap: raise the limit that it names, and restart the broker."
                 .to_owned()
         };
-        format!(
-            "{check}Do not wait: the broker may never finish, or may serve with state missing. {action} Kill it if it \
-             does not stop. A broker that takes over needs as much."
-        )
+        let risk = match self.has_finished {
+            true => "The load has finished, but the error may have ended another thread of the broker.",
+            false => "Do not wait: the broker may never finish, or may serve with state missing.",
+        };
+        format!("{check}{risk} {action} Kill it if it does not stop. A broker that takes over needs as much.")
     }
 
     /// The sentence about an error that a restart has ended.

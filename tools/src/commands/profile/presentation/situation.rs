@@ -165,7 +165,11 @@ impl Evidence<'_> {
             sentences.push("Waiting may not help, because the heap is too small for this log.".to_owned());
         } else if let Some(seconds) = stalled_seconds {
             let cause = if lacks_sizes { "One may be far larger than the others. " } else { "" };
-            sentences.push(format!("No partition has become ready for {}. {cause}Look for long GC pauses on the broker, and otherwise wait.", time(seconds)));
+            sentences.push(format!(
+                "No partition has become ready for {}. {cause}Look for long GC pauses on the broker, and \
+                 otherwise wait.",
+                time(seconds)
+            ));
         } else {
             sentences.push("Wait.".to_owned());
         }
@@ -212,8 +216,6 @@ impl Situation {
             alarm: evidence.alarm(),
             history: evidence.history(),
         };
-        // A filter can leave the lines about a startup, and remove all about its loads.
-        let has_loads = evidence.logs.iter().any(|log| !log.windows.is_empty());
         if let Some(survey) = evidence.survey {
             if let Some(obstacle) = &survey.obstacle {
                 let reason = sanitize(&cut(obstacle, 200));
@@ -231,7 +233,7 @@ impl Situation {
             }
             situation.advice.push("To find out:".to_owned());
             situation.command = Some(evidence.probe_command.to_owned());
-        } else if has_loads && evidence.logs.iter().all(|log| shows_the_present(log, evidence.read_ms)) {
+        } else if evidence.logs.iter().all(|log| shows_the_present(log, evidence.read_ms)) {
             situation.loads = Some(Vec::new());
         } else if evidence.has_running_broker {
             let sentence = "A running broker's directory does not show an open load window. This does:";

@@ -512,9 +512,13 @@ impl Lockout {
 /// Describes the loads that a crash or the end of an old file has cut off.
 fn unfinished(windows: &[&Window]) -> Option<String> {
     let last = windows.iter().rfind(|window| window.unfinished().next().is_some())?;
+    let has_restarted = !last.lacks_elections && last.unfinished().all(|load| !load.is_open);
+    let advice = match has_restarted {
+        true => "That broker then restarted; for the later loads alone, pass its log from there on.",
+        false => "Check that broker, or add the missing log files.",
+    };
     Some(format!(
-        "{} had not finished, as far as the log shows, most recently on {} (partition {}, {}). Check that broker, or add \
-         the missing log files.",
+        "{} had not finished, as far as the log shows, most recently on {} (partition {}, {}). {advice}",
         counted(windows.iter().flat_map(|window| window.unfinished()).count() as u64, "load"),
         broker_name(last.broker),
         last.unfinished().next()?.partition,
@@ -625,7 +629,7 @@ fn observed(of: Coordinator, log: &BrokerLog, max_window: Option<Duration>) -> A
     };
     let mut detail = format!("The broker log shows {}.", counted(log.windows.len() as u64, "window"));
     if !log.windows.is_empty() && !log.coverage.has_load_ends {
-        detail += " No load has finished in it; if a filter has removed those lines, the times are too long.";
+        detail += " No load has finished in it, so it does not show how long one takes.";
     }
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
     Assessment { seconds, level, headline, detail: Some(detail), first_cause: None }

@@ -36,6 +36,9 @@ pub(crate) enum Gap {
 pub(crate) struct LogCoverage {
     /// The brokers for which the logs have a load or a startup of this coordinator.
     pub(crate) brokers: Vec<CoveredBroker>,
+    /// The other brokers that the logs name.
+    #[serde(skip)]
+    pub(crate) uncovered: BTreeSet<i32>,
     pub(crate) gaps: BTreeSet<Gap>,
     /// Whether the logs have a line about the end of any load. If not, a filter may have removed those lines.
     pub(crate) has_load_ends: bool,
@@ -60,6 +63,9 @@ pub(crate) struct CoveredBroker {
     pub(crate) seconds_between_files: f64,
     /// The partitions that have a load. A log does not say how many a broker leads.
     pub(crate) partitions: BTreeSet<i32>,
+    /// Whether the broker's first line is an election. A search for all lines about loads begins so, but so does a tail
+    /// that has lost the elections just before it.
+    pub(crate) begins_with_election: bool,
 }
 
 /// What the logs have of one coordinator on one broker.
@@ -68,6 +74,8 @@ pub(super) struct BrokerEvidence<'a> {
     /// The period of the broker's lines in each file.
     pub(super) files: Vec<Period>,
     pub(super) loads: &'a [Load],
+    /// The time and the partition of each unload.
+    pub(super) unloads: &'a [(i64, i32)],
     /// The time of the coordinator's first startup.
     pub(super) startup_ms: Option<i64>,
     /// The time of its first resignation, shutdown or restart.
@@ -75,12 +83,28 @@ pub(super) struct BrokerEvidence<'a> {
 }
 
 impl BrokerEvidence<'_> {
+    fn begins_with_election(&self) -> bool {
+        let first_line_ms = self.files.iter().map(|file| file.start_ms).min();
+        self.loads
+            .iter()
+            .any(|load| load.has_election && load.start.is_some_and(|start| Some(start.ms) <= first_line_ms))
+    }
+
+    /// Whether a partition was unloaded after a startup, although the logs have no load of it before that.
+    fn lacks_a_whole_load(&self) -> bool {
+        let Some(startup_ms) = self.startup_ms else { return false };
+        let starts: BTreeSet<_> =
+            self.loads.iter().filter_map(|load| Some((load.partition, load.start?.ms))).collect();
+        let mut later = self.unloads.iter().filter(|(ms, _)| *ms > startup_ms);
+        later.any(|&(ms, partition)| starts.range((partition, i64::MIN)..=(partition, ms)).next().is_none())
+    }
+
     fn period(&self) -> Option<Period> {
         let lines = self.files.iter().copied().reduce(Period::joined)?;
         let elections = self.loads.iter().filter_map(|load| Some(load.start?.ms));
         let first_ms = elections.chain(self.startup_ms).min()?;
 
-        // A load that began before the log would show its end, unless it was interrupted. So the lines before an
+        // A load that began before the log ends before any later one, unless it was interrupted. So the lines before an
         // interruption prove nothing.
         let may_hide_load = self.interruption_ms.is_some_and(|ms| ms <= first_ms);
         let start_ms = if may_hide_load { first_ms } else { lines.start_ms };
@@ -104,8 +128,10 @@ impl LogCoverage {
     pub(super) fn add(&mut self, evidence: &BrokerEvidence<'_>) {
         // A broker logs nothing while it reads a partition, so its other lines do not show that no load is running.
         if evidence.loads.is_empty() && evidence.startup_ms.is_none() {
+            self.uncovered.extend(evidence.broker);
             return;
         }
+        self.gaps.extend(evidence.lacks_a_whole_load().then_some(Gap::Elections));
         for load in evidence.loads {
             self.gaps.extend((!load.has_election).then_some(Gap::Elections));
             self.gaps.extend((load.outcome == Outcome::Unfinished).then_some(Gap::Ends));
@@ -120,6 +146,7 @@ impl LogCoverage {
             start: period.map(|period| utc(period.start_ms)),
             end: period.map(|period| utc(period.end_ms)),
             period,
+            begins_with_election: evidence.begins_with_election(),
             seconds_between_files: evidence.seconds_between_files(),
             partitions: evidence.loads.iter().map(|load| load.partition).collect(),
         });
@@ -138,7 +165,10 @@ impl LogCoverage {
     /// Whether the logs would show any load that is running now, on each broker that they name. `is_recent` takes the
     /// time of a broker's last line.
     pub(crate) fn shows_the_present(&self, is_recent: impl Fn(i64) -> bool) -> bool {
-        let is_covered = |broker| self.brokers.iter().any(|covered| covered.broker == broker);
+        // A filter can leave the line about a startup, and remove all about its loads.
+        let is_covered = |broker| {
+            self.brokers.iter().any(|covered| covered.broker == broker && !covered.partitions.is_empty())
+        };
         let are_current = self.last_line_ms.iter().all(|(broker, ms)| is_covered(*broker) && is_recent(*ms));
         !self.may_hide_loads() && !self.last_line_ms.is_empty() && are_current
     }

@@ -39,6 +39,11 @@ pub(super) enum Message {
     ProcessEnd,
     Cleaner(CleanerEvent),
     Incident(Incident),
+    /// A coordinator drops a partition, which proves that it was elected for it.
+    Unloaded {
+        of: Coordinator,
+        partition: i32,
+    },
     Coordinator {
         of: Coordinator,
         event: Event,
@@ -130,6 +135,9 @@ impl Entries {
             keep(Message::Incident(incident));
         }
         for of in Coordinator::ALL {
+            if let Some(partition) = unloaded_partition(of, text) {
+                keep(Message::Unloaded { of, partition });
+            }
             let parsed = match of {
                 Coordinator::Transaction => events::parse(text),
                 Coordinator::Group => group_events::parse(text),
@@ -227,6 +235,13 @@ impl Entries {
             is_copy
         });
     }
+}
+
+fn unloaded_partition(of: Coordinator, text: &str) -> Option<i32> {
+    let (_, rest) =
+        text.split_once(of.choose("Unloaded transaction metadata", "Started unloading metadata"))?;
+    let (_, rest) = rest.split_once(of.topic())?;
+    events::numbers(rest, ["-"]).map(|[partition]| partition)
 }
 
 fn sort(entries: &mut [LogEntry], timeline: &Timeline) {

@@ -10,7 +10,8 @@
 use serde::Serialize;
 
 use super::events::numbers;
-use super::windows::Window;
+use super::loads::Outcome;
+use super::windows::{ObservedLoad, Window};
 use crate::output::text::utc;
 
 /// Other brokers are elected for a fenced broker's partitions within this time.
@@ -61,6 +62,9 @@ pub(crate) struct OutOfMemory {
     /// False if the error is in a file of several nodes, and may be another node's.
     #[serde(rename = "attributed")]
     pub(crate) is_attributed: bool,
+    /// Whether every load of that window is known to have succeeded nevertheless.
+    #[serde(skip)]
+    pub(crate) has_finished: bool,
     /// Whether the broker has restarted since, and has begun another load.
     #[serde(rename = "loadedAgain")]
     pub(crate) has_loaded_again: bool,
@@ -91,14 +95,24 @@ impl BrokerHistory<'_> {
     /// The incidents of a window. An undated window gets the undated ones.
     fn during(&self, window: &Window) -> &[LoggedIncident] {
         let start_ms = window.start_ms.map(|ms| ms - RESOLUTION_MS);
-        let end_ms = window.start_ms.map(|ms| ms + (window.seconds * 1e3) as i64 + RESOLUTION_MS);
+        // Without the elections, a partition that the log does not name may still be loading.
+        let is_open_ended = window.lacks_elections
+            && self.windows.last().is_some_and(|last| last.start_ms == window.start_ms);
+        let length_ms = if is_open_ended { i64::MAX } else { (window.seconds * 1e3) as i64 + RESOLUTION_MS };
+        let end_ms = window.start_ms.map(|ms| ms.saturating_add(length_ms));
         let first = self.incidents.partition_point(|logged| logged.ms < start_ms);
         &self.incidents[first..self.incidents.partition_point(|logged| logged.ms <= end_ms)]
     }
 
     pub(super) fn out_of_memory(&self) -> Option<OutOfMemory> {
         let last_start_ms = self.windows.last()?.start_ms;
-        self.windows.iter().rev().flat_map(|window| self.during(window)).find_map(|logged| {
+        let succeeded = |load: &ObservedLoad| load.outcome == Outcome::Finished && !load.failed;
+        let mut incidents = self
+            .windows
+            .iter()
+            .rev()
+            .flat_map(|window| self.during(window).iter().map(move |logged| (window, logged)));
+        incidents.find_map(|(window, logged)| {
             let Incident::OutOfMemory { is_heap } = logged.incident else { return None };
             let is_attributed = logged.node == self.broker;
             (is_attributed || logged.node.is_none()).then(|| OutOfMemory {
@@ -106,6 +120,7 @@ impl BrokerHistory<'_> {
                 time: logged.ms.map(utc),
                 is_heap,
                 is_attributed,
+                has_finished: !window.lacks_elections && window.partitions.iter().all(succeeded),
                 has_loaded_again: logged
                     .ms
                     .zip(last_start_ms)

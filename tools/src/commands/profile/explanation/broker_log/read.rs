@@ -15,7 +15,7 @@ use super::csv::CsvReader;
 use super::early_answers::{self, EarlyAnswers};
 use super::entries::{EVENTS_MAX, LogEntry, LogFile, Message, too_many_events};
 use super::events::{Event, GroupEvent, Step};
-use super::incidents::{BrokerHistory, Fencing, LoggedIncident, OutOfMemory};
+use super::incidents::{BrokerHistory, Fencing, Incident, LoggedIncident, OutOfMemory};
 use super::json::JsonReader;
 use super::loads::{Timed, loads};
 use super::pages::Pages;
@@ -51,6 +51,9 @@ pub(crate) struct BrokerLog {
     pub(crate) coverage: LogCoverage,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) out_of_memory: Vec<OutOfMemory>,
+    /// Whether the logs have an `OutOfMemoryError`, during a load or not.
+    #[serde(skip)]
+    pub(crate) has_memory_error: bool,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) fencings: BTreeSet<Fencing>,
     /// The version of Kafka's loader that ran the group coordinator's last load.
@@ -71,6 +74,8 @@ struct NodeLog {
     events: [Vec<(Order, Timed)>; 2],
     /// The time of each coordinator's first startup.
     startup_ms: [Option<i64>; 2],
+    /// The time and the partition of each coordinator's unloads.
+    unloads: [Vec<(i64, i32)>; 2],
     /// The period of the node's lines in each file.
     files: Vec<Period>,
     /// Whether a coordinator has logged anything. A controller has none.
@@ -108,6 +113,11 @@ pub(crate) fn is_broker_log(path: &Path) -> bool {
     let is_logged = |line: &str| {
         !line.starts_with('#') && (Time::of_line(line).is_some() || line.contains("Finished loading"))
     };
+    // A rotation leaves an empty file. The name of a segment starts with a digit.
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if start.is_empty() {
+        return read.is_ok() && name.contains(".log") && name.starts_with(char::is_alphabetic);
+    }
     // Every segment and tar archive has zero bytes.
     read.is_ok() && !start.contains(&0) && String::from_utf8_lossy(&start).lines().any(is_logged)
 }
@@ -117,9 +127,10 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<[BrokerLog; 2], Failure> {
     let mut reader = Reader::default();
     for path in paths {
         reader.read_file(path).map_err(|error| {
-Failure::Input(format!(
-                "cannot read {}: {error}; --broker-log takes a broker's server.log, as text, JSON or CSV, or one of those in gzip",
-                path.display()
+            let formats = "as text, JSON or CSV, or one of those in gzip";
+            let path = path.display();
+            Failure::Input(format!(
+                "cannot read {path}: {error}; --broker-log takes a broker's server.log, {formats}"
             ))
         })?;
         tracing::debug!(?path, events = reader.counts.iter().sum::<usize>(), "read a broker log");
@@ -210,6 +221,9 @@ impl Reader {
         match message {
             Message::ProcessStart => self.add_to_both(node, stamp.order, restart)?,
             Message::ProcessEnd => log.exit = log.exit.max(stamp.order),
+            Message::Unloaded { of, partition } => {
+                log.unloads[of as usize].extend(ms.map(|ms| (ms, partition)))
+            }
             Message::Cleaner(event) => self.cleaner.add(event, stamp.order),
             Message::Incident(incident) => {
                 self.incidents.insert(LoggedIncident { ms, node, incident });
@@ -287,6 +301,8 @@ impl Reader {
                 log.add_broker(of, *broker, node, &incidents);
             }
             log.windows.cold_sort_by_key(|window| window.start_ms);
+            log.has_memory_error =
+                incidents.iter().any(|logged| matches!(logged.incident, Incident::OutOfMemory { .. }));
             log.cleaner = self.cleaner.faults(of);
             log.coverage.shortfall = self.pages.shortfall();
             if log.coverage.shortfall.is_some() {
@@ -332,6 +348,7 @@ impl BrokerLog {
             broker,
             files: node.files.clone(),
             loads: &loads,
+            unloads: &node.unloads[of as usize],
             startup_ms,
             interruption_ms,
         });
