@@ -17,6 +17,9 @@ use crate::output::text::{duration, size};
 /// Why an operator should wait.
 pub(crate) const RESTART_WARNING: &str = "A restart or a leader election begins the load again.";
 
+/// How fast the current partition's time counts down. The longer it takes, the likelier a slow broker is, so the upper
+/// end falls at half speed.
+const COUNTDOWN: TimeRange = TimeRange { seconds: 1.0, low_seconds: 1.0, high_seconds: 0.5 };
 /// The least time that the current partition has left, as multiples of the time that it has taken. A load that has
 /// outlasted its estimate is no sign that it is about to end.
 const LEFT_PER_SECOND_SPENT: TimeRange = TimeRange { seconds: 0.2, low_seconds: 0.0, high_seconds: 2.0 };
@@ -140,8 +143,8 @@ impl OpenLoad {
         let mut pace = pace(&samples, loads, Remaining { total, largest }, assumed);
 
         let spent = self.current_seconds;
-        let mut current =
-            pace.zip(LEFT_PER_SECOND_SPENT, |pace, least| (pace * largest - spent).max(least * spent));
+        let counted_down = pace.zip(COUNTDOWN, |pace, speed| pace * largest - speed * spent);
+        let mut current = counted_down.at_least(LEFT_PER_SECOND_SPENT.map(|least| least * spent));
         if self.has_missed_start {
             current.low_seconds = 0.0;
         }
