@@ -7,6 +7,7 @@
 //! So an answer is in doubt only if the epoch has risen three times since the partition was last served, or twice since
 //! the same broker was seen loading it. A failover takes one epoch. A restart of an only replica takes two, and so does
 //! a failover with its failback. [`last_commit`](super::last_commit) covers the one exception, a quick restart after a crash.
+//! Where that check is not made, two epochs are in doubt too.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,8 @@ use crate::cluster::Leader;
 
 /// An election, a resignation and another election.
 const EPOCHS_OF_PREMATURE_ANSWER: i32 = 3;
+/// A fencing and an election, during the load that a crashed broker has begun at its old epoch.
+const EPOCHS_OF_QUICK_RESTART: i32 = 2;
 /// The default of `offsets.load.buffer.size`. The loader takes a partition of up to this size in one read.
 pub(super) const ONE_READ_BYTES: u64 = 5 << 20;
 /// The second load may take this many times as long as the first. It reads the same log, but the broker is now also
@@ -42,6 +45,10 @@ pub(super) struct Elections {
     has_response: bool,
     /// Set if the current load began before the probe.
     missed_load: Option<MissedLoad>,
+    /// The partition's own state when the probe found that load.
+    history: Option<PartitionHistory>,
+    /// Whether the next answer lacks the check of its last commit.
+    is_unchecked: bool,
 }
 
 /// The part of a broker's load that it may have to repeat, if the probe has missed its start.
@@ -54,6 +61,7 @@ pub(super) struct MissedLoad {
 }
 
 /// What a broker says about a partition that it leads, when the probe first finds it loading.
+#[derive(Clone, Copy, Debug)]
 pub(super) struct PartitionHistory {
     pub(super) is_loading: bool,
     /// By how much the leader epoch has risen since the last record. A record proves that its epoch was served.
@@ -62,9 +70,20 @@ pub(super) struct PartitionHistory {
 }
 
 impl PartitionHistory {
+    /// The second load to expect if the elections since the last write may have been a quick restart after a crash.
+    fn load_after_quick_restart(self) -> Option<MissedLoad> {
+        let may_be_large = self.bytes.is_none_or(|bytes| bytes > ONE_READ_BYTES);
+        let load = MissedLoad { assumed_ms: self.bytes.map_or(UNKNOWN_LOAD_MS, assumed_load_ms), share: 1.0 };
+        (may_be_large && self.epochs_since_write >= EPOCHS_OF_QUICK_RESTART).then_some(load)
+    }
+
     fn has_repeated_elections(&self) -> bool {
         self.epochs_since_write >= EPOCHS_OF_PREMATURE_ANSWER
     }
+}
+
+fn assumed_load_ms(bytes: u64) -> u64 {
+    (bytes / SLOW_BYTES_PER_MS).min(ASSUMED_LOAD_MS_MAX)
 }
 
 impl MissedLoad {
@@ -86,7 +105,7 @@ impl MissedLoad {
         };
         Some(match total(&doubtful).zip(total(&loading)) {
             Some((doubtful_bytes, loading_bytes)) => Self {
-                assumed_ms: (doubtful_bytes / SLOW_BYTES_PER_MS).min(ASSUMED_LOAD_MS_MAX),
+                assumed_ms: assumed_load_ms(doubtful_bytes),
                 share: doubtful_bytes as f64 / loading_bytes.max(1) as f64,
             },
             None => Self { assumed_ms: UNKNOWN_LOAD_MS, share: 1.0 },
@@ -111,6 +130,15 @@ impl Elections {
         self.missed_load = Some(load);
     }
 
+    pub(super) fn set_history(&mut self, history: Option<PartitionHistory>) {
+        self.history = history;
+    }
+
+    /// Records that the next answer will not have been compared with the last commit in the log.
+    pub(super) fn skip_last_commit(&mut self) {
+        self.is_unchecked = true;
+    }
+
     /// Records that the partition has a new leader, which may be too busy to report its load.
     pub(super) fn elected(&mut self, now_ms: u64) {
         self.loading_since_ms.get_or_insert(now_ms);
@@ -128,14 +156,19 @@ impl Elections {
         self.has_response = true;
         let settled_epoch = std::mem::replace(&mut self.settled_epoch, leader.epoch);
         let unfinished_epoch = self.unfinished.remove(&leader.id);
-        let missed_load = self.missed_load.take();
+        let is_unchecked = std::mem::take(&mut self.is_unchecked);
+        let missed_restart =
+            self.history.take().filter(|_| is_unchecked).and_then(PartitionHistory::load_after_quick_restart);
+        let missed_load =
+            self.missed_load.take().into_iter().chain(missed_restart).max_by_key(|load| load.assumed_ms);
         let since_ms = self.loading_since_ms.take()?;
 
         // This is the last epoch before any election whose load may still have been running.
         let last_safe_epoch =
             unfinished_epoch.map_or(settled_epoch, |epoch| settled_epoch.min(epoch.saturating_sub(1)));
+        let epochs_min = if is_unchecked { EPOCHS_OF_QUICK_RESTART } else { EPOCHS_OF_PREMATURE_ANSWER };
         let has_repeated_elections =
-            leader.epoch.saturating_sub(last_safe_epoch) >= EPOCHS_OF_PREMATURE_ANSWER;
+            leader.epoch.saturating_sub(last_safe_epoch) >= epochs_min || missed_restart.is_some();
         let follows_second_load = since_ms < self.doubted_until_ms;
         if !has_repeated_elections && !follows_second_load {
             return None;

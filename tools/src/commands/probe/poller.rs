@@ -309,7 +309,13 @@ impl<'a> Poller<'a> {
         asked: &[usize],
         response: &Answer,
     ) -> Vec<usize> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        // Only a gate follows the loads. A fetch would also delay the polls by which any other probe times its windows.
+        if !self.settings.is_gate {
+            state.skip_last_commits(asked);
+            return Vec::new();
+        }
+
         let (Coordinator::Group, Some(Link { load, .. }), Some(count)) =
             (coordinator, state.links.get(&link), NonZero::new(state.elections.len() as u32))
         else {
@@ -339,7 +345,11 @@ impl<'a> Poller<'a> {
                     self.state.lock().warn_once(warning);
                     premature.push(partition);
                 }
-                None => self.state.lock().has_unchecked_load = true,
+                None => {
+                    let mut state = self.state.lock();
+                    state.has_unchecked_load = true;
+                    state.skip_last_commits(&[partition]);
+                }
             }
         }
         premature
@@ -431,9 +441,11 @@ impl<'a> Poller<'a> {
 
         let mut state = self.state.lock();
         state.record_answer(link);
-        let Some(missed_load) = MissedLoad::of(&histories) else { return };
-        for (elections, number) in state.elections.values_mut().zip(0..) {
-            if loads.contains(&number)
+        let missed_load = MissedLoad::of(&histories);
+        let numbered = state.elections.values_mut().zip(0..);
+        for (elections, number) in numbered.filter(|(_, number)| loads.contains(number)) {
+            elections.set_history(epochs.iter().find(|(led, _)| *led == number).and_then(history));
+            if let Some(missed_load) = missed_load
                 && let Some(epoch) = written_epochs.get(&number)
             {
                 elections.missed_start(*epoch, missed_load);
@@ -528,6 +540,15 @@ impl PollerState {
         for (partition, leader) in self.topology.leaders.iter().enumerate() {
             if !self.topology.brokers.contains_key(&leader.id) {
                 self.report.observe(partition, now_ms, Err(Cause::NotAvailable));
+            }
+        }
+    }
+
+    /// Leaves the next answers of these partitions to the check of their epochs.
+    fn skip_last_commits(&mut self, partitions: &[usize]) {
+        for partition in partitions {
+            if let Some(elections) = self.elections.get_mut(partition) {
+                elections.skip_last_commit();
             }
         }
     }

@@ -10,7 +10,7 @@ const LOADING: i16 = 14;
 
 #[test]
 fn only_a_group_window_with_several_elections_is_uncertain() {
-    for (leaders, is_uncertain) in [(&[1][..], false), (&[-1, 1], false), (&[1, 0, 1], true)] {
+    for (leaders, is_uncertain) in [(&[1][..], false), (&[-1, 1], true), (&[1, 0, 1], true)] {
         let (mock, session) = Mock::with_both_coordinators();
         let wait_for_polls = || {
             for key in [ApiKey::OffsetFetch, ApiKey::DescribeTransactions].repeat(2) {
@@ -121,4 +121,24 @@ fn a_gate_stays_closed_while_a_coordinator_lacks_the_last_commit_in_its_log() {
     log.commit("billing", 1, 99);
     mock.state().offsets[0] = partition(&log, 0);
     gate.finish().expect(0);
+}
+
+#[test]
+fn a_gate_that_cannot_read_the_last_commit_waits_after_two_epochs() {
+    for (written_epoch, is_distrusted) in [(6, false), (5, true)] {
+        let (mock, session) = Mock::start();
+        mock.state().offsets = vec![Partition {
+            epoch: 7,
+            written_epoch: Some(written_epoch),
+            error: LOADING,
+            ..Partition::default()
+        }];
+        mock.state().partition_bytes = Some(6_000_000);
+
+        let gate = session.spawn("probe @ --interval 10ms --stable-for 0s --wait-for serving");
+        mock.wait_for(0, ApiKey::OffsetFetch);
+        mock.state().offsets[0].error = 0;
+        let run = gate.finish().expect(0);
+        assert_eq!(run.stderr.contains("a possible second load"), is_distrusted, "{}", run.stderr);
+    }
 }
