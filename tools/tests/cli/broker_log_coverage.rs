@@ -79,6 +79,8 @@ fn windows(profile: &Value) -> [Value; 2] {
 struct Outage {
     partition: i64,
     ms: Range<i64>,
+    /// Such a load can run on after its broker has resigned, when no client waits for it.
+    is_interrupted: bool,
 }
 
 impl Outage {
@@ -89,7 +91,11 @@ impl Outage {
                 let ms = |field: &str| (load[field].as_f64().unwrap() * 1e3).round() as i64;
                 let start = time_ms(window["start"].as_str().unwrap()) + ms("startSeconds");
                 let end = start + ms("waitSeconds") + ms("seconds");
-                outages.push(Self { partition: load["partition"].as_i64().unwrap(), ms: start..end });
+                outages.push(Self {
+                    partition: load["partition"].as_i64().unwrap(),
+                    ms: start..end,
+                    is_interrupted: load["outcome"] == "interrupted",
+                });
             }
         }
         outages
@@ -144,8 +150,8 @@ fn assert_agrees(part: &[String], whole: &Value, case: &str) -> i32 {
             let end_ms = period(covered).end;
             let mut real =
                 sections(whole).into_iter().flat_map(|truth| Outage::all(truth, &covered["broker"]));
-            let running =
-                real.find(|outage| outage.ms.start < end_ms && end_ms + TOLERANCE_MS < outage.ms.end);
+            let running = real
+                .find(|outage| !outage.is_interrupted && outage.ms.start < end_ms && end_ms < outage.ms.end);
             assert!(running.is_none(), "{case}: {running:?} was in progress");
         }
     }

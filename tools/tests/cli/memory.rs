@@ -207,7 +207,9 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
     // An unmapped load keeps a copy of each id. Those of the first partition take 32 MB.
     let ids = Vec::from_iter((0..2000).map(|number| format!("{number:x>16000}")));
     write_log(&logs, 0, &batches(&Vec::from_iter(ids.iter().map(|id| (id.as_bytes(), Some(value(1)))))));
-    (1..16).for_each(|partition| write_log(&logs, partition, &[]));
+    for partition in 1..16 {
+        write_log(&logs, partition, &[]);
+    }
     // No id owns this open transaction, which only a load of every partition can show.
     let record = BatchSpec::single(0, b"key".to_vec(), None);
     let open = BatchSpec {
