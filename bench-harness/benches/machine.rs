@@ -9,6 +9,18 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 #[expect(dead_code, reason = "the engine uses the rest")]
 mod crc;
 
+#[cfg(target_arch = "x86_64")]
+#[path = "../../engine/src/machine/clmul.rs"]
+mod clmul;
+
+/// The path under which the kernels import their multiplication.
+#[cfg(target_arch = "x86_64")]
+mod machine {
+    pub(crate) mod clmul {
+        pub(crate) use crate::clmul::multiply_lanes;
+    }
+}
+
 use crc::Crc;
 
 /// Bytes without a pattern, the same in every run.
