@@ -12,7 +12,8 @@ use redrive::transaction_log::partition_for;
 use crate::harness::{TIMEOUT, TestServer};
 use crate::requests::*;
 
-const PARTITIONS: NonZero<u32> = NonZero::new(8).unwrap();
+/// More partitions than a store loads at once.
+const PARTITIONS: NonZero<u32> = NonZero::new(20).unwrap();
 
 /// Reports each loader thread's first partition, and stops the thread until the gate is dropped.
 struct Gate(Mutex<mpsc::Receiver<()>>, mpsc::Sender<i32>);
@@ -32,8 +33,9 @@ fn loading(hold_ms: u32) -> (TestServer, mpsc::Sender<()>, String) {
         .set("redrive.hold.max.ms", hold_ms);
     let (sender, served) = mpsc::channel();
     let server = TestServer::with_store(store.observer(Arc::new(Gate(receiver.into(), sender))), &[]);
-    // The store has two loaders, and a free one would take a held request's partition first.
-    let served = [(); 2].map(|()| served.recv_timeout(TIMEOUT));
+    // The store has a loader for each core, within these bounds. A free one would take a held request's partition first.
+    let loaders = std::thread::available_parallelism().unwrap().get().clamp(2, 16);
+    let served = Vec::from_iter((0..loaders).map(|_| served.recv_timeout(TIMEOUT)));
     let id = (0..100)
         .map(|number| format!("id-{number}"))
         .find(|id| !served.contains(&Ok(partition_for(id.as_bytes(), PARTITIONS))));

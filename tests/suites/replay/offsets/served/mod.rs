@@ -39,6 +39,8 @@ struct Observed {
     loads: AtomicUsize,
     checkpoints: AtomicUsize,
     has_read_first_segment: AtomicBool,
+    /// Whether a read by any thread counts as that of a load.
+    loads_on_any_thread: AtomicBool,
     fails_checkpoints: AtomicBool,
     checkpoint_bytes_read: AtomicUsize,
     /// Each update takes two.
@@ -51,9 +53,10 @@ struct Observed {
 
 impl Observed {
     fn on_call(&self, method: &str, path: &Path) -> io::Result<()> {
-        let is_loading = thread::current()
+        let is_loader = thread::current()
             .name()
             .is_some_and(|name| name == "redrive-offsets" || name.starts_with("redrive-load-"));
+        let is_loading = is_loader || self.loads_on_any_thread.load(SeqCst);
         let is_temporary = path == Path::new(CHECKPOINT).with_extension("tmp");
         if matches!(method, "write_at" | "sync_data") && path == Path::new(CHECKPOINT) {
             let step = self.update_steps.fetch_add(1, SeqCst);
@@ -331,6 +334,10 @@ fn a_long_backlog_is_replayed_and_checkpointed_by_a_follower_that_closes() -> Ou
     replica.wait_until_warm();
     let offsets = Vec::from_iter((0..1000).map(|number| (number % 40, number.into())));
     let backlog = Vec::from_iter((0..30).map(|n| commits(8 + 1000 * n, -1, &format!("group-{n}"), &offsets)));
+
+    // On one core, a load starts no pool, and runs on the thread that has found the backlog.
+    let has_one_core = thread::available_parallelism()?.get() == 1;
+    replica.observed.loads_on_any_thread.store(has_one_core, SeqCst);
     replica.replicate(&backlog)?;
     replica.store.close()?;
     assert!(replica.observed.has_read_first_segment.load(SeqCst));
