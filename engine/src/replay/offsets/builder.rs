@@ -152,6 +152,7 @@ impl MapBuilder for OffsetsBuilder {
     ) -> Result<(), Error> {
         let OffsetCandidates {
             updates,
+            runs,
             group_updates,
             copied,
             events,
@@ -168,7 +169,7 @@ impl MapBuilder for OffsetsBuilder {
         // in the chunk move to `span`, which summarizes the chunk's undecided transactions. The span is `None` if those
         // are too large, which is reported below.
         let span = LogSpan::of(scanned.addresses, self.producer_hash, events, updates, &buffers, ended);
-        repeats.filter(partition.context.config.cpu, updates, scanned.window);
+        repeats.filter(partition.context.config.cpu, updates, runs, scanned.window);
         updates.append(group_updates);
         self.update(partition, updates, buffers, by_table)?;
 

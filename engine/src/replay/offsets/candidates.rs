@@ -2,7 +2,7 @@
 //! Each transactional batch or marker also becomes an *event*. The events decide which transactional updates are
 //! committed.
 
-use super::repeats::RepeatFilter;
+use super::repeats::{RepeatFilter, StemRun};
 use super::shape::Shapes;
 use super::transactions::{DataBatch, Ended, ProducerEvent};
 use super::update::Update;
@@ -12,6 +12,8 @@ use crate::batch::BatchFrame;
 #[derive(Debug, Default)]
 pub(crate) struct OffsetCandidates {
     pub(super) updates: Vec<Update>,
+    /// The runs that the fast path has read, in log order. It stays empty while `repeats` is paused.
+    pub(super) runs: Vec<StemRun>,
     /// The updates of groups and members, which no transaction holds back.
     pub(super) group_updates: Vec<Update>,
     /// Copies of the keys and values that cannot be read in place from the scanned bytes.

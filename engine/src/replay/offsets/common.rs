@@ -104,14 +104,20 @@ impl FastPathTable<'_> {
         // cell's value writes nothing.
         if cell.is_compact() {
             // A compact cell. The new value must also be compact, and have the same length.
-            let head = row.head_of(value).filter(|_| cell.live_len() == Some(value_len))?;
+            let head = row.head_of(value)?;
+            if cell.live_len() != Some(value_len) {
+                return None;
+            }
             if is_newer {
                 cell::write_compact(view_mut(self.arena, cell_at)?, rank, head, value_len);
             }
         } else if cell_at == row::NO_CELL {
             // A new key gets a compact cell at the end of the arena. Only an offset commit may take this path, because
             // the table counts every cell that is added here as a committed offset.
-            let head = row.head_of(value).filter(|_| row::is_offset_key(record))?;
+            let head = row.head_of(value)?;
+            if !row::is_offset_key(record) {
+                return None;
+            }
             cell::write_compact(view_mut(self.arena, self.used)?, rank, head, value_len);
             row::write_pointer(&mut self.arena[row_at..row_at + VIEW], pointer_at, self.used);
             self.used += UNIT;

@@ -38,6 +38,7 @@
 use std::ops::Range;
 
 use super::candidates::OffsetCandidates;
+use super::repeats::StemRun;
 use super::row::row_hash;
 use super::shape::{RECORD_BYTES_MIN, RecordView};
 use super::transactions::ProducerEvent;
@@ -58,6 +59,10 @@ const AHEAD_MAX: usize = 256 << 10;
 const AHEAD_LINES: usize = 2;
 /// A lower bound for the size of a record that is cheap to divide by.
 const RECORD_BYTES_BOUND: usize = 16;
+
+// The values for the parameter of `read_commits`.
+const BY_SHAPE: bool = false;
+const BY_STEM: bool = true;
 
 const _: () = assert!(RECORD_BYTES_BOUND <= RECORD_BYTES_MIN);
 // A key's position in its record fits one byte. A block that is loaded from any such position must be in the view.
@@ -101,13 +106,23 @@ impl Work for ReadOffsetBatches<'_, '_> {
                 found.events.push(ProducerEvent::Marker { producer_id: frame.producer_id(), committed });
                 stats.control_batches += 1;
             } else {
-                let read = cpu.call(
-                    loops::ReadOffsetCommits,
-                    #[inline(always)]
-                    || read_commits(cpu, hasher, window, at, &frame, found),
-                );
+                let runs_before = found.runs.len();
+                let read = if found.repeats.is_paused() {
+                    cpu.call(
+                        loops::ReadOffsetCommits,
+                        #[inline(always)]
+                        || read_commits::<BY_SHAPE>(cpu, hasher, window, at, &frame, found),
+                    )
+                } else {
+                    cpu.call(
+                        loops::ReadOffsetCommits,
+                        #[inline(always)]
+                        || read_commits::<BY_STEM>(cpu, hasher, window, at, &frame, found),
+                    )
+                };
                 let Some(tombstones) = read else {
                     found.updates.truncate(updates_before);
+                    found.runs.truncate(runs_before);
                     break;
                 };
                 found.end_batch(&frame, updates_before);
@@ -152,17 +167,17 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
 /// Adds the updates of the batch at `start` in the window, and returns how many are tombstones. Returns `None` if the
 /// batch needs the slow path.
 ///
-/// It reads the records in *runs* that have one shape. The map stores keys that differ only in the end of the partition
-/// number in one *row*. So an update's hash is that of its row: the hash of the key's *stem*, which is the key without
-/// its last byte, combined with the upper half of that byte.
+/// It reads the records in runs that have one shape. If `IS_BY_STEM`, a run also has one [stem](row_hash), as the
+/// partitions of a topic do. That stem is hashed once, and the run is listed for the [filter](super::repeats). Where
+/// neighbours have different stems, this is half again as slow, so it is done only while the filter pays.
 #[inline(always)]
-fn read_commits(
+fn read_commits<const IS_BY_STEM: bool>(
     cpu: impl Cpu,
     hasher: &IdHasher,
     window: &[u8],
     start: usize,
     frame: &BatchFrame<'_>,
-    OffsetCandidates { updates, shapes, .. }: &mut OffsetCandidates,
+    OffsetCandidates { updates, runs, shapes, .. }: &mut OffsetCandidates,
 ) -> Option<u64> {
     let mut at = start + HEADER_LEN;
     let end = start + frame.size();
@@ -188,6 +203,7 @@ fn read_commits(
     while done < new_updates.len() {
         let mut record: &RecordView = window.get(at..)?.first_chunk()?;
         let shape = shapes.find(cpu, record)?;
+        let first_record = record;
         let run_start = done;
         // The two casts to `u8` lose nothing. They show the compiler that the key's first and last byte are in the
         // view.
@@ -196,7 +212,12 @@ fn read_commits(
         let stem_len = shape.update.key_len as usize - 1;
         let last_byte_at = usize::from((key_at + stem_len) as u8);
 
-        // Read consecutive records while they have this shape, as the records of one topic usually do.
+        let mut stem_hash = 0;
+        if IS_BY_STEM {
+            let (sum, _is_ascii) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
+            stem_hash = finish_stem_hash(cpu, hasher, sum, window, at + key_at, stem_len);
+        }
+
         while let Some(update) = new_updates.get_mut(done) {
             prefetch_far(record, prefetch_distance, AHEAD_LINES);
             let (delta, _) = short_varint(record, shape.delta_at.into())?;
@@ -208,8 +229,12 @@ fn read_commits(
 
             *update = shape.update;
             update.last_byte = record[last_byte_at];
-            // This is only the first step of the hash, and covers at most one 64-byte block of the stem.
-            (update.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
+            if IS_BY_STEM {
+                update.hash = row_hash(stem_hash, update.last_byte);
+            } else {
+                // This is only the first step of the hash.
+                (update.hash, _) = cpu.nh32(record[key_at..].first_chunk()?, stem_len, hash_keys);
+            }
             update.offset = Offset(base_offset.wrapping_add((delta / 2) as i64));
             // A segment is smaller than 2³¹ bytes, so the position fits.
             update.key_at = (at + key_at) as u32;
@@ -217,21 +242,26 @@ fn read_commits(
             at += shape.size;
             done += 1;
             record = window.get(at..at + size_of::<RecordView>())?.first_chunk()?;
-            if !shape.matches(cpu, record) {
+            let continues_run = if IS_BY_STEM {
+                shape.matches_with_stem(cpu, record, first_record)
+            } else {
+                shape.matches(cpu, record)
+            };
+            if !continues_run {
                 break;
             }
         }
 
-        // Finish the hashes of the run, or compute them again if the stem is longer than one block. These instructions
-        // depend on each other, so in the loop above they would stall the next record.
-        for update in &mut new_updates[run_start..done] {
-            let stem_hash = if stem_len <= BLOCK {
-                finish_quick(update.hash.wrapping_add(stem_len as u64))
-            } else {
-                let (hash, _is_ascii) = hasher.hash_prefix(cpu, &window[update.key_at as usize..], stem_len);
-                hash
-            };
-            update.hash = row_hash(stem_hash, update.last_byte);
+        if IS_BY_STEM {
+            let last_key_at = (at - shape.size + key_at) as u32;
+            runs.push(StemRun { last_key_at, len: (done - run_start) as u32 });
+        } else {
+            // The last steps of a hash depend on each other, so in the loop above they would stall the next record.
+            for update in &mut new_updates[run_start..done] {
+                let stem_hash =
+                    finish_stem_hash(cpu, hasher, update.hash, window, update.key_at as usize, stem_len);
+                update.hash = row_hash(stem_hash, update.last_byte);
+            }
         }
         if shape.update.effect == Effect::Delete {
             tombstones += (done - run_start) as u64;
@@ -242,4 +272,21 @@ fn read_commits(
     let is_ordered =
         all_deltas & 1 == 0 && next_delta_min as i64 / 2 <= i64::from(frame.last_offset_delta()) + 1;
     (at == end && done == count && is_ordered).then_some(tombstones)
+}
+
+/// The hash of the stem at `key_at`, from the `sum` over its first block. A longer stem is hashed again from its start.
+#[inline(always)]
+fn finish_stem_hash(
+    cpu: impl Cpu,
+    hasher: &IdHasher,
+    sum: u64,
+    window: &[u8],
+    key_at: usize,
+    stem_len: usize,
+) -> u64 {
+    if stem_len <= BLOCK {
+        return finish_quick(sum.wrapping_add(stem_len as u64));
+    }
+    let (hash, _is_ascii) = hasher.hash_prefix(cpu, &window[key_at..], stem_len);
+    hash
 }

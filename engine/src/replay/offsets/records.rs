@@ -265,6 +265,7 @@ impl Candidates for OffsetCandidates {
 
     fn clear(&mut self) {
         self.updates.clear();
+        self.runs.clear();
         self.group_updates.clear();
         self.copied.clear();
         self.events.clear();

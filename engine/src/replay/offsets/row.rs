@@ -39,7 +39,7 @@ pub(super) const POINTER_BYTES: usize = 4;
 pub(super) const NO_CELL: usize = 0;
 
 /// One more than the longest key that [`share_row`] takes.
-pub(super) const SHORT_KEY_END: usize = 4 * BLOCK;
+const SHORT_KEY_END: usize = 4 * BLOCK;
 /// Masks for comparing a key with a row's key. A mask selects the bits that all keys of a row share: all but the last
 /// four. The array is a run of `ff`, one `f0`, and a run of zeros. So the mask for a key of `n` bytes is the part that
 /// starts at position `SHORT_KEY_END - n`.
@@ -78,6 +78,12 @@ pub(super) fn row_hash(stem_hash: u64, last_byte: u8) -> u64 {
     // Steps of the golden ratio spread the rows of one stem evenly.
     let row = u64::from(last_byte) / COLUMNS as u64;
     stem_hash.wrapping_add(row.wrapping_mul(0x9e37_79b9_7f4a_7c15))
+}
+
+/// The hash of an update's stem, which reverses [`row_hash`].
+#[inline(always)]
+pub(super) fn stem_hash(update: &Update) -> u64 {
+    update.hash.wrapping_sub(row_hash(0, update.last_byte))
 }
 
 /// The hash of a key's row.
@@ -202,7 +208,7 @@ fn is_same_tail(one: &ValueTail, other: &ValueTail) -> bool {
 
 /// Whether two keys of `key_len` bytes belong in one row. Each must be followed by enough bytes to compare whole blocks.
 #[inline(always)]
-pub(super) fn share_row(cpu: impl Cpu, one: &[u8], other: &[u8], key_len: u8) -> bool {
+fn share_row(cpu: impl Cpu, one: &[u8], other: &[u8], key_len: u8) -> bool {
     let key_len = usize::from(key_len);
     let masks = &KEY_MASKS[SHORT_KEY_END - key_len..];
     // A key has up to four blocks. The mask is 0 after the key, so comparing one block too many does no harm.

@@ -66,6 +66,8 @@ pub(super) struct RecordShape {
     expected: [u8; RECORD_BYTES_MAX],
     /// The bits in which another record must equal `expected`.
     mask: [u8; RECORD_BYTES_MAX],
+    /// The same, and all bits of the key's [stem](super::row::row_hash).
+    mask_with_stem: [u8; RECORD_BYTES_MAX],
     /// The size of such a record in bytes.
     pub(super) size: usize,
     /// The position of the offset delta, which has one or two bytes.
@@ -77,9 +79,26 @@ pub(super) struct RecordShape {
 impl RecordShape {
     #[inline(always)]
     pub(super) fn matches(&self, cpu: impl Cpu, record: &RecordView) -> bool {
+        self.is_like(cpu, record, &self.expected, &self.mask)
+    }
+
+    /// Whether `record` has this shape and the same stem as `first`, which must have this shape.
+    #[inline(always)]
+    pub(super) fn matches_with_stem(&self, cpu: impl Cpu, record: &RecordView, first: &RecordView) -> bool {
+        self.is_like(cpu, record, first, &self.mask_with_stem)
+    }
+
+    #[inline(always)]
+    fn is_like(
+        &self,
+        cpu: impl Cpu,
+        record: &RecordView,
+        expected: &[u8],
+        mask: &[u8; RECORD_BYTES_MAX],
+    ) -> bool {
         let record = record.as_chunks().0;
-        let expected = self.expected.as_chunks().0;
-        let mask = self.mask.as_chunks().0;
+        let expected = expected.as_chunks().0;
+        let mask = mask.as_chunks().0;
         // Most records fit two blocks of 64 bytes, and need no comparison of the other two.
         let first_half_matches = cpu.is_like(&record[0], &expected[0], &mask[0])
             && cpu.is_like(&record[1], &expected[1], &mask[1]);
@@ -136,7 +155,16 @@ impl RecordShape {
             effect: if value_len == NULL_LENGTH { Effect::Delete } else { Effect::Commit },
             ..Update::NONE
         };
-        let shape = Self { expected: *record.first_chunk()?, mask, size, delta_at: delta_at as u8, update };
+        let mut mask_with_stem = mask;
+        mask_with_stem[key_at..][..key_len - 1].fill(0xff);
+        let shape = Self {
+            expected: *record.first_chunk()?,
+            mask,
+            mask_with_stem,
+            size,
+            delta_at: delta_at as u8,
+            update,
+        };
         // All that may follow the value is a header count of 0.
         (rest == [0]).then_some(shape)
     }

@@ -97,6 +97,33 @@ fn repeated_keys_equal_the_model_on_any_number_of_threads() {
 }
 
 #[test]
+fn neighbouring_records_that_differ_in_one_byte_of_their_stems_equal_the_model() {
+    for seed in 0..scaled(3, 60) {
+        let mut rng = Rng::new(seed);
+        let name_len = [5, 70, 140][seed as usize % 3];
+        let mut other_group = "g".repeat(name_len - 1);
+        other_group.insert(rng.below(name_len as u64) as usize, 'x');
+        let groups = ["g".repeat(name_len), other_group];
+
+        // A broker puts the commits of several consumers in one batch.
+        let batch = |base_offset: i64| {
+            let (mut batch, mut steps) = commits(base_offset, NO_PRODUCER, "", &[]);
+            for offset_delta in 0..20 {
+                let group = rng.pick(&groups).clone();
+                let partition = *rng.pick(&[0, 1, 16, 255, 256, 1 << 16]);
+                let offsets = [(partition, base_offset + i64::from(offset_delta))];
+                let (mut single, step) = commits(base_offset, NO_PRODUCER, &group, &offsets);
+                single.records[0].offset_delta = offset_delta;
+                batch.records.extend(single.records);
+                steps.extend(step);
+            }
+            (batch, steps)
+        };
+        assert_any_threads_equal_the_model(seed, &Vec::from_iter((0..2000).step_by(20).map(batch)));
+    }
+}
+
+#[test]
 fn long_random_logs_equal_the_model_on_any_number_of_threads() {
     for seed in 0..scaled(2, 60) {
         assert_any_threads_equal_the_model(seed, &random_batches(seed, 500));
