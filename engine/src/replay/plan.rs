@@ -20,7 +20,7 @@ use crate::log_dir::{Cluster, LogDir, PartitionDir};
 use crate::machine::cpu::CpuKind;
 use crate::pool::map_on_threads;
 use crate::scan::open_log::OpenLog;
-use crate::scan::{Cancel, IoChoice, IoUsed, io_mode};
+use crate::scan::{Cancel, IoChoice, IoUsed, io_mode, threads_that_pay};
 use crate::types::TopicPartition;
 
 /// Everything that is decided before the scan.
@@ -108,9 +108,7 @@ fn useful_threads(settings: &LoadSettings, bytes_to_scan: u64, partitions: usize
         return settings.threads.get().min(chunks);
     }
 
-    // Starting a thread and faulting in its buffers delays a load about as much as scanning one chunk. So n threads take
-    // the time of `chunks / n + n` chunks, which is least at the square root.
-    settings.threads.get().min((chunks as f64).sqrt().ceil() as usize)
+    settings.threads.get().min(threads_that_pay(chunks))
 }
 
 /// The job for a log that this process has open. `K::resume` lets it skip what a checkpoint or an earlier load covers.

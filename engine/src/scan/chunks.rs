@@ -44,6 +44,14 @@ const POLLS: usize = if cfg!(miri) { 1 } else { 4000 };
 /// then cost a wake-up.
 const YIELDING: Duration = Duration::from_millis(if cfg!(miri) { 0 } else { 2 });
 
+/// The number of threads that scans this many chunks soonest.
+///
+/// Starting a thread and faulting in its buffers delays a load about as much as scanning one chunk. So n threads take
+/// the time of `chunks / n + n` chunks, which is least at the square root.
+pub(crate) fn threads_that_pay(chunks: usize) -> usize {
+    (chunks as f64).sqrt().ceil() as usize
+}
+
 /// The chunks of one partition, and whose turn it is in each segment.
 #[derive(Debug)]
 pub(super) struct Chunks {

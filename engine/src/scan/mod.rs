@@ -32,7 +32,7 @@ pub(crate) mod stats;
 
 pub(crate) use budget::{Charge, MapBudget};
 pub(crate) use buffer::ReadBuffer;
-pub(crate) use chunks::{CHUNK_BYTES, CHUNK_BYTES_MIN};
+pub(crate) use chunks::{CHUNK_BYTES, CHUNK_BYTES_MIN, threads_that_pay};
 pub(crate) use context::LoadContext;
 pub(crate) use direct::Direct;
 pub(crate) use error::ScanError;

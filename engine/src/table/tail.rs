@@ -16,7 +16,7 @@ use crate::read_committed::Isolation;
 use crate::scan::CHUNK_BYTES_MIN;
 use crate::scan::{
     Cancel, Charge, LoadContext, LogRange, MapBudget, ScanConfig, ScanStart, Totals, io_mode,
-    scan_partition_in_parallel,
+    scan_partition_in_parallel, threads_that_pay,
 };
 use crate::types::{Offset, ProducerId};
 
@@ -99,7 +99,7 @@ pub(super) fn scan_layer(
 
     let chunk_bytes = settings.chunk_bytes.max(CHUNK_BYTES_MIN);
     let chunks = usize::try_from(unscanned_bytes(state) / chunk_bytes as u64).unwrap_or(usize::MAX);
-    let threads = settings.threads.get().min(chunks).max(1);
+    let threads = settings.threads.get().min(threads_that_pay(chunks)).max(1);
     let paths = log.segments.iter().map(|segment| segment.path.as_path());
     let is_locked_by_broker = false;
     let context = LoadContext {
