@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
-/// How long the exit waits for the list of directories. A thread that has run out of memory may never release it.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the exit waits for a lock. A thread that has run out of memory may never release it.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A deletion is repeated, because a thread that is still working may create a file in the directory.
 const DELETE_ATTEMPTS: usize = 10;
 
@@ -37,7 +37,14 @@ impl Drop for DeleteOnExit {
 
 /// Deletes the unfinished directories, prints `message` as it is, and exits without running destructors.
 pub(crate) fn exit_now(status: u8, message: &str) -> ! {
-    // Hold the lock until the exit, so that no directory is published half deleted.
+    let _unfinished = delete_unfinished();
+    print_unlocked(message);
+    signal_hook::low_level::exit(status.into())
+}
+
+/// Deletes the unfinished directories. Hold the returned lock until the process ends, so that none of them is published
+/// half deleted.
+pub(crate) fn delete_unfinished() -> Option<MutexGuard<'static, Vec<PathBuf>>> {
     let unfinished = UNFINISHED.try_lock_for(LOCK_TIMEOUT);
     for directory in unfinished.iter().flat_map(|directories| directories.iter()) {
         for _ in 0..DELETE_ATTEMPTS {
@@ -46,10 +53,13 @@ pub(crate) fn exit_now(status: u8, message: &str) -> ! {
             }
         }
     }
+    unfinished
+}
 
+/// Writes to standard error without its lock, which a stopped thread may hold.
+pub(crate) fn print_unlocked(message: &str) {
     if !message.is_empty() {
-        // Write directly, because a stopped thread may hold the lock of `Stderr`. There is nowhere to report an error.
+        // There is nowhere to report an error.
         let _ = nix::unistd::write(io::stderr(), message.as_bytes());
     }
-    signal_hook::low_level::exit(status.into())
 }

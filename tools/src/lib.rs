@@ -31,6 +31,7 @@ mod output;
 mod parallel;
 mod process;
 mod progress;
+mod restart;
 
 pub use cli::{manual, run};
 pub use commands::{

@@ -27,11 +27,12 @@ use crate::commands::{
     offsets, probe, profile, read, recover, replay, verify,
 };
 use crate::failure::{Failure, Status};
-use crate::input::load::end_on_interrupt;
 use crate::input::paths::{self, Access};
 use crate::output::console::{ColorChoice, Console, Style};
 use crate::output::text::{is_hostile, sanitize};
+use crate::process::signals::end_on_interrupt;
 use crate::process::{memory, signals};
+use crate::restart;
 
 /// Runs a command line and returns the exit status. A failure is reported in one line on standard error.
 ///
@@ -69,6 +70,10 @@ fn execute(args: Vec<OsString>, memory_scope: MemoryScope) -> ExitCode {
     match prepare_process(&matches, memory_scope).and_then(|()| dispatch(&matches, &mut console)) {
         Ok(status) => ExitCode::from(status.code()),
         Err(failure) => {
+            if memory::is_cause_of(&failure) {
+                restart::try_on_one_thread();
+            }
+
             // Keep the output that preceded the failure.
             let _ = console.out.flush();
             match memory::advice() {
@@ -101,7 +106,22 @@ fn prepare_process(root: &ArgMatches, memory_scope: MemoryScope) -> Result<(), F
     // The message that is printed if memory runs out ends with `aftermath`.
     let is_recovering = name == "recover" && matches.get_flag("in_place");
     let aftermath = if is_recovering { ". It is safe to run the recovery again" } else { "" };
-    memory::enforce(limit.copied(), has_default_limit, aftermath)
+    memory::enforce(limit.copied(), has_default_limit, aftermath)?;
+
+    let is_bounded = memory::bound_bytes().is_some();
+    let changes_logs = is_service || is_recovering || ["abort", "generate"].contains(&name);
+    if is_bounded && !changes_logs && !names_stream(matches) {
+        restart::allow();
+    }
+    Ok(())
+}
+
+/// Whether any argument is standard input, a pipe or a device, which cannot be read a second time.
+fn names_stream(matches: &ArgMatches) -> bool {
+    let mut values = matches.ids().filter_map(|id| matches.get_raw(id.as_str())).flatten();
+    values.any(|value| {
+        value == "-" || std::fs::metadata(value).is_ok_and(|file| !file.is_file() && !file.is_dir())
+    })
 }
 
 /// Runs the subcommand. `parsed(matches)` extracts the options that `flags` has added to it.
@@ -215,5 +235,21 @@ fn run_dump(args: &dump::DumpArgs, flags: dump::DumpFlags, console: &mut Console
             console.finish(Ok(()), status)
         }
         Err(e) => console.finish(Err(e), Status::Fine),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standard_input_and_devices_count_as_streams_and_files_do_not() {
+        let is_stream = |path: &str| {
+            let root = definition().get_matches_from(["redrive", "profile", "--broker-log", path]);
+            names_stream(root.subcommand_matches("profile").unwrap())
+        };
+
+        assert!(is_stream("-") && is_stream("/dev/null"));
+        assert!(!is_stream("Cargo.toml") && !is_stream("src"));
     }
 }

@@ -8,11 +8,12 @@ use serde::Serialize;
 
 use crate::failure::{Failure, Status};
 use crate::input::coverage::Coverage;
-use crate::input::load::{Format, end_on_interrupt};
+use crate::input::load::Format;
 use crate::input::partition::{OpenPartition, PartitionArgs};
 use crate::output::console::Console;
 use crate::output::json::{Elements, write_json, write_line};
 use crate::output::text::{aligned, count, counted, utc};
+use crate::process::signals::end_on_interrupt;
 
 /// Options of `redrive describe-producers`.
 #[derive(Clone, Debug, clap::Args)]

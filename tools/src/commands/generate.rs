@@ -23,12 +23,13 @@ pub use crate::generator::{
 };
 use crate::generator::{SEGMENT_BYTES, partitions_of};
 use crate::input::coordinator::{Coordinator, Coordinators};
-use crate::input::load::{Format, cancel_on_interrupt};
+use crate::input::load::Format;
 use crate::input::values::parse_size;
 use crate::output::console::{Console, Paint, Style};
 use crate::output::json::write_line;
 use crate::output::text::{count, duration, now_ms, size};
 use crate::parallel::threads_or_cores;
+use crate::process::signals::cancel_on_interrupt;
 use crate::progress::Bar;
 
 /// Options of `redrive generate`.

@@ -1,4 +1,4 @@
-//! Loading a coordinator's log: options, progress, warnings and Ctrl-C.
+//! Loading a coordinator's log: options, progress and warnings.
 //!
 //! A load replays each partition into a *map*, which leads from each id to its latest record in the segments. A
 //! partition that fails to load is *refused*. A partition's *coverage* lists the offsets that the load did not see.
@@ -6,7 +6,6 @@
 use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use rayon::ThreadPool;
@@ -19,7 +18,6 @@ use redrive::replay::{
     Cancel, Checkpoints, CpuPath, Identity, IoChoice, Loaded, LoadedOffsets, Order, PartitionMap, Replay,
 };
 use redrive::types::TopicPartition;
-use signal_hook::consts::SIGBUS;
 
 use super::clock::Clock;
 use super::coverage::{Coverage, Reason};
@@ -33,7 +31,8 @@ use crate::output::json::RefusedJson;
 use crate::output::text::{sanitize, size};
 use crate::parallel::{pool, threads_or_cores};
 use crate::process::memory;
-use crate::process::signals::{ForcedExit, cancel_on_signal, no_signals};
+pub use crate::process::signals::end_on_interrupt;
+use crate::process::signals::{cancel_on_interrupt, exit_on_bus_error};
 use crate::progress::Bar;
 
 /// The warning for a directory whose files can change while they are read.
@@ -273,12 +272,20 @@ impl Loader<'_> {
     pub(crate) fn run(&self, counts_live_bytes: bool, console: &Console) -> Result<Load, Failure> {
         let replay = self.replay.clone().counts_live_bytes(counts_live_bytes);
         let loaded = replay.run_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
+        memory::restart_if_cause_of(
+            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
+        );
         Ok(Load { replay, loaded, cancel: self.cancel.clone() })
     }
 
     /// Runs the load of a log with the format of `__consumer_offsets`.
     pub(crate) fn run_offsets(&self, console: &Console) -> Result<LoadedOffsets, Failure> {
-        Ok(self.replay.run_offsets_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?)
+        let loaded =
+            self.replay.run_offsets_with(&mut Bar::new(self.topic, console.shows_progress), &self.cancel)?;
+        memory::restart_if_cause_of(
+            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
+        );
+        Ok(loaded)
     }
 
     /// Returns the reference time for ages, given the value of `--now`.
@@ -293,14 +300,6 @@ impl Loader<'_> {
     }
 }
 
-/// Makes Ctrl-C exit immediately with status 130, for commands with nothing to clean up.
-///
-/// # Errors
-/// The signal handler cannot be installed.
-pub fn end_on_interrupt() -> Result<(), Failure> {
-    cancel_on_signal(ForcedExit::AtOnce).map(drop)
-}
-
 /// Warns about a running broker and turns SIGBUS into exit status 3. Reading a mapped segment raises that signal
 /// if the broker has truncated the file.
 pub(crate) fn exit_on_sigbus(console: &mut Console) -> Result<(), Failure> {
@@ -310,19 +309,7 @@ pub(crate) fn exit_on_sigbus(console: &mut Console) -> Result<(), Failure> {
             "{RUNNING_BROKER}; the command ends early, with exit status 3, if the broker truncates the log"
         ),
     );
-    let always = Arc::new(AtomicBool::new(true));
-    let status = Status::Unreadable.code().into();
-    signal_hook::flag::register_conditional_shutdown(SIGBUS, status, always).map(drop).map_err(no_signals)
-}
-
-/// The first Ctrl-C cancels the work, and the second exits immediately.
-pub(crate) fn cancel_on_interrupt() -> Result<Cancel, Failure> {
-    cancel_on_signal(ForcedExit::IfBlocked)
-}
-
-/// Ctrl-C cancels the work but never exits, for commands that must clean up.
-pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
-    cancel_on_signal(ForcedExit::Never)
+    exit_on_bus_error()
 }
 
 impl Load {

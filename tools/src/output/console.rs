@@ -9,6 +9,7 @@ use crate::failure::{Failure, Status};
 pub use crate::output::shell::shell_word;
 use crate::output::text::sanitize;
 use crate::output::wrap::Wrap;
+use crate::restart::FinalOutput;
 
 /// When to use colours.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -122,7 +123,7 @@ impl Console {
             paint_err: Paint(color.applies(stderr.is_terminal())),
             shows_progress: !quiet && stderr.is_terminal(),
             // Rust's standard output is line-buffered, and a list can have millions of lines.
-            out: Box::new(BufWriter::with_capacity(64 << 10, stdout)),
+            out: Box::new(BufWriter::with_capacity(64 << 10, FinalOutput(stdout))),
             err: Box::new(stderr),
         }
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::exit::DeleteOnExit;
 use crate::failure::Failure;
+use crate::restart;
 
 /// Created by `mkfs.ext4`, and readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -135,6 +136,7 @@ impl Staging {
     pub(crate) fn publish(mut self) -> Result<PathBuf, StagingError> {
         let Target { path, parent } = self.target.clone();
         let is_inside = self.directory.starts_with(&path);
+        restart::forbid();
         // Unregister the directory first, so that an exit cannot delete it while it is being moved.
         drop(self.on_exit.take());
 

@@ -2,8 +2,10 @@
 //! memory of a broker on the same machine.
 //!
 //! The kernel enforces the bound, so it holds whatever a command allocates. The other functions here help a command to
-//! stay below it, by choosing its threads and budgets. If their estimates are too low, the command stops with an error.
+//! stay below it, by choosing its threads and budgets. If their estimates are too low, the command [restarts](crate::restart)
+//! on one thread, or stops with an error.
 
+use std::fmt::Display;
 use std::num::NonZero;
 use std::sync::OnceLock;
 use std::{io, panic};
@@ -17,6 +19,7 @@ use redrive::internals::{
 use crate::exit::exit_now;
 use crate::failure::{Failure, Status};
 use crate::output::text::size;
+use crate::restart;
 
 /// The memory that a process may use in addition to `--memory`.
 const ALLOWANCE: u64 = 32 << 20;
@@ -26,6 +29,8 @@ const THREAD_BYTES: u64 = 6 << 20;
 const THREADS_DIVISOR: u64 = 4;
 /// If less memory than this is left, a panic is assumed to come from a failure to start a thread or to set up a codec.
 const EXHAUSTED_BYTES: u64 = 4 << 20;
+/// A part of the message of [`Error::Memory`].
+const MAP_TOO_LARGE: &str = " bytes for its map with ";
 
 #[derive(Debug)]
 struct Bound {
@@ -96,7 +101,13 @@ fn container_bound(limit: u64, free: u64) -> u64 {
 
 /// Ends the process when an allocation would exceed the bound.
 fn refuse() -> ! {
+    restart::try_on_one_thread();
     exit_now(Status::Unreadable.code(), BOUND.get().map_or("", |bound| &bound.refusal))
+}
+
+/// The size of the bound, if the process has one.
+pub(crate) fn bound_bytes() -> Option<u64> {
+    BOUND.get().map(|bound| bound.bytes)
 }
 
 /// Names the limit and says what to do about it, if the process has one.
@@ -110,15 +121,22 @@ pub(crate) fn is_cause_of(failure: &Failure) -> bool {
         || is_cause_in(&failure.to_string())
 }
 
-/// Whether a message reports a lack of memory. Many errors carry the operating system's error only as text.
+/// Tries a [restart](crate::restart) if the bound may have caused one of these errors.
+pub(crate) fn restart_if_cause_of(errors: impl IntoIterator<Item: Display>) {
+    if errors.into_iter().any(|error| is_cause_in(&error.to_string())) {
+        restart::try_on_one_thread();
+    }
+}
+
+/// Whether a message reports a lack of memory. Many errors carry their cause only as text.
 pub(crate) fn is_cause_in(message: &str) -> bool {
-    message.contains(&io::Error::from(Errno::ENOMEM).to_string())
+    message.contains(&io::Error::from(Errno::ENOMEM).to_string()) || message.contains(MAP_TOO_LARGE)
 }
 
 /// Reduces a number of threads, so that their stacks and buffers leave most of the bound to the data.
 pub(crate) fn cap_threads(threads: NonZero<usize>) -> NonZero<usize> {
     let Some(bound) = BOUND.get() else { return threads };
-    at_most(threads, bound.bytes / THREADS_DIVISOR / THREAD_BYTES)
+    restart::choose_threads(at_most(threads, bound.bytes / THREADS_DIVISOR / THREAD_BYTES))
 }
 
 /// Reduces a number of threads, so that each can hold `bytes` in the memory that is left now.

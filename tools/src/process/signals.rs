@@ -6,17 +6,20 @@
 //! SIGTERM and SIGHUP come from programs, which send them only once, or twice at the same time. So these two signals
 //! force the exit after [`GRACE`].
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{io, thread};
 
 use parking_lot::Mutex;
 use redrive::internals::is_signal_ignored;
 use redrive::replay::Cancel;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGBUS, SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::exit::exit_now;
-use crate::failure::Failure;
+use crate::failure::{Failure, Status};
+use crate::restart;
 
 /// The time that a cancelled command gets to end by itself. Docker sends SIGKILL after 10 s.
 const GRACE: Duration = Duration::from_secs(5);
@@ -84,6 +87,31 @@ pub(crate) fn cancel_on_signal(forced_exit: ForcedExit) -> Result<Cancel, Failur
     Ok(cancel)
 }
 
+/// Makes Ctrl-C exit immediately with status 130, for commands with nothing to clean up.
+///
+/// # Errors
+/// The signal handler cannot be installed.
+pub fn end_on_interrupt() -> Result<(), Failure> {
+    cancel_on_signal(ForcedExit::AtOnce).map(drop)
+}
+
+/// The first Ctrl-C cancels the work, and the second exits immediately.
+pub(crate) fn cancel_on_interrupt() -> Result<Cancel, Failure> {
+    cancel_on_signal(ForcedExit::IfBlocked)
+}
+
+/// Ctrl-C cancels the work but never exits, for commands that must clean up.
+pub(crate) fn clean_up_on_interrupt() -> Result<Cancel, Failure> {
+    cancel_on_signal(ForcedExit::Never)
+}
+
+/// Turns SIGBUS into exit status 3.
+pub(crate) fn exit_on_bus_error() -> Result<(), Failure> {
+    let always = Arc::new(AtomicBool::new(true));
+    let status = Status::Unreadable.code().into();
+    signal_hook::flag::register_conditional_shutdown(SIGBUS, status, always).map(drop).map_err(no_signals)
+}
+
 pub(crate) fn no_signals(source: io::Error) -> Failure {
     Failure::Input(format!("cannot install a signal handler: {source}"))
 }
@@ -104,6 +132,9 @@ impl SignalState {
 }
 
 fn respond(signal: i32) {
+    // A new process would not know of the signal.
+    restart::forbid();
+
     let status = Failure::Interrupted.code();
     let mut state = STATE.lock();
     // Without `forced_exit`, the command has not begun its work, and cannot begin it while the lock is held. So it is

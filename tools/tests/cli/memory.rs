@@ -87,11 +87,7 @@ fn a_log_of_ten_times_the_limit_is_answered_within_the_bound_on_any_number_of_th
 #[test]
 fn a_batch_larger_than_the_bound_is_refused_and_not_called_corrupt() {
     let dir = tempfile::tempdir().unwrap();
-    let root = dir.path().join("logs");
-    let mut log = batches(&[(b"a", None)]);
-    log[0].records[0].value = Some([value(1).encode(), vec![0; 48 << 20]].concat());
-    log[0].codec = Codec::Zstd;
-    write_log(&root, 0, &log);
+    write_large_batches(&dir.path().join("logs"), 1, 48 << 20);
     measure(dir.path(), "replay logs --io=pread").0.expect(0);
     for line in
         ["replay logs --io=pread", "describe logs a --io=pread", "profile logs --io=pread", "verify logs"]
@@ -228,4 +224,49 @@ fn a_partition_that_needs_more_than_its_share_of_the_limit_is_checked_alone() {
         let text = format!("{}{}", run.text(), run.stderr);
         assert!(text.contains("orders-0") && !text.contains("budget"), "{threads} threads: {text}");
     }
+}
+
+/// Writes partitions with one compressed batch each, which needs this much memory while it is read.
+fn write_large_batches(root: &Path, partitions: i32, batch_bytes: usize) {
+    let mut log = batches(&[(b"a", None)]);
+    log[0].records[0].value = Some([value(1).encode(), vec![0; batch_bytes]].concat());
+    log[0].codec = Codec::Zstd;
+    for partition in 0..partitions {
+        write_log(root, partition, &log);
+    }
+}
+
+fn restarts(run: &Run) -> usize {
+    run.stderr.matches("starting again on one").count()
+}
+
+#[test]
+fn batches_that_fit_the_bound_only_one_at_a_time_are_answered_on_many_threads() {
+    let dir = tempfile::tempdir().unwrap();
+    write_large_batches(&dir.path().join("logs"), 4, 30 << 20);
+
+    for command in ["replay", "verify"] {
+        let run = |threads: usize| {
+            measure(dir.path(), &format!("{command} logs --format=json --memory=80M --threads={threads}")).0
+        };
+        let alone = run(1);
+        let parallel = run(64);
+
+        assert_ne!(alone.code, Some(3), "{command}: {}", alone.stderr);
+        assert_eq!(parallel.code, alone.code, "{command}: {}", parallel.stderr);
+        assert!(parallel.json().is_object(), "{command} prints one result");
+    }
+}
+
+#[test]
+fn a_command_that_lacks_memory_restarts_once_and_only_if_that_is_safe_and_can_help() {
+    let dir = tempfile::tempdir().unwrap();
+    write_large_batches(&dir.path().join("logs"), 1, 60 << 20);
+    write_topic(&dir.path().join("data"), "orders-0", &[data(0, 7, &[&"x".repeat(60 << 20)])]);
+    let run = |line: &str| measure(dir.path(), &format!("{line} --memory=20M")).0.expect(3);
+
+    assert_eq!(restarts(&run("replay logs --threads=2")), 1);
+    assert_eq!(restarts(&run("replay logs --threads=1")), 0);
+    assert_eq!(restarts(&run("recover data --in-place --threads=2")), 0);
+    assert_eq!(restarts(&run("profile logs --threads=2")), 1);
 }

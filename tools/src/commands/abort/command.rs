@@ -24,13 +24,14 @@ use super::refusal::{Refusal, Wanted};
 use super::{json, text};
 use crate::commands::find_hanging::{commit_warning, reason, state_of, withhold_verdicts};
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, end_on_interrupt, exit_on_sigbus};
+use crate::input::load::{Format, exit_on_sigbus};
 use crate::input::partition::PartitionArgs;
 use crate::input::preflight::{preflight, within_file_limit};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
+use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// The exit status section of the help.

@@ -23,7 +23,7 @@ use super::work::CompactionPhases;
 use super::{json, text};
 use crate::commands::facts::Directories;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, cancel_on_interrupt, clean_up_on_interrupt, exit_on_sigbus};
+use crate::input::load::{Format, exit_on_sigbus};
 use crate::input::partition::open_root;
 use crate::input::paths::is_inside;
 use crate::input::values::{LimitFlags, parse_size};
@@ -31,6 +31,7 @@ use crate::output::console::{Console, Style};
 use crate::output::staging::Target;
 use crate::parallel::{parallel_map, threads_or_cores};
 use crate::process::memory;
+use crate::process::signals::{cancel_on_interrupt, clean_up_on_interrupt};
 use crate::progress::Bar;
 
 /// The memory bound never reduces a dedupe buffer below this.
@@ -360,7 +361,11 @@ impl CompactionRun<'_> {
             .threads(self.phases.threads)
             .memory_budget_by_threads(|threads| memory::map_budget(None, threads));
         let mut bar = Bar::new(TRANSACTION_STATE_TOPIC, self.phases.shows_progress);
-        Ok(Some(replay.run_with(&mut bar, &self.phases.cancel)?))
+        let loaded = replay.run_with(&mut bar, &self.phases.cancel)?;
+        memory::restart_if_cause_of(
+            loaded.partitions.iter().filter_map(|outcome| outcome.result.as_ref().err()),
+        );
+        Ok(Some(loaded))
     }
 }
 

@@ -21,6 +21,7 @@ use crate::output::console::{Console, Style};
 use crate::output::row::ranges;
 use crate::output::text::counted;
 use crate::process::memory;
+use crate::restart;
 
 /// The memory that an expired tombstone takes besides its key, including the spare capacity of the list.
 const TOMBSTONE_BYTES: u64 = 128;
@@ -189,7 +190,11 @@ impl TombstoneSearch<'_> {
         if self.dir.is_held() {
             settings.io = IoChoice::Pread;
         }
-        let table = TableSnapshot::load(&copy.log, &settings)?;
+        let table = TableSnapshot::load(&copy.log, &settings).inspect_err(|error| {
+            if matches!(error, Error::Memory { .. } | Error::Threads { .. }) {
+                restart::try_on_one_thread();
+            }
+        })?;
         let is_whole =
             table.offset() == copy.log.log_end_offset() && cuts(&copy).iter().all(|cut| cut.is_torn);
         Ok(KeyedPartition { table, is_whole })

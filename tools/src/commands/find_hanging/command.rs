@@ -23,7 +23,7 @@ use crate::failure::{Failure, Status};
 use crate::input::clock::Clock;
 use crate::input::coordinator::Coordinator;
 use crate::input::coverage::Evidence;
-use crate::input::load::{Format, end_on_interrupt, exit_on_sigbus};
+use crate::input::load::{Format, exit_on_sigbus};
 use crate::input::manifest::{Manifest, read_user_topic_manifests};
 use crate::input::paths::has_unapplied_journal;
 use crate::input::values::LimitFlags;
@@ -31,6 +31,8 @@ use crate::output::console::{Console, Style};
 use crate::output::json::ErrorJson;
 use crate::output::text::now_ms;
 use crate::parallel::threads_or_cores;
+use crate::process::memory;
+use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// Options that are not in [`FindHangingArgs`].
@@ -100,6 +102,7 @@ fn check_directories(
         .limits(flags.limits())
         .progress(move |done, total| bar.partitions(done, total))
         .open_transactions(select)?;
+    memory::restart_if_cause_of(open.refused.iter().map(|(_, error)| error));
     withhold_verdicts(&mut open.transactions, dirs);
 
     // A selection without any data must not be reported as free of hanging transactions.

@@ -28,7 +28,7 @@ use super::statistics::latest::Context;
 use super::statistics::owners::{self, Owners};
 use super::statistics::scan::Scan;
 use super::statistics::scanner::Scanner;
-use super::timing::first::should_fill_cache;
+use super::timing::first::{fits_cache, should_fill_cache};
 use super::timing::runs::{RunKind, TimedLoad, more_runs};
 use crate::cluster::{Client, ClusterFlags};
 use crate::commands::facts::{Directories, Facts, LostStart, Subject, node_id};
@@ -180,9 +180,10 @@ impl Input<'_> {
         report.cluster_id = dirs.iter().find_map(|dir| cluster_id(dir, of));
 
         // Unless the user has set `--runs`, a large log is loaded again at most once, and not with a single thread.
+        // One that exceeds the page cache is not loaded again, because that load could not be a warm one.
         let limits_runs = flags.has_default_runs && report.bytes > REPEATED_BYTES_MAX;
-        let args =
-            ProfileArgs { runs: if limits_runs { args.runs.min(1) } else { args.runs }, ..args.clone() };
+        let runs = if limits_runs { args.runs.min(fits_cache(report.bytes).into()) } else { args.runs };
+        let args = ProfileArgs { runs, ..args.clone() };
         let compares_threads = report.threads > 1 && !limits_runs;
         loader.replay = replay_with_checkpoints;
         let mut runs = vec![timing];
@@ -255,7 +256,6 @@ impl Input<'_> {
                 cancel,
             },
             threads,
-            memory: self.args.load.memory,
             limits: self.flags.load.limit.limits(),
             mirrored_segment_bytes: is_mirror.then(|| settings.segment_bytes()),
         }

@@ -19,11 +19,12 @@ use super::record::{Payload, RecordJson, write_text};
 use crate::commands::memory_flags::MemoryFlags;
 use crate::failure::{Failure, Status};
 use crate::input::coverage::{Coverage, Reason};
-use crate::input::load::{Format, end_on_interrupt};
+use crate::input::load::Format;
 use crate::input::partition::{OpenPartition, PartitionArgs, PartitionFlags};
 use crate::input::values::{LimitFlags, parse_count, parse_offset};
 use crate::output::console::{Console, Style};
 use crate::output::json::{Elements, write_line};
+use crate::process::signals::end_on_interrupt;
 
 /// Options of `redrive read`.
 #[derive(Clone, Debug, clap::Args)]

@@ -35,6 +35,7 @@ use crate::output::json::{Elements, write_json, write_line};
 use crate::output::text::{counted, quoted};
 use crate::parallel::threads_or_cores;
 use crate::process::memory;
+use crate::restart;
 
 /// The cache of decompressed batches gets at most the remaining memory divided by this.
 const CACHE_DIVISOR: u64 = 8;
@@ -303,7 +304,17 @@ impl LatestPrinter<'_> {
         log.set_limits(self.request.limits.clone());
         let may_cache = coverage.status() == Status::Fine && !coverage.has(Reason::NotGiven);
         coverage.add_open_transaction_gap(self.request.isolation, log.offsets());
-        let (table, status) = load(partition, &self.settings(partition), may_cache, console);
+
+        let threads = threads_or_cores(self.flags.threads);
+        let mut load_on = |threads| load(partition, &self.settings(partition, threads), may_cache, console);
+        let (table, status) = match load_on(threads) {
+            (Err(Error::Memory { .. } | Error::Threads { .. }), _) if threads.get() > 1 => {
+                // After an earlier partition was printed, only this load can start again.
+                restart::try_on_one_thread();
+                load_on(NonZero::<usize>::MIN)
+            }
+            loaded => loaded,
+        };
         self.raise(status);
         self.has_uncommitted |= self.request.isolation == Isolation::ReadUncommitted && has_uncommitted(log);
         self.keyless_records += table.as_ref().map_or(0, |table| table.counts().keyless_records);
@@ -387,10 +398,10 @@ impl LatestPrinter<'_> {
     }
 
     /// The settings of the next load, with the memory that is left now.
-    fn settings(&self, partition: &OpenPartition) -> TableSettings {
+    fn settings(&self, partition: &OpenPartition, threads: NonZero<usize>) -> TableSettings {
         let mut settings = TableSettings::default();
         settings.isolation = self.request.isolation;
-        settings.threads = threads_or_cores(self.flags.threads);
+        settings.threads = threads;
         settings.io = match self.flags.io {
             ScanIo::Auto if partition.is_moving => IoChoice::Pread,
             ScanIo::Pread => IoChoice::Pread,

@@ -14,12 +14,13 @@ use super::report::{Report, Settings};
 use super::{broker, json, store, text};
 use crate::commands::facts::METADATA_TOPIC;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, end_on_interrupt};
+use crate::input::load::Format;
 use crate::input::partition::open_root;
 use crate::input::preflight::preflight;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::parallel::threads_or_cores;
+use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
 /// The exit status section of the help.

@@ -20,12 +20,14 @@ use super::{json, retention, text};
 use crate::commands::facts::Directories;
 use crate::commands::find_hanging::nothing_checked;
 use crate::failure::{Failure, Status};
-use crate::input::load::{Format, RUNNING_BROKER, cancel_on_interrupt};
+use crate::input::load::{Format, RUNNING_BROKER};
 use crate::input::paths::{canonical, has_unapplied_journal};
 use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::text::now_ms;
 use crate::parallel::threads_or_cores;
+use crate::process::memory;
+use crate::process::signals::cancel_on_interrupt;
 use crate::progress::Bar;
 
 /// Options of `redrive verify`.
@@ -139,6 +141,7 @@ fn check(
         }
     };
 
+    memory::restart_if_cause_of(files.all_findings().map(|finding| &finding.kind));
     if files.counts().segments == 0 && files.errors() == 0 {
         return Err(nothing_checked("log segment", args.topic.as_deref(), &[]));
     }

@@ -9,6 +9,7 @@ use super::{histograms, html};
 use crate::failure::Failure;
 use crate::output::json::write_line;
 use crate::output::staging::check_outside_log_directories;
+use crate::restart;
 
 const HTML: &str = "report.html";
 const PROFILE: &str = "profile.json";
@@ -54,6 +55,7 @@ impl Out {
 
     /// Writes the files and returns their paths. Never overwrites a file, and removes partial output on failure.
     pub(crate) fn write(mut self, profile: &Profile) -> Result<Vec<PathBuf>, Failure> {
+        restart::forbid();
         self.file(HTML, |out| out.write_all(html::render(profile)?.as_bytes()))?;
         self.file(PROFILE, |out| write_line(out, profile))?;
         let reports = profile.sections.iter().filter_map(|section| section.report.as_ref());

@@ -10,7 +10,7 @@ use redrive::log::SegmentInfo;
 use redrive::types::Offset;
 
 use super::ids::BusiestId;
-use super::latest::Wide;
+use super::latest::WideRecordStats;
 use crate::load_model::Work;
 
 /// The least number of records for each sampled timestamp.
@@ -81,7 +81,7 @@ pub(crate) struct History {
     /// The timestamps of evenly spaced records.
     pub(crate) sampled_ms: Vec<i64>,
     /// The superseded records that list very many partitions.
-    pub(crate) wide: Wide,
+    pub(crate) wide: WideRecordStats,
     pub(crate) busiest: Vec<BusiestId>,
 }
 

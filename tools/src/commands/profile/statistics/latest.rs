@@ -49,7 +49,7 @@ impl Context<'_> {
 
 /// Statistics of the records that list at least [`WIDE`] partitions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wide {
+pub(crate) struct WideRecordStats {
     pub(crate) records: u64,
     /// The work for the partitions above [`NARROW`].
     pub(crate) excess: Work,
@@ -57,7 +57,7 @@ pub(crate) struct Wide {
     pub(crate) widest: (u64, String),
 }
 
-impl Wide {
+impl WideRecordStats {
     /// Counts a record that lists `width` partitions, if it is wide.
     #[inline(always)]
     pub(crate) fn measure(&mut self, id: &[u8], width: u64, is_live: bool) {
@@ -89,11 +89,11 @@ impl Wide {
 
 /// Statistics of the latest records.
 #[derive(Debug, Default)]
-pub(crate) struct Latest {
+pub(crate) struct LiveRecordStats {
     pub(crate) work: Work,
     /// The ids that Kafka should have expired, or the offsets of abandoned groups.
     pub(crate) expired: Work,
-    pub(crate) wide: Wide,
+    pub(crate) wide: WideRecordStats,
     pub(crate) groups: Groups,
     pub(crate) largest: Vec<LargestId>,
     pub(crate) oldest: Vec<OpenTransaction>,
@@ -101,7 +101,7 @@ pub(crate) struct Latest {
     pub(crate) open_by_age: [u64; AGES.len()],
 }
 
-impl Latest {
+impl LiveRecordStats {
     /// Forgets all records, but keeps the indexes of the groups.
     pub(super) fn clear(&mut self) {
         *self = Self { groups: std::mem::take(&mut self.groups), ..Self::default() };
@@ -126,9 +126,9 @@ impl Latest {
     }
 }
 
-/// Collects the [`Latest`] of a part of the transaction log.
+/// Collects the [`LiveRecordStats`] of a part of the transaction log.
 pub(crate) struct LatestPass {
-    pub(crate) latest: Latest,
+    pub(crate) latest: LiveRecordStats,
     partition: i32,
     now_ms: i64,
     expired_before_ms: i64,
@@ -137,10 +137,10 @@ pub(crate) struct LatestPass {
 impl LatestPass {
     pub(crate) fn new(partition: i32, context: &Context<'_>) -> Self {
         let expired_before_ms = context.expired_before_ms();
-        Self { latest: Latest::default(), partition, now_ms: context.now_ms, expired_before_ms }
+        Self { latest: LiveRecordStats::default(), partition, now_ms: context.now_ms, expired_before_ms }
     }
 
-    /// Adds the next entry in log order. `index` is that of its id's group in [`Latest::groups`].
+    /// Adds the next entry in log order. `index` is that of its id's group in [`LiveRecordStats::groups`].
     #[inline(always)]
     pub(crate) fn add(&mut self, entry: EntryRef<'_>, index: u16) {
         // The load has validated the value.

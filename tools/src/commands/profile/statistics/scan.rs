@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::commits::Commits;
 use super::history::History;
-use super::latest::Latest;
+use super::latest::LiveRecordStats;
 use crate::load_model::Work;
 
 /// A cleaner counts as stalled if compaction has been due for this long.
@@ -16,7 +16,7 @@ pub(crate) struct Scan {
     pub(crate) partition: i32,
     /// The counts of the whole log.
     pub(crate) work: Work,
-    pub(crate) latest: Latest,
+    pub(crate) latest: LiveRecordStats,
     pub(crate) history: History,
     /// Empty for the transaction log.
     pub(crate) commits: Commits,

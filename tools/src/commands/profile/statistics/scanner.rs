@@ -22,13 +22,14 @@ use super::counters::Counters;
 use super::history::Layout;
 use super::latest::Context;
 use super::scan::{STALLED_AFTER, Scan};
-use super::threads::ScanThreads;
+use super::threads::{ScanThreads, counter_bytes};
 use super::transactions;
 use crate::failure::Failure;
 use crate::input::load::Load;
 use crate::load_model::Work;
 use crate::output::text::age;
 use crate::parallel::parallel_map;
+use crate::process::memory::{bound_bytes, restart_if_cause_of};
 
 const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 
@@ -36,8 +37,6 @@ const CHECKPOINT_BYTES_MAX: usize = 64 << 20;
 pub(crate) struct Scanner<'a> {
     pub(crate) context: Context<'a>,
     pub(crate) threads: NonZero<usize>,
-    /// The value of `--memory`.
-    pub(crate) memory: Option<u64>,
     pub(crate) limits: Limits,
     /// The size of the brokers' segments, if the log is a mirror: a copy that was fetched from a cluster.
     pub(crate) mirrored_segment_bytes: Option<u64>,
@@ -79,7 +78,7 @@ impl Scanner<'_> {
             Some(ScanJob::new(&outcome.topic_partition, result, log.as_ref(), loaded.io, loaded.is_moving))
         });
 
-        let counter_bytes = self.counter_bytes();
+        let counter_bytes = counter_bytes(bound_bytes(), loaded.maps().map(|map| map.len() as u64).sum());
         let memory = |job: &ScanJob<'_, PartitionMap>| {
             let superseded = job.stats.records.saturating_sub(job.map.len() as u64);
             2 * job.stats.map_bytes + Counters::bytes_max(superseded).min(counter_bytes)
@@ -97,13 +96,6 @@ impl Scanner<'_> {
             Some(ScanJob::new(&outcome.topic_partition, result, log.as_ref(), loaded.io, loaded.is_moving))
         });
         self.each(jobs.collect(), |job| 3 * job.stats.map_bytes, |job| self.scan_offsets(job))
-    }
-
-    /// The memory for the counters of one partition. It decides how exact they are, so it is a fixed share of `--memory`
-    /// on any number of threads, unless the maps have left less.
-    fn counter_bytes(&self) -> u64 {
-        let Some(headroom) = memory_headroom() else { return u64::MAX };
-        (self.memory.unwrap_or(headroom) / 4).min(headroom - headroom / 4)
     }
 
     /// Scans the partitions, and returns the results in their order. `memory` estimates the bytes that the totals of a
@@ -128,6 +120,8 @@ impl Scanner<'_> {
         if self.context.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
+        restart_if_cause_of(scans.iter().flat_map(|(_, scan)| &scan.error));
+
         scans.cold_sort_by_key(|(index, _)| *index);
         Ok(scans.into_iter().map(|(_, scan)| scan).collect())
     }

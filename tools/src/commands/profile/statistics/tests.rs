@@ -25,7 +25,7 @@ use super::chunks::{CHUNK_BYTES, ChunkedLog};
 use super::commit_pass;
 use super::counters::Counters;
 use super::history::Layout;
-use super::latest::{Context, Latest};
+use super::latest::{Context, LiveRecordStats};
 use super::owners::Owners;
 use super::scan::Scan;
 use super::transactions::{LiveOffsets, read_all, read_history, read_latest};
@@ -195,7 +195,8 @@ fn an_id_whose_live_record_is_not_reached_is_still_ranked() {
     let dir = on_disk(&Root::of(&segments(vec![transaction("busy", &[]); 3], 3)));
     let loaded = redrive::replay(dir.path()).unwrap().run().unwrap();
     let history = with_log(dir.path(), loaded.partitions[0].stats().unwrap(), |log, _| {
-        read_history(0, &log, Counters::new(0), &mut Latest::default(), LiveOffsets::default()).unwrap()
+        read_history(0, &log, Counters::new(0), &mut LiveRecordStats::default(), LiveOffsets::default())
+            .unwrap()
     });
     assert_eq!((&*history.busiest[0].transactional_id, history.busiest[0].records), ("busy", 3));
 }

@@ -4,6 +4,17 @@ use std::num::NonZero;
 
 /// The memory of a scanning thread: its stack, its buffers, and the summary of a [chunk](super::chunks).
 const THREAD_BYTES: u64 = 12 << 20;
+/// An upper bound for the memory of a loaded map and of its scan, for each id.
+const ID_BYTES: u64 = 48;
+
+/// The memory for the counters of one partition, given the process's memory bound and the number of loaded ids.
+///
+/// It decides how exact the counters are. So it must not depend on the memory that is left, which varies with the threads.
+pub(super) fn counter_bytes(bound_bytes: Option<u64>, ids: u64) -> u64 {
+    let Some(bound_bytes) = bound_bytes else { return u64::MAX };
+    let spare_bytes = bound_bytes.saturating_sub(THREAD_BYTES + ID_BYTES * ids);
+    spare_bytes - spare_bytes / 4
+}
 
 /// How many partitions are scanned at once, and on how many threads.
 pub(super) struct ScanThreads {
@@ -41,6 +52,12 @@ mod tests {
     use super::*;
 
     const SIXTEEN: NonZero<usize> = NonZero::new(16).unwrap();
+
+    #[test]
+    fn the_counters_get_most_of_what_the_maps_leave_of_the_bound() {
+        let counter_mib = |ids| counter_bytes(Some(100 << 20), ids) >> 20;
+        assert_eq!([0, 1 << 20, 2 << 20].map(counter_mib), [66, 30, 0]);
+    }
 
     #[test]
     fn a_partition_gets_threads_in_proportion_to_its_size() {

@@ -5,7 +5,7 @@
 //! records through the loaded map, and the second reads the superseded records from the files. Those two
 //! passes run on one thread.
 //!
-//! `Latest` has the statistics of the live records, and `History` those of the superseded ones. A group here is the set
+//! `LiveRecordStats` has the statistics of the live records, and `History` those of the superseded ones. A group here is the set
 //! of transactional ids that have one name pattern, such as `kafka-sink-*`.
 
 use std::hash::BuildHasher;
@@ -25,7 +25,7 @@ use super::chunks::{ChunkPass, ChunkedLog, SEARCH_BYTES, SUMMARY_BYTES_MAX};
 use super::counters::Counters;
 use super::groups::{GroupLinks, Groups};
 use super::history::{ChunkTimes, Cursor, History, Place};
-use super::latest::{Context, Latest, LatestPass, Wide};
+use super::latest::{Context, LatestPass, LiveRecordStats, WideRecordStats};
 use crate::load_model::Work;
 
 /// The offset of each live record and the index of its id's group, in log order.
@@ -42,7 +42,7 @@ struct ChunkHistory {
     ids: ChunkIds,
     superseded: Work,
     tombstones: Work,
-    wide: Wide,
+    wide: WideRecordStats,
     /// Whether every counter keeps the text of its id. That is needed if the pass may not reach each id's live record.
     names_all_ids: bool,
 }
@@ -53,7 +53,7 @@ impl ChunkHistory {
         self.ids.clear();
         self.superseded = Work::default();
         self.tombstones = Work::default();
-        self.wide = Wide::default();
+        self.wide = WideRecordStats::default();
     }
 
     fn is_full(&self) -> bool {
@@ -139,7 +139,7 @@ struct TransactionChunk {
 }
 
 struct TransactionTotals {
-    latest: Latest,
+    latest: LiveRecordStats,
     history_pass: HistoryPass,
     live_count: usize,
 }
@@ -238,9 +238,9 @@ pub(super) fn read_all(
     log: &ChunkedLog<'_>,
     counters: Counters,
     context: &Context<'_>,
-) -> Result<(Latest, History), Error> {
+) -> Result<(LiveRecordStats, History), Error> {
     let history_pass = HistoryPass::new(partition, log, counters);
-    let mut totals = TransactionTotals { latest: Latest::default(), history_pass, live_count: 0 };
+    let mut totals = TransactionTotals { latest: LiveRecordStats::default(), history_pass, live_count: 0 };
     walk.share(|walk| {
         // A running broker may have appended records, of which the map knows nothing.
         let loaded_log = ChunkedLog { storage: &*walk.files(), listing: walk.listing(), ..*log };
@@ -257,7 +257,7 @@ pub(crate) fn read_latest(
     partition: i32,
     map: &PartitionMap,
     context: &Context<'_>,
-) -> Result<(Latest, LiveOffsets), Error> {
+) -> Result<(LiveRecordStats, LiveOffsets), Error> {
     let mut pass = LatestPass::new(partition, context);
     let mut live =
         LiveOffsets { offsets: Vec::with_capacity(map.len()), groups: Vec::with_capacity(map.len()) };
@@ -277,7 +277,7 @@ pub(super) fn read_history(
     partition: i32,
     log: &ChunkedLog<'_>,
     counters: Counters,
-    latest: &mut Latest,
+    latest: &mut LiveRecordStats,
     live: LiveOffsets,
 ) -> Result<History, Error> {
     let mut live = live.offsets.into_iter().zip(live.groups).peekable();

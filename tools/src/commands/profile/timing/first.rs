@@ -22,7 +22,7 @@ pub(crate) fn should_fill_cache(args: &LoadArgs, dirs: &[LogDir]) -> bool {
         return false;
     }
 
-    let mut bytes = 0;
+    let mut segments = Vec::new();
     for dir in dirs {
         for partition in dir.partitions() {
             let name = &partition.topic_partition;
@@ -32,15 +32,19 @@ pub(crate) fn should_fill_cache(args: &LoadArgs, dirs: &[LogDir]) -> bool {
             }
             // The load reports a partition that cannot be listed.
             let Ok((log, _)) = dir.listing(partition) else { continue };
-            // One segment is enough. If it is cached, the load will not choose direct I/O, and otherwise no mapping.
-            let first = log.segments.iter().find(|segment| segment.len > 0);
-            if bytes == 0 && first.is_some_and(is_cached) {
-                return false;
-            }
-            bytes += log.bytes();
+            segments.extend(log.segments);
         }
     }
-    bytes > 0 && cache_capacity().is_some_and(|capacity| bytes <= capacity)
+
+    // The largest segment stands for the log. A small one may be cached only because it was written recently.
+    let largest = segments.iter().filter(|segment| segment.len > 0).max_by_key(|segment| segment.len);
+    largest.is_some_and(|segment| !is_cached(segment))
+        && fits_cache(segments.iter().map(|segment| segment.len).sum())
+}
+
+/// Whether the page cache can be expected to keep a log of this size.
+pub(crate) fn fits_cache(bytes: u64) -> bool {
+    cache_capacity().is_some_and(|capacity| bytes <= capacity)
 }
 
 /// Whether a segment is in the page cache. One that cannot be opened counts as cached, which leaves the choice to the
