@@ -54,13 +54,12 @@ pub(crate) fn write(
     let wrap = wrap.at_most(COLUMNS);
     let mut lines = ScreenLines::new(profile, files, paint, wrap);
     lines.shorten(profile, wrap);
+    lines.all().try_for_each(|line| writeln!(out, "{line}"))
+}
 
-    let ScreenLines { situation, headline, detail, first_cause, quicker_cause, footer } = lines;
-    let CauseLines { title, evidence, steps } = first_cause;
-    [situation, headline, detail, title, evidence, steps, quicker_cause, footer]
-        .concat()
-        .iter()
-        .try_for_each(|line| writeln!(out, "{line}"))
+/// The number of terminal rows that `lines` take. A command is one line, but can take several rows.
+fn rows<'a>(lines: impl IntoIterator<Item = &'a String>, wrap: Wrap) -> usize {
+    lines.into_iter().map(|line| wrap.rows(line)).sum()
 }
 
 impl ScreenLines {
@@ -105,44 +104,56 @@ impl ScreenLines {
         Self { situation, headline, detail, first_cause, quicker_cause, footer }
     }
 
-    /// Drops lines until the screen has at most `ROWS` rows, or nothing more may be dropped. A step is never shortened,
-    /// because its command must not appear without its preconditions.
+    fn all(&self) -> impl Iterator<Item = &String> {
+        let Self { situation, headline, detail, first_cause, quicker_cause, footer } = self;
+        let CauseLines { title, evidence, steps } = first_cause;
+        [situation, headline, detail, title, evidence, steps, quicker_cause, footer].into_iter().flatten()
+    }
+
+    /// The number of rows by which the screen exceeds [`ROWS`].
+    fn excess_rows(&self, wrap: Wrap) -> usize {
+        rows(self.all(), wrap).saturating_sub(ROWS)
+    }
+
+    /// Drops the least useful parts first, until the screen fits or nothing more may be dropped.
     fn shorten(&mut self, profile: &Profile, wrap: Wrap) {
-        let rows = |lines: &[String]| lines.iter().map(|line| wrap.rows(line)).sum::<usize>();
-        let first = &mut self.first_cause;
-        let fixed_rows = rows(&self.situation)
-            + rows(&self.headline)
-            + rows(&first.title)
-            + rows(&self.quicker_cause)
-            + rows(&self.footer);
-        let detail_and_evidence_rows = rows(&self.detail) + rows(&first.evidence);
+        self.drop_slower_steps(wrap);
+        self.drop_evidence(profile, wrap);
+        self.truncate_detail(profile, wrap);
+    }
 
-        // First, drop the steps of the first cause if a quicker fix is shown, because one next step is enough.
-        let all_rows = fixed_rows + detail_and_evidence_rows + rows(&first.steps);
-        if !self.quicker_cause.is_empty() && all_rows > ROWS {
-            first.steps.clear();
+    /// Drops the first cause's steps if a quicker fix is shown, because one next step is enough. They are dropped whole,
+    /// because a command must not appear without its preconditions.
+    fn drop_slower_steps(&mut self, wrap: Wrap) {
+        if self.excess_rows(wrap) > 0 && !self.quicker_cause.is_empty() {
+            self.first_cause.steps.clear();
         }
-        let mut free_rows = ROWS.saturating_sub(fixed_rows + rows(&first.steps));
+    }
 
-        // Second, drop the evidence if it does not fit beside the detail. During a load with a passing verdict, the
-        // evidence matters more, because it names the application to look at. It then stays if it fits alone.
-        let prefers_evidence = !profile.situation.loads().is_empty() && !profile.verdict.is_bad();
-        let needed_rows = if prefers_evidence { rows(&first.evidence) } else { detail_and_evidence_rows };
-        if needed_rows > free_rows {
-            first.evidence.clear();
+    /// Drops the first cause's evidence, unless the verdict's detail can be truncated in its place.
+    fn drop_evidence(&mut self, profile: &Profile, wrap: Wrap) {
+        // During a load, the evidence names the application to look at. That matters more than why a verdict passes.
+        let outranks_detail = !profile.situation.loads().is_empty() && !profile.verdict.is_bad();
+        let rows_from_detail = if outranks_detail { rows(&self.detail, wrap) } else { 0 };
+        if self.excess_rows(wrap) > rows_from_detail {
+            self.first_cause.evidence.clear();
         }
-        free_rows -= rows(&first.evidence);
+    }
 
-        // Third, replace the end of the detail with a row that has an ellipsis. If a coordinator answered before it had
-        // loaded, the detail stays whole, because only it says which groups may have skipped records as a result.
+    /// Replaces the end of the verdict's detail with a row that has an ellipsis.
+    fn truncate_detail(&mut self, profile: &Profile, wrap: Wrap) {
+        // Only the detail says which groups may have skipped records because a coordinator answered before it had loaded.
         let has_early_answers = profile.sections.iter().any(|section| !section.log.early_answers.is_empty());
-        if rows(&self.detail) > free_rows && !has_early_answers {
-            while !self.detail.is_empty() && rows(&self.detail) + 1 > free_rows {
-                self.detail.pop();
-            }
-            if !self.detail.is_empty() {
-                self.detail.push("  …".to_owned());
-            }
+        if self.excess_rows(wrap) == 0 || has_early_answers {
+            return;
+        }
+
+        // One row must stay free for the ellipsis.
+        while !self.detail.is_empty() && rows(self.all(), wrap) >= ROWS {
+            self.detail.pop();
+        }
+        if !self.detail.is_empty() {
+            self.detail.push("  …".to_owned());
         }
     }
 }
