@@ -27,6 +27,11 @@ fn manager(at: u32, message: &str) -> Entry {
     (at, format!("[Transaction State Manager 1]: {message}"))
 }
 
+/// The startup of both coordinators, which shows that a log lacks no earlier election.
+fn startup() -> Vec<Entry> {
+    vec![(0, "[GroupCoordinator id=1] Starting up.".to_owned()), coordinator(0, "Starting up.")]
+}
+
 /// The four messages of a load that reads for `seconds` and then installs its map for four more.
 fn load(at: u32, epoch: u32, seconds: u32) -> Vec<Entry> {
     let source = "transaction metadata from __transaction_state-0";
@@ -52,11 +57,11 @@ fn write(dir: &Path, name: &str, entries: &[Entry]) {
     fs::write(dir.join(name), render("[2026-11-30 %t,000] INFO %m (kafka)\n", entries)).unwrap();
 }
 
-/// Profiles one log with a limit of 30 s, and returns the seconds and outcomes of each window.
+/// Profiles a startup and `entries` with a limit of 30 s, and returns the seconds and outcomes of each window.
 #[track_caller]
 fn windows(entries: &[&[Entry]], exit_code: i32) -> Value {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), "server.log", &entries.concat());
+    write(dir.path(), "server.log", &[startup(), entries.concat()].concat());
     let found = profile(dir.path(), "--broker-log=server.log --max-window=30s --format=json")
         .expect(exit_code)
         .json();
@@ -131,11 +136,11 @@ fn a_load_ends_with_the_last_line_of_a_crashed_process() {
 }
 
 #[test]
-fn a_load_that_is_given_up_counts_until_then() {
+fn a_load_that_is_given_up_counts_until_then_and_confirms_no_limit() {
     let (begun, later) = (&load(0, 1, 5), [(5000, HEARTBEAT.to_owned())]);
     for message in ["Shutting down.", "Resigned as the txn coordinator for partition 0 at epoch Some(2)"] {
         assert_eq!(
-            windows(&[&begun[..2], &[coordinator(5, message)], &later], 0),
+            windows(&[&begun[..2], &[coordinator(5, message)], &later], 1),
             json!([[5.0, ["interrupted"]]])
         );
         assert_eq!(
@@ -143,7 +148,7 @@ fn a_load_that_is_given_up_counts_until_then() {
             json!([[40.0, ["interrupted"]]])
         );
         assert_eq!(
-            windows(&[&begun[..2], &[coordinator(5, message)], &begun[2..3], &later], 0),
+            windows(&[&begun[..2], &[coordinator(5, message)], &begun[2..3], &later], 1),
             json!([[5.0, ["interrupted"]]])
         );
     }
@@ -337,7 +342,7 @@ fn a_broker_log_needs_no_flag() {
 fn a_load_that_lacks_its_first_or_last_line_gives_a_lower_bound_and_no_pass() {
     let dir = tempfile::tempdir().unwrap();
     for (lines, gap, length) in [(1..4, "elections", "24 s"), (0..3, "completions", "20 s")] {
-        write(dir.path(), "log", &load(0, 1, 20)[lines]);
+        write(dir.path(), "log", &[&startup(), &load(0, 1, 20)[lines]].concat());
         let found = profile(dir.path(), "log --max-window=30s --format=json").expect(1).json();
         assert_eq!(found["brokerLogCoverage"]["gaps"], json!([gap]));
         assert_eq!(

@@ -47,16 +47,30 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 /// Profiles files at the time of their last line, with a limit that each whole log meets.
 fn profile(files: &[&[String]]) -> Run {
+    profile_with(files, &[])
+}
+
+fn profile_with(files: &[&[String]], options: &[&str]) -> Run {
     let dir = scratch_dir().unwrap();
     let last_ms = files.iter().copied().flatten().map(|line| time_ms(line)).max().unwrap_or(0);
     let mut profile = command();
     profile.args(["profile", "--max-window=1min", "--format=json", &format!("--now={last_ms}")]);
+    profile.args(options);
     for (number, lines) in files.iter().enumerate() {
         let path = dir.path().join(number.to_string());
         fs::write(&path, lines.join("\n")).unwrap();
         profile.arg("--broker-log").arg(path);
     }
     finish(&mut profile)
+}
+
+/// The lines that `grep -v` leaves.
+fn without(lines: &[String], phrases: &[&str]) -> Vec<String> {
+    lines.iter().filter(|line| !phrases.iter().any(|phrase| line.contains(phrase))).cloned().collect()
+}
+
+fn detail(profile: &Value) -> &str {
+    profile["verdict"]["detail"].as_str().unwrap()
 }
 
 fn sections(profile: &Value) -> [&Value; 2] {
@@ -109,14 +123,77 @@ impl Outage {
     }
 }
 
+/// How a part of a log was made.
+#[derive(Clone, Copy, PartialEq)]
+enum Excerpt {
+    /// The part has consecutive lines, so its result must hold for every partition.
+    Range,
+    /// A filter can remove a partition without a trace, so the result must hold for the partitions that it lists.
+    Filter,
+}
+
+impl Excerpt {
+    /// The real outages within the period of one entry of `brokerLogCoverage.brokers`, for which that entry answers.
+    fn real_outages(self, truth: &Value, covered: &Value) -> Vec<Outage> {
+        let period = period(covered);
+        let mut outages = Outage::all(truth, &covered["broker"]);
+        outages.retain(|outage| outage.ms.start < period.end && period.start < outage.ms.end);
+        if self == Self::Filter {
+            outages.retain(|outage| items(&covered["partitions"]).any(|listed| *listed == outage.partition));
+        }
+        outages
+    }
+}
+
+/// Asserts that `claim` has each real outage, as far as that is within the period of `covered`.
+fn assert_misses_nothing(claim: &Value, covered: &Value, real: Vec<Outage>, case: &str) {
+    let claimed = Outage::all(claim, &covered["broker"]);
+    let period = period(covered);
+    for mut outage in real {
+        outage.ms = outage.ms.start.max(period.start)..outage.ms.end.min(period.end);
+        assert!(outage.ms.is_empty() || outage.is_among(&claimed), "{case}: {outage:?} is missing");
+    }
+}
+
+/// Asserts that a pass rests on finished loads, and that it ignores no broker or coordinator that was loading.
+fn assert_pass_has_evidence(part: &[String], excerpt: Excerpt, found: &Value, whole: &Value, case: &str) {
+    for claim in sections(found) {
+        let coverage = &claim["brokerLogCoverage"];
+        if items(&coverage["brokers"]).next().is_none() {
+            assert!(detail(found).contains("coordinator is not covered"), "{case}");
+            continue;
+        }
+        assert_eq!(coverage["hasLoadEnds"], true, "{case}: a pass without a finished load");
+        for broker in [1, 2] {
+            let has_lines = part.iter().any(|line| line.contains(&format!("Coordinator id={broker}]")));
+            let is_covered = items(&coverage["brokers"]).any(|covered| covered["broker"] == broker);
+            assert!(is_covered || !has_lines, "{case}: a pass without broker {broker}");
+        }
+    }
+
+    // A script sees only the exit code, so the period of one coordinator must not hide a load of the other.
+    if excerpt == Excerpt::Range {
+        for covered in
+            sections(found).into_iter().flat_map(|claim| items(&claim["brokerLogCoverage"]["brokers"]))
+        {
+            for (claim, truth) in sections(found).into_iter().zip(sections(whole)) {
+                assert_misses_nothing(claim, covered, excerpt.real_outages(truth, covered), case);
+            }
+        }
+    }
+}
+
 /// Compares the result for `part` with that for the whole log, and returns its exit code.
-fn assert_agrees(part: &[String], whole: &Value, case: &str) -> i32 {
+fn assert_agrees(part: &[String], excerpt: Excerpt, whole: &Value, case: &str) -> i32 {
     let run = profile(&[part]);
     if run.code == Some(3) {
         return 3;
     }
     let found = run.json();
-    assert!(found["verdict"]["detail"].as_str().unwrap().contains("The broker log covers broker"), "{case}");
+    assert!(detail(&found).contains("The broker log covers broker"), "{case}");
+    if run.code == Some(0) {
+        assert_pass_has_evidence(part, excerpt, &found, whole, case);
+    }
 
     for (claim, truth) in sections(&found).into_iter().zip(sections(whole)) {
         let coverage = &claim["brokerLogCoverage"];
@@ -124,45 +201,41 @@ fn assert_agrees(part: &[String], whole: &Value, case: &str) -> i32 {
         assert!(is_complete || run.code == Some(1), "{case}: a pass despite {coverage}");
 
         for covered in items(&coverage["brokers"]) {
-            let claimed = Outage::all(claim, &covered["broker"]);
+            // A load whose end a filter has removed looks like one that went on. The verdict must allow for both.
+            let is_qualified =
+                excerpt == Excerpt::Filter && !is_complete && detail(&found).contains("a filter has removed");
             let real = Outage::all(truth, &covered["broker"]);
-            if coverage["hasLoadEnds"] == true {
-                let invented = claimed.iter().find(|outage| !outage.is_among(&real));
-                assert!(invented.is_none(), "{case}: {invented:?} did not happen");
-            }
-            if is_complete && !claimed.is_empty() {
-                let period = period(covered);
-                let clip = |outage: &Outage| Outage {
-                    ms: outage.ms.start.max(period.start)..outage.ms.end.min(period.end),
-                    ..*outage
-                };
-                let missed =
-                    real.iter().map(clip).find(|outage| !outage.ms.is_empty() && !outage.is_among(&claimed));
-                assert!(missed.is_none(), "{case}: {missed:?} is missing");
-            }
-        }
-    }
+            let invented =
+                Outage::all(claim, &covered["broker"]).into_iter().find(|outage| !outage.is_among(&real));
+            assert!(invented.is_none() || is_qualified, "{case}: {invented:?} did not happen");
 
-    if found["loadsInProgress"] == json!([]) {
-        for covered in
-            sections(&found).into_iter().flat_map(|claim| items(&claim["brokerLogCoverage"]["brokers"]))
-        {
-            let end_ms = period(covered).end;
-            let mut real =
-                sections(whole).into_iter().flat_map(|truth| Outage::all(truth, &covered["broker"]));
-            let running = real
-                .find(|outage| !outage.is_interrupted && outage.ms.start < end_ms && end_ms < outage.ms.end);
-            assert!(running.is_none(), "{case}: {running:?} was in progress");
+            let real = excerpt.real_outages(truth, covered);
+            if found["loadsInProgress"] == json!([]) {
+                let running =
+                    real.iter().find(|outage| !outage.is_interrupted && period(covered).end < outage.ms.end);
+                assert!(running.is_none(), "{case}: {running:?} was in progress");
+            }
+            if is_complete {
+                assert_misses_nothing(claim, covered, real, case);
+            }
         }
     }
     run.code.unwrap()
+}
+
+/// Asserts that a run gives only a lower bound, with `advice` about the input.
+#[track_caller]
+fn assert_no_pass(run: Run, advice: &str) {
+    let found = run.expect(1).json();
+    assert!(found["verdict"]["headline"].as_str().unwrap().contains("at least"), "{}", found["verdict"]);
+    assert!(detail(&found).contains(advice), "{}", detail(&found));
 }
 
 #[test]
 fn a_whole_log_passes_and_states_its_period() {
     let found = profile(&[&recorded("huge-partition")]).expect(0).json();
     assert_eq!(windows(&found).map(|windows| windows[0]["seconds"].clone()), [3.431, 16.0]);
-    let detail = found["verdict"]["detail"].as_str().unwrap();
+    let detail = detail(&found);
     assert!(detail.contains("covers broker 1 from 2027-01-02 07:51:07 to 2027-01-02 07:51:"), "{detail}");
 }
 
@@ -180,12 +253,17 @@ fn no_head_tail_or_search_contradicts_the_whole_log() {
             let start = rng.below(end as u64) as usize;
             for range in [0..end, start..end, start..lines.len()] {
                 let case = format!("{name}, lines {range:?}");
-                exit_codes.insert(assert_agrees(&lines[range], &whole, &case));
+                exit_codes.insert(assert_agrees(&lines[range], Excerpt::Range, &whole, &case));
             }
 
             let word = words[rng.below(words.len() as u64) as usize];
             let matches: Vec<_> = lines[..end].iter().filter(|line| line.contains(word)).cloned().collect();
-            assert_agrees(&matches, &whole, &format!("{name}, {word:?} in the first {end} lines"));
+            assert_agrees(
+                &matches,
+                Excerpt::Filter,
+                &whole,
+                &format!("{name}, {word:?} in the first {end} lines"),
+            );
         }
     }
     assert_eq!(exit_codes, BTreeSet::from([0, 1, 3]));
@@ -238,10 +316,86 @@ fn an_unload_without_a_load_since_the_startup_shows_a_missing_middle() {
 }
 
 #[test]
-fn a_log_that_begins_with_an_election_says_that_it_can_lack_a_load() {
+fn no_range_from_an_election_to_just_before_the_end_of_a_load_contradicts_the_whole_log() {
     let lines = recorded("failover");
-    for (part, has_warning) in [(&lines[96..109], true), (&lines[..], false)] {
-        let run = profile(&[part]);
-        assert_eq!(run.text().contains("it can lack a load"), has_warning, "{}", run.text());
+    let whole = profile(&[&lines]).expect(0).json();
+    let positions = |phrases: &[&str]| {
+        Vec::from_iter((0..lines.len()).filter(|&at| phrases.iter().any(|phrase| lines[at].contains(phrase))))
+    };
+    let mut ends = positions(&["Finished loading of metadata"]);
+    ends.push(lines.len());
+
+    let mut ranges = 0;
+    for start in positions(&["Scheduling loading", "Elected as the txn coordinator for partition 1"]) {
+        for &end in ends.iter().filter(|&&end| end > start).take(scaled(2, 20)) {
+            assert_agrees(&lines[start..end], Excerpt::Range, &whole, &format!("lines {start}..{end}"));
+            ranges += 1;
+        }
     }
+    assert!(ranges >= 25, "{ranges}");
+}
+
+#[test]
+fn no_filter_of_a_broker_coordinator_or_partition_contradicts_the_whole_log() {
+    let lines = merged();
+    let whole = profile(&[&lines]).expect(0).json();
+    let filters: [(&str, &[&str], i32); 8] = [
+        ("one coordinator of a broker is gone", &["GroupCoordinator id=1"], 1),
+        ("a broker has only other lines", &["Coordinator id=1", "Manager 1]"], 1),
+        ("one coordinator starts without the other", &["GroupCoordinator"], 1),
+        ("a coordinator unloads, but never loads", &[" loading of metadata", "Failed to load"], 1),
+        ("a partition is unloaded, but never loaded", &["from __consumer_offsets-0"], 1),
+        ("a broker has left no trace", &["id=1", "Manager 1]", "Log4jController"], 0),
+        ("a coordinator seems to have no topic", &["__consumer_offsets"], 0),
+        ("a partition has left no trace", &["__consumer_offsets-0"], 0),
+    ];
+    for (case, phrases, exit_code) in filters {
+        assert_eq!(
+            assert_agrees(&without(&lines, phrases), Excerpt::Filter, &whole, case),
+            exit_code,
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn a_tail_that_begins_among_the_elections_does_not_pass() {
+    let lines = recorded("failover");
+    let advice = "from the broker's startup";
+
+    // The election of the partition that loads last is cut off.
+    assert_no_pass(profile_with(&[&lines[39..75]], &["--coordinator=group"]), advice);
+    assert_eq!(profile(&[&lines[39..75]]).json()["loadsInProgress"], Value::Null);
+
+    // All elections of the group coordinator are cut off.
+    assert_no_pass(profile(&[&lines[96..109]]), advice);
+}
+
+#[test]
+fn a_rotated_log_that_begins_well_before_its_elections_passes_without_a_startup() {
+    profile(&[&recorded("failover")[76..]]).expect(0);
+}
+
+#[test]
+fn a_log_whose_only_window_was_interrupted_does_not_pass() {
+    let lines = recorded("failover");
+    // One empty partition of the group coordinator loads before the shutdown.
+    for option in ["--coordinator=transaction", "--coordinator=group"] {
+        assert_no_pass(profile_with(&[&lines[112..]], &[option]), "the broker that took over");
+    }
+}
+
+#[test]
+fn a_broker_without_a_startup_or_a_load_stops_the_pass_until_it_is_left_out() {
+    let complete = recorded("failback");
+    let resignations = &recorded("failover")[76..93];
+    assert_no_pass(profile(&[&complete, resignations]), "no startup or load of this coordinator on broker 1");
+    profile(&[&complete]).expect(0);
+}
+
+#[test]
+fn a_search_for_one_coordinator_passes_only_if_that_one_is_selected() {
+    let lines = without(&recorded("failover"), &["GroupCoordinator"]);
+    assert_no_pass(profile(&[&lines]), "--coordinator");
+    profile_with(&[&lines], &["--coordinator=transaction"]).expect(0);
 }

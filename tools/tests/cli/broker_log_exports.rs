@@ -308,10 +308,12 @@ fn a_last_record_that_is_cut_off_before_its_time_does_not_refuse_a_log() {
 
 #[test]
 fn an_export_that_says_it_was_cut_gives_a_lower_bound_unless_its_last_page_follows() {
-    // Only the first loads, which have finished.
-    let lines = &broker_log()[..18];
+    // Only a startup and the first loads, which have finished.
+    let startup = ["Group", "Transaction"]
+        .map(|name| Line { ms: 0, message: format!("[{name}Coordinator id=1] Starting up.") });
+    let lines = &[&startup, &broker_log()[..18]].concat();
     let events = each(lines, |line| json!({"message": line.text()}));
-    let hits = |hits: &Value| json!({"hits": {"total": {"value": 18, "relation": "gte"}, "hits": hits}});
+    let hits = |hits: &Value| json!({"hits": {"total": {"value": 20, "relation": "gte"}, "hits": hits}});
     let pages = [
         (hits(&events), hits(&json!([]))),
         (json!({"rows": events, "cursor": "a"}), json!({"rows": []})),
@@ -320,8 +322,8 @@ fn an_export_that_says_it_was_cut_gives_a_lower_bound_unless_its_last_page_follo
     let mut exports = pages.map(|(first, last)| (first.to_string(), format!("{first}\n{last}"))).to_vec();
     let grafana = |note| format!("Line limit: \"{note}\"\n{}", plain(lines));
     exports.push((
-        grafana("18 reached, received logs cover 2% of your selected time range"),
-        grafana("1000 (18 returned)"),
+        grafana("20 reached, received logs cover 2% of your selected time range"),
+        grafana("1000 (20 returned)"),
     ));
 
     for (cut, whole) in exports {

@@ -17,9 +17,14 @@ fn finished(epoch: u32, ms: u32) -> String {
     )
 }
 
-/// Profiles messages with their times in seconds. A leading 3 or 4 stands for that version's prefix, and `@` for the
-/// partition.
+/// Profiles a startup, followed by messages with their times in seconds.
 fn run(entries: &[(u32, &str)], options: &str) -> Run {
+    let startup = [(0, "4 Starting up."), (0, "[TransactionCoordinator id=1] Starting up.")];
+    run_excerpt(&[&startup, entries].concat(), options)
+}
+
+/// Profiles only these messages. A leading 3 or 4 stands for that version's prefix, and `@` for the partition.
+fn run_excerpt(entries: &[(u32, &str)], options: &str) -> Run {
     let line = |(at, message): &(u32, &str)| {
         let message = match message.split_at(2) {
             ("3 ", rest) => format!("[GroupMetadataManager brokerId=1] {rest}"),
@@ -109,9 +114,10 @@ fn a_failed_load_counts_until_the_next_one_succeeds() {
         );
     }
     assert_eq!(
-        windows(&[(1, &first), (2, "4 Shutting down."), (3, error)], 0),
+        windows(&[(1, &first), (2, "4 Shutting down."), (3, error)], 1),
         json!([[2.0, ["interrupted"]]])
     );
+    assert!(!run(&[(1, &first), (2, "4 Shutting down."), (3, error)], "").text().contains("failed to load"));
 }
 
 #[test]
@@ -134,7 +140,7 @@ fn an_election_without_a_load_is_no_gap() {
     assert_eq!(windows(&loading, 0), json!([[4.0, ["finished"]]]));
     let unload = "4 Scheduling unloading of metadata for @ with epoch OptionalInt[3]";
     for stop in [unload, "4 Shutting down."] {
-        assert_eq!(windows(&[(1, &first), (4, stop), (59, "other")], 0), json!([[3.0, ["interrupted"]]]));
+        assert_eq!(windows(&[(1, &first), (4, stop), (59, "other")], 1), json!([[3.0, ["interrupted"]]]));
     }
     let again = [(1, &*first), (4, unload), (20, &second), (22, &finished(3, 2000))];
     assert_eq!(windows(&again, 0), json!([[3.0, ["interrupted"]], [2.0, ["finished"]]]));
@@ -187,7 +193,33 @@ fn a_load_that_stops_before_the_resignation_is_logged_locks_nothing_out() {
                    partition is not online or is no longer the leader..";
     let entries =
         [(1, &*format!("{SCHEDULED} 2")), (3, stopped), (4, "4 Scheduling unloading of metadata for @")];
-    assert_eq!(windows(&entries, 0), json!([[2.0, ["interrupted"]]]));
+    assert_eq!(windows(&entries, 1), json!([[2.0, ["interrupted"]]]));
+    assert!(!run(&entries, "").expect(0).text().contains("failed to load"));
+}
+
+#[test]
+fn a_log_that_begins_with_an_election_passes_once_a_later_load_shows_an_empty_queue() {
+    let [first, second] = [2, 3].map(|epoch| format!("{SCHEDULED} {epoch}"));
+    let first_load = [(1, &*first), (2, &finished(2, 1000))];
+    let second_load = [(20, &*second), (21, &finished(3, 1000))];
+    let options = "--coordinator=group --max-window=30s";
+
+    run_excerpt(&first_load, options).expect(1);
+    run_excerpt(&[first_load, second_load].concat(), options).expect(0);
+
+    // A crash ends a load without a line about it.
+    run_excerpt(&[&first_load[..], &[(15, "4 Starting up.")], &second_load].concat(), options).expect(1);
+}
+
+#[test]
+fn an_election_of_kafka_3_shows_a_partition_that_a_filter_has_removed() {
+    let end = "3 Finished loading offsets and group metadata from @ in 1000 milliseconds.";
+    for (partition, exit_code) in [(7, 0), (8, 1)] {
+        let elected = format!(
+            "[GroupCoordinator 1]: Elected as the group coordinator for partition {partition} in epoch 2"
+        );
+        run(&[(1, &elected), (1, OLD_SCHEDULED), (2, end)], "--max-window=30s").expect(exit_code);
+    }
 }
 
 #[test]

@@ -37,6 +37,12 @@ fn broker_log(loads_ms: &[i64], ids: u32, until_ms: i64) -> String {
     written.map(|(ms, message)| format!("[{}] INFO {message}\n", utc(START_MS + ms))).collect()
 }
 
+/// The startup of both coordinators, which shows that a log lacks no earlier election.
+fn startup() -> String {
+    line(-2000, "[GroupCoordinator id=1] Starting up.")
+        + &line(-2000, "[TransactionCoordinator id=1] Starting up.")
+}
+
 /// Profiles a broker log `after_ms` after the election, on a machine in the time zone `zone`.
 fn profile_in(zone: &str, dir: &Path, log: &str, after_ms: i64, args: &str) -> Run {
     fs::write(dir.join("server.log"), log).unwrap();
@@ -164,7 +170,7 @@ fn a_running_brokers_directory_names_the_command_that_sees_an_open_window() {
     assert_eq!(run("--format=json").json().get("loadsInProgress"), Some(&Value::Null));
 
     // Only a recent broker log rules out a load.
-    let log = broker_log(&[100; 10], 1, 2000);
+    let log = startup() + &broker_log(&[100; 10], 1, 2000);
     for (after_ms, loads) in [(3000, json!([])), (72 * HOUR_MS, Value::Null)] {
         let found = profile(dir.path(), &log, after_ms, "data --format=json --runs=0").expect(0).json();
         assert_eq!(found["loadsInProgress"], loads);
@@ -223,8 +229,8 @@ fn the_first_screen_dates_each_fix_and_has_the_step_of_the_quickest() {
     finish(command().current_dir(dir).args(generate.split(' '))).expect(0);
 
     for after_ms in [500, 60_000] {
-        let run =
-            profile(dir, &broker_log(&[100; 10], 300, after_ms), after_ms, "data --max-window=1ms").expect(1);
+        let log = startup() + &broker_log(&[100; 10], 300, after_ms);
+        let run = profile(dir, &log, after_ms, "data --max-window=1ms").expect(1);
         let rows: usize = run.text().lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
         assert!(rows <= 24, "{}", run.text());
         let text = unwrapped(&run);
@@ -287,7 +293,7 @@ fn a_log_that_is_quiet_or_in_another_zone_may_still_be_loading() {
 #[test]
 fn a_log_of_one_coordinator_rules_out_no_load_of_the_other() {
     let dir = scratch_dir().unwrap();
-    let log = broker_log(&[100; 10], 1, 2000);
+    let log = startup() + &broker_log(&[100; 10], 1, 2000);
     for (option, loads) in [("", Value::Null), ("--coordinator=transaction", json!([]))] {
         let found = profile(dir.path(), &log, 3000, &format!("--format=json {option}")).expect(0).json();
         assert_eq!(found["loadsInProgress"], loads);
@@ -345,12 +351,11 @@ fn a_fencing_is_named_as_the_cause_only_of_the_load_that_it_explains() {
     let fenced = |ms, id| {
         line(ms, &format!("[QuorumController id=9] Fencing broker {id} because its session has timed out."))
     };
-    let startup = line(-2000, "[TransactionCoordinator id=1] Starting up.");
     for (case, before, is_cause) in [
         ("the broker comes back", fenced(-60_000, 1), true),
         ("it takes over from another", fenced(-1000, 2), true),
         ("another was fenced long before", fenced(-60_000, 2), false),
-        ("it has restarted since", fenced(-60_000, 1) + &startup, false),
+        ("it has restarted since", fenced(-60_000, 1) + &startup(), false),
     ] {
         let log = before + &broker_log(&[10; 10], 1, 1000);
         let text = unwrapped(&profile(dir.path(), &log, HOUR_MS, "").expect(0));

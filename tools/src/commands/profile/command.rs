@@ -75,11 +75,18 @@ pub(crate) fn run_with(
         Some(dir) => Some(Out::prepare(dir, &args.directories)?),
         None => None,
     };
-    let logs = broker_log::read(&flags.broker_log)?;
+    let mut logs = broker_log::read(&flags.broker_log)?;
     let is_live = flags.cluster.bootstrap_server.is_some();
     let has_only_broker_logs = !is_live && args.directories.is_empty() && !flags.broker_log.is_empty();
     if flags.metrics_file.is_some() && has_only_broker_logs {
         return Err(Failure::Usage("--metrics-file needs a log directory or --bootstrap-server".to_owned()));
+    }
+
+    // A coordinator without a load gets no verdict of its own, and no directory shows here whether its topic exists.
+    if has_only_broker_logs && selected.is_none() {
+        let [transactions, groups] = &mut logs;
+        transactions.coverage.answer_for(&groups.coverage);
+        groups.coverage.answer_for(&transactions.coverage);
     }
 
     let asks_for_runs = !flags.has_default_runs && args.runs > 0;

@@ -18,17 +18,24 @@ const SAME_START_MS: u64 = 1000;
 /// A shorter time between two files is not worth mentioning.
 const BETWEEN_FILES_SECONDS_MIN: f64 = 10.0;
 
+const LACKS_START: &str = "A load may have begun before the log's first line; pass it from the broker's startup, or add \
+                           the earlier file.";
+const LACKS_OTHER_COORDINATOR: &str = "The broker log shows that the other coordinator ran, but lacks its loads; pass it \
+                                       unfiltered from the broker's startup, or select one with --coordinator.";
+const LACKS_FINISHED_WINDOW: &str = "Every window was interrupted; add a log in which the loads finish, such as that of \
+                                     the broker that took over.";
+
 /// States the brokers and periods that the logs of these coordinators cover, if they cover any.
 pub(super) fn periods<'a>(logs: impl IntoIterator<Item = (Coordinator, &'a LogCoverage)>) -> Option<String> {
     let start_ms = |covered: &CoveredBroker| covered.period.map_or(0, |period| period.start_ms);
     // Each period, with a text such as "50 group" for each coordinator that shares it.
     let mut periods = Vec::<(&CoveredBroker, Vec<String>)>::new();
     let mut uncovered = BTreeSet::<i32>::new();
-    let mut begins_with_election = false;
+    let mut is_complete = true;
     for (of, coverage) in logs {
+        is_complete &= coverage.is_complete();
         uncovered.extend(&coverage.uncovered);
         for covered in &coverage.brokers {
-            begins_with_election |= covered.begins_with_election && coverage.is_complete();
             let partitions = format!("{} {}", covered.partitions.len(), of.name());
             let is_same = |other: &CoveredBroker| {
                 other.broker == covered.broker && start_ms(other).abs_diff(start_ms(covered)) < SAME_START_MS
@@ -51,8 +58,9 @@ pub(super) fn periods<'a>(logs: impl IntoIterator<Item = (Coordinator, &'a LogCo
     if !uncovered.is_empty() {
         clauses.push(format!("but not {}", broker_names(&uncovered)));
     }
-    let cut = if begins_with_election { " If it was cut at its first line, it can lack a load." } else { "" };
-    (!periods.is_empty()).then(|| format!("The broker log covers {}.{cut}", clauses.join("; ")))
+    // A filter can remove a broker or a partition without a trace.
+    let limit = if is_complete { " It says nothing about other brokers or partitions." } else { "" };
+    (!periods.is_empty()).then(|| format!("The broker log covers {}.{limit}", clauses.join("; ")))
 }
 
 fn period(covered: &CoveredBroker) -> String {
@@ -71,19 +79,35 @@ fn whole_seconds(time: &str) -> &str {
     time.split_once('.').map_or(time, |(whole, _)| whole)
 }
 
-/// Names the parts that the logs lack. Unfinished loads and unparsed lines have sentences with their places instead.
-pub(super) fn missing_parts(coverage: &LogCoverage) -> Option<String> {
-    let name = |gap: &Gap| match gap {
-        Gap::Pages => Some("the rest of its export"),
-        Gap::Elections => Some("the elections of some loads"),
-        Gap::Completions => Some("\"Completed loading\" lines"),
-        Gap::Dates => Some("dates (%d in Log4j's pattern, or journalctl -o short-iso)"),
-        Gap::Ends | Gap::UnparsedLines => None,
-    };
-    let parts: Vec<_> = coverage.gaps.iter().filter_map(name).collect();
-    (!parts.is_empty()).then(|| {
-        format!("The broker log lacks {}; pass it whole, with any earlier file.", parts.join(" and "))
-    })
+/// Says what the logs lack, and which input to give instead. Unfinished loads and unparsed lines have sentences with
+/// their places elsewhere.
+pub(super) fn missing_parts(coverage: &LogCoverage) -> Vec<String> {
+    let mut sentences = Vec::new();
+    // These parts share one remedy, and therefore one sentence.
+    let mut parts = Vec::new();
+    for gap in &coverage.gaps {
+        match gap {
+            Gap::Pages => parts.push("the rest of its export"),
+            Gap::Elections => parts.push("the elections of some loads"),
+            Gap::Completions => parts.push("\"Completed loading\" lines"),
+            Gap::Dates => parts.push("dates (%d in Log4j's pattern, or journalctl -o short-iso)"),
+            Gap::Start => sentences.push(LACKS_START.to_owned()),
+            Gap::OtherCoordinator => sentences.push(LACKS_OTHER_COORDINATOR.to_owned()),
+            Gap::FinishedWindows => sentences.push(LACKS_FINISHED_WINDOW.to_owned()),
+            Gap::Brokers => sentences.push(format!(
+                "The broker log has no startup or load of this coordinator on {}; pass each broker's log from its \
+                 startup, or leave that broker out.",
+                broker_names(&coverage.uncovered)
+            )),
+            Gap::Ends | Gap::UnparsedLines => {}
+        }
+    }
+
+    if !parts.is_empty() {
+        let parts = parts.join(" and ");
+        sentences.insert(0, format!("The broker log lacks {parts}; pass it whole, with any earlier file."));
+    }
+    sentences
 }
 
 /// Names the last fencing that has caused a load.

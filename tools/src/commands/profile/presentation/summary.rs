@@ -66,7 +66,12 @@ impl Profile {
         let mut verdict = sections[0].verdict.clone();
         let other = sections[0].coordinator.choose(Coordinator::Group, Coordinator::Transaction);
         let uncovered = names_other_log.then(|| {
-            format!("The {} coordinator is not covered: the input has no {}.", other.name(), other.topic())
+            let lack = if sections[0].report.is_some() {
+                "the input has no"
+            } else {
+                "the broker log has no load of"
+            };
+            format!("The {} coordinator is not covered: {lack} {}.", other.name(), other.topic())
         });
         if let Some(sentence) = &uncovered {
             verdict.detail += &format!(" {sentence}");

@@ -537,7 +537,8 @@ pub(crate) fn unparsed(log: &BrokerLog) -> Option<String> {
 
 /// The length of an observed window.
 pub(crate) fn length(window: &Window) -> String {
-    let bound = if window.lacks_elections || window.unfinished().next().is_some() { "at least " } else { "" };
+    let lacks_end = window.was_interrupted() || window.unfinished().next().is_some();
+    let bound = if window.lacks_elections || lacks_end { "at least " } else { "" };
     format!("{bound}{}", time(window.seconds))
 }
 
@@ -629,7 +630,7 @@ fn observed(of: Coordinator, log: &BrokerLog, max_window: Option<Duration>) -> A
     };
     let mut detail = format!("The broker log shows {}.", counted(log.windows.len() as u64, "window"));
     if !log.windows.is_empty() && !log.coverage.has_load_ends {
-        detail += " No load has finished in it, so it does not show how long one takes.";
+        detail += " No load has finished in it. If a filter has removed the ends, its times are wrong.";
     }
     let level = if is_long(seconds, max_window) { Tone::Warning } else { Tone::Good };
     Assessment { seconds, level, headline, detail: Some(detail), first_cause: None }

@@ -2,6 +2,9 @@
 //!
 //! A log may be a tail, a search result or a cut export, so the absence of a line proves nothing. A verdict,
 //! `loadsInProgress` and `--max-window` may claim only what [`LogCoverage`] grants.
+//!
+//! A broker logs nothing while it reads a partition, so a load that began before the log is invisible until it ends.
+//! Only two things rule out such a load: the coordinator's startup, and the end of a load that was queued after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +13,12 @@ use serde::Serialize;
 
 use super::loads::{Load, Outcome};
 use super::time::Period;
+use super::windows::Window;
 use crate::output::text::utc;
+
+/// Elections that follow each other within this time are one burst. Kafka 4 queues the group coordinator's loads from
+/// several threads, so those of one burst run in any order. On a busy broker, queueing one has taken 0.7 s.
+const BURST_PAUSE_MS: i64 = 5000;
 
 /// A part that the logs visibly lack. With any, the observed windows are only lower bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -18,6 +26,14 @@ use crate::output::text::utc;
 pub(crate) enum Gap {
     /// An export says that it was cut.
     Pages,
+    /// Nothing rules out a load that began before a broker's first line.
+    Start,
+    /// A broker has lines, but neither a startup nor a load of this coordinator.
+    Brokers,
+    /// The verdict is on both coordinators, and the logs visibly lack the loads of the other one.
+    OtherCoordinator,
+    /// Every window was interrupted, so none shows how long its partitions take.
+    FinishedWindows,
     /// A load lacks its election, so other partitions may have been elected with it.
     Elections,
     /// A load is [unfinished](Outcome::Unfinished).
@@ -36,9 +52,12 @@ pub(crate) enum Gap {
 pub(crate) struct LogCoverage {
     /// The brokers for which the logs have a load or a startup of this coordinator.
     pub(crate) brokers: Vec<CoveredBroker>,
-    /// The other brokers that the logs name.
+    /// The other brokers that have written a line.
     #[serde(skip)]
     pub(crate) uncovered: BTreeSet<i32>,
+    /// Whether this coordinator was visibly at work on one of the `uncovered` brokers.
+    #[serde(skip)]
+    has_uncovered_activity: bool,
     pub(crate) gaps: BTreeSet<Gap>,
     /// Whether the logs have a line about the end of any load. If not, a filter may have removed those lines.
     pub(crate) has_load_ends: bool,
@@ -63,8 +82,7 @@ pub(crate) struct CoveredBroker {
     pub(crate) seconds_between_files: f64,
     /// The partitions that have a load. A log does not say how many a broker leads.
     pub(crate) partitions: BTreeSet<i32>,
-    /// Whether the broker's first line is an election. A search for all lines about loads begins so, but so does a tail
-    /// that has lost the elections just before it.
+    /// Whether the broker's first line is in a burst of elections, whose beginning may have been cut off.
     pub(crate) begins_with_election: bool,
 }
 
@@ -76,18 +94,66 @@ pub(super) struct BrokerEvidence<'a> {
     pub(super) loads: &'a [Load],
     /// The time and the partition of each unload.
     pub(super) unloads: &'a [(i64, i32)],
+    /// The time of each election, in order.
+    pub(super) elections_ms: &'a [i64],
+    /// Whether Kafka 3.x has announced an election for a partition that has no line about a load.
+    pub(super) has_election_without_load: bool,
     /// The time of the coordinator's first startup.
     pub(super) startup_ms: Option<i64>,
+    /// Whether the logs have a startup of either coordinator. A broker always starts both.
+    pub(super) has_any_startup: bool,
+    pub(super) has_resignation: bool,
     /// The time of its first resignation, shutdown or restart.
     pub(super) interruption_ms: Option<i64>,
 }
 
 impl BrokerEvidence<'_> {
-    fn begins_with_election(&self) -> bool {
-        let first_line_ms = self.files.iter().map(|file| file.start_ms).min();
-        self.loads
-            .iter()
-            .any(|load| load.has_election && load.start.is_some_and(|start| Some(start.ms) <= first_line_ms))
+    /// The period from the broker's first line to its last.
+    fn lines(&self) -> Option<Period> {
+        self.files.iter().copied().reduce(Period::joined)
+    }
+
+    /// The time of the last election of the burst in which the log begins, if it begins in one.
+    fn opening_burst_end_ms(&self) -> Option<i64> {
+        let first_line_ms = self.lines()?.start_ms;
+        let mut end_ms = None;
+        for &election_ms in self.elections_ms {
+            let follows_startup = self.startup_ms.is_some_and(|ms| ms <= election_ms);
+            let pause_ms = election_ms - end_ms.unwrap_or(first_line_ms);
+            if follows_startup || pause_ms >= BURST_PAUSE_MS {
+                break;
+            }
+            end_ms = Some(election_ms);
+        }
+        end_ms
+    }
+
+    /// The time from which the logs would show any load: the startup, or the election of a load that has finished. A
+    /// load of the opening burst does not count, because it may have overtaken one whose election was cut off.
+    fn proven_from_ms(&self) -> Option<i64> {
+        let earliest_ms = self.opening_burst_end_ms().map_or(i64::MIN, |ms| ms + BURST_PAUSE_MS);
+        let finished = self.loads.iter().filter(|load| load.outcome.has_run_to_end());
+        let elections_ms = finished.filter_map(|load| Some(load.start?.ms));
+        elections_ms.filter(|ms| *ms >= earliest_ms).chain(self.startup_ms).min()
+    }
+
+    /// Whether a load that began before the log may have stopped by `ms`, without a line about its end.
+    fn is_interrupted_by(&self, ms: i64) -> bool {
+        self.interruption_ms.is_some_and(|interruption_ms| interruption_ms <= ms)
+    }
+
+    /// See [`Gap::Start`].
+    fn lacks_start(&self) -> bool {
+        // Such loads have gaps of their own, which say more.
+        if self.loads.iter().any(|load| !load.has_election || load.start.is_none()) {
+            return false;
+        }
+        let begins_in_burst = self.opening_burst_end_ms().is_some();
+        match self.proven_from_ms() {
+            Some(ms) => begins_in_burst && self.is_interrupted_by(ms),
+            // An unfinished load is already a gap, and its end will supply the proof.
+            None => begins_in_burst || self.loads.iter().all(|load| load.outcome != Outcome::Unfinished),
+        }
     }
 
     /// Whether a partition was unloaded after a startup, although the logs have no load of it before that.
@@ -100,14 +166,12 @@ impl BrokerEvidence<'_> {
     }
 
     fn period(&self) -> Option<Period> {
-        let lines = self.files.iter().copied().reduce(Period::joined)?;
-        let elections = self.loads.iter().filter_map(|load| Some(load.start?.ms));
-        let first_ms = elections.chain(self.startup_ms).min()?;
+        let lines = self.lines()?;
+        let first_election_ms = self.loads.iter().filter_map(|load| Some(load.start?.ms)).min();
+        let from_ms = self.proven_from_ms().or(first_election_ms)?;
 
-        // A load that began before the log ends before any later one, unless it was interrupted. So the lines before an
-        // interruption prove nothing.
-        let may_hide_load = self.interruption_ms.is_some_and(|ms| ms <= first_ms);
-        let start_ms = if may_hide_load { first_ms } else { lines.start_ms };
+        // The earlier lines would have the end of a load that began before the log, unless that load was interrupted.
+        let start_ms = if self.is_interrupted_by(from_ms) { from_ms } else { lines.start_ms };
         Some(Period { start_ms, ..lines })
     }
 
@@ -126,18 +190,22 @@ impl BrokerEvidence<'_> {
 
 impl LogCoverage {
     pub(super) fn add(&mut self, evidence: &BrokerEvidence<'_>) {
-        // A broker logs nothing while it reads a partition, so its other lines do not show that no load is running.
+        self.gaps.extend(evidence.has_election_without_load.then_some(Gap::Elections));
         if evidence.loads.is_empty() && evidence.startup_ms.is_none() {
             self.uncovered.extend(evidence.broker);
+            self.has_uncovered_activity |=
+                evidence.has_any_startup || evidence.has_resignation || !evidence.unloads.is_empty();
             return;
         }
+
+        self.gaps.extend(evidence.lacks_start().then_some(Gap::Start));
         self.gaps.extend(evidence.lacks_a_whole_load().then_some(Gap::Elections));
         for load in evidence.loads {
             self.gaps.extend((!load.has_election).then_some(Gap::Elections));
             self.gaps.extend((load.outcome == Outcome::Unfinished).then_some(Gap::Ends));
             self.gaps.extend(load.lacks_completion.then_some(Gap::Completions));
             self.gaps.extend(load.start.is_none().then_some(Gap::Dates));
-            self.has_load_ends |= matches!(load.outcome, Outcome::Finished | Outcome::Ignored);
+            self.has_load_ends |= load.outcome.has_run_to_end();
         }
 
         let period = evidence.period();
@@ -146,10 +214,32 @@ impl LogCoverage {
             start: period.map(|period| utc(period.start_ms)),
             end: period.map(|period| utc(period.end_ms)),
             period,
-            begins_with_election: evidence.begins_with_election(),
+            begins_with_election: evidence.opening_burst_end_ms().is_some(),
             seconds_between_files: evidence.seconds_between_files(),
             partitions: evidence.loads.iter().map(|load| load.partition).collect(),
         });
+    }
+
+    /// Adds the gaps that depend on all brokers, given their `windows`.
+    pub(super) fn finish(&mut self, windows: &[Window]) {
+        // Logs without any load give no figure that could be too low.
+        if windows.is_empty() {
+            return;
+        }
+        self.gaps.extend((!self.uncovered.is_empty()).then_some(Gap::Brokers));
+        self.gaps.extend(windows.iter().all(Window::was_interrupted).then_some(Gap::FinishedWindows));
+    }
+
+    /// Records that this coordinator's verdict must also answer for the `other` one, if the logs have no load of that.
+    pub(crate) fn answer_for(&mut self, other: &Self) {
+        let is_visibly_missing = other.has_uncovered_activity || other.gaps.contains(&Gap::Elections);
+        if self.has_loads() && !other.has_loads() && is_visibly_missing {
+            self.gaps.insert(Gap::OtherCoordinator);
+        }
+    }
+
+    fn has_loads(&self) -> bool {
+        self.brokers.iter().any(|covered| !covered.partitions.is_empty())
     }
 
     /// Whether the logs have each load from its election to its end. Only then can they confirm a limit.
@@ -159,7 +249,7 @@ impl LogCoverage {
 
     /// Whether a load may be missing altogether. One that only lacks its end is known.
     pub(crate) fn may_hide_loads(&self) -> bool {
-        self.gaps.iter().any(|gap| *gap != Gap::Ends)
+        self.gaps.iter().any(|gap| !matches!(gap, Gap::Ends | Gap::FinishedWindows))
     }
 
     /// Whether the logs would show any load that is running now, on each broker that they name. `is_recent` takes the

@@ -4,7 +4,7 @@
 //! A line can have two times: one in its text, and one in the JSON or CSV record around it. The first is the broker's,
 //! and is preferred. The second may be in another time zone, or be the time at which a log service received the line.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 
 use redrive::internals::ColdSort;
@@ -29,6 +29,9 @@ const MESSAGE_STARTS: [&str; 6] = [
     "Scheduling loading ",
     "Scheduling unloading ",
 ];
+/// Logging prefixes that only a broker has, besides those of its coordinators.
+const BROKER_PREFIXES: [&str; 4] =
+    ["[Broker id=", "[BrokerServer id=", "[BrokerLifecycleManager id=", "[KafkaServer id="];
 
 /// What a line says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,11 @@ pub(super) enum Message {
     /// A coordinator drops a partition, which proves that it was elected for it.
     Unloaded {
         of: Coordinator,
+        partition: i32,
+    },
+    /// Kafka 3.x announces an election of the group coordinator. Unlike the lines about the load, this one does not name
+    /// the topic, so it survives a filter on that name.
+    GroupElection {
         partition: i32,
     },
     Coordinator {
@@ -83,6 +91,8 @@ pub(super) struct LogFile {
     pub(super) period: Option<Period>,
     /// Each node that a line names as its source, with the period of those lines if their text has times.
     pub(super) nodes: BTreeMap<i32, Option<Period>>,
+    /// Those of the nodes whose lines show that they are brokers.
+    pub(super) brokers: BTreeSet<i32>,
 }
 
 /// The entries of the file that is being read.
@@ -91,6 +101,8 @@ pub(super) struct Entries {
     kept: Vec<LogEntry>,
     /// See [`LogFile::nodes`].
     nodes: BTreeMap<i32, Option<Period>>,
+    /// See [`LogFile::brokers`].
+    brokers: BTreeSet<i32>,
     /// The times in the text of all lines, including those that are not kept.
     text_times: Timeline,
     /// The times of the JSON or CSV records.
@@ -114,6 +126,9 @@ impl Entries {
         let node = source_node(text);
         if let Some(id) = node {
             Period::include(self.nodes.entry(id).or_default(), stamp.time);
+            if !self.brokers.contains(&id) && is_from_broker(text) {
+                self.brokers.insert(id);
+            }
         }
         if self.nodes.len() > BROKERS_MAX {
             return Err(io::Error::other(format!("it names more than {BROKERS_MAX} nodes")));
@@ -133,6 +148,10 @@ impl Entries {
         }
         if let Some(incident) = Incident::parse(text) {
             keep(Message::Incident(incident));
+        }
+        if let Some([partition]) = events::numbers(text, ["Elected as the group coordinator for partition "])
+        {
+            keep(Message::GroupElection { partition });
         }
         for of in Coordinator::ALL {
             if let Some(partition) = unloaded_partition(of, text) {
@@ -192,7 +211,13 @@ impl Entries {
             sort(&mut self.kept, timeline);
             end = timeline.sorted_stamp(timeline.last.order);
         }
-        Ok(LogFile { entries: self.kept, end, period: timeline.period, nodes: self.nodes })
+        Ok(LogFile {
+            entries: self.kept,
+            end,
+            period: timeline.period,
+            nodes: self.nodes,
+            brokers: self.brokers,
+        })
     }
 
     /// Fails if an entry about a load has no time.
@@ -290,6 +315,11 @@ fn source_node(text: &str) -> Option<i32> {
         id.parse().ok().filter(|_| class.bytes().all(|byte| byte.is_ascii_alphabetic()))
     };
     events::broker(text).or_else(|| group_events::broker(text)).or_else(of_any_class)
+}
+
+fn is_from_broker(text: &str) -> bool {
+    let is_from_coordinator = events::broker(text).is_some() || group_events::broker(text).is_some();
+    is_from_coordinator || BROKER_PREFIXES.iter().any(|prefix| text.contains(prefix))
 }
 
 /// Whether an export in an unknown format has joined several messages into one line. Reading only the first message

@@ -60,6 +60,17 @@ pub(super) enum Event {
     End,
 }
 
+impl Event {
+    /// The partition, if the event is an election of either coordinator.
+    pub(super) fn elected_partition(self) -> Option<i32> {
+        match self {
+            Self::Elected { partition, .. }
+            | Self::Group(GroupEvent { partition, step: Step::Scheduled(_), .. }) => Some(partition),
+            _ => None,
+        }
+    }
+}
+
 /// An event of the group coordinator. Kafka 2.7 and older log no epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct GroupEvent {

@@ -41,6 +41,13 @@ pub(crate) enum Outcome {
     Ignored,
 }
 
+impl Outcome {
+    /// Whether the log shows that Kafka's loader reached the end of the load.
+    pub(super) fn has_run_to_end(self) -> bool {
+        matches!(self, Self::Finished | Self::Ignored)
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     pub(super) partition: i32,

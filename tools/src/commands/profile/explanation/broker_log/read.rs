@@ -76,9 +76,11 @@ struct NodeLog {
     startup_ms: [Option<i64>; 2],
     /// The time and the partition of each coordinator's unloads.
     unloads: [Vec<(i64, i32)>; 2],
+    /// The partitions of each [`Message::GroupElection`].
+    group_elections: BTreeSet<i32>,
     /// The period of the node's lines in each file.
     files: Vec<Period>,
-    /// Whether a coordinator has logged anything. A controller has none.
+    /// Whether any line shows that the node is a broker, and not only a controller.
     is_broker: bool,
     /// The last line of any coordinator, and the end of the last shutdown.
     last_event: Order,
@@ -180,9 +182,12 @@ fn drop_foreign_starts(entries: &mut Vec<LogEntry>) {
 
 impl Reader {
     fn read_file(&mut self, path: &Path) -> io::Result<()> {
-        let LogFile { mut entries, end, period, nodes } = read_entries(path, &mut self.pages)?;
+        let LogFile { mut entries, end, period, nodes, brokers } = read_entries(path, &mut self.pages)?;
         self.pages.end_file();
         drop_foreign_starts(&mut entries);
+        for id in brokers {
+            self.nodes.entry(Some(id)).or_default().is_broker = true;
+        }
 
         // Many lines name no node. They are attributed to one only if the file names no other.
         let is_shared = nodes.len() > 1;
@@ -223,6 +228,9 @@ impl Reader {
             Message::ProcessEnd => log.exit = log.exit.max(stamp.order),
             Message::Unloaded { of, partition } => {
                 log.unloads[of as usize].extend(ms.map(|ms| (ms, partition)))
+            }
+            Message::GroupElection { partition } => {
+                log.group_elections.insert(partition);
             }
             Message::Cleaner(event) => self.cleaner.add(event, stamp.order),
             Message::Incident(incident) => {
@@ -301,6 +309,7 @@ impl Reader {
                 log.add_broker(of, *broker, node, &incidents);
             }
             log.windows.cold_sort_by_key(|window| window.start_ms);
+            log.coverage.finish(&log.windows);
             log.has_memory_error =
                 incidents.iter().any(|logged| matches!(logged.incident, Incident::OutOfMemory { .. }));
             log.cleaner = self.cleaner.faults(of);
@@ -329,6 +338,7 @@ impl BrokerLog {
             wanted.filter_map(|(order, _)| order.map(|time| time.ms))
         };
         let restarts_ms: Vec<_> = times_ms(|event| *event == Event::Restarted).collect();
+        let elections_ms: Vec<_> = times_ms(|event| event.elected_partition().is_some()).collect();
         let interruption_ms = times_ms(|event| {
             matches!(event, Event::Restarted | Event::ShuttingDown | Event::Resigned { .. })
         })
@@ -343,13 +353,19 @@ impl BrokerLog {
             Coordinator::Group => group_loads::loads(&events),
         };
 
-        let startup_ms = node.startup_ms[of as usize];
+        let scheduled: BTreeSet<_> =
+            events.iter().filter_map(|(_, event)| event.elected_partition()).collect();
         self.coverage.add(&BrokerEvidence {
             broker,
             files: node.files.clone(),
             loads: &loads,
             unloads: &node.unloads[of as usize],
-            startup_ms,
+            elections_ms: &elections_ms,
+            has_election_without_load: of == Coordinator::Group
+                && !node.group_elections.is_subset(&scheduled),
+            startup_ms: node.startup_ms[of as usize],
+            has_any_startup: node.startup_ms.iter().any(Option::is_some),
+            has_resignation: events.iter().any(|(_, event)| matches!(event, Event::Resigned { .. })),
             interruption_ms,
         });
         let has_exited = node.exit.is_some() && node.exit >= node.last_event;

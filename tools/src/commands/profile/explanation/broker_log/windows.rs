@@ -71,6 +71,15 @@ impl Size {
 }
 
 impl Window {
+    /// Whether the broker gave up the last load of some partition, so that the window ended early.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        let mut last_outcomes = BTreeMap::new();
+        for load in &self.partitions {
+            last_outcomes.insert(load.partition, load.outcome);
+        }
+        last_outcomes.values().any(|outcome| *outcome == Outcome::Interrupted)
+    }
+
     /// The loads that never finished.
     pub(crate) fn unfinished(&self) -> impl Iterator<Item = &ObservedLoad> {
         self.partitions.iter().filter(|load| load.outcome == Outcome::Unfinished)
@@ -94,7 +103,7 @@ impl Lockout {
         let mut ended = Vec::new();
         for window in windows {
             for load in &window.partitions {
-                if !matches!(load.outcome, Outcome::Finished | Outcome::Ignored) {
+                if !load.outcome.has_run_to_end() {
                     continue;
                 }
                 let partition = load.partition;
