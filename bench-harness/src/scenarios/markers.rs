@@ -244,12 +244,14 @@ fn durable(dir: &Path, count: usize) -> f64 {
         let batch: Vec<_> = (begun..refill_end).map(ended).collect();
         begun += batch.len();
         let results = end_transactions(&batch, NOW_MS, lead, |_, _| {});
+        assert!(results.iter().flat_map(|result| &result.partitions).all(Result::is_ok));
         outstanding.extend(results.into_iter().map(|result| result.ticket));
 
         // The oldest transaction ends first, and its sync usually covers others.
         outstanding.pop_front().expect("one is outstanding").wait().expect("durable");
         done += 1;
-        while outstanding.front().is_some_and(|ticket| ticket.status().is_some()) {
+        while let Some(status) = outstanding.front().and_then(|ticket| ticket.status()) {
+            status.expect("durable");
             outstanding.pop_front();
             done += 1;
         }
