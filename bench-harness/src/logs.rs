@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::internals::CoordinatorRecord;
 use redrive::io::FileSystem;
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
@@ -16,7 +16,9 @@ use crate::error::Outcome;
 pub(crate) const NOW_MS: i64 = 1_700_000_000_000;
 pub(crate) const ONE_THREAD: NonZero<usize> = NonZero::<usize>::MIN;
 /// The leader epoch of all batches and appends.
-const LEADER_EPOCH: i32 = 0;
+pub(crate) const LEADER_EPOCH: i32 = 0;
+/// The broker epoch with which a log directory outside a cluster is closed.
+pub(crate) const NO_BROKER_EPOCH: i64 = -1;
 /// A coordinator record that takes about 200 bytes with its batch.
 pub(crate) const RECORD: CoordinatorRecord<'static> =
     CoordinatorRecord { timestamp_ms: NOW_MS, key: &[b'k'; 40], value: Some(&[7; 85]) };
@@ -41,6 +43,11 @@ pub(crate) fn root(dir: &Path) -> LogManager {
 pub(crate) fn options() -> OpenOptions<'static> {
     let config = &|_: &TopicPartition| LogConfig::default();
     OpenOptions { threads: ONE_THREAD, config, may_reset: false, now_ms: NOW_MS, progress: None }
+}
+
+/// Kafka's settings for `__transaction_state` and `__consumer_offsets`.
+pub(crate) fn coordinator_config() -> LogConfig {
+    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, segment_bytes: 100 << 20, ..LogConfig::default() }
 }
 
 /// Builds a batch of one record and about `bytes` bytes.

@@ -1,7 +1,9 @@
 //! Times three operations on a log of transactions: scanning its batch headers, opening it, and consuming it. The
 //! baselines are memory latency, plain reads of the files, and `read_uncommitted`.
 //!
-//! `b.size` picks a value for a smoke, default or full run.
+//! [`fetches`] times `Log::fetch` on the same kind of log.
+
+mod fetches;
 
 use std::fs;
 use std::hint::black_box;
@@ -24,11 +26,13 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "committed",
     "Committed reads",
     "Warm logs of 20 interleaved producers, with 10% of the transactions aborted. Times are per batch of one \
-     record. Opening without producer snapshots rebuilds the open transactions from batch headers.",
+     record, and those of a fetch are per returned record. Opening without producer snapshots rebuilds the \
+     open transactions from batch headers.",
     |b| {
         let log_bytes = b.size(1, 256, 1024) << 20;
         let chase_bytes = b.size(1, 256, 512) << 20;
-        measure(b, log_bytes, chase_bytes)
+        measure(b, log_bytes, chase_bytes)?;
+        fetches::measure(b, log_bytes)
     },
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
@@ -38,6 +42,8 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
 const PRODUCERS: usize = 20;
 /// Batches of a transaction.
 const TRANSACTION_BATCHES: usize = 10;
+/// The approximate bytes of a batch's header, its key and its record's framing.
+const BATCH_OVERHEAD: usize = 75;
 /// Bytes that are appended at once.
 const APPEND_BYTES: usize = 1 << 20;
 
@@ -88,8 +94,7 @@ pub(crate) fn measure(b: &mut Bench, log_bytes: u64, chase_bytes: usize) -> Outc
 /// open.
 pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) {
     let log = logs::open(dir, name, CLEAN_SHUTDOWN);
-    // The batch header, the key and the record's framing take about 75 bytes.
-    let value: Vec<u8> = (0..batch_bytes - 75).map(|i| (i * 31 % 251) as u8).collect();
+    let value: Vec<u8> = (0..batch_bytes - BATCH_OVERHEAD).map(|i| (i * 31 % 251) as u8).collect();
     let batch_per_producer = |content: BatchContent<'_>| -> Vec<Vec<u8>> {
         (0..PRODUCERS).map(|producer| batch(producer, content)).collect()
     };
@@ -97,34 +102,41 @@ pub(crate) fn write(dir: &Path, name: &str, batch_bytes: usize, log_bytes: u64) 
     let mut commit_markers = batch_per_producer(BatchContent::Marker { committed: true });
     let mut abort_markers = batch_per_producer(BatchContent::Marker { committed: false });
 
-    let mut next_offset = 0_i64;
-    let mut steps = 0_usize;
+    let mut next_offset = 0_usize;
     let mut bytes = Vec::with_capacity(2 * APPEND_BYTES);
     while log.size() < log_bytes {
         bytes.clear();
         while bytes.len() < APPEND_BYTES {
-            let producer = steps % PRODUCERS;
-            let turn = steps / PRODUCERS;
-            // Adding the producer's number staggers the ends of the transactions.
-            let is_marker = (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES;
-            let is_committed = !steps.is_multiple_of(10);
-            let batch = if !is_marker {
+            let producer = next_offset % PRODUCERS;
+            let batch = if !is_marker(next_offset) {
                 &mut data[producer]
-            } else if is_committed {
+            } else if is_committed(next_offset) {
                 &mut commit_markers[producer]
             } else {
                 &mut abort_markers[producer]
             };
 
             // A batch starts with its base offset.
-            batch[..8].copy_from_slice(&next_offset.to_be_bytes());
+            batch[..8].copy_from_slice(&(next_offset as i64).to_be_bytes());
             bytes.extend_from_slice(batch);
             next_offset += 1;
-            steps += 1;
         }
         log.append_as_follower(&bytes, 0, NOW_MS).expect("an append");
     }
     log.close().expect("closed");
+}
+
+/// Whether [`write()`] puts a marker at this offset.
+fn is_marker(offset: usize) -> bool {
+    let producer = offset % PRODUCERS;
+    let turn = offset / PRODUCERS;
+    // Adding the producer's number staggers the ends of the transactions.
+    (turn + producer) % (TRANSACTION_BATCHES + 1) == TRANSACTION_BATCHES
+}
+
+/// Whether the producer of the batch at this offset commits its transactions. Every tenth producer aborts them.
+fn is_committed(offset: usize) -> bool {
+    !(offset % PRODUCERS).is_multiple_of(10)
 }
 
 /// The only record of a batch.

@@ -5,8 +5,9 @@
 //! A pass *by key* reads the log to find the latest record of each key. An *index-driven* pass skips that step, because
 //! a replay of the log has already found the positions of the live records.
 //!
-//! `b.size` picks a value for a smoke, default or full run. `b.rounds_within(0)` gives just enough rounds for a
-//! confidence interval.
+//! The passes of this file run on the calling thread. [`background`] measures a running `LogCleaner`.
+
+mod background;
 
 use std::fs::{self, File};
 use std::ops::ControlFlow;
@@ -31,12 +32,12 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "compaction",
     "Compaction",
     "Log bytes compacted per second, against a plain copy of the same files. An index-driven pass takes the live \
-     positions from a loaded map. It and the last row compact `__transaction_state`, which adds a self-check; the \
-     others compact an ordinary topic.",
+     positions from a loaded map. It, the case with the self-check and `LogCleaner` compact `__transaction_state`, \
+     whose new segments are checked against the old; the others compact an ordinary topic.",
     run,
 )
 // The GiB of disk space and then of memory, each at the default and the full size.
-.gib([1, 2], [2, 3]);
+.gib([1, 3], [2, 4]);
 
 /// Records per key in the logs in which 95% of the records are superseded.
 pub(crate) const VERSIONS: usize = 20;
@@ -63,7 +64,7 @@ fn run(b: &mut Bench) -> Outcome {
     let mib = b.size(1, 64, 256);
     let memory = b.memory_dir((7 * mib) << 20);
     let medium = if memory.is_some() { "in memory (tmpfs)" } else { "on disk, since /dev/shm is too small" };
-    b.note(format!("Each log has {mib} MiB and is {medium}."));
+    b.note(format!("Each log that is compared with a copy has {mib} MiB and is {medium}."));
     let dir = memory.clone().unwrap_or_else(|| b.options.scratch.clone());
     let is_disk = memory.is_none();
     measure(b, &dir, mib << 20, is_disk)?;
@@ -73,7 +74,7 @@ fn run(b: &mut Bench) -> Outcome {
         let log = DirtyLog { name: STATE_LOG, bytes: mib << 20, versions: VERSIONS };
         against_copy(b, "95% superseded, by key with the self-check", &dir, log, is_disk, pass)?;
     }
-    Ok(())
+    background::measure(b)
 }
 
 /// Measures logs of `bytes` each, in directories below `parent`. Compaction syncs its output, so on a disk it is also
@@ -131,6 +132,12 @@ fn against_copy<'b>(
 /// Writes a log of single records, as a coordinator does, with about `versions` records for each id.
 pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     let log = logs::open(dir, name, CLEAN_SHUTDOWN);
+    fill(&log, bytes, versions);
+    log.close().expect("closed");
+}
+
+/// Like [`write()`], for an empty log that stays open. Returns the number of ids that [`id_at`] chooses from.
+fn fill(log: &Log, bytes: u64, versions: usize) -> u64 {
     let mut key = Vec::new();
     let value = completed_value();
     // The batch header and the framing of the key and the record take about 75 bytes.
@@ -142,12 +149,8 @@ pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     while log.size() < bytes {
         batches.restart(log.log_end_offset(), 0);
         for _ in 0..APPENDED {
-            // Pick ids at random, so that live records are spread over the log.
-            let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-            let random = (mixed ^ mixed >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
-            let id = if versions == 1 { number } else { random % ids };
-            key.clear();
-            encode_key(format!("{id:0ID_BYTES$}").as_bytes(), &mut key).expect("an id");
+            let id = if versions == 1 { number } else { id_at(number, ids) };
+            write_key(id, &mut key);
             batches.push(NOW_MS, &key, Some(&value)).expect("a record");
             number += 1;
         }
@@ -157,7 +160,20 @@ pub(crate) fn write(dir: &Path, name: &str, bytes: u64, versions: usize) {
     // The cleaner leaves the active segment alone.
     log.roll(NOW_MS).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    log.close().expect("closed");
+    ids
+}
+
+/// Returns the id that the record at `offset` updates. It looks random, so that live records are spread over the log.
+fn id_at(offset: u64, ids: u64) -> u64 {
+    let mixed = offset.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    let random = (mixed ^ mixed >> 31).wrapping_mul(0xD6E8_FEB8_6659_FD93) >> 20;
+    random % ids
+}
+
+/// Replaces `key` by the record key of an id.
+fn write_key(id: u64, key: &mut Vec<u8>) {
+    key.clear();
+    encode_key(format!("{id:0ID_BYTES$}").as_bytes(), key).expect("an id");
 }
 
 /// Returns the seconds for a copy, without and with a sync.

@@ -1,7 +1,7 @@
 //! The scenarios of `bench all`, one per file or directory. `queries` is a short example, and `replay` the main one.
 //!
-//! `engines`, `nodes`, `offsets_logs`, `raft_engine_peer` and `table_logs` are helpers that several scenarios share.
-//! To add a scenario, declare its module and list it in `registry!`.
+//! `arrivals`, `engines`, `nodes`, `offsets_logs`, `raft_engine_peer` and `table_logs` are helpers that several
+//! scenarios share. To add a scenario, declare its module and list it in `registry!`.
 //!
 //! The scenarios share some idioms:
 //!
@@ -13,6 +13,7 @@
 //! | `b.speedup(..)`, `b.cost(..)` | a ratio to report, with `required` and `goal` as its targets |
 
 pub(crate) mod append;
+mod arrivals;
 mod as_used;
 mod binaries;
 pub(crate) mod checkpoints;

@@ -1,15 +1,19 @@
 //! Times the load of one huge partition in which keys repeat, which is the usual shape of a long outage.
 
+mod consumers;
+
+use std::fs;
 use std::num::NonZero;
+use std::path::PathBuf;
 
 use redrive::replay::CpuPath;
 use redrive_tools::text::counted;
 
-use super::offsets_logs::generate;
+use self::consumers::KEYS;
 use super::{offsets, replay};
-use crate::logs::ONE_THREAD;
+use crate::logs::{self, ONE_THREAD};
+use crate::read;
 use crate::suite::{Bench, Benchmark, Outcome, Unit, Writer, alternating, count, quantity};
-use crate::{data, read};
 
 pub(super) const BENCHMARK: Benchmark = Benchmark::new(
     "skew",
@@ -19,19 +23,17 @@ pub(super) const BENCHMARK: Benchmark = Benchmark::new(
      gives each segment to one thread.",
     run,
 )
-.gib([2, 10], [4, 14])
+.gib([2, 12], [4, 14])
 .child(offsets::child);
-
-/// Ten topics of 24 partitions. Under load, Kafka 4 writes the commits of several consumers in one batch, with about a
-/// hundred records.
-const KEYS: u64 = 240;
-const COMMIT_SHAPE: &str = "--group-keys=120 --topic-partitions=24 --batch-records=120";
 
 const BUDGET_SECONDS: u64 = 8;
 
 fn run(b: &mut Bench) -> Outcome {
     let partitions = 1;
-    let transactions = b.dataset(Writer::UpdateHeavy, b.size(100, 100_000, 1_000_000), partitions)?;
+    // Both logs have about 355 MB at the default size.
+    let transactions = b.dataset(Writer::UpdateHeavy, b.size(100, 80_000, 800_000), partitions)?;
+    b.record("ids", Unit::Count, transactions.ids as f64);
+    b.record("records", Unit::Count, transactions.records as f64);
     replay::compare(b, &transactions, BUDGET_SECONDS)?;
     few_offset_keys(b)
 }
@@ -55,13 +57,27 @@ impl Reader {
     }
 }
 
+/// Returns the log directory of the [`consumers`]. It is among the datasets, so `--keep-data` keeps and reuses it.
+fn offsets_dataset(b: &Bench, commits_per_key: u64) -> Outcome<PathBuf> {
+    let dir = b.options.datasets.join(format!("consumers-{commits_per_key}"));
+    if !dir.exists() {
+        // Only a complete log gets the name.
+        let staged = b.temp_dir()?;
+        consumers::write(staged.path(), commits_per_key)?;
+        fs::create_dir_all(&b.options.datasets)?;
+        fs::rename(staged.keep(), &dir)?;
+    }
+    Ok(dir)
+}
+
 fn few_offset_keys(b: &mut Bench) -> Outcome {
     const KAFKA: &str = "offsets, Kafka, first load";
-    let commits_per_key = b.size(10, 17_000, 170_000);
+    let commits_per_key = b.size(100, 16_667, 166_667);
     let records = KEYS * commits_per_key;
-    let logs = generate(b, KEYS, &format!("update-heavy --transactions={commits_per_key} {COMMIT_SHAPE}"))?;
-    let mut segments = data::files_below(logs.path())?;
-    segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
+    let dir = offsets_dataset(b, commits_per_key)?;
+    let segments = logs::files(&dir, "log")?;
+    b.record("offsets, keys", Unit::Count, KEYS as f64);
+    b.record("offsets, records", Unit::Count, records as f64);
 
     let mut cases = Vec::new();
     for threads in replay::thread_counts(b) {
@@ -76,7 +92,7 @@ fn few_offset_keys(b: &mut Bench) -> Outcome {
         for &(reader, threads) in alternating(round, &cases) {
             let seconds = match reader {
                 Reader::Load => {
-                    let load = offsets::load(b, logs.path(), threads, CpuPath::Auto)?;
+                    let load = offsets::load(b, &dir, threads, CpuPath::Auto)?;
                     b.same_answer("offsets and records", (load.offsets, load.records), (KEYS, records))?;
                     let bytes = quantity(load.bytes as f64, Unit::Bytes);
                     b.note(format!(
@@ -93,5 +109,5 @@ fn few_offset_keys(b: &mut Bench) -> Outcome {
     }
 
     b.speedup(Reader::Load.case(ONE_THREAD), KAFKA);
-    offsets::record_kafka(b, KAFKA, logs.path(), b.kafka_rounds())
+    offsets::record_kafka(b, KAFKA, &dir, b.kafka_rounds())
 }

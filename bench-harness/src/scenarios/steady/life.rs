@@ -15,11 +15,11 @@ use nix::sys::signal::{Signal, raise};
 use nix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
-use super::arrivals::{Latencies, Window};
 use super::model::{Model, Workload};
 use super::resources::Resources;
 use crate::facts::{anonymous_bytes, storage_written_bytes, written_bytes};
 use crate::page_cache::evict_in_use;
+use crate::scenarios::arrivals::{Latencies, Window};
 use crate::scenarios::engines::{self, Engine, Layout, key};
 use crate::scenarios::table_logs::scramble;
 use crate::storage_reads::StorageReads;

@@ -1,0 +1,203 @@
+//! Times a [`LogCleaner`] that compacts `__transaction_state` under `--data`, and the appends to that log with and without
+//! the pass.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use hdrhistogram::Histogram;
+use redrive::batch::{BatchBuilder, NewRecord};
+use redrive::compaction::{LogCleaner, LogCleanerConfig};
+use redrive::durability::Durability;
+use redrive::log::{LeaderRequest, Log, LogConfig};
+use redrive::log_dir::LogManager;
+use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
+use redrive::types::{Offset, TopicPartition};
+
+use super::{VERSIONS, completed_value, fill, id_at, write_key};
+use crate::logs::{self, LEADER_EPOCH, NO_BROKER_EPOCH, NOW_MS};
+use crate::scenarios::arrivals::{Latencies, Window};
+use crate::suite::{Bench, Outcome, Unit, alternate, alternating};
+
+/// A pass that takes longer fails the scenario.
+const PASS_LIMIT: Duration = Duration::from_secs(300);
+
+/// Whether each append waits for the disk.
+#[derive(Clone, Copy, PartialEq)]
+enum AppendMode {
+    Unsynced,
+    Synced,
+}
+
+impl AppendMode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Unsynced => "append",
+            Self::Synced => "synced append",
+        }
+    }
+
+    /// The time between two appends. It is several times the cost of one, so that they queue only after a stall.
+    fn period(self) -> Duration {
+        match self {
+            Self::Unsynced => Duration::from_micros(100),
+            Self::Synced => Duration::from_millis(2),
+        }
+    }
+}
+
+pub(super) fn measure(b: &mut Bench) -> Outcome {
+    let mib = b.size(3, 256, 1024);
+    b.note(format!(
+        "`LogCleaner` compacts {mib} MiB under --data, with default settings. One thread appends single records to the \
+         same log: 10,000 a second without a sync, or 500 with one. A latency includes the wait for earlier appends."
+    ));
+    for round in b.fewest_rounds() {
+        for mode in alternating(round, [AppendMode::Unsynced, AppendMode::Synced]) {
+            measure_new_log(b, round, mode, mib << 20)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a log of about `bytes`, and appends to it once during a pass and once without a cleaner.
+fn measure_new_log(b: &mut Bench, round: u32, mode: AppendMode, bytes: u64) -> Outcome {
+    let dir = b.temp_dir()?;
+    let manager = Arc::new(logs::root(dir.path()));
+    let partition = TopicPartition::new(TRANSACTION_STATE_TOPIC, 0);
+    // The log has several segments at every size.
+    let config = LogConfig { segment_bytes: b.size(1, 100, 100) << 20, ..logs::coordinator_config() };
+    let log = manager.create(&partition, None, config, NOW_MS)?;
+    let ids = fill(&log, bytes, VERSIONS);
+    let dirty_bytes = log.size() as f64;
+    let dirty_end = log.log_end_offset();
+
+    // Neither side should pay for the writeback of the log, or for the first write to its active segment.
+    log.flush(dirty_end)?;
+    if mode == AppendMode::Synced {
+        log.set_durability(Durability::EachAppend, None)?;
+    }
+    let appender = PacedAppender { log: &log, ids, period: mode.period() };
+    appender.append()?;
+
+    // The appends without a cleaner last about as long as a pass.
+    let quiet_time = Duration::from_millis(b.size(10, 500, 2000));
+    let (pass, alone) =
+        alternate(round, || run_pass(&manager, &appender), || appender.append_while(quiet_time, || true));
+    let pass = pass?;
+    let alone = alone?;
+
+    b.same_answer("the end of the compacted range", manager.cleaner_offset(&partition), Some(dirty_end))?;
+    let log_end = log.log_end_offset();
+    Arc::into_inner(manager).ok_or("the cleaner still holds the log directory")?.close(NO_BROKER_EPOCH)?;
+    check_newest_records(dir.path(), ids, log_end)?;
+
+    if mode == AppendMode::Unsynced {
+        b.record("LogCleaner", Unit::BytesPerSecond, dirty_bytes / pass.seconds);
+        b.record("LogCleaner, log size", Unit::Bytes, dirty_bytes);
+    }
+    record_appends(b, mode, &pass.appends, &alone);
+    Ok(())
+}
+
+fn record_appends(b: &mut Bench, mode: AppendMode, during: &Histogram<u64>, alone: &Histogram<u64>) {
+    let during_case = format!("{} during compaction", mode.name());
+    let alone_case = format!("{} alone", mode.name());
+    if during.is_empty() {
+        b.skip(format!("a round of {during_case}"), "the pass ended before the first append");
+        return;
+    }
+
+    for (case, latencies) in [(&during_case, during), (&alone_case, alone)] {
+        b.histogram(case, latencies);
+        b.record(format!("{case}, longest"), Unit::Seconds, latencies.max() as f64 / 1e9);
+        b.record(format!("{case}, count"), Unit::Count, latencies.len() as f64);
+    }
+    for figure in ["p50", "p99", "longest"] {
+        b.cost(format!("{during_case}, {figure}"), format!("{alone_case}, {figure}"));
+    }
+}
+
+struct BackgroundPass {
+    /// The time from the start of the cleaner until the new segments and the cleaner checkpoint are durable.
+    seconds: f64,
+    /// The latencies of the appends that began during the pass.
+    appends: Histogram<u64>,
+}
+
+/// Starts a cleaner, and appends for as long as its first pass runs.
+fn run_pass(manager: &Arc<LogManager>, appender: &PacedAppender<'_>) -> Outcome<BackgroundPass> {
+    let started = Instant::now();
+    let cleaner = LogCleaner::start(vec![Arc::clone(manager)], LogCleanerConfig::default(), || NOW_MS)?;
+    let has_ended = || {
+        // The recopy ratio is 0 until a pass has succeeded.
+        let metrics = cleaner.metrics();
+        metrics.recopy_ratio > 0.0 || !metrics.uncleanable.is_empty() || started.elapsed() > PASS_LIMIT
+    };
+
+    while cleaner.metrics().in_progress.is_empty() && !has_ended() {
+        thread::sleep(appender.period);
+    }
+    let appends = appender.append_while(PASS_LIMIT, || !has_ended())?;
+    let seconds = started.elapsed().as_secs_f64();
+
+    let metrics = cleaner.metrics();
+    cleaner.stop();
+    if metrics.recopy_ratio == 0.0 || metrics.recopy_ratio > 0.1 {
+        return Err(format!("the cleaner has not removed nine tenths of the log: {metrics:?}").into());
+    }
+    Ok(BackgroundPass { seconds, appends })
+}
+
+/// Continues the updates of [`fill`], with one record in each `period`.
+struct PacedAppender<'a> {
+    log: &'a Log,
+    ids: u64,
+    period: Duration,
+}
+
+impl PacedAppender<'_> {
+    /// Appends while `goes_on` holds, for at most `length`. Returns the latencies.
+    fn append_while(&self, length: Duration, goes_on: impl Fn() -> bool) -> Outcome<Histogram<u64>> {
+        let ticks = Window { start: Instant::now(), length }.ticks(self.period).take_while(|_| goes_on());
+        Ok(Latencies::measure(ticks, self.period, || self.append())?.histogram())
+    }
+
+    /// Appends the next record, and returns the time of the log's call.
+    fn append(&self) -> Outcome<Duration> {
+        let mut key = Vec::new();
+        write_key(id_at(self.log.log_end_offset().0 as u64, self.ids), &mut key);
+        let value = completed_value();
+        let mut builder = BatchBuilder::new(Offset(0));
+        builder.push(&NewRecord { timestamp: NOW_MS, key: Some(&key), value: Some(&value), headers: &[] })?;
+        let mut batch = builder.build()?;
+
+        let started = Instant::now();
+        let appended = self.log.append_as_leader(&mut batch, &LeaderRequest::new(LEADER_EPOCH, NOW_MS))?;
+        appended.ok_or("the log took the batch for incomplete")?.ticket.wait()?;
+        Ok(started.elapsed())
+    }
+}
+
+/// Checks that a replay finds each id at the last offset at which it was written.
+fn check_newest_records(dir: &Path, ids: u64, log_end: Offset) -> Outcome {
+    let mut written = BTreeMap::new();
+    for offset in 0..log_end.0 {
+        written.insert(id_at(offset as u64, ids), Offset(offset));
+    }
+
+    let loaded = redrive::replay(dir)?.run()?;
+    let (map, _) = loaded.partitions[0].result.as_ref().map_err(ToString::to_string)?;
+    let mut found = BTreeMap::new();
+    for entry in map.iter() {
+        let entry = entry?;
+        found.insert(entry.id().parse::<u64>()?, entry.offset());
+    }
+
+    if found != written {
+        return Err("the compacted log does not have the newest record of every id".into());
+    }
+    Ok(())
+}
