@@ -34,7 +34,7 @@ pub struct Facts {
     pub transparent_huge_pages: String,
     /// Average load before the run.
     pub load_before: String,
-    /// Commit of the repository, with `+` if sources differ from it.
+    /// Commit that this program was built from, with `+` if its sources differed from it.
     pub commit: String,
     /// Version of the compiler on the path.
     pub rustc: String,
@@ -44,6 +44,9 @@ pub struct Facts {
 
 impl Facts {
     pub(crate) fn short_commit(&self) -> String {
+        if self.commit.is_empty() {
+            return "unknown".to_owned();
+        }
         format!("{:.7}{}", self.commit, if self.commit.ends_with('+') { "+" } else { "" })
     }
 
@@ -61,8 +64,7 @@ impl Facts {
 
     /// Describes this machine and the file system of `data`.
     pub fn here(data: &Path) -> Self {
-        // Asking git and rustup takes longer than a small scenario.
-        static COMMIT: LazyLock<String> = LazyLock::new(commit);
+        // Asking rustup takes longer than a small scenario.
         static RUSTC: LazyLock<String> = LazyLock::new(|| output_of("rustc", &["--version"]));
 
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -88,7 +90,7 @@ impl Facts {
             file_system: file_system_of(data),
             transparent_huge_pages: read("/sys/kernel/mm/transparent_hugepage/enabled"),
             load_before: read("/proc/loadavg"),
-            commit: COMMIT.clone(),
+            commit: env!("REDRIVE_BENCH_COMMIT").to_owned(),
             rustc: RUSTC.clone(),
             build: if cfg!(debug_assertions) { "debug" } else { "release" }.to_owned(),
         }
@@ -166,15 +168,6 @@ fn number_after(path: &str, label: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
     let (_, after_label) = text.split_once(label)?;
     after_label.split_whitespace().next()?.parse().ok()
-}
-
-/// Returns the repository's commit, with `+` if the sources have uncommitted changes.
-fn commit() -> String {
-    let here = env!("CARGO_MANIFEST_DIR");
-    let head = output_of("git", &["-C", here, "rev-parse", "HEAD"]);
-    let changed_sources =
-        output_of("git", &["-C", here, "status", "--porcelain", "--", ":/*.rs", ":/*.toml", ":/*.lock"]);
-    if changed_sources.is_empty() { head } else { head + "+" }
 }
 
 /// Returns a command's trimmed output, which is empty if the command cannot run.

@@ -66,6 +66,33 @@ impl Comparison {
     pub(super) fn median(&self) -> String {
         if self.is_unclear() { UNCLEAR.to_owned() } else { worded(self.factor.median, self.direction) }
     }
+
+    /// Like [`Self::median`], with a [`rounded`] factor.
+    pub(super) fn brief(&self) -> String {
+        if self.is_unclear() {
+            UNCLEAR.to_owned()
+        } else {
+            worded(rounded(self.factor.median), self.direction)
+        }
+    }
+
+    /// Whether a reader who divides the two medians, and gets this `speedup`, would doubt the ratio: the quotient is
+    /// outside its bounds, or a tenth off its printed factor.
+    pub(super) fn disagrees_with(&self, speedup: f64) -> bool {
+        let MedianRatio { median, low, high, .. } = self.factor;
+        let quotient = if self.is_better { speedup } else { speedup.recip() };
+
+        // A difference that three digits do not show is none.
+        let nearest_inside = quotient.max(low).min(high);
+        let is_outside = figure(quotient) != figure(nearest_inside);
+        let is_far = (quotient / median).max(median / quotient) >= 1.1;
+        is_outside || (is_far && !self.is_unclear())
+    }
+}
+
+/// Rounds a factor to a whole number from 10 on, and to one decimal below.
+pub(super) fn rounded(factor: f64) -> f64 {
+    if factor >= 10.0 { factor.round() } else { (factor * 10.0).round() / 10.0 }
 }
 
 fn worded(factor: f64, direction: &str) -> String {

@@ -12,12 +12,12 @@ use redrive_tools::html::Chart;
 use redrive_tools::text::counted;
 use serde::Deserialize;
 
-use super::comparison::{Comparison, ratios};
+use super::comparison::{Comparison, ratios, rounded};
 use super::set::ResultSet;
 use super::tables::{TextTable, aligned, kafka_version};
 use crate::error::{BenchError, Outcome};
 use crate::scenarios::ALL;
-use crate::suite::{Ratio, Results, quantity};
+use crate::suite::{Ratio, Results, figure, quantity};
 
 const RESULTS: &str = "bench-harness/results";
 const LOAD_CHART: &str = "docs/images/load-time.svg";
@@ -29,6 +29,10 @@ const BEGIN: &str = "<!-- bench docs: ";
 const NAME_END: &str = " -->\n";
 const END: &str = "<!-- end -->";
 const NOT_MEASURED: &str = "not measured";
+/// Follows a ratio that [disagrees with](Comparison::disagrees_with) the medians in its row.
+const DAGGER: &str = "†";
+const DAGGER_NOTE: &str = "Dividing the row's two medians gives another figure, because the samples vary. The ratio \
+                           compares the samples in pairs, and is the median of those comparisons.";
 
 // The positions of the strings in a row.
 const LABEL: usize = 0;
@@ -51,6 +55,10 @@ struct Figures {
     /// The engines to show side by side. If there are any, a row has no ratio. It has a column for each subject, which
     /// shows the case named `SUBJECT, CASE`.
     subjects: Vec<String>,
+    /// Whether ratios are rounded, and have no samples or bounds. Another block must then have those.
+    has_brief_ratios: bool,
+    /// The labels of the baselines whose rows show no medians, because they measure the case of the row above again.
+    ratio_only: Vec<String>,
 }
 
 /// Returns each generated file of the repository with the contents that it should have.
@@ -102,7 +110,16 @@ pub fn headlines(all: &[Results]) -> Outcome<String> {
     };
     let set = ResultSet(all.iter().filter_map(with_benchmark).collect());
     let figures = figures()?.remove("headlines").ok_or("figures.toml has no headlines")?;
-    Ok(aligned(&table(&set, &figures)))
+
+    // A terminal has no other page for the samples and ranges.
+    let table = table(&set, &Figures { has_brief_ratios: false, ..figures });
+    Ok(aligned(&table) + &footnote(&table))
+}
+
+/// Returns the paragraph that explains a table's daggers, which is empty if it has none.
+fn footnote(table: &TextTable) -> String {
+    let has_dagger = table.iter().flatten().any(|cell| cell.ends_with(DAGGER));
+    if has_dagger { format!("\n\n{DAGGER} {DAGGER_NOTE}") } else { String::new() }
 }
 
 fn figures() -> Outcome<BTreeMap<String, Figures>> {
@@ -132,7 +149,7 @@ fn measured_cells(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<
         return Some(label.split(" | ").map(str::to_owned).collect());
     }
     let values = match &figures.subjects[..] {
-        [] => against_baseline(set, &row[SCENARIO..])?,
+        [] => against_baseline(set, figures, &row[SCENARIO..])?,
         subjects => side_by_side(set, subjects, &row[SCENARIO..])?,
     };
     Some([vec![label], values].concat())
@@ -150,7 +167,7 @@ fn markdown(set: &ResultSet, figures: &Figures, page: &str) -> String {
     if figures.links_results {
         lines.extend([String::new(), result_links(set, &figures.rows, page)]);
     }
-    lines.join("\n")
+    lines.join("\n") + &footnote(&table)
 }
 
 /// Links from `page` to the result files behind a table's rows.
@@ -165,8 +182,8 @@ fn result_links(set: &ResultSet, rows: &[Vec<String>], page: &str) -> String {
 /// Returns a row's label with its placeholders filled in, or `None` if the results lack a figure.
 ///
 /// `{value}` and `{samples}` are the median and the number of samples of the row's case. `{ratio}` compares that case
-/// with the row's baseline. `{all threads}` is the machine's number of threads, with that word.
-/// Any other name in braces is a case, and stands for its median.
+/// with the row's baseline, and `{quotient}` only divides their medians. `{all threads}` is the machine's number of
+/// threads, with that word. Any other name in braces is a case, and stands for its median.
 fn label(set: &ResultSet, row: &[String]) -> Option<String> {
     let mut parts = row[LABEL].split('{');
     let mut label = parts.next()?.to_owned();
@@ -177,7 +194,8 @@ fn label(set: &ResultSet, row: &[String]) -> Option<String> {
             "value" => median(results, &row[CASE])?,
             "all threads" => counted(results.machine.processors as u64, "thread"),
             "samples" => results.case(&row[CASE])?.valid().count().to_string(),
-            "ratio" => comparison(results, &row[CASE], row.get(BASELINE)?)?.median(),
+            "ratio" => comparison(results, &row[CASE], row.get(BASELINE)?)?.brief(),
+            "quotient" => figure(rounded(speedup_of_medians(results, &row[CASE], row.get(BASELINE)?)?)),
             case => median(results, case)?,
         };
         label += after;
@@ -188,6 +206,13 @@ fn label(set: &ResultSet, row: &[String]) -> Option<String> {
 fn median(results: &Results, case: &str) -> Option<String> {
     let case = results.case(case)?;
     Some(quantity(case.spread()?.median, case.unit))
+}
+
+/// Returns how many times better the median of `case` is than that of `baseline`.
+fn speedup_of_medians(results: &Results, case: &str, baseline: &str) -> Option<f64> {
+    let case = results.case(case)?;
+    let quotient = case.spread()?.median / results.case(baseline)?.spread()?.median;
+    Some(if case.unit.is_rate() { quotient } else { quotient.recip() })
 }
 
 fn comparison(results: &Results, case: &str, baseline: &str) -> Option<Comparison> {
@@ -208,7 +233,7 @@ fn side_by_side(set: &ResultSet, subjects: &[String], row: &[String]) -> Option<
 
 /// Returns the cell with a case's median. If the row names a baseline, the baseline's median and the ratio follow as
 /// two more cells. `row` is without its label.
-fn against_baseline(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
+fn against_baseline(set: &ResultSet, figures: &Figures, row: &[String]) -> Option<Vec<String>> {
     let [scenario, case, rest @ ..] = row else { return None };
     let results = set.get(scenario)?;
     let case_median = median(results, case)?;
@@ -217,9 +242,21 @@ fn against_baseline(set: &ResultSet, row: &[String]) -> Option<Vec<String>> {
     let Some(baseline_median) = median(results, baseline) else {
         return Some(vec![case_median, NOT_MEASURED.to_owned()]);
     };
+    let comparison = comparison(results, case, baseline)?;
+    if let [label] = baseline_label
+        && figures.ratio_only.contains(label)
+    {
+        return Some(vec![String::new(), label.clone(), comparison.to_string()]);
+    }
+
+    let mut ratio_cell = if figures.has_brief_ratios { comparison.brief() } else { comparison.to_string() };
+    if comparison.disagrees_with(speedup_of_medians(results, case, baseline)?) {
+        ratio_cell += &format!(" {DAGGER}");
+    }
+
     // The cell is "LABEL: MEDIAN", or only the median if the baseline has no label.
     let baseline_cell = [baseline_label, &[baseline_median]].concat().join(": ");
-    Some(vec![case_median, baseline_cell, comparison(results, case, baseline)?.to_string()])
+    Some(vec![case_median, baseline_cell, ratio_cell])
 }
 
 #[cfg(test)]
@@ -264,6 +301,41 @@ mod tests {
             ),
         ] {
             assert_eq!(last_line(against_kafka(seconds), &one_row("load")), expected);
+        }
+    }
+
+    #[test]
+    fn a_brief_ratio_is_rounded_and_has_no_samples() {
+        let figures = Figures { has_brief_ratios: true, ..one_row("load") };
+        for (seconds, expected) in [
+            ([20.0, 25.3, 30.0], "| load | 1 s | 25.3 s | 25× faster |"),
+            ([3.0, 3.76, 5.0], "| load | 1 s | 3.76 s | 3.8× faster |"),
+            ([0.5, 4.0, 5.0], "| load | 1 s | 4 s | no clear difference |"),
+        ] {
+            assert_eq!(last_line(against_kafka(&seconds), &figures), expected);
+        }
+    }
+
+    #[test]
+    fn a_ratio_that_differs_from_the_quotient_of_its_medians_gets_a_footnote() {
+        // Each list has the seconds of both sides in nine rounds. A dagger appears in the row and in its footnote.
+        let steady = [[100.0, 400.0]; 9].to_vec();
+        let a_fifth_off = [[50.0, 250.0], [100.0, 400.0], [200.0, 1000.0]].repeat(3);
+        let mut just_outside = [[50.0, 200.0], [200.0, 800.0]].repeat(4);
+        just_outside.push([100.0, 420.0]);
+
+        for (rounds, expected) in [(steady, 0), (a_fifth_off, 2), (just_outside, 2)] {
+            for names in [["redrive", "Kafka"], ["Kafka", "redrive"]] {
+                let mut bench = Bench::standalone(Path::new("."), NonZero::<u32>::MIN);
+                for seconds in &rounds {
+                    bench.pair(names, Unit::Seconds, *seconds);
+                }
+                let mut results = bench.finish();
+                results.scenario = ALL[0].name.to_owned();
+
+                let table = markdown(&ResultSet(vec![(&ALL[0], results)]), &one_row("load"), "README.md");
+                assert_eq!(table.matches('†').count(), expected, "{table}");
+            }
         }
     }
 

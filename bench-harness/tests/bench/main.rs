@@ -2,6 +2,7 @@
 
 #![deny(unsafe_code)]
 
+mod commit;
 mod matrix;
 
 use std::fs;
@@ -250,7 +251,7 @@ fn a_run_adds_the_rows_of_the_docs_that_wait_for_their_cases() {
     // One row comes from `replay`. The row for two threads needs a machine with two processors.
     assert!(load.matches("| compacted log of ").count() >= 2, "{load}");
     assert_eq!(paths.matches("the same load: ").count(), 1, "{paths}");
-    assert_eq!(log.matches("a bare loop: ").count(), 2, "{log}");
+    assert_eq!(log.matches("|  |  | a bare loop | ").count(), 2, "{log}");
 }
 
 #[test]
