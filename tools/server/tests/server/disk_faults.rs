@@ -1,17 +1,23 @@
 //! One node on a disk that fills up, or that fails a sync.
+//!
+//! The *reserve* is the file `redrive-reserve`. On a full disk, a node takes the space of that file to start or to
+//! delete a topic. The tests kill a node by dropping its process.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use kafka_protocol::ResponseError::{CoordinatorNotAvailable, KafkaStorageError};
 use redrive_kafka::Process;
 
 use crate::harness::{Socket, eventually, require_kcat};
+use crate::outcome::HasOutcome;
 use crate::program::{start, start_command};
 use crate::programs::{Program, SERVER, produce_mib};
 use crate::requests::groups::Member;
-use crate::requests::{create_topic, delete_topics, init, list_offsets};
+use crate::requests::{KEEP_FOREVER, LATEST, create_topic, delete_topics, init};
+use crate::versions::CREATE_TOPICS_WITHOUT_IDS;
 use crate::volume::Volume;
 
 const RAFT_LOG: &str = "redrive-raft-log";
@@ -37,9 +43,10 @@ fn consume(address: SocketAddr) -> Vec<String> {
 /// The deleted topic's space must be free long before `file.delete.delay.ms`, which restarts with the node.
 fn delete_and_write_again(address: SocketAddr) {
     let mut socket = Socket::connect(address);
-    assert_eq!(socket.call(&delete_topics(&["orders"]), 5).responses[0].error_code, 0);
-    let create = create_topic("later", 1, 1, ("retention.ms", "-1"));
-    eventually("space for a topic", || socket.call(&create, 6).topics[0].error_code == 0);
+    assert_eq!(socket.ask(&delete_topics(&["orders"])).outcome(), Ok(()));
+
+    let create = create_topic("later", 1, 1, KEEP_FOREVER);
+    eventually("space for a topic", || socket.call(&create, CREATE_TOPICS_WITHOUT_IDS).outcome().is_ok());
     eventually("space for records", || produce_mib(&[address], "later", 1).is_ok());
 }
 
@@ -51,17 +58,16 @@ fn a_producer_is_refused_before_the_disk_is_full_and_a_deletion_frees_space() {
     let volume = Volume::tmpfs(dir.path(), 16);
     let (process, address) = start_in(&volume, dir.path());
     let printed = produce_mib(&[address], "orders", 20).unwrap_err();
+    assert!(printed.contains("Disk error"), "{printed}");
     drop(process);
 
     let (_process, address) = start_in(&volume, dir.path());
-    assert!(printed.contains("Disk error"), "{printed}");
     let mut socket = Socket::connect(address);
-    assert_eq!(
-        socket.call(&create_topic("wide", 1000, 1, ("retention.ms", "-1")), 6).topics[0].error_code,
-        56
-    );
+    let wide = create_topic("wide", 1000, 1, KEEP_FOREVER);
+    assert_eq!(socket.call(&wide, CREATE_TOPICS_WITHOUT_IDS).outcome(), Err(KafkaStorageError));
+
     // Consumers still work.
-    assert_eq!(socket.commit_offset(&Member::new("g").commit(0, 1), 9), 0);
+    assert_eq!(socket.commit_offset(&Member::new("g"), 1), Ok(()));
     delete_and_write_again(address);
 }
 
@@ -79,7 +85,8 @@ fn a_node_starts_on_a_full_disk_and_deletes_a_topic() {
     // The second start finds the reserve's space free, and must not lose it either.
     drop(start_in(&volume, dir.path()));
     let (_process, address) = start_in(&volume, dir.path());
-    assert_eq!(Socket::connect(address).call(&list_offsets(-1), 7).topics[0].partitions[0].offset, 128);
+    assert_eq!(Socket::connect(address).offset_for(LATEST), 128, "8 MiB in records of 64 KiB");
+
     delete_and_write_again(address);
     eventually("a new reserve", || volume.run(dir.path(), "test -s redrive-reserve").is_ok());
 }
@@ -93,11 +100,14 @@ fn a_node_starts_on_a_disk_too_full_to_rewrite_its_raft_log() {
     let volume = Volume::tmpfs(dir.path(), 16);
     let (process, address) = start_in(&volume, dir.path());
     produce(address, "first").unwrap();
+
+    // Restoring the earlier commit file makes the node forget that the large entry is committed.
     volume.run(dir.path(), "cp redrive-raft-commit earlier").unwrap();
     produce(address, &format!("large {}", "x".repeat(900_000))).unwrap();
     drop(process);
     volume.run(dir.path(), "mv earlier redrive-raft-commit").unwrap();
     volume.fill(dir.path());
+
     for _ in 0..2 {
         let (_process, address) = start_in(&volume, dir.path());
         assert_eq!(consume(address), ["first", "large"]);
@@ -112,16 +122,21 @@ fn the_coordinators_leave_the_last_free_space_for_a_deletion() {
     let volume = Volume::tmpfs(dir.path(), 8);
     let (_process, address) = start_in(&volume, dir.path());
     produce(address, "apples").unwrap();
+
+    // Only 512 KiB stay free.
     volume.fill(dir.path());
     volume.run(dir.path(), "truncate -s -512K filler").unwrap();
+
     let mut socket = Socket::connect(address);
-    eventually("the refusal", || socket.call(&init("billing"), 5).error_code == 15);
-    assert_eq!(socket.commit_offset(&Member::new("g").commit(0, 1), 9), 15);
+    eventually("the refusal", || socket.ask(&init("billing")).outcome() == Err(CoordinatorNotAvailable));
+    assert_eq!(socket.commit_offset(&Member::new("g"), 1), Err(CoordinatorNotAvailable));
+
     assert_eq!(consume(address), ["apples"]);
-    assert_eq!(socket.call(&delete_topics(&["orders"]), 5).responses[0].error_code, 0);
+    assert_eq!(socket.ask(&delete_topics(&["orders"])).outcome(), Ok(()));
 }
 
-/// After a failed sync, a file's pages stay in the cache and look clean. A hard link lets the test take them away later.
+/// After a failed sync, a file's pages stay in the cache and look clean. A hard link lets the test take them away
+/// later.
 #[test]
 #[ignore = "needs kcat; run by .ci/run external"]
 fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
@@ -129,7 +144,10 @@ fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("data");
     let failed_file = root.path().join("failed");
+    // The Raft log's file is padded with zeros.
     let written = || fs::read(dir.join(RAFT_LOG)).unwrap().iter().rposition(|byte| *byte != 0).unwrap() + 1;
+
+    // The test pretends that the sync of the second record has failed.
     let (process, [address, _]) = start(&dir);
     produce(address, "first").unwrap();
     let durable = written();
@@ -141,6 +159,8 @@ fn frames_that_a_restart_found_only_in_the_page_cache_survive_a_remount() {
     let (process, [address, _]) = start(&dir);
     produce(address, "third").unwrap();
     drop(process);
+
+    // As a remount would, this erases the second record from the file whose sync failed.
     File::options().write(true).open(&failed_file).unwrap().write_all_at(&lost, durable as u64).unwrap();
 
     let (_process, [address, _]) = start(&dir);
@@ -160,19 +180,24 @@ fn writes_after_a_failed_sync_on_ext4_survive_a_remount() {
         let format = "truncate -s 48M image && mkfs.ext4 -q -b 4096 -m 0 -O ^has_journal image && mkdir ext4";
         let mount = "mount -o loop,errors=continue image ext4 && mkdir -p ext4/data";
         volume.run(root, &format!("{format} && {mount}")).expect("ext4 on a loop device");
+
         let dir = root.join("ext4/data");
         let (mut process, address) = start_in(&volume, &dir);
         produce(address, "first").unwrap();
+
         // This makes only the Raft log larger than the reserve, so that a full disk has no space for its copy.
         produce_mib(&[address], "padding", 1).unwrap();
-        assert_eq!(Socket::connect(address).call(&delete_topics(&["padding"]), 5).responses[0].error_code, 0);
+        assert_eq!(Socket::connect(address).ask(&delete_topics(&["padding"])).outcome(), Ok(()));
         volume.run(&dir, "rm -rf padding-*").unwrap();
+
+        // The next sync fails, and the node exits.
         volume.run(root, "sync -f ext4 && fallocate --dig-holes image").unwrap();
         volume.fill(root);
         produce(address, &format!("unacknowledged {}", "x".repeat(20_000))).unwrap_err();
         assert_eq!(process.0.wait().unwrap().code(), Some(1));
         volume.run(root, "rm filler").unwrap();
 
+        // The node restarts with the same page cache, and acknowledges a write before the remount.
         if is_full_at_restart {
             volume.fill(&dir);
         }

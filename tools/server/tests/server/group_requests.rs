@@ -2,18 +2,22 @@
 
 use bytes::Bytes;
 use kafka_protocol::messages::*;
-use kafka_protocol::protocol::{Request, StrBytes};
+use kafka_protocol::protocol::StrBytes;
 
-use super::{Identity, frame, text};
+use super::{Identity, in_versions, text};
+
+/// The generation of a consumer that is no member of its group.
+pub(crate) const NO_GENERATION: i32 = -1;
 
 /// The consumer protocol's metadata for a subscription to `orders`.
 pub(crate) const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x01\0\x06orders\xff\xff\xff\xff";
 
-/// What a consumer knows of its membership.
+/// A consumer's view of its membership. The methods build the requests that this consumer would send.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub(crate) group: GroupId,
     pub(crate) id: StrBytes,
+    /// The `group.instance.id`, which only a static member has.
     pub(crate) instance: Option<StrBytes>,
     pub(crate) generation: i32,
 }
@@ -21,9 +25,10 @@ pub(crate) struct Member {
 impl Member {
     /// A consumer that has not joined.
     pub(crate) fn new(group: &str) -> Self {
-        Self { group: text(group), id: text(""), instance: None, generation: -1 }
+        Self { group: text(group), id: text(""), instance: None, generation: NO_GENERATION }
     }
 
+    /// The timeouts are longer than any test.
     pub(crate) fn join(&self) -> JoinGroupRequest {
         let protocol = join_group_request::JoinGroupRequestProtocol::default().with_name(text("range"));
         JoinGroupRequest::default()
@@ -36,7 +41,7 @@ impl Member {
             .with_protocols(vec![protocol.with_metadata(SUBSCRIPTION.into())])
     }
 
-    /// Assigns each member its own id.
+    /// Gives each of `members` its own id as its assignment, so that a test can tell whose assignment it receives.
     pub(crate) fn sync(&self, members: &[&Self]) -> SyncGroupRequest {
         let assignments = members.iter().map(|member| {
             sync_group_request::SyncGroupRequestAssignment::default()
@@ -85,7 +90,7 @@ impl Member {
             .with_topics(vec![topic.with_partitions(vec![entry.with_committed_offset(offset)])])
     }
 
-    pub(crate) fn add_offsets(&self, (id, epoch): Identity) -> AddOffsetsToTxnRequest {
+    pub(crate) fn add_offsets(&self, Identity { id, epoch }: Identity) -> AddOffsetsToTxnRequest {
         AddOffsetsToTxnRequest::default()
             .with_transactional_id(text("billing"))
             .with_producer_id(id)
@@ -93,8 +98,8 @@ impl Member {
             .with_group_id(self.group.clone())
     }
 
-    /// For partition 0.
-    pub(crate) fn commit_in(&self, (id, epoch): Identity, offset: i64) -> TxnOffsetCommitRequest {
+    /// Commits an offset of partition 0 in the producer's transaction.
+    pub(crate) fn commit_in(&self, Identity { id, epoch }: Identity, offset: i64) -> TxnOffsetCommitRequest {
         let entry = txn_offset_commit_request::TxnOffsetCommitRequestPartition::default();
         let topic =
             txn_offset_commit_request::TxnOffsetCommitRequestTopic::default().with_name(text("orders"));
@@ -109,14 +114,14 @@ impl Member {
             .with_topics(vec![topic.with_partitions(vec![entry.with_committed_offset(offset)])])
     }
 
-    /// For partition 0, and versions before 8.
+    /// Fetches the offset of partition 0, in versions before 8.
     pub(crate) fn fetch(&self) -> OffsetFetchRequest {
         let topic = offset_fetch_request::OffsetFetchRequestTopic::default().with_name(text("orders"));
         let topics = Some(vec![topic.with_partition_indexes(vec![0])]);
         OffsetFetchRequest::default().with_group_id(self.group.clone()).with_topics(topics)
     }
 
-    /// For version 8 and later.
+    /// Fetches all offsets of the group, in version 8 and later.
     pub(crate) fn fetch_all(&self) -> OffsetFetchRequest {
         let group =
             offset_fetch_request::OffsetFetchRequestGroup::default().with_group_id(self.group.clone());
@@ -141,31 +146,31 @@ impl Member {
 
 /// A request for each served version, none of which waits for another member.
 pub(super) fn samples() -> Vec<Bytes> {
-    fn all<R: Request>(versions: std::ops::RangeInclusive<i16>, request: R) -> Vec<Bytes> {
-        versions.map(|version| frame(&request, version).slice(4..)).collect()
-    }
-    let (member, producer) = (Member::new("readers"), (ProducerId(0), 0));
+    let member = Member::new("readers");
+    let producer = Identity::default();
     let instance = Member { instance: Some(text("first")), generation: 1, ..member.clone() };
     // A new dynamic member waits for the others, so each gets its own group.
-    let joins = (0..=4).flat_map(|version| all(version..=version, Member::new(&version.to_string()).join()));
+    let joins =
+        (0..=4).flat_map(|version| in_versions(version..=version, Member::new(&version.to_string()).join()));
+
     [
         joins.collect(),
-        all(5..=9, instance.join()),
-        all(0..=2, member.sync(&[])),
-        all(3..=5, instance.sync(&[&instance])),
-        all(0..=4, member.heartbeat()),
-        all(0..=2, member.old_leave()),
-        all(3..=5, instance.leave()),
-        all(2..=9, member.commit(0, 7)),
-        all(0..=4, member.add_offsets(producer)),
-        all(0..=5, member.commit_in(producer, 8)),
-        all(1..=7, member.fetch()),
-        all(8..=9, member.fetch_all()),
-        all(0..=3, ListGroupsRequest::default()),
-        all(4..=5, ListGroupsRequest::default().with_states_filter(vec![text("Empty")])),
-        all(0..=6, member.describe()),
-        all(0..=0, member.delete_offset()),
-        all(0..=2, member.delete()),
+        in_versions(5..=9, instance.join()),
+        in_versions(0..=2, member.sync(&[])),
+        in_versions(3..=5, instance.sync(&[&instance])),
+        in_versions(0..=4, member.heartbeat()),
+        in_versions(0..=2, member.old_leave()),
+        in_versions(3..=5, instance.leave()),
+        in_versions(2..=9, member.commit(0, 7)),
+        in_versions(0..=4, member.add_offsets(producer)),
+        in_versions(0..=5, member.commit_in(producer, 8)),
+        in_versions(1..=7, member.fetch()),
+        in_versions(8..=9, member.fetch_all()),
+        in_versions(0..=3, ListGroupsRequest::default()),
+        in_versions(4..=5, ListGroupsRequest::default().with_states_filter(vec![text("Empty")])),
+        in_versions(0..=6, member.describe()),
+        in_versions(0..=0, member.delete_offset()),
+        in_versions(0..=2, member.delete()),
     ]
     .concat()
 }

@@ -1,9 +1,15 @@
 //! Malformed requests and resource limits.
+//!
+//! `--max-in-flight-bytes` sizes separate budgets of memory: for partial requests, whole requests, long polls and
+//! responses. The tests exhaust one budget with slow clients, and check that other clients are still served.
 
 use std::io::{ErrorKind, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use kafka_protocol::ResponseError::{
+    PolicyViolation, TransactionalIdAuthorizationFailed, UnknownTopicOrPartition,
+};
 use kafka_protocol::messages::ProduceRequest;
 use redrive::Store;
 use redrive::io::FileSystem;
@@ -12,28 +18,34 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::harness::{Socket, TestServer, config, eventually};
+use crate::harness::{Socket, TestServer, config, encode, eventually, pick_weighted};
+use crate::outcome::{HasOutcome, outcome_of};
 use crate::requests::*;
+use crate::versions::{
+    CREATE_TOPICS_WITHOUT_IDS, FETCH_WITH_TOPIC_IDS, METADATA_OLDEST, METADATA_WITH_NULL_TOPICS,
+};
 
 #[test]
 fn a_bad_request_closes_only_its_connection() {
     let server = TestServer::start(&["--max-request-bytes=100000"]);
     let mut bystander = server.connect();
+
     let cases: [(&str, &[u8]); 8] = [
         ("negative size", b"\xff\xff\xff\xff"),
         ("size above the limit", &100_001_u32.to_be_bytes()),
         ("no header", b"\0\0\0\0"),
         ("unknown API", b"\0\0\0\x0a\x03\xe7\0\0\0\0\0\0\0\0"),
-        ("unsupported version", &frame(&fetch(0), 13)),
+        ("unsupported version", &frame(&fetch(0), FETCH_WITH_TOPIC_IDS)),
         ("no body", b"\0\0\0\x0a\0\x03\0\x01\0\0\0\0\0\0"),
         ("huge array", b"\0\0\0\x0e\0\x03\0\x01\0\0\0\0\0\0\x7f\xff\xff\xff"),
-        ("too many fields", &frame(&metadata(&vec![""; 20_000]), 1)),
+        ("too many fields", &frame(&metadata(&vec![""; 20_000]), METADATA_WITH_NULL_TOPICS)),
     ];
+
     for (offset, (name, bytes)) in (0..).zip(cases) {
         let mut socket = server.connect();
         socket.0.write_all(bytes).unwrap();
         assert_eq!(socket.receive_frame(), None, "{name}");
-        assert_eq!(bystander.produce(&produce(None, b""), 12), Ok(offset), "{name}");
+        assert_eq!(bystander.produce(&produce(None, b"")), Ok(offset), "{name}");
     }
 }
 
@@ -41,7 +53,7 @@ fn a_bad_request_closes_only_its_connection() {
 fn a_stalled_request_times_out() {
     let server = TestServer::start(&["--transfer-timeout-ms=20"]);
     let mut socket = server.connect();
-    socket.0.write_all(&frame(&fetch(0), 12)[..20]).unwrap();
+    socket.0.write_all(&encode(&fetch(0))[..20]).unwrap();
     assert_eq!(socket.receive_frame(), None);
 }
 
@@ -51,10 +63,11 @@ fn connections_are_limited() {
     let mut first = server.connect();
     assert!(first.is_waiting());
     assert_eq!(server.connect().receive_frame(), None);
+
     drop(first);
     eventually("a free connection", || {
         let mut socket = server.connect();
-        socket.send(&fetch(0), 12);
+        socket.send(&fetch(0));
         socket.receive_frame().is_some()
     });
 }
@@ -65,51 +78,80 @@ const NO_TIMEOUT: &str = "--transfer-timeout-ms=600000";
 #[test]
 fn half_sent_requests_are_charged_only_for_what_has_arrived() {
     let server = TestServer::start(&["--max-in-flight-bytes=4000000", NO_TIMEOUT]);
-    let large = frame(&produce(None, &[0; 900_000]), 12);
+    let large = encode(&produce(None, &[0; 900_000]));
+
     let mut stalled = [(); 50].map(|()| server.connect());
-    stalled.iter_mut().for_each(|socket| socket.0.write_all(&large[..1000]).unwrap());
+    for socket in &mut stalled {
+        socket.0.write_all(&large[..1000]).unwrap();
+    }
     assert!(stalled[49].is_waiting());
-    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000])), Ok(0));
+
+    // A stalled request can still finish.
     stalled[0].0.write_all(&large[1000..]).unwrap();
-    assert_eq!(stalled[0].receive::<ProduceRequest>(12).responses[0].partition_responses[0].base_offset, 1);
+    let finished = stalled[0].receive::<ProduceRequest>();
+    assert_eq!(finished.responses[0].partition_responses[0].base_offset, 1);
 }
 
 #[test]
 fn a_stalled_request_is_closed_only_when_others_need_its_memory() {
     let server = TestServer::start(&["--max-in-flight-bytes=10000", NO_TIMEOUT]);
-    let (mut stalled, large) = ([server.connect(), server.connect()], produce(None, &[0; 20_000]));
+    let mut stalled = [server.connect(), server.connect()];
+    let large = produce(None, &[0; 20_000]);
+
     // One takes the memory for partial requests, and the other that for whole ones.
-    stalled.iter_mut().for_each(|socket| socket.0.write_all(&frame(&large, 12)[..20]).unwrap());
-    assert!((0..2).all(|_| stalled.iter_mut().all(|socket| socket.is_waiting())));
-    assert_eq!(server.connect().produce(&produce(None, b"small"), 12), Ok(0));
-    assert!(stalled.iter_mut().all(|socket| socket.is_waiting()));
-    assert_eq!(server.connect().produce(&large, 12), Ok(1));
+    for socket in &mut stalled {
+        socket.0.write_all(&encode(&large)[..20]).unwrap();
+    }
+    for _ in 0..2 {
+        assert!(stalled.iter_mut().all(Socket::is_waiting));
+    }
+
+    // A small request needs none of their memory.
+    assert_eq!(server.connect().produce(&produce(None, b"small")), Ok(0));
+    assert!(stalled.iter_mut().all(Socket::is_waiting));
+
+    // A large request does.
+    assert_eq!(server.connect().produce(&large), Ok(1));
     assert!(stalled.iter_mut().any(|socket| !socket.is_waiting()));
 }
 
 #[test]
 fn a_pause_within_a_request_is_tolerated_while_whole_requests_wait() {
     let server = TestServer::start(&["--max-in-flight-bytes=4000000", NO_TIMEOUT]);
-    let (small, large) = (frame(&produce(None, &[0; 20_000]), 12), frame(&produce(None, &[0; 900_000]), 12));
-    let (mut pausing, mut others) = (server.connect(), [(); 2].map(|()| server.connect()));
+    let small = encode(&produce(None, &[0; 20_000]));
+    let large = encode(&produce(None, &[0; 900_000]));
+    let mut pausing = server.connect();
+    let mut others = [(); 2].map(|()| server.connect());
+
     pausing.0.write_all(&small[..1000]).unwrap();
     assert!(pausing.is_waiting());
+
     // One takes the memory for whole requests, and is closed because the other waits for it.
-    others.iter_mut().for_each(|socket| socket.0.write_all(&large[..66_000]).unwrap());
+    for socket in &mut others {
+        socket.0.write_all(&large[..66_000]).unwrap();
+    }
     eventually("a closed connection", || !others.iter_mut().all(Socket::is_waiting));
+
     pausing.0.write_all(&small[1000..]).unwrap();
-    assert_eq!(pausing.receive::<ProduceRequest>(12).responses[0].partition_responses[0].error_code, 0);
+    assert_eq!(pausing.receive::<ProduceRequest>().outcome(), Ok(()));
 }
 
 #[test]
 fn a_whole_request_does_not_queue_behind_every_stalled_one() {
     let server = TestServer::start(&["--max-in-flight-bytes=7000000", NO_TIMEOUT]);
-    let (large, mut stalled) =
-        (frame(&produce(None, &[0; 900_000]), 12), [(); 50].map(|()| server.connect()));
+    let large = encode(&produce(None, &[0; 900_000]));
+    let mut stalled = [(); 50].map(|()| server.connect());
+
     // Each outgrows its share of the memory for partial requests.
-    stalled.iter_mut().for_each(|socket| socket.0.write_all(&large[..66_000]).unwrap());
+    for socket in &mut stalled {
+        socket.0.write_all(&large[..66_000]).unwrap();
+    }
+    // This wait gives the server time to read those requests.
     assert!(server.connect().is_waiting());
-    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000])), Ok(0));
     assert!(stalled.iter_mut().any(Socket::is_waiting));
 }
 
@@ -117,15 +159,20 @@ fn a_whole_request_does_not_queue_behind_every_stalled_one() {
 fn paused_consumers_cannot_keep_the_memory_for_responses() {
     let server = TestServer::start(&["--max-in-flight-bytes=500000", NO_TIMEOUT]);
     let mut socket = server.connect();
-    assert_eq!(socket.produce(&produce(None, &[7; 900_000]), 12), Ok(0));
+    assert_eq!(socket.produce(&produce(None, &[7; 900_000])), Ok(0));
+
     let mut paused = [(); 3].map(|()| server.connect());
-    // More responses than the socket buffers hold.
-    paused.iter_mut().for_each(|socket| socket.0.write_all(&frame(&fetch(0), 12).repeat(100)).unwrap());
+    // Each consumer asks for more responses than the socket buffers hold, and reads none.
+    for socket in &mut paused {
+        socket.0.write_all(&encode(&fetch(0)).repeat(100)).unwrap();
+    }
+    // This wait gives the server time to read those requests.
     assert!(server.connect().is_waiting());
+
     for _ in 0..20 {
-        assert!(
-            socket.call(&fetch(0), 12).responses[0].partitions[0].records.as_ref().unwrap().len() > 900_000
-        );
+        let response = socket.ask(&fetch(0));
+        let records = response.responses[0].partitions[0].records.as_ref().unwrap();
+        assert!(records.len() > 900_000);
     }
 }
 
@@ -133,22 +180,45 @@ fn paused_consumers_cannot_keep_the_memory_for_responses() {
 fn new_transactional_ids_are_limited_in_length_and_number() {
     let server = TestServer::start(&["--max-transactional-id-bytes=5", "--max-transactional-ids=3"]);
     let mut socket = server.connect();
-    let ids = ["a", "a", "a", "a", "sixth!", "fifth", "c", "d", "a", "c", "e"];
-    assert_eq!(ids.map(|id| socket.call(&init(id), 5).error_code), [0, 0, 0, 0, 53, 0, 0, 53, 0, 0, 53]);
-    assert_eq!(socket.call(&init("").with_transactional_id(None), 5).error_code, 0);
+    let mut init_id = |id| socket.ask(&init(id)).outcome();
+
+    // An id counts once, however often it is used.
+    for _ in 0..4 {
+        assert_eq!(init_id("a"), Ok(()));
+    }
+
+    // The second id may have five bytes, but not six.
+    assert_eq!(init_id("sixth!"), Err(TransactionalIdAuthorizationFailed));
+    assert_eq!(init_id("fifth"), Ok(()));
+
+    // After the third id, only known ids are accepted.
+    assert_eq!(init_id("c"), Ok(()));
+    assert_eq!(init_id("d"), Err(TransactionalIdAuthorizationFailed));
+    assert_eq!(init_id("a"), Ok(()));
+    assert_eq!(init_id("c"), Ok(()));
+    assert_eq!(init_id("e"), Err(TransactionalIdAuthorizationFailed));
+
+    // A producer without an id is not limited.
+    assert_eq!(socket.ask(&init("").with_transactional_id(None)).outcome(), Ok(()));
 }
 
 #[test]
 fn long_polls_do_not_delay_large_requests() {
     let server = TestServer::start(&["--max-in-flight-bytes=8000"]);
+
+    // The rack id makes the request large. Partition 1 stays empty, so no record ends the wait.
     let mut poll = fetch(0).with_max_wait_ms(30_000).with_rack_id(text(&"r".repeat(5000)));
     poll.topics[0].partitions[0].partition = 1;
+
     let mut pollers = [server.connect(), server.connect()];
-    pollers.iter_mut().for_each(|socket| socket.send(&poll, 12));
+    for socket in &mut pollers {
+        socket.send(&poll);
+    }
     // Only one of them fits in the memory for long polls.
     let mut waiting = || pollers.iter_mut().map(|socket| usize::from(socket.is_waiting())).sum::<usize>();
     eventually("an early response", || waiting() == 1);
-    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000]), 12), Ok(0));
+
+    assert_eq!(server.connect().produce(&produce(None, &[0; 20_000])), Ok(0));
     assert_eq!(waiting(), 1);
 }
 
@@ -156,8 +226,11 @@ fn long_polls_do_not_delay_large_requests() {
 fn producers_without_acks_cannot_outrun_replication() {
     let server = TestServer::start(&["--max-in-flight-bytes=10000", "--raft-entry-bytes=1"]);
     let mut socket = server.connect();
-    socket.0.write_all(&frame(&produce(None, &[0; 1000]).with_acks(0), 12).repeat(100)).unwrap();
-    let replicated = socket.call(&list_offsets(-1), 7).topics[0].partitions[0].offset;
+
+    // The memory holds at most ten of these requests, so the rest are replicated before the next request is read.
+    let request = encode(&produce(None, &[0; 1000]).with_acks(0));
+    socket.0.write_all(&request.repeat(100)).unwrap();
+    let replicated = socket.offset_for(LATEST);
     assert!(replicated >= 90, "{replicated}");
 }
 
@@ -165,16 +238,21 @@ fn producers_without_acks_cannot_outrun_replication() {
 fn growing_a_topic_counts_towards_the_partition_limit_and_deleting_it_frees_them() {
     let server = TestServer::start(&["--max-partitions=5"]);
     let mut socket = server.connect();
-    let codes = [i32::MAX, 5, 4]
-        .map(|count| socket.call(&create_partitions("orders", count), 3).results[0].error_code);
-    assert_eq!(codes, [44, 44, 0]);
-    let results = socket.call(&delete_topics(&["missing", "orders"]), 5).responses;
-    assert_eq!([results[0].error_code, results[1].error_code], [3, 0]);
-    assert_eq!(socket.call(&create_topic("next", 4, 1, ("retention.ms", "-1")), 7).topics[0].error_code, 0);
+
+    // The transaction log takes one of the five partitions.
+    assert_eq!(socket.ask(&create_partitions("orders", i32::MAX)).outcome(), Err(PolicyViolation));
+    assert_eq!(socket.ask(&create_partitions("orders", 5)).outcome(), Err(PolicyViolation));
+    assert_eq!(socket.ask(&create_partitions("orders", 4)).outcome(), Ok(()));
+
+    let results = socket.ask(&delete_topics(&["missing", "orders"])).responses;
+    assert_eq!(outcome_of(results[0].error_code), Err(UnknownTopicOrPartition));
+    assert_eq!(outcome_of(results[1].error_code), Ok(()));
+    assert_eq!(socket.ask(&create_topic("next", 4, 1, KEEP_FOREVER)).outcome(), Ok(()));
 }
 
 #[test]
 fn writes_and_metadata_continue_while_a_topic_is_created() {
+    // While the test holds the gate, the creation is stuck at the topic's second partition.
     let gate = Arc::new(Mutex::new(()));
     let held = Arc::clone(&gate);
     let storage = hooked(Arc::new(FileSystem), move |call, path| {
@@ -183,50 +261,71 @@ fn writes_and_metadata_continue_while_a_topic_is_created() {
         }
         Ok(())
     });
+
     let options = Store::options().storage(storage).set("redrive.hold.max.ms", 60_000);
     let server = TestServer::with_store(options, &[]);
     let mut admin = server.connect();
     let mut socket = server.connect();
 
     let closed = gate.lock();
-    admin.send(&create_topic("new", 150, 1, ("retention.ms", "-1")), 7);
+    admin.send(&create_topic("new", 150, 1, KEEP_FOREVER));
     eventually("the first partition", || server.dir.path().join("new-0").exists());
-    assert_eq!(socket.produce(&produce(None, b""), 12), Ok(0));
-    assert_eq!(socket.call(&metadata(&["orders"]), 12).topics[0].partitions.len(), 2);
+    assert_eq!(socket.produce(&produce(None, b"")), Ok(0));
+    assert_eq!(socket.ask(&metadata(&["orders"])).topics[0].partitions.len(), 2);
     assert!(!server.dir.path().join("new-1").exists());
     drop(closed);
 
     // Metadata for the new topic waits for all of its partitions.
     let new = metadata(&["new"]).with_allow_auto_topic_creation(false);
-    assert_eq!(socket.call(&new, 12).topics[0].partitions.len(), 150);
+    assert_eq!(socket.ask(&new).topics[0].partitions.len(), 150);
     admin.receive_frame();
 }
 
 #[test]
 fn abandoned_requests_cannot_exceed_the_partition_limit() {
     let server = TestServer::start(&["--max-partitions=7"]);
-    let create = |name: u8| create_topic(&name.to_string(), 4, 1, ("retention.ms", "-1"));
-    (0..10).for_each(|name| server.connect().send(&create(name), 6));
+    let create = |name: u8| create_topic(&name.to_string(), 4, 1, KEEP_FOREVER);
+
+    // The node's two topics have three partitions in all, so only one more topic fits. Ten clients ask for one, and
+    // disconnect at once.
+    for name in 0..10 {
+        server.connect().send_at(&create(name), CREATE_TOPICS_WITHOUT_IDS);
+    }
     let mut socket = server.connect();
-    socket.call(&create(10), 6);
+    socket.call(&create(10), CREATE_TOPICS_WITHOUT_IDS);
+
     // Once this write is acknowledged, all earlier proposals are applied.
-    assert_eq!(socket.produce(&produce(None, b""), 12), Ok(0));
-    assert_eq!(socket.call(&metadata(&[]), 0).topics.len(), 3);
+    assert_eq!(socket.produce(&produce(None, b"")), Ok(0));
+    assert_eq!(socket.call(&metadata(&[]), METADATA_OLDEST).topics.len(), 3);
+}
+
+#[derive(Clone, Copy)]
+enum Mutation {
+    Truncate,
+    InsertByte,
+    FlipBit,
+    /// Overwrites up to eight bytes with the start of an extreme integer or varint.
+    WriteExtreme,
 }
 
 fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
+    use Mutation::*;
+
     const EXTREMES: [&[u8]; 5] =
         [&[0; 4], &[0xff; 8], b"\x7f\xff\xff\xff\xff\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff\x0f"];
+
     let position = rng.below(request.len() as u64) as usize;
-    match rng.below(8) {
-        0 => request.truncate(position + 1),
-        1 => request.insert(position, rng.draw() as u8),
-        2..5 => request[position] ^= 1 << rng.below(8),
-        _ => request[position..]
-            .iter_mut()
-            .zip(*rng.pick(&EXTREMES))
-            .take(1 << rng.below(4))
-            .for_each(|(byte, new)| *byte = *new),
+    match pick_weighted(rng, &[(Truncate, 1), (InsertByte, 1), (FlipBit, 3), (WriteExtreme, 3)]) {
+        Truncate => request.truncate(position + 1),
+        InsertByte => request.insert(position, rng.draw() as u8),
+        FlipBit => request[position] ^= 1 << rng.below(8),
+        WriteExtreme => {
+            let extreme = *rng.pick(&EXTREMES);
+            let width = *rng.pick(&[1, 2, 4, 8]);
+            for (byte, new) in request[position..].iter_mut().zip(extreme).take(width) {
+                *byte = *new;
+            }
+        }
     }
 }
 
@@ -234,16 +333,24 @@ fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
 async fn mutated_requests_are_answered_or_refused() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(config(&dir, &["--max-partitions=8"]), Store::options()).await.unwrap();
-    let (samples, mut rng, mut answered, mut refused) = (samples(), Rng::new(1), 0, 0);
+    let samples = samples();
     for sample in &samples {
         server.respond(sample.clone()).await.unwrap();
     }
+
+    let mut rng = Rng::new(1);
+    let mut answered = 0;
+    let mut refused = 0;
     for _ in 0..scaled(4000, 200_000) {
         let mut request = rng.pick(&samples).to_vec();
-        (0..=rng.below(3)).for_each(|_| mutate(&mut rng, &mut request));
+        for _ in 0..=rng.below(3) {
+            mutate(&mut rng, &mut request);
+        }
+
         // The timeout ends long polls.
         match tokio::time::timeout(Duration::from_millis(10), server.respond(request.clone().into())).await {
             Ok(Ok(response)) => {
+                // A response repeats the correlation id, which is at the same position in both.
                 assert!(response.is_empty() || response[4..8] == request[4..8], "{request:?}");
                 answered += 1;
             }
@@ -254,7 +361,11 @@ async fn mutated_requests_are_answered_or_refused() {
             Err(_) => {}
         }
     }
-    assert!(answered > 300 && refused > 300, "{answered} answered, {refused} refused");
+    assert!(answered > 300, "{answered} answered");
+    assert!(refused > 300, "{refused} refused");
+
+    // Whatever the requests have written, the node shuts down and starts again.
     server.run(async {}).await.unwrap();
-    Server::start(config(&dir, &[]), Store::options()).await.unwrap().run(async {}).await.unwrap();
+    let restarted = Server::start(config(&dir, &[]), Store::options()).await.unwrap();
+    restarted.run(async {}).await.unwrap();
 }

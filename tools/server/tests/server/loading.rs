@@ -1,84 +1,125 @@
-//! Requests during a load window.
+//! Requests while the transaction coordinator loads its partitions. The server *holds* such a request: it delays the
+//! answer until the load ends, for up to `redrive.hold.max.ms`.
 
 use std::num::NonZero;
 use std::sync::{Arc, mpsc};
 
-use kafka_protocol::messages::{InitProducerIdRequest, ListTransactionsRequest, MetadataRequest, ProducerId};
+use kafka_protocol::ResponseError::{CoordinatorLoadInProgress, NotEnoughReplicas, TransactionalIdNotFound};
+use kafka_protocol::messages::{InitProducerIdRequest, ListTransactionsRequest, MetadataRequest};
 use parking_lot::Mutex;
 use redrive::Store;
 use redrive::coordinator::CoordinatorObserver;
 use redrive::transaction_log::partition_for;
 
 use crate::harness::{TIMEOUT, TestServer};
+use crate::outcome::HasOutcome;
 use crate::requests::*;
+use crate::versions::METADATA_WITHOUT_TOPIC_IDS;
 
 /// More partitions than a store loads at once.
 const PARTITIONS: NonZero<u32> = NonZero::new(20).unwrap();
 
-/// Reports each loader thread's first partition, and stops the thread until the gate is dropped.
-struct Gate(Mutex<mpsc::Receiver<()>>, mpsc::Sender<i32>);
+/// Stops each loader thread after its first partition.
+struct StopLoaders {
+    /// Gets the partition that a thread has loaded.
+    served: mpsc::Sender<i32>,
+    /// Blocks the threads until its sender is dropped.
+    gate: Mutex<mpsc::Receiver<()>>,
+}
 
-impl CoordinatorObserver for Gate {
+impl CoordinatorObserver for StopLoaders {
     fn served(&self, partition: i32, _: i32) {
-        let _ = self.1.send(partition);
-        let _ = self.0.lock().recv();
+        let _ = self.served.send(partition);
+        let _ = self.gate.lock().recv();
     }
 }
 
-/// Returns a server, its gate, and an id on a partition that is not loaded.
-fn loading(hold_ms: u32) -> (TestServer, mpsc::Sender<()>, String) {
-    let (gate, receiver) = mpsc::channel();
-    let store = Store::options()
-        .set("transaction.state.log.num.partitions", PARTITIONS)
-        .set("redrive.hold.max.ms", hold_ms);
-    let (sender, served) = mpsc::channel();
-    let server = TestServer::with_store(store.observer(Arc::new(Gate(receiver.into(), sender))), &[]);
-    // The store has a loader for each core, within these bounds. A free one would take a held request's partition first.
-    let loaders = std::thread::available_parallelism().unwrap().get().clamp(2, 16);
-    let served = Vec::from_iter((0..loaders).map(|_| served.recv_timeout(TIMEOUT)));
-    let id = (0..100)
-        .map(|number| format!("id-{number}"))
-        .find(|id| !served.contains(&Ok(partition_for(id.as_bytes(), PARTITIONS))));
-    (server, gate, id.unwrap())
+/// A server that is stuck in its load.
+struct Loading {
+    /// The load continues when this is dropped. It is the first field, because a shutdown waits for the loaders.
+    gate: Option<mpsc::Sender<()>>,
+    server: TestServer,
+    /// A transactional id whose partition is not loaded.
+    id: String,
+}
+
+impl Loading {
+    fn with_hold_ms(hold_ms: u32) -> Self {
+        let (gate, gate_receiver) = mpsc::channel();
+        let (served_sender, served) = mpsc::channel();
+        let store = Store::options()
+            .set("transaction.state.log.num.partitions", PARTITIONS)
+            .set("redrive.hold.max.ms", hold_ms)
+            .observer(Arc::new(StopLoaders { served: served_sender, gate: gate_receiver.into() }));
+        let server = TestServer::with_store(store, &[]);
+
+        // The store has a loader for each core, within these bounds. All must have stopped, because a free one would
+        // take a held request's partition first.
+        let loaders = std::thread::available_parallelism().unwrap().get().clamp(2, 16);
+        let served = Vec::from_iter((0..loaders).map(|_| served.recv_timeout(TIMEOUT)));
+
+        let id = (0..100)
+            .map(|number| format!("id-{number}"))
+            .find(|id| !served.contains(&Ok(partition_for(id.as_bytes(), PARTITIONS))));
+        Self { gate: Some(gate), server, id: id.unwrap() }
+    }
+
+    fn resume(&mut self) {
+        self.gate = None;
+    }
 }
 
 #[test]
 fn held_requests_are_answered_in_order_after_the_load() {
-    let (server, gate, id) = loading(100_000);
-    let (mut producer, mut admin) = (server.connect(), server.connect());
-    producer.send(&init(&id), 5);
-    producer.send(&metadata(&["orders"]), 9);
-    admin.send(&ListTransactionsRequest::default(), 2);
-    assert_eq!(server.connect().produce(&produce(None, b"unaffected"), 12), Ok(0));
-    assert!(producer.is_waiting() && admin.is_waiting());
-    drop(gate);
-    assert_eq!(producer.receive::<InitProducerIdRequest>(5).error_code, 0);
-    assert_eq!(producer.receive::<MetadataRequest>(9).topics.len(), 1);
-    assert_eq!(admin.receive::<ListTransactionsRequest>(2).error_code, 0);
+    let mut loading = Loading::with_hold_ms(100_000);
+    let mut producer = loading.server.connect();
+    let mut admin = loading.server.connect();
+
+    // Metadata needs no coordinator, but follows a held request on its connection.
+    producer.send(&init(&loading.id));
+    producer.send_at(&metadata(&["orders"]), METADATA_WITHOUT_TOPIC_IDS);
+    admin.send(&ListTransactionsRequest::default());
+    assert_eq!(loading.server.connect().produce(&produce(None, b"unaffected")), Ok(0));
+    assert!(producer.is_waiting());
+    assert!(admin.is_waiting());
+
+    loading.resume();
+    assert_eq!(producer.receive::<InitProducerIdRequest>().outcome(), Ok(()));
+    assert_eq!(producer.receive_at::<MetadataRequest>(METADATA_WITHOUT_TOPIC_IDS).topics.len(), 1);
+    assert_eq!(admin.receive::<ListTransactionsRequest>().outcome(), Ok(()));
 }
 
 #[test]
 fn a_held_request_is_dropped_when_its_client_leaves() {
-    let (server, gate, id) = loading(100_000);
-    let mut socket = server.connect();
-    socket.send(&init(&id), 5);
+    let mut loading = Loading::with_hold_ms(100_000);
+    let mut socket = loading.server.connect();
+
+    socket.send(&init(&loading.id));
     socket.0.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(socket.receive_frame(), None);
-    drop(gate);
-    assert_eq!(server.connect().call(&describe(&id), 0).transaction_states[0].error_code, 105);
+
+    loading.resume();
+    assert_eq!(loading.server.connect().ask(&describe(&loading.id)).outcome(), Err(TransactionalIdNotFound));
 }
 
 #[test]
 fn a_long_load_is_reported() {
-    let (server, _gate, id) = loading(20);
-    let (mut socket, producer) = (server.connect(), (ProducerId(0), 0));
-    let response = socket.call(&init(&id), 5);
-    assert_eq!((response.error_code, response.producer_id.0, response.producer_epoch), (14, -1, -1));
-    assert_eq!(socket.call(&commit(producer).with_transactional_id(text(&id)), 5).error_code, 14);
-    assert_eq!(socket.call(&describe(&id), 0).transaction_states[0].error_code, 14);
-    assert_eq!(socket.call(&ListTransactionsRequest::default(), 2).error_code, 14);
-    assert_eq!(
-        socket.produce(&produce(Some(producer), b"").with_transactional_id(Some(text(&id))), 12),
-        Err(19)
-    );
+    let loading = Loading::with_hold_ms(20);
+    let id = &loading.id;
+    let mut socket = loading.server.connect();
+
+    let response = socket.ask(&init(id));
+    assert_eq!(response.outcome(), Err(CoordinatorLoadInProgress));
+    assert_eq!(response.producer_id.0, -1);
+    assert_eq!(response.producer_epoch, -1);
+
+    let producer = Identity::default();
+    let end = commit(producer).with_transactional_id(text(id));
+    assert_eq!(socket.ask(&end).outcome(), Err(CoordinatorLoadInProgress));
+    assert_eq!(socket.ask(&describe(id)).outcome(), Err(CoordinatorLoadInProgress));
+    assert_eq!(socket.ask(&ListTransactionsRequest::default()).outcome(), Err(CoordinatorLoadInProgress));
+
+    // Clients expect no coordinator's error from Produce, so they get another that they retry.
+    let write = produce(Some(producer), b"").with_transactional_id(Some(text(id)));
+    assert_eq!(socket.produce(&write), Err(NotEnoughReplicas));
 }

@@ -1,19 +1,33 @@
 //! Tests of `redrive-server` through its sockets.
+//!
+//! A typical test starts a [`TestServer`](harness::TestServer), which has the topic `orders`. It sends [`requests`] in
+//! their default [`versions`], and compares each [`outcome`] with the one that Kafka gives. Read those modules first.
 
-mod clients;
-mod differential;
-mod disk_faults;
-mod error_codes;
-mod failover;
-mod groups;
+// Helpers.
 mod harness;
+mod outcome;
+mod programs;
+mod requests;
+mod versions;
+mod volume;
+
+// One node in the test's process.
+mod clients;
+mod groups;
 mod limits;
 mod loading;
-mod mini_broker;
-mod program;
-mod programs;
 mod protocol;
+
+// Scripts that run against both the server and Kafka.
+mod differential;
+mod error_codes;
+
+// The executable, alone or in a cluster.
+mod disk_faults;
+mod failover;
+mod program;
 mod released;
-mod requests;
+
+// The example broker and the example cluster.
+mod mini_broker;
 mod spread;
-mod volume;

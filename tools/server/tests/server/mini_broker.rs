@@ -16,8 +16,10 @@ use redrive_tests::scale::scratch_dir;
 
 use crate::error_codes::check_data_and_transactions;
 use crate::harness::{Socket, eventually, require_kcat};
+use crate::outcome::HasOutcome;
 use crate::programs::Program;
-use crate::requests::{fetch, list_offsets, metadata, produce};
+use crate::requests::{APPLES_BATCH_BYTES, LATEST, fetch, metadata, produce};
+use crate::versions::METADATA_WITHOUT_TOPIC_IDS;
 
 /// Set in a child process to the port and the directory, separated by a space.
 const CHILD: &str = "REDRIVE_MINI_BROKER";
@@ -28,6 +30,7 @@ fn start(dir: &Path, address: SocketAddr) -> Process {
     command.args(["--exact", "mini_broker::the_example_gives_kafkas_error_codes", "--nocapture"]);
     command.env(CHILD, format!("{} {}", address.port(), dir.display())).stdout(Stdio::null());
     let mut process = Process(command.spawn().unwrap());
+
     eventually("the example to listen", || {
         assert_eq!(process.0.try_wait().unwrap(), None, "the example has exited");
         TcpStream::connect(address).is_ok()
@@ -41,10 +44,12 @@ pub(crate) fn free_address() -> SocketAddr {
 
 #[test]
 fn the_example_gives_kafkas_error_codes() {
+    // In the child process, this test is the broker.
     if let Ok(arguments) = env::var(CHILD) {
         let (port, dir) = arguments.split_once(' ').unwrap();
         return example::run(dir, port.parse().unwrap()).unwrap();
     }
+
     let dir = scratch_dir().unwrap();
     let address = free_address();
     let _broker = start(dir.path(), address);
@@ -56,9 +61,10 @@ fn the_example_closes_only_the_connection_of_a_bad_request_and_keeps_a_long_poll
     let dir = scratch_dir().unwrap();
     let address = free_address();
     let _broker = start(dir.path(), address);
+
     let mut consumer = Socket::connect(address);
-    assert_eq!(consumer.call(&metadata(&["orders"]), 9).topics[0].error_code, 0);
-    consumer.send(&fetch(0).with_max_wait_ms(30_000), 12);
+    assert_eq!(consumer.call(&metadata(&["orders"]), METADATA_WITHOUT_TOPIC_IDS).outcome(), Ok(()));
+    consumer.send(&fetch(0).with_max_wait_ms(30_000));
 
     for (case, bytes) in [
         ("a request above the size limit", &b"\x7f\xff\xff\xff"[..]),
@@ -72,9 +78,10 @@ fn the_example_closes_only_the_connection_of_a_bad_request_and_keeps_a_long_poll
     }
 
     assert!(consumer.is_waiting());
-    assert_eq!(Socket::connect(address).produce(&produce(None, b"apples"), 12), Ok(0));
-    let data = consumer.receive::<FetchRequest>(12).responses.remove(0).partitions.remove(0);
-    assert_eq!((data.high_watermark, data.records.unwrap().len()), (1, 74));
+    assert_eq!(Socket::connect(address).produce(&produce(None, b"apples")), Ok(0));
+    let data = consumer.receive::<FetchRequest>().responses.remove(0).partitions.remove(0);
+    assert_eq!(data.high_watermark, 1);
+    assert_eq!(data.records.unwrap().len(), APPLES_BATCH_BYTES);
 }
 
 #[test]
@@ -87,15 +94,19 @@ fn librdkafka_commits_aborts_and_continues_a_transaction_after_a_kill_of_the_exa
     let dir = scratch_dir().unwrap();
     let address = free_address();
     let broker = start(dir.path(), address);
-    let end_offset =
-        || Socket::connect(address).call(&list_offsets(-1), 7).topics[0].partitions[0].offset.max(0);
+
+    // Until kcat has created the topic, the answer is negative.
+    let end_offset = || Socket::connect(address).offset_for(LATEST).max(0);
     let send = |kcat: &mut Program, value: &str| {
         let start = end_offset();
         kcat.write(&format!("{value}\n").repeat(RECORDS));
         eventually("the records", || end_offset() >= start + RECORDS as i64);
     };
+
     // With -E, kcat outlasts a broker that is down. It commits at the end of its input.
     let begin = || Program::kcat(&[address], "-P -E -t orders -p 0 -X transactional.id=billing");
+
+    // This counts the records that a consumer sees of each of the three transactions below.
     let counts = |level: &str| {
         let arguments = format!("-C -e -q -t orders -p 0 -X fetch.wait.max.ms=10 -X isolation.level={level}");
         let printed = Program::kcat(&[address], &arguments).finish().unwrap();

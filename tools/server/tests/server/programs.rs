@@ -10,8 +10,10 @@ use tempfile::NamedTempFile;
 
 use crate::harness::{eventually, send_signal};
 
+/// The path of the server's executable.
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_redrive-server");
 
+/// A client's process, which is killed when dropped. Arguments are given in one string, separated by spaces.
 pub(crate) struct Program {
     process: Process,
     /// Standard output and standard error.
@@ -21,6 +23,7 @@ pub(crate) struct Program {
 impl Program {
     pub(crate) fn kcat(bootstrap: &[SocketAddr], arguments: &str) -> Self {
         let mut kcat = Command::new("kcat");
+        // The flags ignore the user's configuration file, wait 60 s for metadata, and leave the output unbuffered.
         kcat.args(["-F", "/dev/null", "-m", "60", "-u", "-b", &join(bootstrap)]);
         Self::spawn(kcat.args(arguments.split(' ')))
     }
@@ -68,6 +71,7 @@ impl Program {
     }
 }
 
+/// Formats addresses as a list of bootstrap servers.
 pub(crate) fn join(addresses: &[SocketAddr]) -> String {
     Vec::from_iter(addresses.iter().map(SocketAddr::to_string)).join(",")
 }

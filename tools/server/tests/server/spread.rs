@@ -1,9 +1,11 @@
-//! Real clients on three stores with spread leaders: the engine's example cluster, behind the example broker's handlers.
+//! Real clients on three stores with spread leaders: the engine's example cluster, behind the example broker's
+//! handlers.
 
 #[path = "../../../../engine/examples/cluster.rs"]
 mod example;
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -25,12 +27,14 @@ use crate::harness::eventually;
 use crate::mini_broker::example::{Call, api_versions, respond};
 use crate::mini_broker::free_address;
 use crate::programs::{Program, join};
+use crate::versions::API_VERSIONS_WITH_SOFTWARE_NAME;
 
 const DEATHS: usize = 10;
 const TRANSACTIONS_PER_DEATH: usize = 30;
-/// These have the same coordinator.
+/// The transactional ids of the Java client and of librdkafka. They have the same coordinator.
 const IDS: [&str; 2] = ["client-0", "client-3"];
 
+/// Answers the clients of one node.
 #[derive(Clone)]
 struct Handlers {
     cluster: Arc<Cluster>,
@@ -61,8 +65,8 @@ impl Handlers {
                     response.with_host("127.0.0.1".into()).with_port(self.addresses[node].port().into()),
                 )
             }
-            // With this feature, Java uses transaction version 2.
-            Ok(ApiKey::ApiVersions) if call.version == 3 => {
+            // This version of the response also lists features. With this one, Java uses transaction version 2.
+            Ok(ApiKey::ApiVersions) if call.version == API_VERSIONS_WITH_SOFTWARE_NAME => {
                 let feature = api_versions_response::FinalizedFeatureKey::default()
                     .with_name("transaction.version".into());
                 let feature = feature.with_min_version_level(2).with_max_version_level(2);
@@ -78,6 +82,8 @@ impl Handlers {
         let mut response = MetadataResponse::default();
         let mut orders =
             metadata_response::MetadataResponseTopic::default().with_name(Some(TopicName("orders".into())));
+
+        // The topic has as many partitions as the cluster has nodes.
         for (address, number) in self.addresses.iter().zip(0..) {
             let node = metadata_response::MetadataResponseBroker::default().with_node_id(BrokerId(number));
             response.brokers.push(node.with_host("127.0.0.1".into()).with_port(address.port().into()));
@@ -94,6 +100,7 @@ impl Handlers {
     }
 }
 
+/// The node that coordinates an id.
 fn coordinator(store: &Store, id: &str) -> usize {
     store.broker().coordinator().find_coordinator("", id.as_bytes()).unwrap() as usize
 }
@@ -115,6 +122,7 @@ impl Node {
         let options =
             Store::options().storage(Arc::new(storage.clone())).set("log.index.size.max.bytes", 4096);
         let store = cluster.start(number as i32, options, Path::new("/data")).unwrap();
+
         let handlers = Handlers { cluster: cluster.clone(), store: store.clone(), addresses };
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind(addresses[number])).unwrap();
@@ -137,10 +145,19 @@ impl Node {
     }
 }
 
+/// The value of a client's transaction. Its first word tells the client how to end the transaction.
 fn value(id: &str, number: usize) -> String {
     format!("{}-{id}-{number}", if number % 7 >= 5 { "abort" } else { "commit" })
 }
 
+/// Gives each client these transactions to run.
+fn send(clients: &mut [Program], numbers: Range<usize>) {
+    for (client, id) in clients.iter_mut().zip(IDS) {
+        client.write(&String::from_iter(numbers.clone().map(|number| value(id, number) + "\n")));
+    }
+}
+
+/// Waits until each client has ended that many transactions since its start.
 fn wait_for_ended(clients: &mut [Program], count: usize) {
     for client in clients {
         eventually("a client's transactions", || {
@@ -169,6 +186,7 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
     let addresses = [(); 3].map(|()| free_address());
     let mut nodes =
         Vec::from_iter((0..3).map(|number| Node::start(&cluster, addresses, number, CrashStorage::new(0))));
+
     let bootstrap = join(&addresses);
     let mut python = Command::new(format!("{installed}/venv/bin/python"));
     let mut clients = [
@@ -178,61 +196,67 @@ fn java_and_librdkafka_commit_exactly_once_while_the_coordinator_dies_ten_times(
 
     for death in 0..DEATHS {
         let dead = coordinator(&nodes[0].store, IDS[0]);
-        let mut send = |numbers: std::ops::Range<usize>, awaited: usize| {
-            for (client, id) in clients.iter_mut().zip(IDS) {
-                client.write(&String::from_iter(numbers.clone().map(|number| value(id, number) + "\n")));
-            }
-            wait_for_ended(&mut clients, awaited);
-        };
         let first = death * TRANSACTIONS_PER_DEATH;
         let end = first + TRANSACTIONS_PER_DEATH;
         let middle = first.midpoint(end);
-        send(first..middle, middle);
+        send(&mut clients, first..middle);
+        wait_for_ended(&mut clients, middle);
 
-        // Every second death comes between a decision and its markers, and the others at any moment.
         let broker = nodes[dead].store.broker();
         let describe = |id: &str| block_on(broker.describe_transaction(id.as_bytes())).unwrap();
         let has_epoch_bumps = IDS.map(|id| describe(id).producer().producer_epoch as usize >= middle);
         assert_eq!(has_epoch_bumps, [true, false], "only Java uses transaction version 2");
         eventually("the markers", || IDS.iter().all(|id| !describe(id).state().is_pending_completion()));
+
+        // Every second death comes between a decision and its markers, and the others at any moment.
         cluster.loses_markers.store(death % 2 == 0, SeqCst);
-        send(middle..end, middle + 1);
+        send(&mut clients, middle..end);
+        wait_for_ended(&mut clients, middle + 1);
         println!("broker {dead} dies in {:?}", IDS.map(|id| describe(id).state()));
         let storage = nodes.remove(dead).cut_power(death as u64);
         cluster.loses_markers.store(false, SeqCst);
         cluster.fail_over(dead as i32).unwrap();
 
+        // The node returns, and catches up before the next death.
         nodes.insert(dead, Node::start(&cluster, addresses, dead, storage));
         wait_for_ended(&mut clients, end);
         eventually("all replicas", || {
             cluster.in_sync.lock().values().all(|in_sync| in_sync.followers.len() == 2)
         });
     }
-    clients.iter_mut().for_each(|client| drop(client.finish().unwrap()));
+    for client in &mut clients {
+        client.finish().unwrap();
+    }
 
     let total = DEATHS * TRANSACTIONS_PER_DEATH;
     let mut expected = Vec::from_iter(IDS.iter().flat_map(|id| (0..total).map(|number| value(id, number))));
     expected.retain(|value| value.starts_with("commit"));
     expected.sort();
     for node in &nodes {
-        let orders = node.store.get_topic("orders").unwrap();
-        for partition in 0..orders.partition_count() {
-            let read = || {
-                let records = orders.read_committed(partition, ..).unwrap();
-                Vec::from_iter(
-                    records
-                        .map(|record| String::from_utf8_lossy(record.unwrap().value().unwrap()).into_owned()),
-                )
-            };
-            eventually("the last markers", || {
-                let offsets = orders.partition(partition).unwrap().offsets();
-                offsets.last_stable_offset == offsets.log_end_offset && read().len() >= expected.len()
-            });
-            let mut values = read();
-            values.sort();
-            assert_eq!(values, expected);
-        }
+        assert_each_partition_has(&node.store, &expected);
     }
     println!("{} commits appear once in every replica", expected.len());
-    nodes.iter().for_each(|node| node.store.close().unwrap());
+
+    for node in &nodes {
+        node.store.close().unwrap();
+    }
+}
+
+/// Waits until no transaction is open, and compares the sorted committed values of each partition.
+fn assert_each_partition_has(store: &Store, expected: &[String]) {
+    let orders = store.get_topic("orders").unwrap();
+    for partition in 0..orders.partition_count() {
+        let read = || -> Vec<String> {
+            let records = orders.read_committed(partition, ..).unwrap().map(Result::unwrap);
+            records.map(|record| String::from_utf8_lossy(record.value().unwrap()).into_owned()).collect()
+        };
+        eventually("the last markers", || {
+            let offsets = orders.partition(partition).unwrap().offsets();
+            offsets.last_stable_offset == offsets.log_end_offset && read().len() >= expected.len()
+        });
+
+        let mut values = read();
+        values.sort();
+        assert_eq!(values, expected);
+    }
 }

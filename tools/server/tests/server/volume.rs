@@ -13,6 +13,7 @@ use crate::programs::SERVER;
 pub(crate) struct Volume {
     /// Keeps the namespace alive while no server runs in it.
     holder: Process,
+    /// Whether the mount namespace is inside a user namespace.
     has_own_user: bool,
 }
 
@@ -29,6 +30,8 @@ impl Volume {
 
     fn new(dir: &Path, mib: u32, has_own_user: bool) -> Self {
         std::fs::create_dir_all(dir).unwrap();
+
+        // `cat` waits for input, and so keeps the process alive.
         let script = format!("mount -t tmpfs -o size={mib}m none \"$0\" && echo mounted && exec cat");
         let mut unshare = Command::new("unshare");
         unshare
@@ -37,6 +40,7 @@ impl Volume {
             .arg(dir);
         let spawned = unshare.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut holder = Process(spawned.expect("this test needs unshare"));
+
         let answer = BufReader::new(holder.0.stdout.take().unwrap()).lines().next();
         assert!(answer.is_some(), "this test needs to mount a tmpfs in a namespace");
         Self { holder, has_own_user }

@@ -16,17 +16,26 @@ use redrive_wire::Client;
 use tempfile::TempDir;
 
 use super::proxy::{Link, Proxy};
+use crate::harness::Socket;
 use crate::programs::SERVER;
 
 pub(super) const NODES: [usize; 3] = [0, 1, 2];
 pub(super) const TOPIC: &str = "orders";
 pub(super) const PARTITIONS: [i32; 3] = [0, 1, 2];
+pub(super) const REPLICAS: i16 = 3;
+/// The directories of the topic's [`PARTITIONS`], and then those of the transaction log.
 pub(super) const LOGS: [&str; 5] =
     ["orders-0", "orders-1", "orders-2", "__transaction_state-0", "__transaction_state-1"];
+/// The only segment of each log, because the tests write too little for a second one.
+pub(super) const SEGMENT: &str = "00000000000000000000.log";
+const ELECTION_TIMEOUT_MS: u32 = 500;
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
+/// Each array is indexed by node.
 pub(super) struct Cluster {
+    /// The addresses for clients.
     pub addresses: [SocketAddr; 3],
+    /// The addresses for Raft requests.
     pub peer_addresses: [SocketAddr; 3],
     /// The program, and any arguments before the server's flags, for each node's next start.
     pub commands: [Vec<OsString>; 3],
@@ -38,11 +47,14 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
+    /// Prepares a cluster without starting its nodes.
     pub(super) fn new(flags: &'static [&'static str]) -> Self {
         let reserve =
             || NODES.map(|_| SocketAddr::from(([127, 0, 0, 1], redrive_kafka::free_port().unwrap())));
-        let (addresses, peer_addresses) = (reserve(), reserve());
+        let addresses = reserve();
+        let peer_addresses = reserve();
         let proxies = NODES.map(|_| peer_addresses.map(Proxy::start));
+
         Self {
             addresses,
             peer_addresses,
@@ -54,26 +66,29 @@ impl Cluster {
         }
     }
 
+    /// Starts all nodes, and waits until each has [`TOPIC`].
     pub(super) fn running(flags: &'static [&'static str]) -> Self {
         let mut cluster = Self::new(flags);
         cluster.heal();
         for address in cluster.addresses {
-            client(&[address]).create_topic(TOPIC, 3, 3, &[]).unwrap();
+            client(&[address]).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
         }
         cluster
     }
 
     pub(super) fn start(&mut self, node: usize) {
-        self.start_with_timeout(node, 500);
+        self.start_with_timeout(node, ELECTION_TIMEOUT_MS);
     }
 
     pub(super) fn start_with_timeout(&mut self, node: usize, election_timeout_ms: u32) {
+        // A node listens on its own entry of `--peers`, and reaches the others through its proxies.
         let address = |peer: usize| {
             if peer == node { self.peer_addresses[node] } else { self.proxies[node][peer].address }
         };
         let peers = NODES.map(|peer| format!("{peer}={}", address(peer))).join(",");
         let output =
             File::options().create(true).append(true).open(self.dir(node).with_extension("out")).unwrap();
+
         let mut command = Command::new(&self.commands[node][0]);
         command.args(&self.commands[node][1..]);
         command.arg("--log-dir").arg(self.dir(node)).args(["--listen", &self.addresses[node].to_string()]);
@@ -83,12 +98,17 @@ impl Cluster {
         self.processes[node] = Some(command.stdout(Stdio::null()).stderr(output).spawn().unwrap());
     }
 
+    pub(super) fn connect(&self, node: usize) -> Socket {
+        Socket::connect(self.addresses[node])
+    }
+
     pub(super) fn signal(&mut self, node: usize, signal: Signal) {
         let process = self.processes[node].as_mut().unwrap();
         assert_eq!(process.try_wait().unwrap(), None, "node {node} exited by itself");
         kill(Pid::from_raw(process.id().cast_signed()), signal).unwrap();
     }
 
+    /// Waits until a node has exited.
     pub(super) fn wait(&mut self, node: usize) -> ExitStatus {
         until("a node exits", || self.processes[node].as_mut().unwrap().try_wait().unwrap().is_some());
         self.processes[node].take().unwrap().wait().unwrap()
@@ -99,6 +119,13 @@ impl Cluster {
         self.wait(node);
     }
 
+    pub(super) fn kill_all(&mut self) {
+        for node in NODES {
+            self.kill(node);
+        }
+    }
+
+    /// Shuts a node down cleanly.
     pub(super) fn stop(&mut self, node: usize) {
         // A node that listens has installed its signal handler.
         until("a node listens", || TcpStream::connect(self.addresses[node]).is_ok());
@@ -106,10 +133,19 @@ impl Cluster {
         assert!(self.wait(node).success());
     }
 
+    /// The link that carries one node's requests to another. Assign to it to inject a fault.
     pub(super) fn link(&self, from: usize, to: usize) -> parking_lot::MutexGuard<'_, Link> {
         self.proxies[from][to].link.lock()
     }
 
+    /// Drops a node's requests to the others, while it still receives theirs.
+    pub(super) fn mute(&self, node: usize) {
+        for other in others(node) {
+            *self.link(node, other) = Link::Cut;
+        }
+    }
+
+    /// Drops all requests between a node and the others. Clients can still reach it.
     pub(super) fn isolate(&self, node: usize) {
         for other in others(node) {
             *self.link(node, other) = Link::Cut;
@@ -117,8 +153,11 @@ impl Cluster {
         }
     }
 
+    /// Opens all links.
     pub(super) fn reconnect(&self) {
-        self.proxies.iter().flatten().for_each(|proxy| *proxy.link.lock() = Link::Open);
+        for proxy in self.proxies.iter().flatten() {
+            *proxy.link.lock() = Link::Open;
+        }
     }
 
     /// Opens all links, and starts or resumes all nodes.
@@ -145,7 +184,7 @@ impl Cluster {
             let leader = self.leader();
             if leader != node {
                 // The third node falls behind, so that the leader does not choose it as its successor.
-                let third = 3 - leader - node;
+                let third = others(leader).into_iter().find(|other| *other != node).unwrap();
                 *self.link(leader, third) = Link::Cut;
                 self.stop(leader);
                 self.heal();
@@ -173,12 +212,17 @@ impl Cluster {
         self.root.path().join(node.to_string())
     }
 
+    /// The bytes of a node's [`LOGS`].
     pub(super) fn logs(&self, node: usize) -> [Vec<u8>; 5] {
-        LOGS.map(|name| {
-            fs::read(self.dir(node).join(name).join("00000000000000000000.log")).unwrap_or_default()
-        })
+        LOGS.map(|name| fs::read(self.dir(node).join(name).join(SEGMENT)).unwrap_or_default())
     }
 
+    /// The size of all partitions of [`TOPIC`] on a node.
+    pub(super) fn topic_bytes(&self, node: usize) -> usize {
+        self.logs(node)[..PARTITIONS.len()].iter().map(Vec::len).sum()
+    }
+
+    /// The messages that a node has logged, in all of its runs.
     pub(super) fn output(&self, node: usize) -> String {
         fs::read_to_string(self.dir(node).with_extension("out")).unwrap_or_default()
     }
@@ -206,6 +250,7 @@ pub(super) fn others(node: usize) -> [usize; 2] {
     [(node + 1) % 3, (node + 2) % 3]
 }
 
+/// A client that soon gives up on a silent node, and retries until there is a leader.
 pub(super) fn client(bootstrap: &[SocketAddr]) -> Client {
     let mut client = Client::new(bootstrap);
     client.request_timeout = Duration::from_secs(1);
@@ -214,6 +259,7 @@ pub(super) fn client(bootstrap: &[SocketAddr]) -> Client {
     client
 }
 
+/// Waits for a condition, and fails the test after [`WAIT_LIMIT`].
 #[track_caller]
 pub(super) fn until(what: &str, mut is_done: impl FnMut() -> bool) {
     let start = Instant::now();

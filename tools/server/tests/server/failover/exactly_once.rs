@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,7 +15,9 @@ use redrive_tests::scale::setting;
 use redrive_wire::{Connection, Producer, Protocol};
 use tempfile::TempDir;
 
-use super::cluster::{Cluster, PARTITIONS, client};
+use super::cluster::{Cluster, PARTITIONS, REPLICAS, client};
+use crate::outcome::outcome_of;
+use crate::programs::join;
 use crate::requests::groups::Member;
 
 const GROUP: &str = "app";
@@ -23,7 +26,28 @@ const WAIT_LIMIT: Duration = Duration::from_secs(300);
 /// The committed records of each partition.
 type Records = [Vec<String>; 3];
 
-/// How often the leader is killed, and how often an application.
+/// The contents of the topics that an application reads and writes.
+struct Topics {
+    input: Records,
+    output: Records,
+}
+
+struct Plan {
+    /// The number of kills of the leader, and also that of kills of an instance.
+    kills: usize,
+    /// The number of processes of the application.
+    instances: usize,
+}
+
+/// The parameters of one start of an application's process.
+struct Launch<'a> {
+    instance: usize,
+    servers: &'a str,
+    /// A directory that all instances share, and that outlasts their restarts.
+    dir: &'a Path,
+    are_kills_over: bool,
+}
+
 fn kills() -> usize {
     setting("REDRIVE_KILLS").unwrap_or(20) as usize
 }
@@ -32,15 +56,19 @@ fn kills() -> usize {
 #[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn kafka_streams_counts_exactly_through_kills() {
     let kafka = Kafka::for_test();
-    let (input, output) = word_count(&kafka, "exactly_once_v2", kills(), 2);
+    let Topics { input, output } =
+        word_count(&kafka, "exactly_once_v2", Plan { kills: kills(), instances: 2 });
     assert_eq!(check_counts(&input, &output), Ok(()));
 
+    // The check must notice both a repeated and a lost record.
     let partition = output.iter().position(|records| records.len() > 1).unwrap();
-    for damage in [|it: &mut Vec<_>| it.insert(0, String::clone(&it[0])), |it: &mut Vec<_>| drop(it.pop())] {
-        let mut damaged = output.clone();
-        damage(&mut damaged[partition]);
-        assert!(check_counts(&input, &damaged).is_err());
-    }
+    let mut repeated = output.clone();
+    repeated[partition].insert(0, output[partition][0].clone());
+    assert!(check_counts(&input, &repeated).is_err());
+
+    let mut shortened = output;
+    shortened[partition].pop();
+    assert!(check_counts(&input, &shortened).is_err());
 }
 
 /// The planted bug: without transactions, the application repeats the input since its last commit.
@@ -48,7 +76,7 @@ fn kafka_streams_counts_exactly_through_kills() {
 #[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn the_checker_catches_an_application_that_is_only_at_least_once() {
     let kafka = Kafka::for_test();
-    let (input, output) = word_count(&kafka, "at_least_once", 3, 1);
+    let Topics { input, output } = word_count(&kafka, "at_least_once", Plan { kills: 3, instances: 1 });
     println!("{}", check_counts(&input, &output).unwrap_err());
 }
 
@@ -56,9 +84,10 @@ fn the_checker_catches_an_application_that_is_only_at_least_once() {
 #[ignore = "is slow and needs Java; run by .ci/deep clients"]
 fn transactional_message_copier_copies_exactly_through_kills() {
     let kafka = Kafka::for_test();
-    let (input, output) = run(kills(), 1, |_, servers, _, is_last| {
+    let plan = Plan { kills: kills(), instances: 1 };
+    let Topics { input, output } = run(plan, |Launch { servers, are_kills_over, .. }| {
         // Small transactions keep it busy during the kills, and large ones then clear the backlog.
-        let size = if is_last { 500 } else { 3 };
+        let size = if are_kills_over { 500 } else { 3 };
         let arguments = format!(
             "org.apache.kafka.tools.TransactionalMessageCopier --broker-list {servers} --input-topic input \
              --input-partition 0 --output-topic output --consumer-group {GROUP} --transactional-id copier \
@@ -68,6 +97,7 @@ fn transactional_message_copier_copies_exactly_through_kills() {
         java.args(arguments.split(' '));
         java
     });
+
     assert!(
         input == output,
         "{:?} records in, {:?} out",
@@ -78,10 +108,13 @@ fn transactional_message_copier_copies_exactly_through_kills() {
 
 /// Each word's counts must be 1, 2, and so on up to its number of input records.
 fn check_counts(input: &Records, output: &Records) -> Result<(), String> {
-    let (mut expected, mut found) = (BTreeMap::new(), BTreeMap::new());
+    let mut expected = BTreeMap::new();
     for line in input.iter().flatten() {
-        *expected.entry(line.split_once(' ').unwrap().0).or_insert(0) += 1;
+        let (word, _) = line.split_once(' ').unwrap();
+        *expected.entry(word).or_insert(0) += 1;
     }
+
+    let mut found = BTreeMap::new();
     for line in output.iter().flatten() {
         let (word, count) = line.split_once(' ').unwrap();
         let last = found.entry(word).or_insert(0);
@@ -90,13 +123,16 @@ fn check_counts(input: &Records, output: &Records) -> Result<(), String> {
             return Err(format!("{word} has count {count} in place of {last}"));
         }
     }
+
     if found == expected { Ok(()) } else { Err(format!("counted {found:?} in place of {expected:?}")) }
 }
 
-fn word_count(kafka: &Kafka, guarantee: &str, kills: usize, instances: usize) -> (Records, Records) {
+/// Runs a Kafka Streams application that writes each input word with its count so far.
+fn word_count(kafka: &Kafka, guarantee: &str, plan: Plan) -> Topics {
     let classes = TempDir::new().unwrap();
     let jars = kafka.compile_word_count(classes.path()).unwrap();
-    run(kills, instances, |instance, servers, dir, _| {
+
+    run(plan, |Launch { instance, servers, dir, .. }| {
         let mut java = kafka.java(&[classes.path(), &jars]);
         // RocksDB unpacks its library there at each start.
         java.arg(format!("-Djava.io.tmpdir={}", dir.display())).arg("WordCount").args([
@@ -116,99 +152,132 @@ fn word_count(kafka: &Kafka, guarantee: &str, kills: usize, instances: usize) ->
 }
 
 /// Feeds the topic `input`, and kills the leader and an instance in turn, each time after the group has progressed.
-/// `command` gets the instance, the servers, a directory, and whether the kills are over.
-fn run(
-    kills: usize,
-    instances: usize,
-    command: impl Fn(usize, &str, &Path, bool) -> Command,
-) -> (Records, Records) {
-    let (mut cluster, dir, mut rng) = (Cluster::running(&[]), TempDir::new().unwrap(), Rng::new(1));
+fn run(Plan { kills, instances }: Plan, command: impl Fn(Launch) -> Command) -> Topics {
+    let mut cluster = Cluster::running(&[]);
     let addresses = cluster.addresses;
     for topic in ["input", "output"] {
-        client(&addresses).create_topic(topic, 3, 3, &[]).unwrap();
+        client(&addresses).create_topic(topic, 3, REPLICAS, &[]).unwrap();
     }
-    let (servers, log) = (addresses.map(|address| address.to_string()).join(","), dir.path().join("log"));
-    let is_fed = AtomicBool::new(false);
+
+    let dir = TempDir::new().unwrap();
+    let log = dir.path().join("log");
+    let servers = join(&addresses);
+    let are_kills_over = AtomicBool::new(false);
     let start = |instance| {
         let file = File::options().create(true).append(true).open(&log).unwrap();
-        let mut command = command(instance, &servers, dir.path(), is_fed.load(Relaxed));
+        let are_kills_over = are_kills_over.load(Relaxed);
+        let mut command = command(Launch { instance, servers: &servers, dir: dir.path(), are_kills_over });
         Process(command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap())
     };
-    let mut processes = Vec::from_iter((0..instances).map(start));
-    // Restarts each instance that was killed or has exited.
-    let until = |what: &str, processes: &mut [Process], is_done: &mut dyn FnMut() -> bool| {
-        let waited = wait_for(what, WAIT_LIMIT, || {
-            for (instance, process) in processes.iter_mut().enumerate() {
-                if process.0.try_wait()?.is_some() {
-                    *process = start(instance);
-                }
-            }
-            Ok(is_done().then_some(()))
-        });
-        waited.unwrap_or_else(|error| {
-            let printed = std::fs::read(&log).unwrap();
-            panic!("{error}\n{}", String::from_utf8_lossy(&printed[printed.len().saturating_sub(8000)..]))
-        });
-    };
-    let read = |topic| {
-        PARTITIONS.map(|partition| {
-            let records = client(&addresses).read_committed(topic, partition).unwrap();
-            Vec::from_iter(records.iter().map(|value| String::from_utf8_lossy(value).into_owned()))
-        })
-    };
+    let mut application =
+        Application { processes: (0..instances).map(start).collect(), start: &start, log: &log };
 
+    let mut rng = Rng::new(1);
     thread::scope(|scope| {
-        let _stop = SetOnDrop(&is_fed);
-        scope.spawn(|| {
-            let mut producer = Producer::init(client(&addresses), "feeder", Protocol::V2).unwrap();
-            for number in (0..).take_while(|_| !is_fed.load(Relaxed)) {
-                producer
-                    .send("input", &PARTITIONS, format!("word{} {number}", number % 11).as_bytes())
-                    .unwrap();
-                producer.end(number % 5 != 4).unwrap();
-                thread::sleep(Duration::from_millis(50));
-            }
-        });
+        let _stop = SetOnDrop(&are_kills_over);
+        scope.spawn(|| feed(&addresses, &are_kills_over));
+
         for kill in 0..2 * kills {
-            // Several commits, because those in flight at the last kill may still complete.
-            let mut seen = Vec::new();
-            until("progress", &mut processes, &mut || {
-                seen.extend(committed(&cluster).filter(|sum| Some(sum) > seen.last()));
-                seen.len() > 3
-            });
+            application.run_until_progress(&cluster);
             thread::sleep(Duration::from_millis(400 + rng.below(200)));
             if kill % 2 == 0 {
                 let leader = cluster.leader();
                 cluster.kill(leader);
                 cluster.start(leader);
             } else {
-                processes[kill / 2 % instances].0.kill().unwrap();
+                application.processes[kill / 2 % instances].0.kill().unwrap();
             }
         }
     });
-    let (mut input, count) = (read("input"), |records: &Records| records.iter().map(Vec::len).sum::<usize>());
+
     // Repeated work can make the output long enough early, but is then a duplicate that the checker finds.
-    until("the output", &mut processes, &mut || {
+    let mut input = read(&addresses, "input");
+    application.run_until("the output", || {
         thread::sleep(Duration::from_millis(300));
-        input = read("input");
-        count(&read("output")) >= count(&input)
+        input = read(&addresses, "input");
+        count(&read(&addresses, "output")) >= count(&input)
     });
-    drop(processes);
+    drop(application);
+
     let elections = cluster.count("started leading");
     println!("{} records, {elections} elections, {} rebalances", count(&input), cluster.count("rebalanced"));
-    assert!(elections > kills && count(&input) > 10 * kills);
-    (input, read("output"))
+    assert!(elections > kills);
+    assert!(count(&input) > 10 * kills);
+    Topics { input, output: read(&addresses, "output") }
+}
+
+/// The running instances of an application.
+struct Application<'a> {
+    processes: Vec<Process>,
+    start: &'a dyn Fn(usize) -> Process,
+    /// The file to which all instances print.
+    log: &'a Path,
+}
+
+impl Application<'_> {
+    /// Waits for a condition, and restarts each instance that was killed or has exited.
+    fn run_until(&mut self, what: &str, mut is_done: impl FnMut() -> bool) {
+        let waited = wait_for(what, WAIT_LIMIT, || {
+            for (instance, process) in self.processes.iter_mut().enumerate() {
+                if process.0.try_wait()?.is_some() {
+                    *process = (self.start)(instance);
+                }
+            }
+            Ok(is_done().then_some(()))
+        });
+
+        if let Err(error) = waited {
+            let printed = std::fs::read(self.log).unwrap();
+            let last_lines = &printed[printed.len().saturating_sub(8000)..];
+            panic!("{error}\n{}", String::from_utf8_lossy(last_lines));
+        }
+    }
+
+    /// Waits for several commits, because those in flight at the last kill may still complete.
+    fn run_until_progress(&mut self, cluster: &Cluster) {
+        let mut highest = None;
+        let mut rises = 0;
+        self.run_until("progress", || {
+            let sum = committed(cluster);
+            if sum > highest {
+                highest = sum;
+                rises += 1;
+            }
+            rises > 3
+        });
+    }
+}
+
+/// Writes numbered words to the topic `input` until `stop` is set. Every fifth transaction aborts.
+fn feed(addresses: &[SocketAddr], stop: &AtomicBool) {
+    let mut producer = Producer::init(client(addresses), "feeder", Protocol::V2).unwrap();
+    for number in (0..).take_while(|_| !stop.load(Relaxed)) {
+        let value = format!("word{} {number}", number % 11);
+        producer.send("input", &PARTITIONS, value.as_bytes()).unwrap();
+        producer.end(number % 5 != 4).unwrap();
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn read(addresses: &[SocketAddr], topic: &str) -> Records {
+    PARTITIONS.map(|partition| {
+        let values = client(addresses).read_committed(topic, partition).unwrap();
+        values.iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect()
+    })
+}
+
+fn count(records: &Records) -> usize {
+    records.iter().map(Vec::len).sum()
 }
 
 /// The sum of the group's committed offsets, if a node coordinates it.
 fn committed(cluster: &Cluster) -> Option<i64> {
     cluster.addresses.into_iter().find_map(|address| {
-        let response =
-            Connection::connect(address, WAIT_LIMIT).ok()?.call(&Member::new(GROUP).fetch_all()).ok()?;
-        let group = response.groups.into_iter().find(|group| group.error_code == 0)?;
-        Some(
-            group.topics.iter().flat_map(|topic| &topic.partitions).map(|entry| entry.committed_offset).sum(),
-        )
+        let mut connection = Connection::connect(address, WAIT_LIMIT).ok()?;
+        let response = connection.call(&Member::new(GROUP).fetch_all()).ok()?;
+        let group = response.groups.into_iter().find(|group| outcome_of(group.error_code).is_ok())?;
+        let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
+        Some(partitions.map(|partition| partition.committed_offset).sum())
     })
 }
 

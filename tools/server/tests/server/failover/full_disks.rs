@@ -1,7 +1,8 @@
 //! Followers whose disks are smaller than the leader's.
 
-use super::cluster::{Cluster, TOPIC, client, until};
-use crate::harness::{Socket, require_kcat};
+use super::cluster::{Cluster, REPLICAS, TOPIC, client, until};
+use crate::harness::require_kcat;
+use crate::outcome::HasOutcome;
 use crate::programs::produce_mib;
 use crate::requests::delete_topics;
 use crate::volume::Volume;
@@ -9,23 +10,26 @@ use crate::volume::Volume;
 #[test]
 #[ignore = "needs kcat and user namespaces; run by .ci/run external"]
 fn a_leader_refuses_records_before_the_followers_that_it_needs_are_full() {
+    require_kcat();
     let mut cluster = Cluster::new(&[]);
+
+    // Node 0 leads, and the other two have 16 MiB each.
     let mut volumes = Vec::new();
     for node in [1, 2] {
-        require_kcat();
         let volume = Volume::tmpfs(&cluster.dir(node), 16);
         cluster.commands[node] = volume.server();
         volumes.push(volume);
     }
     cluster.heal();
     cluster.elect(0);
-    client(&cluster.addresses).create_topic(TOPIC, 1, 3, &[]).unwrap();
+
+    client(&cluster.addresses).create_topic(TOPIC, 1, REPLICAS, &[]).unwrap();
     let printed = produce_mib(&cluster.addresses, TOPIC, 20).unwrap_err();
     assert!(printed.contains("Disk error"), "{printed}");
 
-    let deleted = Socket::connect(cluster.addresses[cluster.leader()]).call(&delete_topics(&[TOPIC]), 5);
-    assert_eq!(deleted.responses[0].error_code, 0);
+    assert_eq!(cluster.connect(cluster.leader()).ask(&delete_topics(&[TOPIC])).outcome(), Ok(()));
     until("there is space again", || produce_mib(&cluster.addresses, "later", 1).is_ok());
+
     // This also checks that no node has exited.
     cluster.heal();
 }

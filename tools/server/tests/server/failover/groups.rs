@@ -1,112 +1,152 @@
 //! Members, generations and offsets across a change of leader.
 
-use std::convert::identity;
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use kafka_protocol::ResponseError::{
+    FencedInstanceId, IllegalGeneration, NotCoordinator, UnknownMemberId, UnstableOffsetCommit,
+};
 use kafka_protocol::messages::{DeleteTopicsRequest, JoinGroupRequest};
+use redrive_wire::Connection;
 
-use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
-use super::proxy::Link;
-use crate::harness::Socket;
+use super::cluster::{Cluster, REPLICAS, TOPIC, client, others, until};
+use crate::harness::{Socket, TIMEOUT};
+use crate::outcome::HasOutcome;
 use crate::requests::groups::Member;
-use crate::requests::{commit, text};
+use crate::requests::{NO_OFFSET, commit, text};
 
 #[test]
 fn a_new_leader_keeps_members_and_pending_offsets_and_fences_stale_members() {
-    on_cluster(0, |cluster| {
+    const PLAIN_OFFSET: i64 = 3;
+    const TRANSACTIONAL_OFFSET: i64 = 5;
+    const REFUSED_OFFSET: i64 = 9;
+
+    on_cluster(StepDowns(0), |cluster| {
         let leader = cluster.leader();
-        let mut socket = Socket::connect(cluster.addresses[leader]);
-        // This member is removed for not rejoining, as after a long pause.
+        let mut socket = cluster.connect(leader);
+
+        // Generation 1 has one member. It will be removed for not rejoining, as after a long pause.
         let short_rebalance = |request: JoinGroupRequest| request.with_rebalance_timeout_ms(1000);
-        let zombie = socket.form(Member::new("g"), short_rebalance);
-        let instance = Member { instance: Some(text("one")), ..Member::new("g") };
-        let (replaced, mut current) = (socket.form(instance.clone(), short_rebalance), instance);
-        assert_eq!((current.joined(&socket.call(&current.join(), 9)), current.generation), (0, 2));
-        let producer = socket.init(5);
-        assert_eq!(socket.commit_offset(&current.commit(0, 3), 9), 0);
-        assert_eq!(socket.commit_in(&current, producer, 5, 5), 0);
-        assert_eq!(Socket::connect(cluster.addresses[others(leader)[0]]).heartbeat(&current), 16);
+        let removed = socket.form_group_with(Member::new("g"), short_rebalance);
+
+        // Generation 2 has a static member. It restarts, and so replaces itself without a rebalance.
+        let mut current = Member { instance: Some(text("one")), ..Member::new("g") };
+        let replaced = socket.form_group_with(current.clone(), short_rebalance);
+        assert_eq!(socket.join(&mut current), Ok(()));
+        assert_eq!(current.generation, 2);
+
+        // One offset is committed, and a later one waits in an open transaction.
+        let producer = socket.init_producer();
+        assert_eq!(socket.commit_offset(&current, PLAIN_OFFSET), Ok(()));
+        assert_eq!(socket.commit_offset_in(producer, &current, TRANSACTIONAL_OFFSET), Ok(()));
+
+        let [follower, _] = others(leader);
+        assert_eq!(cluster.connect(follower).heartbeat(&current), Err(NotCoordinator));
 
         cluster.kill(leader);
         cluster.start(leader);
-        let mut socket = Socket::connect(serving(cluster, &current));
-        let outdated = Member { generation: 1, ..current.clone() };
-        assert_eq!(
-            [&zombie, &replaced, &outdated].map(|member| socket.commit_in(member, producer, 9, 5)),
-            [25, 82, 22]
-        );
-        assert_eq!((socket.heartbeat(&current), socket.committed(&current)), (0, Err(88)));
-        assert_eq!(socket.call(&current.sync(&[]), 5).assignment, replaced.id.as_bytes());
-        assert_eq!(socket.call(&commit(producer), 5).error_code, 0);
-        until("the offset is committed", || socket.committed(&current) == Ok(5));
+        let mut socket = connect_to_coordinator(cluster, &current);
 
-        NODES.into_iter().for_each(|node| cluster.kill(node));
+        // The new leader refuses each kind of stale member.
+        let outdated = Member { generation: 1, ..current.clone() };
+        assert_eq!(socket.commit_offset_in(producer, &removed, REFUSED_OFFSET), Err(UnknownMemberId));
+        assert_eq!(socket.commit_offset_in(producer, &replaced, REFUSED_OFFSET), Err(FencedInstanceId));
+        assert_eq!(socket.commit_offset_in(producer, &outdated, REFUSED_OFFSET), Err(IllegalGeneration));
+
+        // It knows the current member, the open transaction, and the assignment that the member has inherited.
+        assert_eq!(socket.heartbeat(&current), Ok(()));
+        assert_eq!(socket.stable_offset(&current), Err(UnstableOffsetCommit));
+        assert_eq!(socket.ask(&current.sync(&[])).assignment, replaced.id.as_bytes());
+
+        assert_eq!(socket.ask(&commit(producer)).outcome(), Ok(()));
+        until("the offset is committed", || socket.stable_offset(&current) == Ok(TRANSACTIONAL_OFFSET));
+
+        // The offset also survives a crash of all nodes.
+        cluster.kill_all();
         cluster.heal();
-        assert_eq!(Socket::connect(serving(cluster, &current)).committed(&current), Ok(5));
+        let mut socket = connect_to_coordinator(cluster, &current);
+        assert_eq!(socket.stable_offset(&current), Ok(TRANSACTIONAL_OFFSET));
     });
 }
 
 #[test]
 fn an_assignment_that_is_not_replicated_is_never_handed_out() {
-    on_cluster(1, |cluster| {
+    on_cluster(StepDowns(1), |cluster| {
         let leader = cluster.leader();
-        let mut socket = Socket::connect(cluster.addresses[leader]);
-        let mut member = socket.form(Member::new("g"), identity);
-        let stored = member.clone();
-        assert_eq!((member.joined(&socket.call(&member.join(), 9)), member.generation), (0, 2));
-        others(leader).into_iter().for_each(|to| *cluster.link(leader, to) = Link::Cut);
-        assert_eq!(socket.call(&member.sync(&[&member]), 5).error_code, 16);
+        let mut socket = cluster.connect(leader);
+        let stored = socket.form_group(Member::new("g"));
+
+        // The member begins generation 2, whose assignment the leader cannot replicate.
+        let mut rejoined = stored.clone();
+        assert_eq!(socket.join(&mut rejoined), Ok(()));
+        assert_eq!(rejoined.generation, 2);
+        cluster.mute(leader);
+        assert_eq!(socket.ask(&rejoined.sync(&[&rejoined])).outcome(), Err(NotCoordinator));
+
+        // The next leader continues generation 1.
         cluster.isolate(leader);
-        let mut socket = Socket::connect(serving(cluster, &member));
-        assert_eq!([socket.heartbeat(&member), socket.heartbeat(&stored)], [22, 0]);
+        let mut socket = connect_to_coordinator(cluster, &rejoined);
+        assert_eq!(socket.heartbeat(&rejoined), Err(IllegalGeneration));
+        assert_eq!(socket.heartbeat(&stored), Ok(()));
     });
 }
 
 #[test]
 fn a_recreated_topic_has_no_offsets_whichever_node_deleted_it() {
-    on_cluster(0, |cluster| {
-        let (leader, member) = (cluster.leader(), Member::new("g"));
-        let mut socket = Socket::connect(cluster.addresses[leader]);
-        for node in [others(leader)[0], leader] {
-            assert_eq!(
-                (socket.commit_offset(&member.commit(0, 3), 9), socket.committed(&member)),
-                (0, Ok(3))
-            );
+    on_cluster(StepDowns(0), |cluster| {
+        let leader = cluster.leader();
+        let [follower, _] = others(leader);
+        let member = Member::new("g");
+        let mut socket = cluster.connect(leader);
+
+        for deleting_node in [follower, leader] {
+            assert_eq!(socket.commit_offset(&member, 3), Ok(()));
+            assert_eq!(socket.stable_offset(&member), Ok(3));
+
             let delete = DeleteTopicsRequest::default().with_topic_names(vec![text(TOPIC)]);
-            assert_eq!(Socket::connect(cluster.addresses[node]).call(&delete, 5).responses[0].error_code, 0);
-            client(&[cluster.addresses[leader]]).create_topic(TOPIC, 1, 3, &[]).unwrap();
-            assert_eq!(socket.committed(&member), Ok(-1));
-            assert_eq!(socket.call(&member.fetch_all(), 9).groups[0].topics, []);
+            assert_eq!(cluster.connect(deleting_node).ask(&delete).outcome(), Ok(()));
+            client(&[cluster.addresses[leader]]).create_topic(TOPIC, 1, REPLICAS, &[]).unwrap();
+
+            assert_eq!(socket.stable_offset(&member), Ok(NO_OFFSET));
+            assert_eq!(socket.ask(&member.fetch_all()).groups[0].topics, []);
         }
     });
 }
 
-/// Runs a scenario in which that many leaders step down. On a busy machine, a spurious election makes it start again.
-fn on_cluster(step_downs: usize, scenario: impl Fn(&mut Cluster)) {
-    for attempt in 1.. {
+/// The number of leaders that a scenario forces to step down. A killed leader does not count.
+struct StepDowns(usize);
+
+/// Runs a scenario on a new cluster. A busy machine can cause a spurious election, so a scenario that fails after
+/// more step-downs than it has planned starts again.
+fn on_cluster(StepDowns(planned): StepDowns, scenario: impl Fn(&mut Cluster)) {
+    const ATTEMPTS: usize = 5;
+
+    for attempt in 1..=ATTEMPTS {
         let mut cluster = Cluster::running(&[]);
-        let expected = cluster.count("stopped leading") + step_downs;
+        let expected = cluster.count("stopped leading") + planned;
         let Err(panic) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) else { return };
-        // A leader refuses requests before it logs.
+
+        // A leader refuses requests before it logs that it has stepped down.
         std::thread::sleep(Duration::from_secs(1));
-        if attempt == 5 || cluster.count("stopped leading") <= expected {
+        let had_spurious_election = cluster.count("stopped leading") > expected;
+        if attempt == ATTEMPTS || !had_spurious_election {
             resume_unwind(panic);
         }
     }
 }
 
-/// Waits until a node coordinates the group.
-fn serving(cluster: &Cluster, member: &Member) -> std::net::SocketAddr {
-    let mut found = None;
+/// Waits until a node coordinates the member's group, and connects to it.
+fn connect_to_coordinator(cluster: &Cluster, member: &Member) -> Socket {
+    let is_coordinator = |address: &SocketAddr| {
+        let Ok(mut connection) = Connection::connect(address, TIMEOUT) else { return false };
+        connection.call(&member.describe()).is_ok_and(|response| response.outcome().is_ok())
+    };
+
+    let mut coordinator = None;
     until("a node coordinates the group", || {
-        found = cluster.addresses.into_iter().find(|address| {
-            let connection = redrive_wire::Connection::connect(address, crate::harness::TIMEOUT);
-            connection
-                .and_then(|mut it| it.call(&member.describe()))
-                .is_ok_and(|it| it.groups[0].error_code == 0)
-        });
-        found.is_some()
+        coordinator = cluster.addresses.into_iter().find(is_coordinator);
+        coordinator.is_some()
     });
-    found.unwrap()
+    Socket::connect(coordinator.unwrap())
 }

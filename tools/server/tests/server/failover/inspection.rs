@@ -23,7 +23,11 @@ fn a_transaction_without_an_id_hangs_only_if_all_nodes_are_inspected() {
     writer.run(1);
     writer.until_complete();
     cluster.until_in_sync();
-    NODES.into_iter().for_each(|node| cluster.stop(node));
+    for node in NODES {
+        cluster.stop(node);
+    }
+
+    // Node 0 gets an open transaction of a producer that no coordinator knows.
     let batch = BatchSpec {
         attributes: TRANSACTIONAL,
         producer_id: 7,
@@ -34,11 +38,13 @@ fn a_transaction_without_an_id_hangs_only_if_all_nodes_are_inspected() {
     let segment = SegmentFile { base_offset: 0, bytes: batch.encode() };
     write_partition(&cluster.dir(0).join("planted-0"), &[segment]).unwrap();
 
+    // Each verdict comes with whether the inspected nodes may still be catching up.
     let verdicts = |paths: &[PathBuf]| -> Vec<_> {
         let inspector = Inspector::open(Arc::new(FileSystem), paths).unwrap();
         let open = inspector.open_transactions(|_| true).unwrap();
         open.transactions.into_iter().map(|open| (open.verdict, open.may_be_catching_up)).collect()
     };
+
     let dirs = NODES.map(|node| cluster.dir(node));
     let undecided = [(Verdict::Undecided(UndecidedReason::IncompleteLog), true)];
     assert_eq!(verdicts(&dirs[..1]), undecided);
@@ -53,6 +59,7 @@ fn the_number_of_nodes_is_read_from_both_versions_of_the_state_file() {
         let dir = LogDir::open(Arc::new(FileSystem), root).unwrap();
         is_replicated_by_servers(&dir).unwrap()
     };
+
     for version in ["raft-v1", "raft-v2"] {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(version);
         let root = scratch_dir().unwrap();
@@ -60,6 +67,7 @@ fn the_number_of_nodes_is_read_from_both_versions_of_the_state_file() {
         fs::copy(fixture.join("redrive-raft-state"), root.path().join("redrive-raft-state")).unwrap();
         assert!(is_replicated(root.path()), "{version}");
     }
+
     let single_node = TestServer::start(&[]).stop();
     assert!(!is_replicated(single_node.path()));
 }
@@ -71,17 +79,22 @@ fn an_abort_by_kafkas_tool_reaches_every_node() {
     let kafka = Kafka::for_test();
     let mut cluster = Cluster::running(&[]);
     Writer::new(&cluster, 0).send();
+
     let follower = cluster.addresses[others(cluster.leader())[0]];
     let arguments =
         format!("--bootstrap-server {follower} abort --topic {TOPIC} --partition 0 --start-offset 0");
     kafka.tool("TransactionsCommand", &arguments.split(' ').collect::<Vec<_>>()).unwrap();
 
+    // A consumer can read the next transaction only if the first has ended.
     let mut later = Writer::new(&cluster, 1);
     later.run(1);
     later.until_complete();
     assert_eq!(client(&cluster.addresses).read_committed(TOPIC, 0).unwrap(), ["billing-1 000000"]);
+
     cluster.until_in_sync();
-    NODES.into_iter().for_each(|node| cluster.stop(node));
+    for node in NODES {
+        cluster.stop(node);
+    }
     for node in NODES {
         let inspector = Inspector::open(Arc::new(FileSystem), &[cluster.dir(node)]).unwrap();
         let open = inspector.open_transactions(|name| name.topic == TOPIC && name.partition == 0).unwrap();

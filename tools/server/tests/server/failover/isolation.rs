@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use redrive_kafka::Kafka;
 
-use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
+use super::cluster::{Cluster, NODES, REPLICAS, TOPIC, client, others, until};
 use super::proxy::Link;
 use crate::harness::{Socket, require_kcat};
+use crate::outcome::HasOutcome;
 use crate::programs::Program;
 use crate::requests::{create_partitions, metadata};
 
-/// With this, a node refuses clients after three election timeouts.
+/// With these flags, a node without a leader refuses clients after three election timeouts.
 const SHORT_HOLD: &[&str] = &["--set=redrive.hold.max.ms=1000"];
 
 /// Each client knows only the leader's address at first, and has no reason to connect to another node.
@@ -21,11 +22,13 @@ fn clients_leave_a_leader_that_has_lost_its_peers() {
     let kafka = Kafka::for_test();
     let cluster = Cluster::running(SHORT_HOLD);
     cluster.until_brokers(cluster.leader(), 3);
+
     let leader = cluster.leader();
     let bootstrap = [cluster.addresses[leader]];
     let mut java = Program::java(&kafka, &bootstrap, &format!("ConsoleProducer --topic {TOPIC} --sync"));
     let mut kcat = Program::kcat(&bootstrap, &format!("-P -t {TOPIC}"));
     let consumer = Program::kcat(&bootstrap, &format!("-C -t {TOPIC} -q"));
+
     // kcat reads its input in blocks of 1,024 bytes.
     let mut send = |word: &str| {
         java.write(&format!("java-{word}\n"));
@@ -40,6 +43,7 @@ fn clients_leave_a_leader_that_has_lost_its_peers() {
     let before = step_downs();
     cluster.isolate(leader);
     until("the leader steps down", || step_downs() > before);
+
     send("after");
     until("librdkafka produces and consumes again", || consumer.printed().contains("kcat-after"));
     until("the Java client produces again", || consumer.printed().contains("java-after"));
@@ -57,10 +61,12 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
     let mut cluster = Cluster::running(SHORT_HOLD);
     let leader = cluster.leader();
     let behind = others(leader)[0];
-    // Its own requests still arrive, so the node knows who leads.
-    others(behind).into_iter().for_each(|from| *cluster.link(from, behind) = Link::Cut);
-    let grown = Socket::connect(cluster.addresses[leader]).call(&create_partitions(TOPIC, 7), 3);
-    assert_eq!(grown.results[0].error_code, 0);
+
+    // The node misses the topic's growth. Its own requests still arrive, so it knows who leads.
+    for from in others(behind) {
+        *cluster.link(from, behind) = Link::Cut;
+    }
+    assert_eq!(cluster.connect(leader).ask(&create_partitions(TOPIC, 7)).outcome(), Ok(()));
 
     let records = String::from_iter((0..20).map(|key| format!("key-{key}:value\n")));
     let produce = |cluster: &Cluster, node: usize| {
@@ -74,6 +80,8 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
         });
         kcat
     };
+
+    // Three producers send the same keys: two through the node that is behind, and one through the leader.
     let while_running = produce(&cluster, behind);
     cluster.kill(behind);
     cluster.start(behind);
@@ -89,6 +97,7 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
     for (key, partition) in printed.lines().filter_map(|line| line.strip_prefix("key-")?.split_once('=')) {
         partitions.entry(key).or_default().push(partition);
     }
+
     assert_eq!(partitions.len(), 20);
     // A producer's retry can add a duplicate.
     let is_in_one_partition = |found: &Vec<&str>| found.len() >= 3 && found.iter().all(|it| *it == found[0]);
@@ -99,15 +108,19 @@ fn a_node_that_is_behind_does_not_send_keys_to_the_wrong_partitions() {
 fn every_node_describes_a_change_that_another_has_acknowledged() {
     let cluster = Cluster::running(&[]);
     let leader = cluster.leader();
-    *cluster.link(leader, others(leader)[0]) = Link::Delay(100);
+    let [slow, _] = others(leader);
+    *cluster.link(leader, slow) = Link::Delay(100);
     let mut sockets = cluster.addresses.map(Socket::connect);
+
+    // Each node in turn adds a partition.
     for (node, count) in NODES.into_iter().zip(4..) {
-        assert_eq!(sockets[node].call(&create_partitions(TOPIC, count), 3).results[0].error_code, 0);
+        assert_eq!(sockets[node].ask(&create_partitions(TOPIC, count)).outcome(), Ok(()));
         for socket in &mut sockets {
-            assert_eq!(socket.call(&metadata(&[TOPIC]), 12).topics[0].partitions.len(), count as usize);
+            assert_eq!(socket.ask(&metadata(&[TOPIC])).topics[0].partitions.len(), count as usize);
         }
     }
+
     // Without the topic, the slow node would answer UNKNOWN_TOPIC_OR_PARTITION.
-    client(&[cluster.addresses[leader]]).create_topic("new", 1, 3, &[]).unwrap();
-    assert_eq!(sockets[others(leader)[0]].call(&create_partitions("new", 2), 3).results[0].error_code, 0);
+    client(&[cluster.addresses[leader]]).create_topic("new", 1, REPLICAS, &[]).unwrap();
+    assert_eq!(sockets[slow].ask(&create_partitions("new", 2)).outcome(), Ok(()));
 }

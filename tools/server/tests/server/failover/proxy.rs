@@ -4,11 +4,13 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 /// A batch header alone is larger than any request that carries no entry.
 const BATCH_HEADER_BYTES: u32 = 61;
+/// The first byte after the size prefix of an AppendEntries request.
 const APPEND_ENTRIES: u8 = 0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,6 +35,7 @@ impl Proxy {
     pub(super) fn start(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Self { address: listener.local_addr().unwrap(), link: Arc::new(Mutex::new(Link::Open)) };
+
         let link = proxy.link.clone();
         thread::spawn(move || {
             for caller in listener.incoming().flatten() {
@@ -44,9 +47,11 @@ impl Proxy {
     }
 }
 
+/// Serves one connection. Only requests are subject to the link's faults, and responses are copied unchanged.
 fn relay(caller: &TcpStream, target: SocketAddr, link: &Mutex<Link>) -> io::Result<()> {
     let callee = &TcpStream::connect(target)?;
     caller.set_nodelay(true).and(callee.set_nodelay(true))?;
+
     thread::scope(|scope| {
         scope.spawn(|| io::copy(&mut &*callee, &mut &*caller).and(caller.shutdown(Shutdown::Both)));
         forward(caller, callee, link).and(callee.shutdown(Shutdown::Both))
@@ -57,27 +62,33 @@ fn forward(mut caller: &TcpStream, mut callee: &TcpStream, link: &Mutex<Link>) -
     loop {
         let mut prefix = [0; 4];
         caller.read_exact(&mut prefix)?;
-        let (size, mut frame) = (u32::from_be_bytes(prefix), prefix.to_vec());
+        let size = u32::from_be_bytes(prefix);
+        let mut frame = prefix.to_vec();
         caller.take(size.into()).read_to_end(&mut frame)?;
+
         if !admit(&mut link.lock(), size) {
             while *link.lock() == Link::Cut {
-                thread::sleep(std::time::Duration::from_millis(50));
+                thread::sleep(Duration::from_millis(50));
             }
             return Ok(());
         }
+
         if *link.lock() == Link::Slow && size >= BATCH_HEADER_BYTES && frame[4] == APPEND_ENTRIES {
-            thread::sleep(std::time::Duration::from_millis(700));
+            thread::sleep(Duration::from_millis(700));
         }
         let link = *link.lock();
         if let Link::Delay(ms) = link {
-            thread::sleep(std::time::Duration::from_millis(ms));
+            thread::sleep(Duration::from_millis(ms));
         }
         callee.write_all(&frame)?;
     }
 }
 
+/// Counts a request of this size against [`Link::CutAfter`], and returns whether it may pass.
 fn admit(link: &mut Link, size: u32) -> bool {
-    if let (Link::CutAfter(left), BATCH_HEADER_BYTES..) = (*link, size) {
+    if let Link::CutAfter(left) = *link
+        && size >= BATCH_HEADER_BYTES
+    {
         *link = left.checked_sub(1).map_or(Link::Cut, Link::CutAfter);
     }
     *link != Link::Cut

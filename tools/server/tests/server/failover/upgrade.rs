@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::checker::History;
-use super::cluster::{Cluster, NODES, TOPIC, client, others, until};
+use super::cluster::{Cluster, NODES, REPLICAS, TOPIC, client, others, until};
 use super::proxy::Link;
 use super::workload::Workload;
 use crate::programs::SERVER;
@@ -20,12 +20,12 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
     let mut cluster = Cluster::new(&["--raft-log-bytes=8192"]);
     cluster.commands = NODES.map(|_| vec![old.clone()]);
     cluster.heal();
-    client(&cluster.addresses).create_topic(TOPIC, 3, 3, &[]).unwrap();
+    client(&cluster.addresses).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
     let workload = Workload::start(&cluster);
+
     // Node 0 is upgraded, rolled back and upgraded again. Every other step converts the files of a crash.
-    for (step, (node, program)) in
-        [(0, &new), (0, &old), (0, &new), (1, &new), (2, &new)].into_iter().enumerate()
-    {
+    let steps = [(0, &new), (0, &old), (0, &new), (1, &new), (2, &new)];
+    for (step, (node, program)) in steps.into_iter().enumerate() {
         if step % 2 == 0 {
             cluster.stop(node)
         } else {
@@ -34,10 +34,12 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
         workload.until_progress();
         cluster.commands[node] = vec![program.clone()];
         cluster.start(node);
+
         // Nodes 0 and 2 run different releases until the last step, apart from the rollback.
         for (leader, follower) in [(0, 2), (2, 0)] {
             cluster.elect(leader);
             catch_up_from_a_snapshot(&mut cluster, &workload, follower);
+
             // The follower is now needed for a majority.
             cluster.kill(1);
             workload.until_progress();
@@ -45,6 +47,7 @@ fn old_and_new_nodes_replicate_to_each_other_during_a_rolling_upgrade() {
             cluster.start(1);
         }
     }
+
     assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
 }
 
@@ -63,17 +66,20 @@ fn transfer_leadership(from: &OsString, to: &OsString) {
     let mut cluster = Cluster::new(&[]);
     cluster.commands = NODES.map(|_| vec![from.clone()]);
     cluster.heal();
-    client(&cluster.addresses).create_topic(TOPIC, 3, 3, &[]).unwrap();
+    client(&cluster.addresses).create_topic(TOPIC, 3, REPLICAS, &[]).unwrap();
     let workload = Workload::start(&cluster);
+
     let leader = cluster.leader();
     let [successor, voter] = others(leader);
     cluster.commands[successor] = vec![to.clone()];
+
     // The followers' leases and timers now outlast the test, so only a transfer can elect one of them.
     for node in [successor, voter] {
         cluster.kill(node);
         cluster.start_with_timeout(node, 600_000);
         until("the follower answers clients", || cluster.metadata(node).is_some());
     }
+
     // The voter falls behind, and learns of the transfer only from the request for its vote.
     *cluster.link(leader, voter) = Link::Cut;
     workload.until_progress();
@@ -91,14 +97,17 @@ fn transfer_leadership(from: &OsString, to: &OsString) {
     assert_eq!(History::collect(&mut cluster, workload.finish()).check(), Ok(()));
 }
 
+/// Keeps a node down until the leader has purged the entries that it lacks, and starts it again.
 fn catch_up_from_a_snapshot(cluster: &mut Cluster, workload: &Workload, node: usize) {
     let installs = |cluster: &Cluster| cluster.output(node).matches("installed a snapshot").count();
     cluster.kill(node);
     let before = installs(cluster);
+
     // Each call adds several kilobytes to the Raft log.
     for _ in 0..8 {
         workload.until_progress();
     }
+
     cluster.start(node);
     until("a snapshot is installed", || installs(cluster) > before);
 }

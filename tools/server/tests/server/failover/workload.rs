@@ -10,20 +10,22 @@ use redrive_wire::{Producer, Protocol};
 
 use super::cluster::{Cluster, PARTITIONS, TOPIC, client, until};
 
-/// Whether each value was acknowledged as committed or as aborted. Producers retry until they know.
-pub(super) type Outcomes = BTreeMap<String, bool>;
+/// Whether each value was acknowledged as committed (`true`) or as aborted. Producers retry until they know.
+pub(super) type Acknowledgements = BTreeMap<String, bool>;
 
 pub(super) struct Writer {
     pub id: String,
     pub producer: Producer,
-    pub outcomes: Outcomes,
+    pub acknowledgements: Acknowledgements,
 }
 
 impl Writer {
+    /// Writers with even numbers use transaction version 2, and the others version 1.
     pub(super) fn new(cluster: &Cluster, number: usize) -> Self {
-        let (id, protocol) = (format!("billing-{number}"), [Protocol::V2, Protocol::V1][number % 2]);
+        let id = format!("billing-{number}");
+        let protocol = if number.is_multiple_of(2) { Protocol::V2 } else { Protocol::V1 };
         let producer = Producer::init(client(&cluster.addresses), &id, protocol).unwrap();
-        Self { id, producer, outcomes: Outcomes::new() }
+        Self { id, producer, acknowledgements: Acknowledgements::new() }
     }
 
     pub(super) fn send(&mut self) {
@@ -32,56 +34,69 @@ impl Writer {
 
     pub(super) fn end(&mut self, commit: bool) {
         self.producer.end(commit).unwrap();
-        self.outcomes.insert(self.value(), commit);
+        self.acknowledgements.insert(self.value(), commit);
     }
 
+    /// Runs whole transactions. Every fourth one of a writer aborts.
     pub(super) fn run(&mut self, transactions: usize) {
         for _ in 0..transactions {
             self.send();
-            self.end(self.outcomes.len() % 4 != 3);
+            self.end(self.acknowledgements.len() % 4 != 3);
         }
     }
 
+    /// Waits until the last transaction has all of its markers.
     pub(super) fn until_complete(&mut self) {
         until("the transaction completes", || {
             self.producer.client.transaction_state(&self.id).unwrap().starts_with("Complete")
         });
     }
 
+    /// The value of the current transaction, such as `billing-0 000002` for the third.
     fn value(&self) -> String {
-        format!("{} {:06}", self.id, self.outcomes.len())
+        format!("{} {:06}", self.id, self.acknowledgements.len())
     }
 }
 
 /// Four writers on their own threads.
 pub(super) struct Workload {
     stop: Arc<AtomicBool>,
-    threads: Vec<(Arc<AtomicUsize>, JoinHandle<Writer>)>,
+    threads: Vec<WriterThread>,
+}
+
+struct WriterThread {
+    /// The number of transactions that have ended.
+    done: Arc<AtomicUsize>,
+    thread: JoinHandle<Writer>,
+}
+
+impl WriterThread {
+    fn spawn(mut writer: Writer, stop: Arc<AtomicBool>) -> Self {
+        let done = Arc::new(AtomicUsize::new(0));
+        let counter = done.clone();
+        let thread = thread::spawn(move || {
+            while !stop.load(Relaxed) {
+                writer.run(1);
+                counter.fetch_add(1, Relaxed);
+                thread::sleep(Duration::from_millis(5));
+            }
+            writer
+        });
+        Self { done, thread }
+    }
 }
 
 impl Workload {
     pub(super) fn start(cluster: &Cluster) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let spawn = |number| {
-            let (mut writer, stop, done) =
-                (Writer::new(cluster, number), stop.clone(), Arc::new(AtomicUsize::new(0)));
-            let counter = done.clone();
-            let run = move || {
-                while !stop.load(Relaxed) {
-                    writer.run(1);
-                    counter.fetch_add(1, Relaxed);
-                    thread::sleep(Duration::from_millis(5));
-                }
-                writer
-            };
-            (done, thread::spawn(run))
-        };
+        let spawn = |number| WriterThread::spawn(Writer::new(cluster, number), stop.clone());
         Self { threads: (0..4).map(spawn).collect(), stop }
     }
 
     /// Waits until every writer has both begun and ended a transaction.
     pub(super) fn until_progress(&self) {
-        for (done, thread) in &self.threads {
+        for WriterThread { done, thread } in &self.threads {
+            // The next transaction to end may have begun before this call.
             let target = done.load(Relaxed) + 2;
             until("a writer makes progress", || done.load(Relaxed) >= target || thread.is_finished());
             assert!(!thread.is_finished(), "a writer failed");
@@ -90,6 +105,6 @@ impl Workload {
 
     pub(super) fn finish(self) -> Vec<Writer> {
         self.stop.store(true, Relaxed);
-        self.threads.into_iter().map(|(_, thread)| thread.join().unwrap()).collect()
+        self.threads.into_iter().map(|writer| writer.thread.join().unwrap()).collect()
     }
 }

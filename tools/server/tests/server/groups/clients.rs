@@ -1,34 +1,40 @@
 //! Unmodified consumers that subscribe with their default settings.
 
-use std::convert::identity;
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use kafka_protocol::ResponseError::MemberIdRequired;
 use kafka_protocol::messages::JoinGroupRequest;
 use redrive_kafka::{Kafka, Process, output};
 
+use super::support::GroupStatus;
 use crate::harness::{TestServer, eventually, require_kcat};
 use crate::programs::Program;
 use crate::requests::groups::Member;
 use crate::requests::produce;
 
-/// Produces until the consumer exits, because by default it starts at the end. It must print a record, commit and leave.
+/// Produces until the consumer exits, because by default it starts at the end. It must print a record, commit and
+/// leave.
 fn consume(server: &TestServer, group: &str, command: &mut Command) {
     let printed = tempfile::NamedTempFile::new().unwrap();
     let file = printed.reopen().unwrap();
     let mut consumer = Process(command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap());
+
     let mut socket = server.connect();
     eventually(group, || {
-        socket.produce(&produce(None, b"apples"), 12).unwrap();
+        socket.produce(&produce(None, b"apples")).unwrap();
         consumer.0.try_wait().unwrap().is_some()
     });
+
     let printed = std::io::read_to_string(File::open(&printed).unwrap()).unwrap();
-    assert!(consumer.0.wait().unwrap().success() && printed.contains("apples"), "{group}: {printed}");
+    assert!(consumer.0.wait().unwrap().success(), "{group}: {printed}");
+    assert!(printed.contains("apples"), "{group}: {printed}");
+
     let member = Member::new(group);
-    assert!(socket.committed(&member).unwrap() > 0, "{group}: {printed}");
-    assert_eq!(socket.group_state(&member), ("Empty".to_owned(), 0), "{group}: {printed}");
+    assert!(socket.stable_offset(&member).unwrap() > 0, "{group}: {printed}");
+    assert_eq!(socket.group_status(&member), GroupStatus::new("Empty", 0), "{group}: {printed}");
 }
 
 /// Kafka's console tools, pointed at a server.
@@ -47,6 +53,7 @@ impl ConsoleTools {
         let mut producer = Process(command.stdin(Stdio::piped()).spawn().unwrap());
         producer.0.stdin.take().unwrap().write_all(b"apples\npears\nplums\n").unwrap();
         assert!(producer.0.wait().unwrap().success());
+
         tools.expect(&format!("{CONSUMER} 2 --from-beginning"), "apples pears");
         tools
     }
@@ -58,6 +65,7 @@ impl ConsoleTools {
         java
     }
 
+    /// Runs a tool, whose output must contain `expected`. Any whitespace counts as one space.
     fn expect(&self, arguments: &str, expected: &str) {
         let printed = output(&mut self.command(arguments)).unwrap();
         let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -69,6 +77,8 @@ impl ConsoleTools {
 #[ignore = "needs Java; run by .ci/run external"]
 fn kafkas_console_tools_produce_consume_and_describe() {
     let tools = ConsoleTools::with_one_record_left();
+
+    // The columns are the group, topic, partition, committed offset, end offset and lag.
     tools.expect("consumer.group.ConsumerGroupCommand --describe --group eaters", "eaters fruit 0 2 3 1");
 }
 
@@ -79,9 +89,11 @@ fn kafkas_console_tools_resume_list_reset_and_delete_a_group() {
     tools.expect(&format!("{CONSUMER} 1"), "plums");
     tools.expect("TopicCommand --describe", "PartitionCount: 1 ReplicationFactor: 1");
     tools.expect("consumer.group.ConsumerGroupCommand --list", "eaters");
+
     let reset = "--reset-offsets --group eaters --all-topics --to-offset 1 --execute";
     tools.expect(&format!("consumer.group.ConsumerGroupCommand {reset}"), "eaters fruit 0 1");
     tools.expect(&format!("{CONSUMER} 1"), "pears");
+
     tools.expect("consumer.group.ConsumerGroupCommand --delete --group eaters", "successful");
 }
 
@@ -101,24 +113,30 @@ fn kcats_rebalance_waits_for_a_member_that_was_just_given_its_id() {
     let server = TestServer::start(&[]);
     let mut socket = server.connect();
     let mut leading = server.connect();
-    let leader = leading.form(Member::new("g"), identity);
+    let leader = leading.form_group(Member::new("g"));
     let mut late = Member::new("g");
-    assert_eq!(late.joined(&socket.call(&late.join(), 9)), 79);
+    assert_eq!(socket.join(&mut late), Err(MemberIdRequired));
+
+    // kcat starts a rebalance, for which only the pending member is then missing.
     let _kcat = Program::kcat(&[server.address], "-G g orders");
     socket.until_state(&leader, "PreparingRebalance", 2);
-    leading.send(&leader.join(), 9);
+    leading.send(&leader.join());
     assert!(leading.is_waiting());
-    assert_eq!(late.joined(&socket.call(&late.join(), 9)), 0);
-    let joined = leading.receive::<JoinGroupRequest>(9);
-    assert_eq!((joined.generation_id, joined.members.len()), (2, 3));
+
+    assert_eq!(socket.join(&mut late), Ok(()));
+    let joined = leading.receive::<JoinGroupRequest>();
+    assert_eq!(joined.generation_id, 2);
+    assert_eq!(joined.members.len(), 3);
 }
 
 #[test]
 #[ignore = "needs Python, Go and Node.js; run by .ci/deep clients"]
 fn python_go_and_javascript_clients_subscribe_commit_and_leave() {
     let dir = std::env::var_os("REDRIVE_CLIENTS").expect("REDRIVE_CLIENTS names the installed clients");
-    let (server, path) = (TestServer::start(&[]), |name| Path::new(&dir).join(name));
+    let server = TestServer::start(&[]);
+    let path = |name| Path::new(&dir).join(name);
     let python = || vec![path("venv/bin/python"), path("subscribe.py")];
+
     for (group, program) in [
         ("confluent-kafka", python()),
         ("kafka-python", python()),
@@ -126,10 +144,8 @@ fn python_go_and_javascript_clients_subscribe_commit_and_leave() {
         ("franz-go", vec![path("subscribe-go")]),
         ("kafkajs", vec!["node".into(), path("subscribe.mjs")]),
     ] {
-        consume(
-            &server,
-            group,
-            Command::new(&program[0]).args(&program[1..]).args([group, &server.address.to_string()]),
-        );
+        let mut command = Command::new(&program[0]);
+        command.args(&program[1..]).args([group, &server.address.to_string()]);
+        consume(&server, group, &mut command);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
+use kafka_protocol::ResponseError::{CoordinatorLoadInProgress, RebalanceInProgress};
 use kafka_protocol::messages::{ApiKey, HeartbeatRequest, SyncGroupRequest};
 use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
@@ -17,6 +18,7 @@ use redrive::store::StoreOptions;
 use redrive_kafka::Kafka;
 
 use crate::harness::{TIMEOUT, TestServer, eventually};
+use crate::outcome::HasOutcome;
 use crate::programs::Program;
 use crate::requests::groups::Member;
 use crate::requests::produce;
@@ -30,41 +32,52 @@ fn the_java_consumer_outlasts_a_load_that_meets_its_sync_and_its_heartbeat() {
     let advertise = format!("--advertise={}", relay.address);
     let mut server = TestServer::with_store(disk.options(), &[&advertise]);
     relay.routes.lock().target = Some(server.address);
-    // An empty log needs no load.
-    assert_eq!(server.connect().commit_offset(&Member::new("other").commit(0, 0), 9), 0);
+
+    // An empty log would need no load, so another group commits an offset.
+    assert_eq!(server.connect().commit_offset(&Member::new("other"), 0), Ok(()));
+
+    // The relay must expect the SyncGroup before the consumer starts.
     let arguments = "consumer.ConsoleConsumer --topic orders --group g --from-beginning --max-messages 2 \
                      --command-property heartbeat.interval.ms=100";
     let mut first = Some(relay.hold_next(ApiKey::SyncGroup));
     let mut java = Program::java(&kafka, &[relay.address], arguments);
 
-    // The answers are Kafka's: REBALANCE_IN_PROGRESS, and no error.
-    for (api, expected, value) in [(ApiKey::SyncGroup, 27, "apples"), (ApiKey::Heartbeat, 0, "pears")] {
+    // The expected answers are Kafka's.
+    for (api, expected, value) in
+        [(ApiKey::SyncGroup, Err(RebalanceInProgress), "apples"), (ApiKey::Heartbeat, Ok(()), "pears")]
+    {
         let held = first.take().unwrap_or_else(|| relay.hold_next(api));
-        let (mut consumer, request) = held.recv_timeout(TIMEOUT).unwrap();
+        let Held { client: mut consumer, request } = held.recv_timeout(TIMEOUT).unwrap();
+
+        // While the relay holds the request, the server restarts and gets stuck in its load.
         let dir = server.stop();
         let loading = disk.block();
         server = TestServer::in_dir(dir, disk.options(), &[&advertise]);
         relay.routes.lock().target = Some(server.address);
+
+        // The loading server answers the request, and the consumer gets that answer.
         let mut socket = server.connect();
         socket.send_frame(&request);
         let response = socket.receive_frame().unwrap();
-        assert_eq!(socket.call(&Member::new("g").describe(), 5).groups[0].error_code, 14);
+        assert_eq!(socket.ask(&Member::new("g").describe()).outcome(), Err(CoordinatorLoadInProgress));
         write_frame(&mut consumer, &response).unwrap();
         relay.serve(consumer);
-        let code = match api {
-            ApiKey::SyncGroup => decode::<SyncGroupRequest>(&request, response).error_code,
-            _ => decode::<HeartbeatRequest>(&request, response).error_code,
+        let answer = match api {
+            ApiKey::SyncGroup => decode::<SyncGroupRequest>(&request, response).outcome(),
+            _ => decode::<HeartbeatRequest>(&request, response).outcome(),
         };
         drop(loading);
 
-        socket.produce(&produce(None, value.as_bytes()), 12).unwrap();
+        // After the load, the consumer still reads.
+        socket.produce(&produce(None, value.as_bytes())).unwrap();
         eventually(value, || java.printed().contains(value) || !java.is_running());
         assert!(java.printed().contains(value), "{}", java.printed());
-        assert_eq!(code, expected, "{api:?}");
+        assert_eq!(answer, expected, "{api:?}");
     }
     java.finish().unwrap();
 }
 
+/// Decodes a response with the version and correlation id in the header of its request.
 fn decode<R: Request>(request: &[u8], response: bytes::Bytes) -> R::Response {
     let version = i16::from_be_bytes([request[2], request[3]]);
     let correlation_id = i32::from_be_bytes(request[4..8].try_into().unwrap());
@@ -80,12 +93,17 @@ struct Relay {
 
 #[derive(Default)]
 struct Routes {
+    /// The current server.
     target: Option<SocketAddr>,
+    /// The API whose next request is for the test.
     held: Option<(ApiKey, mpsc::Sender<Held>)>,
 }
 
 /// A client's connection, and the request for which it waits.
-type Held = (TcpStream, Vec<u8>);
+struct Held {
+    client: TcpStream,
+    request: Vec<u8>,
+}
 
 impl Relay {
     fn start() -> Self {
@@ -110,14 +128,15 @@ impl Relay {
     fn forward(&self, mut client: TcpStream) -> io::Result<()> {
         loop {
             let request = read_frame(&mut client)?;
+            let key = i16::from_be_bytes([request[0], request[1]]);
+
             let mut routes = self.routes.lock();
-            if let Some((_, test)) =
-                routes.held.take_if(|(api, _)| request.starts_with(&(*api as i16).to_be_bytes()))
-            {
-                return test.send((client, request)).map_err(io::Error::other);
+            if let Some((_, test)) = routes.held.take_if(|(api, _)| *api as i16 == key) {
+                return test.send(Held { client, request }).map_err(io::Error::other);
             }
             let target = routes.target.ok_or(io::ErrorKind::NotConnected)?;
             drop(routes);
+
             let mut server = TcpStream::connect(target)?;
             write_frame(&mut server, &request)?;
             write_frame(&mut client, &read_frame(&mut server)?)?;
@@ -171,7 +190,10 @@ impl SlowLoads {
 }
 
 #[derive(Debug)]
-struct SlowFile(SlowLoads, Arc<dyn WritableFile>);
+struct SlowFile {
+    disk: SlowLoads,
+    file: Arc<dyn WritableFile>,
+}
 
 /// Implements methods by calling those of another object, which a method of `self` returns.
 macro_rules! forward {
@@ -188,8 +210,8 @@ impl SlowLoads {
 
 impl SlowFile {
     fn after_wait(&self) -> &dyn WritableFile {
-        self.0.wait();
-        &*self.1
+        self.disk.wait();
+        &*self.file
     }
 }
 
@@ -209,7 +231,7 @@ impl Storage for SlowLoads {
     }
 
     fn open_writable(&self, path: &Path) -> io::Result<Arc<dyn WritableFile>> {
-        Ok(Arc::new(SlowFile(self.clone(), FileSystem.open_writable(path)?)))
+        Ok(Arc::new(SlowFile { disk: self.clone(), file: FileSystem.open_writable(path)? }))
     }
 }
 
