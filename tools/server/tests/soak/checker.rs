@@ -11,12 +11,20 @@ use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify, VerifyRep
 use redrive::inspect::{Inconsistency, InconsistencyKind, Inspector};
 use redrive_tests::logs::Rng;
 
-use crate::damage::DAMAGE;
+use crate::damage::{DAMAGE, Damage};
 use crate::image::{Image, base_offset};
 
+/// The number of failures whose images are saved.
 const SAVED_MAX: usize = 10;
 
+/// The offsets before a partition's first segment that a stopped node has left in `.log.deleted` files.
+struct Deletion {
+    partition: PathBuf,
+    offsets: Range<i64>,
+}
+
 pub(crate) struct Checker {
+    /// The name of the program that writes the directories.
     writer: &'static str,
     /// The number of directories that show each event, and of detections of each kind of damage.
     counts: BTreeMap<String, u64>,
@@ -25,8 +33,7 @@ pub(crate) struct Checker {
     pub(crate) dropped_markers: BTreeSet<String>,
     /// The partition directories whose last records a kill really left only in the journal.
     pub(crate) behind_journal: BTreeSet<PathBuf>,
-    /// The offsets before a partition's first segment that a stopped node has left in `.log.deleted` files.
-    deleted_before_stop: Vec<(PathBuf, Range<i64>)>,
+    deleted_before_stop: Vec<Deletion>,
     rng: Rng,
 }
 
@@ -55,21 +62,38 @@ impl Checker {
             let start = base_offset(segment);
             let first_kept = image.list(partition, "log").first().map(|path| base_offset(path));
             if let Some(end) = first_kept.filter(|end| start < *end) {
-                self.deleted_before_stop.push((partition.to_owned(), start..end));
+                self.deleted_before_stop
+                    .push(Deletion { partition: partition.to_owned(), offsets: start..end });
             }
         }
     }
 
-    /// Whether Kafka stopped between deleting these records and rewriting its leader epochs. After its next startup, the
-    /// files are the same as after a loss.
+    /// Whether Kafka stopped between deleting these records and rewriting its leader epochs. After its next startup,
+    /// the files are the same as after a loss.
     fn has_outdated_epochs(&self, finding: &Finding) -> bool {
         let FindingKind::MissingRecords { offsets, evidence } = &finding.kind else { return false };
-        let covers = |(partition, deleted): &(PathBuf, Range<i64>)| {
+        let covers = |Deletion { partition, offsets: deleted }: &Deletion| {
             *partition == finding.path && deleted.contains(&offsets.start.0) && deleted.end == offsets.end.0
         };
         self.writer == "Kafka"
             && evidence.ends_with("leader-epoch-checkpoint")
             && self.deleted_before_stop.iter().any(covers)
+    }
+
+    /// Whether a Kafka follower wrote this wrong transaction index, as it does when it fetches several transactions
+    /// at once.
+    fn is_hidden_abort(&self, finding: &Finding) -> bool {
+        self.writer == "Kafka" && matches!(finding.kind, FindingKind::StableOffsetTooLarge { .. })
+    }
+
+    fn is_behind_journal(&self, finding: &Finding) -> bool {
+        matches!(finding.kind, FindingKind::Journal(_)) && self.behind_journal.contains(&finding.path)
+    }
+
+    fn is_dropped_marker(&self, finding: &Inconsistency) -> bool {
+        let name = finding.topic_partition.as_ref().map(ToString::to_string).unwrap_or_default();
+        matches!(finding.kind, InconsistencyKind::Hanging(_))
+            && self.dropped_markers.iter().any(|line| line.contains(&name))
     }
 
     /// Verifies each directory alone and, if there are several, all together.
@@ -84,102 +108,118 @@ impl Checker {
                 self.plant_damage(image, root, &report, is_clean);
             }
         }
+
         if image.roots.len() > 1 {
             self.verify(image, &image.roots);
             self.count("clusters", true);
         }
     }
 
-    /// Also returns whether there is an error.
+    /// Records a failure if an alarm has no known cause. Returns the report, and whether it has any error.
     fn verify(&mut self, image: &Image, roots: &[PathBuf]) -> (VerifyReport, bool) {
         let inspector = Inspector::open(image.storage(), roots).unwrap().threads(NonZero::<usize>::MIN);
         let (report, cross_check) = inspector.verify(None, &mut |_| {}).unwrap();
-        let errors = report.all_findings().filter(|finding| is_alarm(finding));
-        let is_behind_journal = |finding: &&Finding| {
-            matches!(finding.kind, FindingKind::Journal(_)) && self.behind_journal.contains(&finding.path)
-        };
-        let (behind, errors): (Vec<_>, Vec<_>) = errors.partition(is_behind_journal);
-        if behind.len() != self.behind_journal.len() {
-            self.fail(
-                image,
-                &format!("not all of {:?} were reported as behind the journal", self.behind_journal),
-            );
+
+        // Some alarms are right, because the writer has really left something wrong.
+        let mut behind_journal = 0;
+        let mut known_defects = BTreeSet::new();
+        let mut false_alarms = Vec::new();
+        for finding in report.all_findings().filter(|finding| is_alarm(finding)) {
+            if self.is_behind_journal(finding) {
+                behind_journal += 1;
+            } else if self.is_hidden_abort(finding) {
+                known_defects.insert("directories in which a follower hid an abort");
+            } else if self.has_outdated_epochs(finding) {
+                known_defects.insert("directories in which a stop left the epochs outdated");
+            } else {
+                false_alarms.push(finding.to_string());
+            }
         }
-        // A Kafka follower really writes wrong transaction indexes when it fetches several transactions at once.
-        let is_kafka_bug = |finding: &&Finding| {
-            self.writer == "Kafka" && matches!(finding.kind, FindingKind::StableOffsetTooLarge { .. })
-        };
-        let (real, errors): (Vec<_>, Vec<_>) = errors.into_iter().partition(is_kafka_bug);
-        if roots.len() == 1 && !real.is_empty() {
-            self.count("directories in which a follower hid an abort", true);
-        }
-        let (outdated, errors): (Vec<_>, Vec<_>) =
-            errors.into_iter().partition(|finding| self.has_outdated_epochs(finding));
-        if roots.len() == 1 && !outdated.is_empty() {
-            self.count("directories in which a stop left the epochs outdated", true);
-        }
+
         let inconsistencies = cross_check.iter().flat_map(|check| &check.findings);
-        let inconsistencies = inconsistencies.filter(|finding| finding.severity == Severity::Error);
-        let was_dropped = |finding: &&Inconsistency| {
-            let name = finding.topic_partition.as_ref().map(ToString::to_string).unwrap_or_default();
-            matches!(finding.kind, InconsistencyKind::Hanging(_))
-                && self.dropped_markers.iter().any(|line| line.contains(&name))
-        };
-        let (hanging, inconsistencies): (Vec<_>, Vec<_>) = inconsistencies.partition(was_dropped);
-        if roots.len() == 1 && !hanging.is_empty() {
-            self.count("directories in which Kafka dropped a marker", true);
+        for finding in inconsistencies.filter(|finding| finding.severity == Severity::Error) {
+            if self.is_dropped_marker(finding) {
+                known_defects.insert("directories in which Kafka dropped a marker");
+            } else {
+                false_alarms.push(format!("{finding:?}"));
+            }
         }
-        let inconsistencies = inconsistencies.iter();
-        let errors = errors
-            .iter()
-            .map(ToString::to_string)
-            .chain(inconsistencies.map(|finding| format!("{finding:?}")));
-        let errors: Vec<_> = errors.take(3).collect();
-        if !errors.is_empty() {
-            self.fail(image, &format!("false alarm in {roots:?}: {errors:#?}"));
+
+        // The check of a whole cluster would count its directories a second time.
+        if roots.len() == 1 {
+            for event in known_defects {
+                self.count(event, true);
+            }
         }
+
+        if behind_journal != self.behind_journal.len() {
+            let message = format!("not all of {:?} were reported as behind the journal", self.behind_journal);
+            self.fail(image, &message);
+        }
+        if !false_alarms.is_empty() {
+            false_alarms.truncate(3);
+            self.fail(image, &format!("false alarm in {roots:?}: {false_alarms:#?}"));
+        }
+
         let has_error =
             report.errors() > 0 || cross_check.is_some_and(|check| check.count(Severity::Error) > 0);
         (report, has_error)
     }
 
+    /// Counts the effects of the workload, so that a soak that exercises too little cannot pass.
     fn count_events(&mut self, image: &Image, report: &VerifyReport) {
         let has = |kind: &str| report.all_findings().any(|finding| finding.kind.name() == kind);
         self.count("expired producers", has("producers-missing"));
         self.count("unfinished deletions or swaps", has("leftover"));
         self.count("aborted transactions", report.counts().transaction_index_entries > 0);
         self.count("compared snapshots", report.counts().snapshots_compared >= 10);
-        let [mut retention, mut compaction, mut delete_records, mut old_snapshots] = [false; 4];
+
+        let mut retention = false;
+        let mut compaction = false;
+        let mut delete_records = false;
+        let mut old_snapshots = false;
         for log in &report.partitions {
-            let (start, topic) = (log.log_start_offset.0, &log.topic_partition.topic);
+            let start = log.log_start_offset.0;
+            let topic = &log.topic_partition.topic;
             let first = |extension| image.list(&log.path, extension).first().map(|path| base_offset(path));
             retention |= topic.starts_with("limited") && start > 0;
             compaction |= topic == "compacted" && (log.counts.records as i64) < log.log_end_offset.0 - start;
             delete_records |= first("log").is_some_and(|base| base < start);
             old_snapshots |= first("snapshot").is_some_and(|offset| offset < start);
         }
+
         self.count("retention", retention);
         self.count("compaction", compaction);
         self.count("log start inside a segment", delete_records);
         self.count("snapshots below the log start", old_snapshots);
     }
 
+    /// Plants each kind of damage in a copy of a healthy partition, and requires that `verify` finds it.
     fn plant_damage(&mut self, image: &Image, root: &Path, report: &VerifyReport, is_clean: bool) {
         // Startup may discard the files of a partition in the middle of a swap.
         let logs = report.partitions.iter().filter(|log| image.list(&log.path, "swap").is_empty());
         let logs: Vec<_> = logs.filter(|log| log.topic_partition.topic != "__cluster_metadata").collect();
-        let kinds =
-            DAMAGE.into_iter().filter(|(_, needs_clean, _)| (is_clean || !needs_clean) && !logs.is_empty());
+        if logs.is_empty() {
+            return;
+        }
+
         let mut damaged = image.clone();
-        for (kind, _, plant) in kinds {
-            let mut candidates = (0..20).map(|_| {
+        for Damage { finding: kind, needs_clean_shutdown, plant } in DAMAGE {
+            if needs_clean_shutdown && !is_clean {
+                continue;
+            }
+
+            // Not every partition has a suitable file. Each attempt starts with the log directory's own files and
+            // one intact partition.
+            let planted = (0..20).find_map(|_| {
                 let log = *self.rng.pick(&logs);
                 damaged.files.retain(|path, _| path.parent() == Some(root));
                 let files = image.files.iter().filter(|(path, _)| path.starts_with(&log.path));
                 damaged.files.extend(files.map(|(path, bytes)| (path.clone(), bytes.clone())));
                 plant(&mut damaged, log, &mut self.rng).map(|()| log)
             });
-            let Some(log) = candidates.find_map(|log| log) else { continue };
+            let Some(log) = planted else { continue };
+
             let verify = Verify::open(damaged.storage(), [&log.path]).unwrap();
             let found = verify.run(&AtomicBool::new(false), &mut |_| {}).unwrap();
             if found.all_findings().any(|finding| finding.kind.name() == kind && is_alarm(finding)) {
@@ -190,6 +230,7 @@ impl Checker {
         }
     }
 
+    /// Records a failure, which [`finish`](Self::finish) reports.
     fn fail(&mut self, image: &Image, message: &str) {
         let mut message = message.to_owned();
         if self.failures.len() < SAVED_MAX {
@@ -216,14 +257,21 @@ impl Checker {
             failures.len()
         );
         assert!(failures.is_empty(), "{}", failures[..failures.len().min(40)].join("\n"));
-        let events =
-            ["retention", "compaction", "expired producers", "aborted transactions", "compared snapshots"];
-        let planted = DAMAGE.map(|(kind, ..)| format!("planted {kind}"));
-        let all = (events.iter().map(|event| (*event, directories / 10)))
-            .chain(planted.iter().map(|kind| (&**kind, 1)))
-            .chain([("healthy directories", directories)]);
-        for (event, floor) in all.chain(floors.iter().copied()) {
+
+        let require = |event: &str, floor: u64| {
             assert!(counts.get(event).is_some_and(|count| *count >= floor), "{event}: fewer than {floor}");
+        };
+        require("healthy directories", directories);
+        for event in
+            ["retention", "compaction", "expired producers", "aborted transactions", "compared snapshots"]
+        {
+            require(event, directories / 10);
+        }
+        for damage in DAMAGE {
+            require(&format!("planted {}", damage.finding), 1);
+        }
+        for (event, floor) in floors {
+            require(event, *floor);
         }
     }
 }

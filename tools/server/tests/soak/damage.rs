@@ -1,5 +1,6 @@
 //! Damage that `verify` must find in any directory.
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use redrive::inspect::verify::PartitionReport;
@@ -7,18 +8,26 @@ use redrive_tests::logs::Rng;
 
 use crate::image::{Image, base_offset};
 
-/// Damages a partition. Returns `None`, having changed nothing, if it has no suitable file.
-type Plant = fn(&mut Image, &PartitionReport, &mut Rng) -> Option<()>;
+pub(crate) struct Damage {
+    /// The kind of finding that the damage must cause.
+    pub(crate) finding: &'static str,
+    /// Whether it is an error only after a clean shutdown, because startup repairs it otherwise.
+    pub(crate) needs_clean_shutdown: bool,
+    /// Damages a partition. Returns `None`, having changed nothing, if it has no suitable file.
+    pub(crate) plant: fn(&mut Image, &PartitionReport, &mut Rng) -> Option<()>,
+}
 
-/// The finding that each kind of damage must cause, and whether it needs a clean shutdown, without which startup
-/// repairs it.
-pub(crate) const DAMAGE: [(&str, bool, Plant); 6] = [
-    ("crc", false, flip_a_bit_in_a_batch),
-    ("snapshot-differs", false, rewind_a_producer),
-    ("epoch-mismatch", false, raise_the_first_epoch),
-    ("index-entry-false", true, shift_an_index_entry),
-    ("missing-transaction-index", true, delete_a_transaction_index),
-    ("checkpoint-beyond-log", true, empty_the_last_segment),
+pub(crate) const DAMAGE: [Damage; 6] = [
+    Damage { finding: "crc", needs_clean_shutdown: false, plant: flip_a_bit_in_a_batch },
+    Damage { finding: "snapshot-differs", needs_clean_shutdown: false, plant: rewind_a_producer },
+    Damage { finding: "epoch-mismatch", needs_clean_shutdown: false, plant: raise_the_first_epoch },
+    Damage { finding: "index-entry-false", needs_clean_shutdown: true, plant: shift_an_index_entry },
+    Damage {
+        finding: "missing-transaction-index",
+        needs_clean_shutdown: true,
+        plant: delete_a_transaction_index,
+    },
+    Damage { finding: "checkpoint-beyond-log", needs_clean_shutdown: true, plant: empty_the_last_segment },
 ];
 
 fn choose(files: Vec<PathBuf>, rng: &mut Rng) -> Option<PathBuf> {
@@ -31,17 +40,26 @@ fn int64(bytes: &[u8], at: usize) -> i64 {
 
 /// The first offset that must still be intact; `None` if the topic is compacted.
 fn intact_from(image: &Image, log: &PartitionReport) -> Option<i64> {
-    let epochs = str::from_utf8(image.files.get(&log.path.join("leader-epoch-checkpoint"))?).ok()?;
-    let first: i64 = epochs.lines().nth(2)?.split_once(' ')?.1.parse().ok()?;
     let topic = &log.topic_partition.topic;
-    (!topic.starts_with("compacted") && !topic.starts_with("__")).then(|| first.max(log.log_start_offset.0))
+    if topic.starts_with("compacted") || topic.starts_with("__") {
+        return None;
+    }
+
+    // After a version and a count, each line has an epoch and its start offset.
+    let epochs = str::from_utf8(image.files.get(&log.path.join("leader-epoch-checkpoint"))?).ok()?;
+    let (_, epoch_start) = epochs.lines().nth(2)?.split_once(' ')?;
+    let epoch_start: i64 = epoch_start.parse().ok()?;
+    Some(epoch_start.max(log.log_start_offset.0))
 }
 
 fn flip_a_bit_in_a_batch(image: &mut Image, log: &PartitionReport, rng: &mut Rng) -> Option<()> {
+    /// The position of the field in a batch.
     const MAX_TIMESTAMP: usize = 35;
+
     let mut sealed = image.list(&log.path, "log");
     sealed.pop();
     let bytes = image.files.get_mut(&choose(sealed, rng)?)?;
+
     // An empty batch may have -1 here. A value below that is reported as a bad frame, before the CRC is checked.
     let timestamp = bytes.get_mut(MAX_TIMESTAMP..MAX_TIMESTAMP + 8).filter(|field| int64(field, 0) >= 0)?;
     timestamp[2 + rng.below(6) as usize] ^= 1 << rng.below(8);
@@ -50,41 +68,55 @@ fn flip_a_bit_in_a_batch(image: &mut Image, log: &PartitionReport, rng: &mut Rng
 
 /// Lowers the last offset of a producer, under a valid checksum.
 fn rewind_a_producer(image: &mut Image, log: &PartitionReport, rng: &mut Rng) -> Option<()> {
-    const HEADER: usize = 10;
-    const ENTRY: usize = 46;
-    const LAST_OFFSET: usize = 14;
+    // The layout of a producer snapshot. The checksum covers all bytes after it.
+    const CRC: Range<usize> = 2..6;
+    const HEADER_BYTES: usize = 10;
+    const ENTRY_BYTES: usize = 46;
+    const LAST_OFFSET_IN_ENTRY: usize = 14;
+
     let start = intact_from(image, log)?;
     let path = choose(image.list(&log.path, "snapshot"), rng)
         .filter(|path| base_offset(path) <= log.log_end_offset.0)?;
     let bytes = image.files.get_mut(&path)?;
-    let mut entries =
-        (0..bytes.len().checked_sub(HEADER)? / ENTRY).map(|number| HEADER + number * ENTRY + LAST_OFFSET);
-    let at = entries.find(|at| int64(bytes, *at) > start + 10)?;
+
+    // The producer's last batch must still be in the log, to contradict the snapshot.
+    let entries = bytes.len().checked_sub(HEADER_BYTES)? / ENTRY_BYTES;
+    let mut positions = (0..entries).map(|entry| HEADER_BYTES + entry * ENTRY_BYTES + LAST_OFFSET_IN_ENTRY);
+    let at = positions.find(|at| int64(bytes, *at) > start + 10)?;
     let lowered = int64(bytes, at) - 1;
     bytes[at..at + 8].copy_from_slice(&lowered.to_be_bytes());
-    let crc = crc32c::crc32c(&bytes[6..]);
-    bytes[2..6].copy_from_slice(&crc.to_be_bytes());
+
+    let crc = crc32c::crc32c(&bytes[CRC.end..]);
+    bytes[CRC].copy_from_slice(&crc.to_be_bytes());
     Some(())
 }
 
 fn raise_the_first_epoch(image: &mut Image, log: &PartitionReport, _: &mut Rng) -> Option<()> {
     let start = intact_from(image, log).filter(|start| start + 10 < log.log_end_offset.0)?;
-    image
-        .files
-        .insert(log.path.join("leader-epoch-checkpoint"), format!("0\n1\n9999 {start}\n").into())
-        .map(drop)
+    let checkpoint = image.files.get_mut(&log.path.join("leader-epoch-checkpoint"))?;
+    *checkpoint = format!("0\n1\n9999 {start}\n").into();
+    Some(())
 }
 
 fn shift_an_index_entry(image: &mut Image, log: &PartitionReport, rng: &mut Rng) -> Option<()> {
+    /// The lowest byte of the file position in the first entry.
+    const POSITION_LOW_BYTE: usize = 7;
+
     let path = choose(image.list(&log.path, "index"), rng)?;
-    *image.files.get_mut(&path)?.get_mut(7)? ^= 1;
+    *image.files.get_mut(&path)?.get_mut(POSITION_LOW_BYTE)? ^= 1;
     Some(())
 }
 
 fn delete_a_transaction_index(image: &mut Image, log: &PartitionReport, rng: &mut Rng) -> Option<()> {
-    const FIRST_OFFSET: usize = 10;
-    let (start, path) = (intact_from(image, log)?, choose(image.list(&log.path, "txnindex"), rng)?);
-    let has_records = image.files[&path].chunks_exact(34).any(|entry| int64(entry, FIRST_OFFSET) >= start);
+    const ENTRY_BYTES: usize = 34;
+    const FIRST_OFFSET_IN_ENTRY: usize = 10;
+
+    let start = intact_from(image, log)?;
+    let path = choose(image.list(&log.path, "txnindex"), rng)?;
+
+    // The index is needed only if the log still has the records of one of its aborted transactions.
+    let mut entries = image.files[&path].chunks_exact(ENTRY_BYTES);
+    let has_records = entries.any(|entry| int64(entry, FIRST_OFFSET_IN_ENTRY) >= start);
     has_records.then(|| drop(image.files.remove(&path)))
 }
 

@@ -9,8 +9,10 @@ use redrive::internals::read_small;
 use redrive::io::{EntryKind, Storage};
 use redrive::testing::MemoryStorage;
 
+/// A copy of the log directories of all nodes, at one moment.
 #[derive(Clone, Default)]
 pub(crate) struct Image {
+    /// The log directory of each node.
     pub(crate) roots: Vec<PathBuf>,
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
     directories: Vec<PathBuf>,
@@ -19,7 +21,8 @@ pub(crate) struct Image {
 impl Image {
     /// Copies log directories that are not changing.
     pub(crate) fn read(storage: &dyn Storage, roots: &[PathBuf]) -> Self {
-        let (mut image, mut pending) = (Self { roots: roots.to_vec(), ..Self::default() }, roots.to_vec());
+        let mut image = Self { roots: roots.to_vec(), ..Self::default() };
+        let mut pending = roots.to_vec();
         while let Some(directory) = pending.pop() {
             for entry in storage.list(&directory).unwrap() {
                 let path = directory.join(entry.name);
@@ -34,10 +37,15 @@ impl Image {
         image
     }
 
+    /// Returns a new storage with these files.
     pub(crate) fn storage(&self) -> Arc<MemoryStorage> {
         let storage = MemoryStorage::new();
-        self.directories.iter().for_each(|directory| storage.create_directory(directory));
-        self.files.iter().for_each(|(path, bytes)| storage.write(path, bytes.clone()));
+        for directory in &self.directories {
+            storage.create_directory(directory);
+        }
+        for (path, bytes) in &self.files {
+            storage.write(path, bytes.clone());
+        }
         Arc::new(storage)
     }
 
@@ -51,13 +59,17 @@ impl Image {
     /// Writes the log directories to `to/0`, `to/1` and so on.
     pub(crate) fn save(&self, to: &Path) {
         for (number, root) in self.roots.iter().enumerate() {
-            let copy = |path: &Path| Some(to.join(number.to_string()).join(path.strip_prefix(root).ok()?));
-            self.directories
-                .iter()
-                .filter_map(|path| copy(path))
-                .for_each(|path| fs::create_dir_all(path).unwrap());
-            let files = self.files.iter().filter_map(|(path, bytes)| Some((copy(path)?, bytes)));
-            files.for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
+            let copy = to.join(number.to_string());
+            for directory in &self.directories {
+                if let Ok(relative) = directory.strip_prefix(root) {
+                    fs::create_dir_all(copy.join(relative)).unwrap();
+                }
+            }
+            for (path, bytes) in &self.files {
+                if let Ok(relative) = path.strip_prefix(root) {
+                    fs::write(copy.join(relative), bytes).unwrap();
+                }
+            }
         }
     }
 }

@@ -1,9 +1,12 @@
 //! The soak test of `verify`: random workloads must leave no errors, and planted damage must be found.
 //!
-//! `Store`, `redrive-server` and Kafka run the same seeded [workload](workload) with short timers for rolls, retention,
-//! compaction and expiration. Their directories are [checked](checker) after clean shutdowns, after kills, and while the
-//! process is frozen, which shows what a kill would leave. The seed fixes the requests, but not the timing of background
-//! threads, so a failing directory is saved.
+//! `Store`, `redrive-server` and Kafka run the same seeded [workload](workload) with short timers for rolls,
+//! retention, compaction and expiration. Their directories are [checked](checker) after clean shutdowns, after kills,
+//! and while the process is frozen, which shows what a kill would leave. The seed fixes the requests, but not the
+//! timing of background threads, so a failing directory is saved.
+//!
+//! The tests are in [`store`] and [`processes`]. Each check works on an [`image`] of the directories, in which the
+//! checker also plants [`damage`].
 //!
 //! `.ci/deep soak` runs the tests. `REDRIVE_SEED` sets the seed.
 

@@ -1,6 +1,6 @@
 //! Clusters of `redrive-server` and of Kafka.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -17,12 +17,22 @@ use redrive_wire::Connection;
 
 use crate::checker::Checker;
 use crate::image::Image;
-use crate::wire::Client;
+use crate::wire::{Client, Target};
 use crate::workload::{SETTINGS, Workload};
 
 /// On a small machine, two clusters would time each other out.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
+/// The size of one cluster's soak.
+#[derive(Clone, Copy)]
+struct Plan {
+    nodes: usize,
+    restarts: usize,
+    /// The number of images that are checked before each restart, and after the last.
+    images: usize,
+}
+
+/// The processes of a cluster, numbered from 0.
 trait Nodes {
     fn pid(&mut self, node: usize) -> u32;
     /// Returns when the process has exited.
@@ -38,7 +48,9 @@ trait Nodes {
 /// Copies the directories while their processes are frozen.
 fn freeze_and_copy(pids: &[u32], roots: &[PathBuf]) -> Image {
     let pids: Vec<_> = pids.iter().map(|pid| Pid::from_raw(pid.cast_signed())).collect();
-    pids.iter().for_each(|pid| kill(*pid, Signal::SIGSTOP).unwrap());
+    for pid in &pids {
+        kill(*pid, Signal::SIGSTOP).unwrap();
+    }
     for pid in &pids {
         // This returns once every thread has stopped.
         assert_eq!(
@@ -46,38 +58,44 @@ fn freeze_and_copy(pids: &[u32], roots: &[PathBuf]) -> Image {
             Ok(WaitStatus::Stopped(*pid, Signal::SIGSTOP))
         );
     }
+
     let image = Image::read(&FileSystem, roots);
-    pids.iter().for_each(|pid| kill(*pid, Signal::SIGCONT).unwrap());
+    for pid in &pids {
+        kill(*pid, Signal::SIGCONT).unwrap();
+    }
     image
 }
 
-/// Restarts the nodes in turn under load, after clean shutdowns and kills. Checks `images` images between restarts.
-fn soak(
-    nodes: &mut dyn Nodes,
-    roots: &[PathBuf],
-    mut client: Client,
-    [restarts, images]: [usize; 2],
-    checker: &mut Checker,
-) {
-    /// Ends the load, also after a panic.
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
+/// Checks an image of all nodes, of which one may have exited.
+fn check(nodes: &mut dyn Nodes, roots: &[PathBuf], stopped: Option<usize>, checker: &mut Checker) {
+    let running = (0..roots.len()).filter(|node| Some(*node) != stopped);
+    let pids: Vec<_> = running.map(|node| nodes.pid(node)).collect();
+    let image = freeze_and_copy(&pids, roots);
+
+    checker.dropped_markers.extend((0..roots.len()).flat_map(|node| nodes.dropped_markers(node)));
+    checker.check(&image);
+    if let Some(node) = stopped {
+        checker.note_stop(&image, &roots[node]);
     }
-    let (mut workload, mut rng) = (Workload::new(crate::seed(), &mut client), Rng::new(crate::seed()));
-    let (is_done, is_paused) = (AtomicBool::new(false), AtomicBool::new(false));
-    let check = |nodes: &mut dyn Nodes, checker: &mut Checker, stopped: Option<usize>| {
-        let running = (0..roots.len()).filter(|node| Some(*node) != stopped);
-        let image = freeze_and_copy(&running.map(|node| nodes.pid(node)).collect::<Vec<_>>(), roots);
-        checker.dropped_markers.extend((0..roots.len()).flat_map(|node| nodes.dropped_markers(node)));
-        checker.check(&image);
-        if let Some(node) = stopped {
-            checker.note_stop(&image, &roots[node]);
-        }
-    };
+}
+
+/// Ends the workload, also after a panic.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Restarts the nodes in turn during the workload, and checks images between the restarts and during each.
+fn soak(nodes: &mut dyn Nodes, roots: &[PathBuf], mut client: Client, plan: Plan, checker: &mut Checker) {
+    let mut workload = Workload::new(crate::seed(), &mut client);
+    let mut rng = Rng::new(crate::seed());
+    let is_done = AtomicBool::new(false);
+    let is_paused = AtomicBool::new(false);
     checker.dropped_markers.clear();
+
     thread::scope(|scope| {
         let _stop = StopOnDrop(&is_done);
         scope.spawn(|| {
@@ -88,21 +106,27 @@ fn soak(
                 thread::sleep(Duration::from_millis(10));
             }
         });
-        for round in 0..=restarts {
-            for _ in 0..images {
+
+        for round in 0..=plan.restarts {
+            for _ in 0..plan.images {
                 thread::sleep(Duration::from_millis(rng.below(400)));
-                check(nodes, checker, None);
+                check(nodes, roots, None, checker);
             }
-            if round < restarts {
-                let (node, is_killed) = (roots.len() - 1 - round % roots.len(), round / roots.len() % 2 == 1);
+
+            if round < plan.restarts {
+                // Each node is shut down cleanly, from the last to the first. Then each is killed, and so on.
+                let node = plan.nodes - 1 - round % plan.nodes;
+                let is_killed = round / plan.nodes % 2 == 1;
+
                 // A single broker would drop the markers of a prepared transaction at startup, so let them complete.
-                if roots.len() == 1 {
+                if plan.nodes == 1 {
                     is_paused.store(true, Ordering::Relaxed);
                     thread::sleep(Duration::from_secs(1));
                 }
+
                 nodes.stop(node, is_killed);
                 checker.count("kills", is_killed);
-                check(nodes, checker, Some(node));
+                check(nodes, roots, Some(node), checker);
                 nodes.start(node);
                 is_paused.store(false, Ordering::Relaxed);
             }
@@ -110,10 +134,41 @@ fn soak(
     });
 }
 
+/// A cluster of `redrive-server`. Each list is indexed by node.
 struct Servers {
-    /// Each with its client address.
-    commands: Vec<(Command, String)>,
+    /// The addresses for clients.
+    addresses: Vec<String>,
+    commands: Vec<Command>,
     processes: Vec<Process>,
+}
+
+impl Servers {
+    /// Starts a node in each directory.
+    fn spawn(roots: &[PathBuf]) -> Self {
+        let mut addresses = Vec::new();
+        let mut peers = Vec::new();
+        for node in 0..roots.len() {
+            let port = free_port().unwrap();
+            addresses.push(format!("127.0.0.1:{port}"));
+            peers.push(format!("{node}=127.0.0.1:{}", port + 1));
+        }
+
+        let command = |node| server_command(node, &roots[node], &addresses[node], &peers);
+        let mut commands: Vec<_> = (0..roots.len()).map(command).collect();
+        let processes = commands.iter_mut().map(|command| Process(command.spawn().unwrap())).collect();
+        Self { addresses, commands, processes }
+    }
+}
+
+fn server_command(node: usize, root: &Path, address: &str, peers: &[String]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
+    command.arg("--log-dir").arg(root);
+    command.args(["--listen", address, "--node-id", &node.to_string()]);
+    command.args(["--peers", &peers.join(","), "--raft-log-bytes=65536", "--log-level=error"]);
+    command.args(SETTINGS.map(|(name, value)| format!("--set={name}={value}")));
+    command.args(["--set=log.cleaner.backoff.ms=200", "--set=transaction.state.log.segment.bytes=8192"]);
+    command.stdout(Stdio::null());
+    command
 }
 
 impl Nodes for Servers {
@@ -128,9 +183,9 @@ impl Nodes for Servers {
     }
 
     fn start(&mut self, node: usize) {
-        let ((command, address), limit) = (&mut self.commands[node], Duration::from_secs(60));
-        self.processes[node] = Process(command.spawn().unwrap());
-        wait_for("the server", limit, || Ok(Connection::connect(&*address, limit).ok())).unwrap();
+        self.processes[node] = Process(self.commands[node].spawn().unwrap());
+        let limit = Duration::from_secs(60);
+        wait_for("the server", limit, || Ok(Connection::connect(&self.addresses[node], limit).ok())).unwrap();
     }
 }
 
@@ -139,35 +194,19 @@ impl Nodes for Servers {
 fn directories_of_servers_have_no_errors() {
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let mut checker = Checker::new("redrive-server");
-    for (count, size) in [(1, [10, 6]), (3, [9, 4])] {
+
+    for plan in [Plan { nodes: 1, restarts: 10, images: 6 }, Plan { nodes: 3, restarts: 9, images: 4 }] {
         let dir = tempfile::tempdir().unwrap();
-        let roots: Vec<_> = (0..count).map(|node| dir.path().join(format!("node{node}"))).collect();
-        let ports: Vec<_> = roots.iter().map(|_| free_port().unwrap()).collect();
-        let peers: Vec<_> = (0..count).map(|node| format!("{node}=127.0.0.1:{}", ports[node] + 1)).collect();
-        let command = |node: usize| {
-            let address = format!("127.0.0.1:{}", ports[node]);
-            let mut command = Command::new(env!("CARGO_BIN_EXE_redrive-server"));
-            command.arg("--log-dir").arg(&roots[node]).args([
-                "--listen",
-                &address,
-                "--node-id",
-                &node.to_string(),
-            ]);
-            command.args(["--peers", &peers.join(","), "--raft-log-bytes=65536", "--log-level=error"]);
-            command.args(SETTINGS.map(|(name, value)| format!("--set={name}={value}")));
-            command
-                .args(["--set=log.cleaner.backoff.ms=200", "--set=transaction.state.log.segment.bytes=8192"]);
-            command.stdout(Stdio::null());
-            (command, address)
-        };
-        let mut commands: Vec<_> = (0..count).map(command).collect();
-        let client = Client::new(commands.iter().map(|(_, address)| address.clone()), false);
-        let processes = commands.iter_mut().map(|(command, _)| Process(command.spawn().unwrap())).collect();
-        soak(&mut Servers { commands, processes }, &roots, client, size, &mut checker);
+        let roots: Vec<_> = (0..plan.nodes).map(|node| dir.path().join(format!("node{node}"))).collect();
+        let mut servers = Servers::spawn(&roots);
+        let client = Client::new(servers.addresses.clone(), Target::Server);
+        soak(&mut servers, &roots, client, plan, &mut checker);
     }
+
     checker.finish(200, &[("kills", 8), ("clean shutdowns", 8), ("unfinished deletions or swaps", 20)]);
 }
 
+/// Kafka's broker ids start at 1.
 impl Nodes for Cluster {
     fn pid(&mut self, node: usize) -> u32 {
         self.broker(node as i32 + 1).pid()
@@ -194,6 +233,7 @@ fn directories_of_kafka_have_no_errors() {
     let kafka = Kafka::for_test();
     let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     kafka.archive_classes().unwrap();
+
     let own = [
         "min.insync.replicas=1",
         "transaction.state.log.min.isr=1",
@@ -210,22 +250,27 @@ fn directories_of_kafka_have_no_errors() {
         "log.flush.start.offset.checkpoint.interval.ms=1500",
         "metadata.log.max.snapshot.interval.ms=20000",
     ];
-    let settings =
-        SETTINGS.iter().map(|(name, value)| format!("{name}={value}")).chain(own.map(str::to_owned));
-    let (settings, mut checker): (Vec<_>, _) = (settings.collect(), Checker::new("Kafka"));
-    for (count, size) in [(1, [3, 51]), (2, [4, 5])] {
+    let mut settings = Vec::from(SETTINGS.map(|(name, value)| format!("{name}={value}")));
+    settings.extend(own.map(str::to_owned));
+
+    let mut checker = Checker::new("Kafka");
+    for plan in [Plan { nodes: 1, restarts: 3, images: 51 }, Plan { nodes: 2, restarts: 4, images: 5 }] {
         let dir = tempfile::tempdir().unwrap();
         let mut cluster =
-            Cluster::start(&kafka, dir.path(), count, Controllers::First, |_| settings.clone()).unwrap();
-        let roots = (1..=count as i32).map(|id| fs::canonicalize(cluster.broker(id).log_dir()).unwrap());
+            Cluster::start(&kafka, dir.path(), plan.nodes, Controllers::First, |_| settings.clone()).unwrap();
+        let roots = (1..=plan.nodes as i32).map(|id| fs::canonicalize(cluster.broker(id).log_dir()).unwrap());
         let roots: Vec<_> = roots.collect();
-        let client = Client::new(cluster.bootstrap().split(',').map(str::to_owned), true);
-        soak(&mut cluster, &roots, client, size, &mut checker);
+
+        let client = Client::new(cluster.bootstrap().split(',').map(str::to_owned), Target::Kafka);
+        soak(&mut cluster, &roots, client, plan, &mut checker);
     }
-    let floors =
-        ["unfinished deletions or swaps", "log start inside a segment", "snapshots below the log start"];
-    checker.finish(
-        200,
-        &[&floors.map(|event| (event, 10))[..], &[("kills", 3), ("clean shutdowns", 4)]].concat(),
-    );
+
+    let floors = [
+        ("unfinished deletions or swaps", 10),
+        ("log start inside a segment", 10),
+        ("snapshots below the log start", 10),
+        ("kills", 3),
+        ("clean shutdowns", 4),
+    ];
+    checker.finish(200, &floors);
 }

@@ -16,7 +16,7 @@ use redrive::{Store, TopicConfig};
 
 use crate::checker::Checker;
 use crate::image::Image;
-use crate::workload::{PARTITIONS, Partition, Producer, SETTINGS, Workload, Writer};
+use crate::workload::{Identity, PARTITIONS, Partition, Producer, SETTINGS, Workload, Writer};
 
 const ROOT: &str = "/data";
 const TRANSACTION_TIMEOUT_MS: i32 = 5000;
@@ -26,12 +26,19 @@ const TWO_DAYS_MS: i64 = 2 * 86_400_000;
 #[derive(Debug, Default)]
 struct SkippingClock(AtomicI64);
 
+impl SkippingClock {
+    fn skip_ms(&self, ms: i64) {
+        self.0.fetch_add(ms, Ordering::Relaxed);
+    }
+}
+
 impl Clock for SkippingClock {
     fn now_ms(&self) -> i64 {
         SystemClock.now_ms() + self.0.load(Ordering::Relaxed)
     }
 }
 
+/// Sends the workload's requests to a store's broker API.
 struct Embedded {
     store: Store,
     clock: Arc<SkippingClock>,
@@ -52,12 +59,19 @@ impl Embedded {
     }
 }
 
-fn identity(producer: &Producer) -> (&[u8], ProducerIdAndEpoch, TransactionVersion) {
-    (
-        producer.transactional_id.as_deref().unwrap_or_default().as_bytes(),
-        ProducerIdAndEpoch { producer_id: ProducerId(producer.id), producer_epoch: producer.epoch },
-        if producer.bumps_epoch { TransactionVersion::V2 } else { TransactionVersion::V1 },
-    )
+/// Conversions to the types of the broker API.
+impl Producer {
+    fn id_bytes(&self) -> &[u8] {
+        self.transactional_id.as_deref().unwrap_or_default().as_bytes()
+    }
+
+    fn id_and_epoch(&self) -> ProducerIdAndEpoch {
+        ProducerIdAndEpoch { producer_id: ProducerId(self.identity.id), producer_epoch: self.identity.epoch }
+    }
+
+    fn version(&self) -> TransactionVersion {
+        if self.bumps_epoch { TransactionVersion::V2 } else { TransactionVersion::V1 }
+    }
 }
 
 impl Writer for Embedded {
@@ -72,22 +86,23 @@ impl Writer for Embedded {
         self.store.topic(name, config).ok().map(drop)
     }
 
-    fn init(&mut self, producer: &Producer) -> Option<(i64, i16)> {
-        let (id, request) =
-            (producer.transactional_id.as_deref(), InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS));
+    fn init(&mut self, producer: &Producer) -> Option<Identity> {
+        let id = producer.transactional_id.as_deref();
+        let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
         let next = block_on(self.store.broker().init_producer_id(id.map(str::as_bytes), &request)).ok()?;
-        Some((next.producer_id.0, next.producer_epoch))
+        Some(Identity { id: next.producer_id.0, epoch: next.producer_epoch })
     }
 
     fn add_partition(&mut self, producer: &Producer, partition: Partition) -> Option<()> {
-        let (id, producer, version) = identity(producer);
-        block_on(self.store.broker().add_partitions(
-            id,
-            producer,
-            &PartitionSet::from_iter([partition]),
-            version,
-        ))
-        .ok()
+        let broker = self.store.broker();
+        let partitions = PartitionSet::from_iter([partition]);
+        let added = broker.add_partitions(
+            producer.id_bytes(),
+            producer.id_and_epoch(),
+            &partitions,
+            producer.version(),
+        );
+        block_on(added).ok()
     }
 
     fn produce(
@@ -96,59 +111,65 @@ impl Writer for Embedded {
         (topic, number): Partition,
         mut batch: Vec<u8>,
     ) -> Option<i64> {
-        let (broker, (id, _, version)) = (self.store.broker(), identity(producer));
+        let broker = self.store.broker();
         let partition = broker.partition(topic, number).ok()?;
-        let appended =
-            block_on(async { broker.append(&partition, &mut batch, Some((id, version))).await?.await });
+        let transaction = Some((producer.id_bytes(), producer.version()));
+
+        // The first wait is for the append, and the second for its acknowledgement.
+        let appended = block_on(async { broker.append(&partition, &mut batch, transaction).await?.await });
         Some(appended.ok()?.first_offset.0)
     }
 
-    fn end(&mut self, producer: &Producer, commits: bool) -> Option<(i64, i16)> {
-        let (id, producer, version) = identity(producer);
-        let next = block_on(self.store.broker().end_transaction(id, producer, commits, version)).ok()?;
-        Some((next.producer_id.0, next.producer_epoch))
+    fn end(&mut self, producer: &Producer, commits: bool) -> Option<Identity> {
+        let broker = self.store.broker();
+        let ended =
+            broker.end_transaction(producer.id_bytes(), producer.id_and_epoch(), commits, producer.version());
+        let next = block_on(ended).ok()?;
+        Some(Identity { id: next.producer_id.0, epoch: next.producer_epoch })
     }
 
     fn delete_records(&mut self, (topic, number): Partition, below: i64) -> Option<()> {
-        self.store
-            .broker()
-            .partition(topic, number)
-            .ok()?
-            .log()
-            .increment_log_start_offset(Offset(below))
-            .ok()
-            .map(drop)
+        let partition = self.store.broker().partition(topic, number).ok()?;
+        partition.log().increment_log_start_offset(Offset(below)).ok().map(drop)
     }
 }
 
 /// Starts a store repeatedly on one directory. Each start ends with a clean shutdown or a kill.
 fn run(seed: u64, starts: u64, checker: &mut Checker) {
-    let (storage, clock) = (CrashStorage::new(seed), Arc::default());
+    let storage = CrashStorage::new(seed);
+    let clock = Arc::default();
     let mut workload = Workload::new(seed, &mut Embedded::open(&storage, &clock));
+
     for start in 1..=starts {
         let mut writer = Embedded::open(&storage, &clock);
         let mut step = |workload: &mut Workload| {
             workload.step(&mut writer);
-            clock.0.fetch_add(if workload.rng.once_in(1500) { TWO_DAYS_MS } else { 10 }, Ordering::Relaxed);
+            clock.skip_ms(if workload.rng.once_in(1500) { TWO_DAYS_MS } else { 10 });
         };
-        (0..100).for_each(|_| step(&mut workload));
+        for _ in 0..100 {
+            step(&mut workload);
+        }
+
+        // A kill stops the storage at one of its next 200 operations.
         let is_killed = start % 4 != 0;
         if is_killed {
             let last = storage.operations() + workload.rng.below(200) as usize;
             storage.set_fault(last, CrashFault::Stop);
             // Often the kill hits the retention and compaction that a pause makes due.
             if workload.rng.once_in(2) {
-                clock.0.fetch_add(2000, Ordering::Relaxed);
+                clock.skip_ms(2000);
                 std::thread::sleep(Duration::from_millis(10));
             }
             while storage.operations() <= last {
                 step(&mut workload);
             }
         }
+
         let closed = writer.store.close();
         assert!(is_killed || closed.is_ok(), "seed {seed}: {closed:?}");
         drop(writer);
         storage.kill();
+
         checker.count("kills", is_killed);
         let image = Image::read(&storage, &[PathBuf::from(ROOT)]);
         if is_killed {
@@ -161,13 +182,16 @@ fn run(seed: u64, starts: u64, checker: &mut Checker) {
 
 /// A kill between the journal's sync and the logs' writes is an error in exactly the logs that the journal extends.
 fn check_killed(image: &Image, checker: &mut Checker) {
+    // Discarding the journal first applies it to the logs.
     let copy = image.storage();
     LogDir::open(copy.clone(), ROOT.as_ref()).unwrap().discard_journal().unwrap();
     let applied = Image::read(&*copy, &image.roots);
+
     let segments = applied.files.iter().filter(|(path, _)| path.extension().is_some_and(|own| own == "log"));
     let extended = segments.filter(|(path, bytes)| bytes.len() > image.files.get(*path).map_or(0, Vec::len));
     checker.behind_journal = extended.map(|(path, _)| path.parent().unwrap().to_owned()).collect();
     checker.check(image);
+
     let was_behind = !std::mem::take(&mut checker.behind_journal).is_empty();
     checker.count("records only in the journal", was_behind);
     if was_behind {
@@ -178,9 +202,19 @@ fn check_killed(image: &Image, checker: &mut Checker) {
 #[test]
 #[ignore = "is slow; run by .ci/deep soak"]
 fn directories_of_a_store_have_no_errors() {
-    let (mut checker, runs, starts) = (Checker::new("Store"), 10, 30);
-    (0..runs).for_each(|number| run(crate::seed() * 1000 + number, starts, &mut checker));
-    let floors = ["kills", "clean shutdowns", "unfinished deletions or swaps", "log start inside a segment"];
-    let floors = [&floors.map(|event| (event, 20))[..], &[("records only in the journal", 5)]].concat();
+    let mut checker = Checker::new("Store");
+    let runs = 10;
+    let starts = 30;
+    for number in 0..runs {
+        run(crate::seed() * 1000 + number, starts, &mut checker);
+    }
+
+    let floors = [
+        ("kills", 20),
+        ("clean shutdowns", 20),
+        ("unfinished deletions or swaps", 20),
+        ("log start inside a segment", 20),
+        ("records only in the journal", 5),
+    ];
     checker.finish(runs * starts, &floors);
 }

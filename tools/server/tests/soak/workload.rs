@@ -19,14 +19,27 @@ pub(crate) const SETTINGS: [(&str, &str); 9] = [
     ("log.flush.offset.checkpoint.interval.ms", "1500"),
 ];
 
-const TOPICS: [(&str, &[(&str, &str)]); 5] = [
-    ("limited-by-time", &[("retention.ms", "4000")]),
-    ("limited-by-size", &[("retention.bytes", "5000"), ("message.timestamp.type", "LogAppendTime")]),
-    ("compacted", &[("cleanup.policy", "compact")]),
-    ("compacted-and-limited", &[("cleanup.policy", "compact,delete"), ("retention.ms", "8000")]),
-    // Shortened by DeleteRecords.
-    ("trimmed", &[("retention.bytes", "50000")]),
+struct Topic {
+    name: &'static str,
+    settings: &'static [(&'static str, &'static str)],
+}
+
+const TOPICS: [Topic; 5] = [
+    Topic { name: "limited-by-time", settings: &[("retention.ms", "4000")] },
+    Topic {
+        name: "limited-by-size",
+        settings: &[("retention.bytes", "5000"), ("message.timestamp.type", "LogAppendTime")],
+    },
+    Topic { name: "compacted", settings: &[("cleanup.policy", "compact")] },
+    Topic {
+        name: "compacted-and-limited",
+        settings: &[("cleanup.policy", "compact,delete"), ("retention.ms", "8000")],
+    },
+    // DeleteRecords shortens this topic.
+    Topic { name: "trimmed", settings: &[("retention.bytes", "50000")] },
 ];
+
+/// The properties that every topic has in addition to its own.
 const TOPIC_SETTINGS: [(&str, &str); 5] = [
     ("segment.ms", "2000"),
     ("index.interval.bytes", "200"),
@@ -36,15 +49,23 @@ const TOPIC_SETTINGS: [(&str, &str); 5] = [
     ("min.cleanable.dirty.ratio", "0.1"),
 ];
 
+/// A topic's name and a partition's number.
 pub(crate) type Partition = (&'static str, i32);
+
+/// A producer id and its epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Identity {
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Producer {
     pub(crate) transactional_id: Option<String>,
     /// Whether it uses transaction version 2.
     pub(crate) bumps_epoch: bool,
-    pub(crate) id: i64,
-    pub(crate) epoch: i16,
+    pub(crate) identity: Identity,
+    /// Whether it has an identity, and no request has failed since it got it.
     is_ready: bool,
     is_in_transaction: bool,
     sequences: HashMap<Partition, i32>,
@@ -58,12 +79,12 @@ pub(crate) trait Writer {
     }
     fn now_ms(&self) -> i64;
     fn create_topic(&mut self, name: &str, properties: &[(&str, &str)]) -> Option<()>;
-    /// Returns the producer id and epoch, as does `end`.
-    fn init(&mut self, producer: &Producer) -> Option<(i64, i16)>;
+    fn init(&mut self, producer: &Producer) -> Option<Identity>;
     fn add_partition(&mut self, producer: &Producer, partition: Partition) -> Option<()>;
     /// Returns the base offset.
     fn produce(&mut self, producer: &Producer, partition: Partition, batch: Vec<u8>) -> Option<i64>;
-    fn end(&mut self, producer: &Producer, commits: bool) -> Option<(i64, i16)>;
+    /// Returns the identity for the next transaction, which only a producer that bumps its epoch uses.
+    fn end(&mut self, producer: &Producer, commits: bool) -> Option<Identity>;
     fn delete_records(&mut self, partition: Partition, below: i64) -> Option<()>;
 }
 
@@ -75,9 +96,12 @@ pub(crate) struct Workload {
 impl Workload {
     pub(crate) fn new(seed: u64, writer: &mut dyn Writer) -> Self {
         let segment_bytes = [(writer.segment_bytes_property(), "1500")];
-        for (name, own) in TOPICS {
-            writer.create_topic(name, &[own, &TOPIC_SETTINGS, &segment_bytes].concat()).expect("a topic");
+        for topic in TOPICS {
+            let settings = [topic.settings, &TOPIC_SETTINGS, &segment_bytes].concat();
+            writer.create_topic(topic.name, &settings).expect("a topic");
         }
+
+        // Three of four producers are transactional.
         let producer = |number: usize| Producer {
             transactional_id: (number % 4 != 3).then(|| format!("soak-{number}")),
             bumps_epoch: number.is_multiple_of(2),
@@ -96,32 +120,47 @@ impl Workload {
     }
 }
 
+/// Ends the producer's transaction or writes a batch, sometimes after a restart of the producer.
 fn step(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Option<()> {
     if !producer.is_ready || rng.once_in(60) {
-        (producer.id, producer.epoch) = writer.init(producer)?;
+        producer.identity = writer.init(producer)?;
         producer.is_in_transaction = false;
         producer.sequences.clear();
     }
+
     if producer.is_in_transaction && rng.once_in(3) {
-        let next = writer.end(producer, !rng.once_in(3))?;
+        let commits = !rng.once_in(3);
+        let next = writer.end(producer, commits)?;
         producer.is_in_transaction = false;
         if producer.bumps_epoch {
-            (producer.id, producer.epoch) = next;
+            producer.identity = next;
             producer.sequences.clear();
         }
         return Some(());
     }
-    let partition = (rng.pick(&TOPICS).0, rng.below(PARTITIONS as u64) as i32);
-    let record = |delta| {
+
+    write_batch(producer, writer, rng)
+}
+
+/// A batch with few distinct keys and some tombstones, so that compaction has work.
+fn random_batch(record_count: i32, base_timestamp: i64, rng: &mut Rng) -> BatchSpec {
+    let record = |offset_delta| {
         let value = (!rng.once_in(8)).then(|| vec![b'v'; rng.below(120) as usize]);
-        RecordSpec {
-            timestamp_delta: rng.below(5) as i64,
-            ..RecordSpec::new(delta, vec![rng.below(12) as u8], value)
-        }
+        let timestamp_delta = rng.below(5) as i64;
+        let key = vec![rng.below(12) as u8];
+        RecordSpec { timestamp_delta, ..RecordSpec::new(offset_delta, key, value) }
     };
-    let records: Vec<_> = (0..1 + producer.sequences.len() as i32 % 3).map(record).collect();
+    let records = (0..record_count).map(record).collect();
     let codec = if rng.once_in(6) { Codec::Gzip } else { Codec::None };
-    let mut batch = BatchSpec { records, codec, base_timestamp: writer.now_ms(), ..BatchSpec::default() };
+    BatchSpec { records, codec, base_timestamp, ..BatchSpec::default() }
+}
+
+fn write_batch(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Option<()> {
+    let topic = rng.pick(&TOPICS).name;
+    let partition = (topic, rng.below(PARTITIONS as u64) as i32);
+    let record_count = 1 + producer.sequences.len() as i32 % 3;
+    let mut batch = random_batch(record_count, writer.now_ms(), rng);
+
     if producer.transactional_id.is_some() {
         batch.attributes = TRANSACTIONAL;
         producer.is_in_transaction = true;
@@ -133,14 +172,18 @@ fn step(producer: &mut Producer, writer: &mut dyn Writer, rng: &mut Rng) -> Opti
             }
         }
     }
-    if producer.transactional_id.is_some() || !rng.once_in(3) {
+
+    let is_idempotent = producer.transactional_id.is_some() || !rng.once_in(3);
+    if is_idempotent {
         let sequence = producer.sequences.entry(partition).or_default();
-        (batch.producer_id, batch.producer_epoch, batch.base_sequence) =
-            (producer.id, producer.epoch, *sequence);
+        batch.producer_id = producer.identity.id;
+        batch.producer_epoch = producer.identity.epoch;
+        batch.base_sequence = *sequence;
         *sequence += batch.records.len() as i32;
     }
+
     let offset = writer.produce(producer, partition, batch.encode())?;
-    if partition.0 == "trimmed" && rng.once_in(15) {
+    if topic == "trimmed" && rng.once_in(15) {
         writer.delete_records(partition, (offset - rng.below(40) as i64).max(0));
     }
     Some(())
