@@ -5,8 +5,8 @@
 //! derived from its [`Seed`].
 //!
 //! There are two hashes. Both start with the NH algorithm, which adds a key to each word of the input, multiplies the
-//! words in pairs and sums the products. The input is read in 64-byte *blocks*. A *CPU path* is the implementation for
-//! one instruction set.
+//! words in pairs and sums the products. The input is read in 64-byte *blocks*. Each [CPU path](crate::machine::cpu)
+//! has its own implementation.
 //!
 //! The *quick hash* is used where a collision is harmless: a map that also compares the ids only loses time, and
 //! statistics only merge two counts. It is [`Cpu::nh32`] over the id's blocks and its length, followed by a fixed

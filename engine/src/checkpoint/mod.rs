@@ -1,6 +1,7 @@
 //! The code that all checkpoints share, and the list of a store's files.
 //!
-//! A checkpoint is a cache file that is derived from a log, so that a restart need not read the whole log.
+//! A checkpoint is a cache file that is derived from a log, so that a restart need not read the whole log. The log's
+//! *tail* is the part after the checkpoint, which a restart still has to read.
 //!
 //! | file | job |
 //! |---|---|

@@ -1,8 +1,7 @@
 //! The list of every kind of file that a store writes, with what protects the file and what its damage means.
 //!
-//! A *store* is a log directory that redrive manages itself. Its *journal* makes the appends of all its logs durable
-//! with one sync, and also keeps copies of some small files. A file's *tie* is the evidence that it belongs to the logs
-//! as they are now, and is not stale or from another directory.
+//! A file's *tie* is the evidence that it belongs to the logs as they are now, and is not stale or from another
+//! directory. The [journal](crate::journal) keeps copies of some small files.
 //!
 //! `tests/suites/store/files.rs` fails if a store writes a file that is not listed here, and damages each file that is.
 

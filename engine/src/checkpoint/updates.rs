@@ -1,6 +1,7 @@
 //! Updates of a checkpoint file, which write only the blocks that have changed.
 //!
-//! An update appends the changed blocks and a new header. A *link* at a fixed position points to the newest header.
+//! An update appends the changed blocks and a new header. A *link* at a fixed position points to the newest header,
+//! which is called the *linked header*.
 //!
 //! ```text
 //! │ header │ link │ blocks │ blocks │ newer header │ blocks │ newest header │

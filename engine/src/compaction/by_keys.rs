@@ -1,10 +1,8 @@
-//! The sweep of a normal compaction pass, which decides by key which records to keep. A *sweep* reads a group of old
-//! segments and writes their retained records to new segments, which then replace the group.
+//! The sweep of a normal compaction pass, which decides by key which records to keep.
 //!
-//! The *dirty range* is the part of the log that no pass has compacted yet. An earlier step, the key scan, has put its
-//! keys into the key map. The scan has also given each dirty record *marks* that say whether the record is superseded
-//! or a tombstone. The sweep gives the older records marks too, by looking up their keys, and then copies, rewrites or
-//! drops each batch.
+//! The key scan has put the keys of the dirty range into the key map, and has set the [`RecordFlags`] of its records.
+//! The sweep gives the older records flags too, by looking up their keys, and then copies, rewrites or drops each
+//! batch.
 //!
 //! Marks are indexed by a record's `number`: its position among the data records of the dirty range, or among the older
 //! data records of its segment.

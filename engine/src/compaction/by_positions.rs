@@ -1,8 +1,7 @@
 //! The sweep of a compaction pass whose caller already knows the positions of the live records, as a coordinator's
 //! index does. It needs no key map, and reads only the batches that have a live record.
 //!
-//! A *sweep* reads a group of old segments and writes their retained records to new segments. The *swap* then replaces
-//! the group with those segments, and the caller is told where its records have moved.
+//! At the swap, the caller is told where its records have moved.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -101,8 +100,8 @@ impl<'a> ByPositions<'a> {
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
 
-        // A *mark* says what the pass does with one record, and is unrelated to transaction markers. All of these
-        // marks are final. The rules decide what becomes of the batch, and the sweep writes the records that stay.
+        // All of these flags are final. The rules decide what becomes of the batch, and the sweep writes the records
+        // that stay.
         let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), mapped_end: ALL_FINAL };
         let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);

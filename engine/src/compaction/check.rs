@@ -6,8 +6,8 @@
 //! general record parser, so it also catches a fault in the single-record parser. The old and new records are compared
 //! by order-independent sums of their hashes.
 //!
-//! The key map covers the *dirty range*, which no pass has compacted yet. The data records of that range are numbered
-//! in log order, and the map has the *number* of each key's latest record. An older record has no number.
+//! The key map has the [number](super::record_flags) of each key's latest record in the dirty range. An older record
+//! has no number.
 
 use std::ops::ControlFlow;
 

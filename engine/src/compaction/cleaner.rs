@@ -1,8 +1,7 @@
 //! One compaction pass on one log (Kafka's Cleaner).
 //!
-//! A pass first maps the keys of the *dirty range*, which no pass has compacted yet. It then divides the segments into
-//! *groups*, each small enough to become one segment. For each group it writes the retained records to new files (the
-//! *sweep*), checks them, and replaces the group with them (the *swap*).
+//! After the key scan, a pass divides the segments into *groups*, each small enough to become one segment. It sweeps
+//! each group, checks the new files, and swaps them in.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Decides when a store's log is mostly *dead* (superseded records and expired tombstones), and then rolls it for a
 //! compaction pass. So the log's size follows its live data.
 //!
-//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. So the rule in this file
-//! is used in addition to that ratio. It estimates the live bytes from a sample of the keys, and keeps that *estimate*
-//! in a file across restarts. A *run* is the time from opening the store to closing it.
+//! Kafka's dirty ratio ignores the active segment, and cannot tell updates from new keys. So the rule in this file is
+//! used in addition to that ratio. It estimates the live bytes from a sample of the keys, and keeps that *estimate* in
+//! a file across restarts.
 //!
 //! A pass is due when the dead bytes exceed the `L` live bytes. The cleaner then writes at most one byte for each
 //! superseded byte, as with Kafka's default ratio on a log of updates. Just before the old segments are freed, the disk
@@ -307,8 +307,7 @@ impl DeadData {
         }
     }
 
-    /// The log's size when it became *neglected*, or `None` if it is not. A log is neglected if a run has ended before
-    /// the cleaner could deal with it.
+    /// The log's size when it became [neglected](super::store_cleaner), or `None` if it is not.
     pub(super) fn neglected_bytes(&self, log: &Arc<Log>) -> Option<u64> {
         self.track(log).cached(log).state.neglected_bytes
     }

@@ -1,9 +1,7 @@
-//! The first step of a pass: scans the *dirty range*, which no pass has compacted yet, and builds the key map (Kafka's
-//! Cleaner.buildOffsetMap).
+//! The key scan: reads the dirty range, and builds the key map (Kafka's Cleaner.buildOffsetMap).
 //!
-//! Each data record gets a *number*, in log order, and *marks* that say whether it is superseded or a tombstone.
-//! When a key is seen again, its earlier record is marked as superseded at once. The next step, the *sweep*, copies the
-//! retained records. It needs only these marks, and does not hash the dirty range's keys again.
+//! Each data record gets its [`RecordFlags`]. When a key is seen again, its earlier record is flagged as dead at once.
+//! So the sweep needs only these flags, and does not hash the dirty range's keys again.
 
 use std::ops::ControlFlow;
 

@@ -2,8 +2,7 @@
 //!
 //! The estimate is the sum of two parts. The *sample* follows the latest records of some of the keys, and extrapolates
 //! the live bytes of the whole log from them. The *correction* is the sample's error on the part of the log that is
-//! already compacted, whose real size is known. A log is *neglected* if its store was closed before the cleaner had
-//! dealt with it.
+//! already compacted, whose real size is known.
 //!
 //! ```text
 //! "RDRVCLNR" │ version u32 │ CRC-32C of the rest u32
@@ -35,8 +34,7 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 /// The contents of the file.
 #[derive(Debug)]
 pub(super) struct CleanerState {
-    /// The log's size when it became *neglected*: the store was closed before the cleaner had dealt with the log.
-    /// `None` if the log is not neglected.
+    /// The log's size when it became [neglected](super::store_cleaner), or `None` if it is not.
     pub(super) neglected_bytes: Option<u64>,
     /// The Unix time in ms of the last pass, or `i64::MIN` if none is known. If a tombstone had expired before then and
     /// still exists, that pass had to keep it. Its expiry is then no reason for another pass.

@@ -1,6 +1,5 @@
-//! The *marks* of a compaction pass: two bits per record that say whether it is dead and whether it is a tombstone. The
-//! pass's first step, the key scan, sets them. Its second step, the *sweep*, filters the batches and decides from the
-//! marks which records to keep.
+//! Two flags per record, which say whether it is dead and whether it is a tombstone. The key scan sets them, and the
+//! sweep decides from them which records to keep.
 
 use std::ops::Range;
 

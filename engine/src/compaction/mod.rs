@@ -1,12 +1,16 @@
 //! Log compaction: keeps the latest record of each key (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
 //!
-//! [`LogCleaner`] runs compaction in the background. [`Cleaner`] runs one pass, in three steps:
+//! A log's *dirty range* is the part that no pass has compacted yet. [`LogCleaner`] runs compaction in the background.
+//! [`Cleaner`] runs one pass, in three steps:
 //!
 //! | Step | Work | Kafka |
 //! |---|---|---|
-//! | keys | maps the dirty range's keys and marks superseded records | `buildOffsetMap` |
+//! | key scan | maps the dirty range's keys and flags superseded records | `buildOffsetMap` |
 //! | sweep | filters every batch up to the end of that range | `cleanInto`, `filterTo` |
-//! | replace | swaps the new segments in | `replaceSegments` |
+//! | swap | puts the new segments in place | `replaceSegments` |
+//!
+//! The *sweep* reads a group of old segments and writes their retained records to new segments, and the *swap* replaces
+//! the group with those.
 //!
 //! # Rules
 //!

@@ -1,8 +1,8 @@
 //! Writes the output of a compaction pass: the `.cleaned` segments that will replace one group of old segments.
 //!
-//! The *sweep* is the step of a pass that filters the old batches. [`SegmentSweep`] collects the retained batches of
-//! one old segment into contiguous runs, and [`Output`] writes those runs. If the group is a single segment, no file is
-//! created until one of its batches changes. The sweep asks a `Liveness` which records to retain.
+//! [`SegmentSweep`] collects the retained batches of one old segment into contiguous runs, and [`Output`] writes those
+//! runs. If the group is a single segment, no file is created until one of its batches changes. The sweep asks a
+//! `Liveness` which records to retain.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,13 +1,12 @@
 //! The cleaner of a store. It has no threads: the store calls [`StoreCleaner::step`] for a log that may need a pass.
 //!
-//! Kafka's rules can make a pass due, and so can the rule for *dead data*: superseded records and expired tombstones.
-//! The store tolerates a fixed amount of dead bytes, of which each large log gets an equal *share*. `dead_data.rs` has
-//! that rule, and gives the *forecast* of when it will make a log due.
+//! Kafka's rules can make a pass due, and so can the rule for [dead data](super::dead_data), which also gives the
+//! *forecast* of when it will make a log due.
 //!
 //! # Short runs
 //!
-//! A *run* is the time from opening a store to closing it. Every run may be too short for a pass to finish, and the
-//! logs would then grow without bound. Three rules prevent that:
+//! A store's *lifetime* is the time from opening it to closing it. Every lifetime may be too short for a pass to
+//! finish, and the logs would then grow without bound. Three rules prevent that:
 //!
 //! 1. Closing the store runs the passes that are due and short, and marks the other logs as *neglected*. A startup
 //!    after a crash marks all large logs.

@@ -1,10 +1,7 @@
 //! The coordinator's periodic tasks: aborting timed-out transactions, expiring idle ids and freeing memory.
 //!
-//! A shard serves one partition from a *map* that the partition's load built. In addition, it keeps the ids that
-//! requests have used *decoded* in memory, and remembers the ids that it has deleted. Reloading the partition lets the
-//! shard *evict* both kinds, because the new map then has their latest state.
-//!
-//! A log is *followed* if a warm standby keeps an index of it current, so that an election has little left to read.
+//! A [shard](crate::coordinator::shard) keeps its decoded ids in memory, and remembers the ids that it has deleted.
+//! Reloading the partition lets the shard evict both kinds, because the new map then has their latest state.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

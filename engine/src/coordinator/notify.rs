@@ -1,7 +1,7 @@
 //! Wakes the code that does the coordinator's work.
 //!
-//! That code is either a thread in one of the coordinator's own loops, or an *owner*. An owner is a `Store`, which runs
-//! none of those loops and schedules the work as background jobs.
+//! That code is either a thread in one of the coordinator's own loops, or the background jobs of its
+//! [owner](super::transaction_coordinator).
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! Warm standby: keeps the index of each *followed* log current, so that an election has little left to read.
+//! Warm standby: keeps the index of each [followed](super::loading) log current, so that an election has little left to
+//! read.
 //!
-//! This file has the coordinator's methods for that, and their background loop. [`FollowedLog`] does the work, in
-//! three tasks: it catches up with the log, verifies CRCs, and writes a *checkpoint*, which is a saved copy of the
-//! index. A *shard* serves the requests of a partition that this broker leads.
+//! This file has the coordinator's methods for that, and their background loop. [`FollowedLog`] does the work, in three
+//! tasks: it catches up with the log, verifies CRCs, and writes a checkpoint of the index.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -241,7 +241,7 @@ impl<'a> StandbyThrottle<'a> {
                 self.caught_up.set(Some(Instant::now()));
             }
 
-            // The log is *hurried*: another thread is waiting for this task to release it, so do not sleep.
+            // Another thread is waiting for this task to release the log, so do not sleep.
             if followed.log.compaction.is_hurried() {
                 return ControlFlow::Continue(());
             }

@@ -2,8 +2,7 @@
 //!
 //! A `Watch` names those partitions and their transactional producers, the *watched* producers. The result tells which
 //! transactional id owns a producer id, and whether its coordinator will complete the producer's open transaction. A
-//! bare "id" always means a transactional id. A *scan* is a pass over all records of a partition, including superseded
-//! ones, and its *evidence* is what those records say about the watched producers.
+//! bare "id" always means a transactional id. A [scan](super::scan) adds the evidence of superseded records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;

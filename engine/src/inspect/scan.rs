@@ -1,7 +1,7 @@
-//! Evidence collected in one pass over the records of a `__transaction_state` partition.
+//! Evidence collected in one pass over all records of a `__transaction_state` partition, including superseded ones.
 //!
-//! The pass looks only at the *watched* producers, which are the transactional producers of the data partitions. It
-//! finds their transactional ids, their commits, and their decisions that were completed although a marker is missing.
+//! The pass looks only at the [watched](super::coordinators) producers. It finds their transactional ids, their
+//! commits, and their decisions that were completed although a marker is missing.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

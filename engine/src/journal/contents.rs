@@ -1,9 +1,4 @@
 //! Reads the files of a store's commit journal, and works out what each log must contain.
-//!
-//! A file is a sequence of checksummed *frames*, each with the entries of one flush. Its first frame lists all logs,
-//! each under a number called its *slot*. A log's *facts* are values that have no checksum elsewhere, such as its start
-//! offset. A file's *identity* is its inode number and birth time, which a copy does not share. Each frame starts with
-//! its file's random *salt*, which tells it from the old frames in a reused file.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

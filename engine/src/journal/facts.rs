@@ -1,4 +1,4 @@
-//! A log's *facts*: the journal's copy of those values of the log that are stored without a checksum elsewhere.
+//! The [`Facts`] that the journal keeps for each log.
 //!
 //! Kafka's small files have no checksum, and a broker can rely on its replicas. A store has only one copy, and these
 //! values decide which records are shown or deleted. `log/facts.rs` records them, and

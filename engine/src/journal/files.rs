@@ -3,9 +3,6 @@
 //! The journal alternates between two files, and renames each to the next number when it reuses it. The numbers guard
 //! against a backup that is copied over the directory. The backup's files have lower numbers, so they do not overwrite
 //! the newest file, and the extra files reveal the copy.
-//!
-//! A file has a header and then *frames*, each with the entries of one flush. Every frame starts with the file's random
-//! *salt*, which tells it from the old frames that a reused file still has.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -53,8 +50,7 @@ pub(crate) fn create_witness(storage: &dyn Storage, partition: &Path) -> Result<
     }
 }
 
-/// The *identity* of a journal file: its inode number and birth time, which a copy of the file does not share. It is
-/// zeros if the storage knows neither.
+/// The identity of a journal file, or zeros if the storage knows neither its inode number nor its birth time.
 pub(super) fn identity(id: Option<FileId>) -> [u64; 2] {
     id.and_then(|id| id.of_original()).unwrap_or_default()
 }

@@ -1,8 +1,4 @@
 //! The bytes of a journal file, versions 1 to 3. `docs/design/file-formats.md` has the layout.
-//!
-//! A file has a header and then *frames*. A frame has one checksum, and holds the *entries* of one flush. An entry
-//! names its log by a number, the log's *slot*. The first frame lists all logs. A *fact* is the journal's copy of a
-//! value that has no checksum elsewhere, such as a log start offset.
 
 use bytes::{Buf, BufMut};
 

@@ -1,10 +1,6 @@
 //! The journal of an open store: the queue of appends, its flushes, and the checkpoints that bound the files.
 //!
-//! A *flush* writes the queue to the current file as one *frame*, and then writes the appends to their segments. When
-//! the file is full, a *checkpoint* switches to the other file, the *spare*, and syncs the logs so that the full file
-//! can be reused. Each file starts with a *table* of all logs, in which each log has a numbered *slot*.
-//!
-//! A large append may *bypass* the journal and go straight to its segment. The journal then records only the new end.
+//! For an append that bypasses the queue, the journal records only the log's new end.
 //!
 //! Locks, in order: `spare`, any log's locks, `writer`, `queue`. A flush takes no lock of a log, so it may be called
 //! under any of them.
@@ -506,8 +502,7 @@ impl JournaledLog {
         self.journal.sync()
     }
 
-    /// Queues a *fact*, a value of the log that has no checksum elsewhere, unless the journal already has it. Returns
-    /// whether it was queued.
+    /// Queues a fact, unless the journal already has it. Returns whether it was queued.
     pub(crate) fn queue_fact(&self, fact: Fact) -> bool {
         let queue = &mut *self.journal.queue.lock();
         let Some(slot) = queue.logs.get_mut(&self.slot) else { return false };

@@ -1,7 +1,17 @@
-//! The commit journal: one ordered queue in front of the `.log` files of a directory.
+//! The commit *journal*, a store's write-ahead log: one ordered queue in front of the `.log` files of a directory. One
+//! sync of it makes the appends to all those logs durable.
 //!
-//! An append waits in the queue until a flush writes the queue as one frame, syncs it, and only then repeats its
-//! appends in their segments, in queue order.
+//! An append waits in the queue until a *flush* writes the queue as one *frame*, syncs it, and only then repeats its
+//! appends in their segments, in queue order. When the current file is full, a *checkpoint* switches to the other file,
+//! the *spare*, and syncs the logs so that the full file can be reused.
+//!
+//! A file has a header and then frames, which consist of *entries*. The first frame is a *table* of all logs, and gives
+//! each a number, its *slot*, by which the entries name it. Every frame starts with the file's random *salt*, which
+//! tells it from the old frames in a reused file. A file's *identity* is its inode number and birth time, which a copy
+//! does not share.
+//!
+//! The journal also keeps *facts*: copies or digests of values that have no checksum elsewhere, such as a log start
+//! offset. Recovery checks the small files against them.
 //!
 //! # The logs recover to a prefix of the queue
 //!
@@ -14,8 +24,9 @@
 //!
 //! `Durability::PageCache` skips the syncs, which leaves only point 3.
 //!
-//! A large append may [bypass](JournaledLog::bypass) the queue. It becomes durable after all that was queued before
-//! it, but later appends to other logs can overtake it unless they wait for the sync of its segment.
+//! A large append may [bypass](JournaledLog::bypass) the queue, and go straight to its segment. It becomes durable
+//! after all that was queued before it, but later appends to other logs can overtake it unless they wait for the sync
+//! of its segment.
 //!
 //! | file | job |
 //! |---|---|

@@ -1,12 +1,11 @@
-//! An arena with copies of *ids*, the keys of the log's records, so that the index can compare them without reading the
-//! log.
+//! An arena with copies of record keys, so that the index can compare them without reading the log. As in
+//! [`hash`](crate::hash), the code calls them ids.
 //!
-//! An entry is an id, padded to 8-byte words, and immutable once it is published. The index refers to it by a *note*:
-//! one word with the position of the entry's first word and the length of the id. Each thread reserves an *extent* of
-//! the arena and fills it alone.
+//! An entry is an id, padded to 8-byte words, and immutable once it is published. Its note has the position of the
+//! entry's first word and the length of the id. Each thread reserves an *extent* of the arena and fills it alone.
 //!
-//! Ids are copied and compared in whole *blocks* of 64 bytes, or `WORDS` words. So callers pass slices that are padded
-//! to whole blocks, and each allocation has one spare block at its end.
+//! Ids are copied and compared in whole blocks of `WORDS` words. So callers pass slices that are padded to whole
+//! blocks, and each allocation has one spare block at its end.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -40,8 +40,8 @@ impl<I: Growable> Growing<I> {
         read_while_helping(&self.index, self.threads)
     }
 
-    /// Applies all *candidates*, the records to insert. `apply` returns how many it has applied before the index was
-    /// full, and `grow` then makes space for the rest. `is_alone` is a hint that no other thread is inserting.
+    /// Applies all candidates. `apply` returns how many it has applied before the index was full, and `grow` then makes
+    /// space for the rest. `is_alone` is a hint that no other thread is inserting.
     pub(crate) fn apply_all<C>(
         &self,
         mut candidates: &[C],

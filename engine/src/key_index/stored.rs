@@ -1,5 +1,4 @@
-//! A [`SlotTable`] as it is stored in a checkpoint file: the same 64-byte *lines* of eight slots, with big-endian
-//! words.
+//! A [`SlotTable`] as it is stored in a checkpoint file: the same lines, with big-endian words.
 //!
 //! It is searched in place, so a store can answer lookups without first reading the whole index.
 
@@ -16,8 +15,8 @@ type StoredLine = [[u8; 8]; WORDS];
 const LINE_LEN: usize = size_of::<StoredLine>();
 const EMPTY_LINE: StoredLine = [[0; 8]; WORDS];
 
-/// A read-only table at the start of a checkpoint's contents, which are divided into *blocks* with a checksum each.
-/// Even if the table's bytes are corrupt, a search ends and never reads outside them.
+/// A read-only table at the start of a [checkpoint](crate::checkpoint)'s checksummed blocks. Even if the table's bytes
+/// are corrupt, a search ends and never reads outside them.
 #[derive(Debug)]
 pub(crate) struct StoredTable {
     contents: Arc<CheckedBlocks>,

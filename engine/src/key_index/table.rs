@@ -6,10 +6,6 @@
 //! slot: │ content 44 bits │ displacement 5 │ tag 15 │   0 = empty; content is never 0
 //! ```
 //!
-//! A *line* is one cache line of eight slots, and each slot is one 64-bit *word*. A slot's *content* is the caller's
-//! value, such as a record's address. Its *tag* is 15 bits of the key's hash. The table stores no keys, so the caller
-//! compares the key whenever a tag matches.
-//!
 //! An entry is in its *home* line, which the hash selects, or is *displaced* to one of the next 31. Lines fill from
 //! slot 0 and nothing is removed, so a search, or *probe*, ends at the first empty slot. Two threads that insert the
 //! same key race for that slot, and the loser finds the winner's entry.
@@ -59,8 +55,7 @@ const FULL_SIXTEENTHS: usize = 13;
 #[derive(Debug)]
 pub(crate) struct SlotTable {
     lines: Lines,
-    /// The *notes*: an optional extra word for each slot, which moves with its entry. The caller uses it to find a copy
-    /// or digest of the key.
+    /// The note of each slot, if the table has notes. A note moves with its entry.
     notes: Lines,
     shape: TableShape,
     entries: AtomicUsize,

@@ -1,10 +1,8 @@
-//! The loop that applies *candidates*, the records that a scan has found, to a table: it inserts each new key, and
-//! keeps the newer record of each known key.
+//! The loop that applies candidates to a table: it inserts each new key, and keeps the newer record of each known key.
 //!
-//! The table is made of cache *lines*, whose slots store no keys, only a *tag* of some hash bits. A matching tag must
-//! be confirmed by comparing the key of the slot's record. So a plain upsert waits for two cache misses in a row: the
-//! table line, and then that key. But the order of the candidates does not matter. So a *run* of them passes through
-//! three loops, of which the first two prefetch far ahead:
+//! A matching tag must be confirmed by comparing the key of the slot's record. So a plain upsert waits for two cache
+//! misses in a row: the table line, and then that key. But the order of the candidates does not matter. So they pass in
+//! groups through three loops, of which the first two prefetch far ahead:
 //!
 //! 1. `probe_all` searches each candidate's line. It inserts the new keys, and lists the slots whose tag matches.
 //! 2. `update_all` compares the keys of those slots, and updates them.
@@ -27,7 +25,7 @@ pub(crate) enum Insertion {
     /// Another thread took the slot first.
     LostRace,
     Inserted,
-    /// Nothing was changed, because the *arena*, the memory for copies of keys, must grow before it can take this key.
+    /// Nothing was changed, because the arena must grow before it can take this key.
     ArenaFull,
 }
 

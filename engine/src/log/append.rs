@@ -8,7 +8,7 @@
 //! 2. It rolls the active segment if needed, stores any new leader epoch, and writes the batches.
 //! 3. It applies the analysis, and publishes the new log end offset to readers.
 //!
-//! The caller gets a *ticket*, which completes once the batches are durable.
+//! The caller gets a [ticket](crate::durability::Ticket) for the batches.
 
 use std::io::{self, ErrorKind};
 use std::ops::Deref;
@@ -570,8 +570,8 @@ impl Log {
         self.write_run(writer, bytes, marker_size, bypass, now_ms, apply)
     }
 
-    /// Like [`write`](Self::write), but also accepts a *run*: consecutive markers of `marker_size` bytes each. For a
-    /// run, `writer.batch_facts` has a single entry that covers all the markers.
+    /// Like [`write`](Self::write), but if `marker_size` is given, `bytes` is a [marker group](super::markers) whose
+    /// markers each have that size. `writer.batch_facts` then has a single entry that covers them all.
     pub(super) fn write_run(
         &self,
         writer: &mut Writer,

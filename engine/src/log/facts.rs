@@ -1,7 +1,6 @@
 //! Records a log's [facts](crate::journal::Facts) in its journal. A log without a journal records nothing.
 //!
-//! Some of a log's files have no checksum. So a store copies their content, or a digest of it, to its journal, and
-//! recovery checks the files against those copies. Such a copy is a *fact*.
+//! Recovery checks the log's files that have no checksum against those facts.
 //!
 //! If a file and the journal differ, recovery trusts the journal. So each fact must be durable in the journal before
 //! anything depends on it:
@@ -11,8 +10,6 @@
 //! | log start offset, cleaner offset | before its checkpoint file changes |
 //! | leader epochs | with the epoch's first batch, or with the deletion of a segment |
 //! | transaction index | before recovery would stop rebuilding it: at a roll, a swap, a recovery checkpoint and a close |
-//!
-//! A *swap* is the step in which compaction replaces segments.
 
 use super::log::Log;
 use super::writer::Writer;

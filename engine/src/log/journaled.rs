@@ -1,8 +1,6 @@
 //! A log whose appends pass through a [`Journal`], and the appends of a store's own producers.
 //!
-//! The journal is one queue for the logs of a store. A *flush* of the journal writes and syncs the queued appends
-//! together, and then copies them to their segments. A large append may *bypass* the journal: it goes straight to its
-//! segment, which then needs a sync of its own.
+//! An append that [bypasses](crate::journal) the journal needs a sync of its own segment.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

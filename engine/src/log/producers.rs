@@ -1,8 +1,7 @@
 //! Copies and expires a log's producer state, without making appends wait for long.
 //!
-//! A log's recovery checkpoint is a file that stores the producers without an open transaction, called *idle*
-//! producers, in blocks. An open log reads a block only when it needs one of its producers, so some blocks may still be
-//! *unread*. A complete copy of the state must read those blocks first.
+//! An open log reads a block of its [recovery checkpoint](super::recovery) only when it needs one of the block's idle
+//! producers. A complete copy of the state must first read the blocks that are still unread.
 
 use std::time::Duration;
 

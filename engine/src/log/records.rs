@@ -44,7 +44,7 @@ pub struct LogRecords {
     next_offset: Offset,
     /// No batch that starts at or after this offset is read.
     end: Offset,
-    /// The number of offsets in the next *step*: the range for which the aborted transactions are looked up together.
+    /// The number of offsets in the next step.
     step: i64,
     /// The number of the segment that is being read, or that is next.
     segment: usize,

@@ -1,4 +1,4 @@
-//! Replacing segments with their compacted versions (LocalLog.replaceSegments). This *swap* is a series of renames:
+//! The swap of a [compaction](crate::compaction) pass (LocalLog.replaceSegments). It is a series of renames:
 //!
 //! | step | names of the new files | names of the old ones | crash recovery |
 //! |---|---|---|---|

@@ -1,5 +1,5 @@
-//! Finds how much memory is free in this process's container (cgroup). A *load* replays a log into maps in memory, and
-//! uses this figure to fail with an error instead of being killed.
+//! Finds how much memory is free in this process's container (cgroup). A [load](mod@crate::replay) uses this figure to
+//! fail with an error instead of being killed.
 
 use std::fs;
 use std::path::Path;

@@ -7,7 +7,7 @@ use super::wire::{FormatError, Reader, atomically, write_string};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum GroupType {
-    /// JoinGroup and SyncGroup, or a *simple* group that only commits offsets.
+    /// JoinGroup and SyncGroup, or a group that only commits offsets.
     Classic,
     /// The consumer protocol of KIP-848.
     Consumer,

@@ -1,10 +1,6 @@
 //! The producer state of one partition (Kafka's ProducerStateManager): its queries, expiration and snapshots.
 //!
 //! The methods that apply batches are in [`append`](super::append) and [`markers`](super::markers).
-//!
-//! A producer is either *active*, with a decoded entry, or *idle*, which means that it is kept encoded to save memory;
-//! see [`table`](super::table). After a restart, an idle producer is *unread* while it is only in the recovery
-//! checkpoint, a file that the log reads on demand.
 
 use std::borrow::Cow;
 
@@ -23,9 +19,9 @@ use crate::types::{Offset, ProducerId};
 /// The producer state of one partition, covering all batches below [`map_end_offset`](Self::map_end_offset).
 /// It has a single writer. A clone is independent, but shares the bytes of idle producers.
 ///
-/// Up to 1,024 producers are all *active*. Beyond that number, those without an open transaction start to become
-/// *idle*: they are encoded without loss, until their next append. If idle producers keep returning, up to 100,000 more
-/// may stay active. Only [expiration](Self::remove_expired) bounds the total number of producers.
+/// Up to 1,024 producers are all [active](crate::producer_state). Beyond that number, those without an open transaction
+/// start to become idle, until their next append. If idle producers keep returning, up to 100,000 more may stay active.
+/// Only [expiration](Self::remove_expired) bounds the total number of producers.
 ///
 /// | item | memory in bytes |
 /// |---|---|

@@ -2,8 +2,8 @@
 //! [`apply_analysis`](ProducerStateManager::apply_analysis), but markers are validated before encoding, so no batch is
 //! parsed.
 //!
-//! A producer that has written recently has a numbered *slot* in the table of producers. The others are *idle*, which
-//! means encoded to save memory, or new. Validation looks up each slot once, and keeps it for the second phase.
+//! Only an active producer has a slot in the [table](super::table). Validation looks up each slot once, and keeps it
+//! for the second phase.
 
 use std::collections::HashSet;
 

@@ -16,6 +16,10 @@
 //! | [`TransactionCoordinatorFenced`](ProducerRejection::TransactionCoordinatorFenced) | TRANSACTION_COORDINATOR_FENCED |
 //! | duplicate batch | none: the append returns the original offsets |
 //!
+//! A producer is either *active*, with a decoded entry, or *idle*, which means that it is kept encoded, without loss,
+//! to save memory. After a restart, an idle producer is *unread* while it is only in the recovery checkpoint, a file
+//! that the log reads on demand.
+//!
 //! To read the source, start with `manager`, the state of one partition, and `entry`, that of one producer. `append`
 //! applies batches to the state under the checks of `rules`, and `markers` does so for many markers at once.
 //! `transactions` yields the last stable offset, and `verification` has the checks of KIP-890. `snapshot` is Kafka's

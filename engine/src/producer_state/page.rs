@@ -1,4 +1,4 @@
-//! The compact encoding of idle producers, which are those that the [table](super::table) has evicted to save memory.
+//! The compact encoding of idle producers.
 //!
 //! A page has up to 128 delta-encoded rows, one per producer, in ascending order of id. Removing a row only clears its
 //! *live* bit. Memory and the recovery checkpoint use the same encoding, so loading a page decodes no row.

@@ -1,10 +1,9 @@
 //! The map from producer ids to their state. It stays small in memory even if millions of producers have each written
 //! once.
 //!
-//! A producer is either *active*, with a decoded entry in a numbered slot, or *idle*, in an encoded
-//! [page](super::page). Any change makes a producer active. Once too many are active, insertions move a cursor over the
-//! slots, and the producers that it passes become idle, unless they have an open transaction. This eviction loses no
-//! information.
+//! An active producer has a numbered slot, and an idle one is in a [page](super::page). Any change makes a producer
+//! active. Once too many are active, insertions move a cursor over the slots, and the producers that it passes become
+//! idle, unless they have an open transaction. This eviction loses no information.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

@@ -2,7 +2,7 @@
 //! consumer skips aborted ones and markers.
 //!
 //! There are two loops. [`CommittedRecords::next`] is the *simple loop*, which returns one record at a time.
-//! [`CommittedRecords::take_run`] is the *fast path*, which passes a *run* of many records to a [`RecordSink`]. It is
+//! [`CommittedRecords::take_run`] is the fast path, which passes many adjacent records to a [`RecordSink`]. It is
 //! compiled once for each supported instruction set, and shares its CRC and record decoders with the replay. The fast
 //! path reports no errors itself: it leaves any batch or record that it does not accept to the functions of the simple
 //! loop.
@@ -11,8 +11,7 @@
 //! of each range, until its caller *resumes* it with the aborted transactions of the next range.
 //!
 //! A caller may read a large batch in several pages, each with a new reader that starts inside the batch. So that they
-//! do not all check and decompress the whole batch, these readers share a *cached* form of it. That form is divided
-//! into *blocks* of records, each with its own checksum.
+//! do not all check and decompress the whole batch, these readers share its [cached blocks](super::large_batches).
 
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -648,8 +647,8 @@ fn inlined<F: FnMut(RecordSpan) -> bool>(closure: F) -> F {
     closure
 }
 
-/// The bytes after the header of the current batch, decompressed. Those of a compressed (*packed*) batch are in its
-/// cached form if it has one, and otherwise in the decompressor.
+/// The bytes after the header of the current batch, decompressed. Those of a compressed batch are in its cached form if
+/// it has one, and otherwise in the decompressor.
 #[inline(always)]
 fn records_of<'r>(
     frame: &BatchFrame<'r>,

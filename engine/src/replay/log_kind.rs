@@ -1,5 +1,4 @@
-//! The interface between the generic *load*, which replays a log into a map of its keys, and the two logs that it can
-//! load.
+//! The interface between the generic load and the two logs that it can load.
 //!
 //! Planning, scheduling and scanning are the same for `__transaction_state` and `__consumer_offsets`. A [`LogKind`]
 //! supplies what differs: how the map is filled, what a load can skip, and the result that the caller gets.

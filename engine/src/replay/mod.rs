@@ -10,6 +10,9 @@
 //! Unlike Kafka's `TransactionStateManager.loadTransactionMetadata`, replay checks CRCs, skips control batches, never
 //! serves a failed scan, and uses several threads.
 //!
+//! A *load* replays the partitions of a coordinator's log, and builds for each a *map* of the newest record of every
+//! key. A map is *published* when it is handed to the caller.
+//!
 //! [`Replay`] *plans* a load by listing the partitions, *executes* the plan on its threads, and *reports* the result.
 //! The *scan* of each partition fills an *index* from ids to record addresses, and a *query* of its [`PartitionMap`]
 //! reads the values back from the log. An *incremental* load scans only what follows a *checkpoint* or an earlier load.

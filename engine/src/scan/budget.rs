@@ -1,8 +1,8 @@
 //! Limits the memory of the maps that a load builds. Each partition has one map, a hash table of its keys.
 //!
 //! All partitions share one [`MapBudget`]. Each has a [`Charge`], which records how many of the bytes are its own. A
-//! partition that would exceed the budget is refused. The budget also allocates the hash tables, in cache *lines* of 64
-//! bytes. When a map outgrows its table, the budget keeps that table as a *spare* for another map.
+//! partition that would exceed the budget is refused. The budget also allocates the hash tables, in whole
+//! [lines](crate::key_index). When a map outgrows its table, the budget keeps that table as a *spare* for another map.
 
 use std::fmt::Display;
 use std::io;

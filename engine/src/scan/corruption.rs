@@ -1,6 +1,6 @@
 //! Decides what a load's sequential slow path does with a batch that it cannot use. There are three outcomes:
 //!
-//! - A *torn tail*, which is an unfinished append at the end of the log, is tolerated and reported.
+//! - A [torn tail](crate::segment) is tolerated and reported.
 //! - Any other damage refuses the partition, with an error that also predicts what a broker would do with it.
 //! - A lenient load instead skips to the next intact batch.
 //!

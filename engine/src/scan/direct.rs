@@ -3,8 +3,7 @@
 //! A segment is read in *blocks*, several of which are in flight while the current one is scanned. A block's bytes are
 //! valid only until the next block is taken.
 //!
-//! The scan collects *candidates*: records that the caller then applies to the partition's map. They may refer to the
-//! bytes of their block.
+//! The candidates that the scan collects may refer to the bytes of their block.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
-//! Searches a damaged segment for intact batches, called *survivors*.
+//! Searches a damaged segment for [survivors](crate::segment).
 //!
-//! A survivor after the damage proves that the damage is not a torn tail, the unfinished last append of a crash. A
-//! lenient load, which skips damage, continues at the survivor.
+//! A survivor after the damage proves that the damage is not a torn tail. A lenient load, which skips damage, continues
+//! at the survivor.
 
 use crate::batch::{HEADER_LEN, LOG_OVERHEAD};
 use crate::error::Error;

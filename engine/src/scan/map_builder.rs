@@ -1,9 +1,7 @@
 //! The interface through which a scan fills the map of one kind of log.
 //!
-//! Each thread reads a *chunk*, a range of a segment, into *candidates*: the records that may be the newest of their
-//! keys. It then hands them to the partition's [`MapBuilder`], which all threads share. A record's *address* is its
-//! byte position in the concatenated segments. It tells which of two records is newer, so the order of the chunks does
-//! not matter.
+//! Each thread hands the candidates of its chunk to the partition's [`MapBuilder`], which all threads share. Their
+//! addresses tell which of two records is newer, so the order of the chunks does not matter.
 
 use std::fmt::Debug;
 use std::ops::Range;

@@ -1,8 +1,7 @@
 //! The memory mappings of a partition's segments during its load.
 //!
 //! If the mappings are kept for the whole load, the partition's hash index need not copy keys: it can read the key of
-//! an older record from the log. The index knows a record by its *address*: its byte position in the concatenated
-//! segments.
+//! an older record from the log.
 
 use std::sync::OnceLock;
 

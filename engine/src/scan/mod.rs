@@ -1,6 +1,11 @@
 //! Reads a partition's segments, checks every batch and fills its map. It serves any kind of log, and interprets no key
 //! or value.
 //!
+//! A *chunk* is the range of a segment that one thread takes at a time. The thread reads it through a *window*, the
+//! bytes of the segment that are in memory, and collects *candidates*: the records that may be the newest of their
+//! keys. It then *applies* them to the partition's map. A long chunk takes several such *steps*. An *address* is a byte
+//! position in the concatenated segments of the partition, so a newer record has a higher one.
+//!
 //! [`scan_partition`] is the entry. `chunks` splits the segments for any number of threads, `source` supplies their
 //! bytes, and `scan` checks the batches. After the first problem, `slow_path` continues one batch at a time, and
 //! `corruption` tolerates a torn tail, refuses the partition or skips the range.

@@ -23,7 +23,7 @@ const BYTES_PER_UPDATED_KEY: u64 = 512;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogRange<'a> {
     pub(crate) listing: &'a Arc<LogListing>,
-    /// The *address* at which each segment starts. An address is a byte position in the concatenated segments.
+    /// The address at which each segment starts.
     pub(crate) addresses: &'a Addresses,
     pub(crate) start: &'a ScanStart,
 }

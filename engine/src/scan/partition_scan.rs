@@ -1,13 +1,11 @@
 //! Loading one partition on any number of threads.
 //!
-//! A segment is split into *chunks* at entries of its offset index, which are only hints. Each thread scans a chunk
-//! speculatively into a list of records, its *candidates*. It then *confirms* the scan: it waits for the previous
-//! chunk, and checks that it ended exactly at this one's start. Only then does the thread *apply* the candidates to the
-//! partition's map. If the previous chunk ended elsewhere, the thread scans again from there. A long chunk is scanned,
-//! confirmed and applied in several *steps*.
+//! Chunks start at entries of the segment's offset index, which are only hints. So each thread scans its chunk
+//! speculatively. It then *confirms* the scan: it waits for the previous chunk, and checks that it ended exactly at
+//! this one's start. Only then does the thread apply the candidates. If the previous chunk ended elsewhere, the thread
+//! scans again from there. A long chunk is scanned, confirmed and applied in several steps.
 //!
-//! Segments can be applied in any order, because the map keeps the record with the highest *address*: its byte position
-//! in the concatenated segments.
+//! Segments can be applied in any order, because the map keeps the record with the highest address.
 //!
 //! The parallel scan stops at the first *problem* in log order, a batch that cannot be used. [`SlowPath`], a sequential
 //! scan with full diagnostics, continues from there. It refuses the partition, unless the problem is a torn tail or the

@@ -1,9 +1,8 @@
-//! Scans the batches of a segment into *candidates*: the records that may be the newest of their keys.
+//! Scans the batches of a segment into candidates.
 //!
-//! [`BatchScanner::run`] works through a *window*, a range of the segment that is in memory. Each kind of log, such as
-//! `__transaction_state`, has a fast path, to which `run` offers the batches first. `run` reads the declined batches
-//! itself, one at a time, and checks their framing, CRC and offsets. Keys and values are left to the kind's
-//! [`Candidates`].
+//! [`BatchScanner::run`] works through one window. Each kind of log, such as `__transaction_state`, has a fast path, to
+//! which `run` offers the batches first. `run` reads the declined batches itself, one at a time, and checks their
+//! framing, CRC and offsets. Keys and values are left to the kind's [`Candidates`].
 
 use std::fmt::Debug;
 use std::ops::Range;
@@ -239,8 +238,8 @@ pub(crate) trait Candidates: Debug + Default {
 
     /// The most bytes that a thread should scan before it applies the candidates.
     ///
-    /// A thread claims a range of a segment, called a *chunk*, and this can divide it into shorter steps. Threads that
-    /// share a segment ignore it and scan whole chunks, because each must wait until the previous chunk is scanned.
+    /// This can divide a chunk into shorter steps. Threads that share a segment ignore it and scan whole chunks,
+    /// because each must wait until the previous chunk is scanned.
     fn step_bytes(&self) -> usize {
         usize::MAX
     }

@@ -4,8 +4,7 @@
 //! again and describes the [`Problem`]. `corruption.rs` decides whether to tolerate it, skip it or refuse the
 //! partition.
 //!
-//! Like the parallel scan, this path collects *candidates*, the records that may be the newest of their keys, and
-//! *applies* them to the map in groups.
+//! Like the parallel scan, this path collects candidates and applies them in groups.
 
 use std::ops::Range;
 
@@ -37,8 +36,7 @@ pub(crate) struct SlowPath<'a, B: MapBuilder> {
     pub(crate) builder: B,
     /// The scanner, with the candidates that are not applied yet and the partition's statistics so far.
     pub(crate) scan: BatchScanner<'a, B::Candidates>,
-    /// The range of the log that was read or skipped since the candidates were last applied. It is given in
-    /// *addresses*: byte positions in the concatenated segments.
+    /// The range of addresses that was read or skipped since the candidates were last applied.
     pub(crate) unapplied: Option<Range<u64>>,
     pub(crate) log_start: Offset,
     /// Reports the progress.

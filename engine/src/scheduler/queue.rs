@@ -1,8 +1,7 @@
 //! Tracks which jobs are waiting, ready and running. It starts no thread and reads no clock, so it can be tested step
 //! by step.
 //!
-//! A job waits for a deadline, then joins the ready jobs of its *lane*, a queue with threads of its own. One of those
-//! threads takes it. The *dispatcher* is the thread that sleeps until the next deadline and starts the lanes' threads.
+//! A job waits for a deadline, and then joins the ready jobs of its lane. One of the lane's threads takes it.
 //!
 //! A job may have a deadline on the monotonic clock and another on the wall clock. After a run, it may have to wait:
 //! for its *interval*, the minimum time between two starts, or for a *backoff* if the run has failed. Most jobs have

@@ -1,6 +1,5 @@
-//! The scheduler's threads. Jobs are divided into *lanes*, each a queue with threads of its own. One *dispatcher*
-//! sleeps until the next deadline, and starts threads for the lanes that have ready jobs. A lane's thread runs jobs
-//! until none is left, waits briefly for another, and ends. A *retired* job is one that may no longer start.
+//! The scheduler's threads: the dispatcher, and those of the lanes. A lane's thread runs jobs until none is left, waits
+//! briefly for another, and ends. A *retired* job is one that may no longer start.
 //!
 //! The `JobQueue` does the bookkeeping, and the owner's `Runner` does the work of each job.
 

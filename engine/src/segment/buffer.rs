@@ -1,8 +1,8 @@
 //! Writes to the end of a `.log` file. Small appends may be coalesced in memory until the next sync or read, and disk
 //! space is allocated ahead of the writes.
 //!
-//! A store's segments may instead pass their appends to its *journal*, which makes the appends of many logs durable
-//! with one sync and then writes them to their segments.
+//! A store's segments may instead pass their appends to its [journal](crate::journal), which writes them to the
+//! segments later.
 
 use std::io;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! Lookups verify each index entry that they use. But the last entries are trusted without that: they give the
 //! segment's end offset and its largest timestamp, on which retention and timestamp searches depend. So this file
-//! checks only the *tail* of the offset and time indexes, their last entries.
+//! checks only the last entries of the offset and time indexes.
 //!
 //! It also checks the last batch of a cleanly closed log, and loads the tails of long indexes into memory.
 

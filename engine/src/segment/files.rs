@@ -1,11 +1,9 @@
 //! Reads, writes and resizes a segment's index files.
 //!
 //! Readers use the indexes in memory. The files get new entries in groups, and at each flush. As in Kafka, the offset
-//! and time index files of an active segment are preallocated with zeros. They are trimmed when the segment is
-//! *sealed*, which ends its appends.
+//! and time index files of an active segment are preallocated with zeros. They are trimmed when the segment is sealed.
 //!
-//! A truncation or recovery replaces a segment with a new one that uses the same files. The old segment is then
-//! *detached*: its readers may continue, but it must no longer change the files.
+//! A detached segment must no longer change the files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The accessors of a segment's indexes, which load them as far as the caller needs.
 //!
 //! Appends and searches near the log end use only the last index entries. So opening a log loads only the end of the
-//! active segment's indexes, and reads a few pages whatever the segment's size. The entries before that end are
-//! *skipped*.
+//! active segment's indexes, and reads a few pages whatever the segment's size. The entries before that end are skipped
+//! until a search needs them.
 //!
 //! In a large segment, the first few searches for an entry that is not loaded read single entries from the file. The
 //! next such search loads the whole index.

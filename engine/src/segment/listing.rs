@@ -32,7 +32,8 @@ struct ListedLog {
     /// The file's identity, which survives renames and appends. `None` if the storage gave none.
     id: Option<FileId>,
     len: u64,
-    /// Whether it has the highest base offset, so that a broker may append to it. The other segments are *sealed*.
+    /// Whether it has the highest base offset, so that a broker may append to it. The other segments are
+    /// [sealed](crate::segment).
     is_active: bool,
 }
 

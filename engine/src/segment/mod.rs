@@ -11,6 +11,13 @@
 //!
 //! B and S are offsets of exactly 20 decimal digits. A segment's offsets are between B and B + 2^31 − 1.
 //!
+//! A segment is *sealed* once it takes no more appends, as are all segments before the active one. A truncation or
+//! recovery replaces a segment with a new one that uses the same files. The old segment is then *detached*: it can
+//! still be read, but no longer changes the files.
+//!
+//! A *torn tail* is an append at the end of the log that a crash left unfinished. A *survivor* is an intact batch after
+//! a corrupt range. It shows that the log continued, so only a range without one can be tolerated as a torn tail.
+//!
 //! [`SegmentReader`] scans a file that another process may own. To write segments, use a [`Log`](crate::log::Log).
 
 // Reading order: `segment` is the state that readers share, and `writer` appends to it. `walk`, `search`, `batches` and

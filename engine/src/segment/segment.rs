@@ -1,11 +1,8 @@
 //! The state of a segment that threads share while one of them appends: the `.log` file, the indexes and the largest
 //! timestamp.
 //!
-//! A segment is *sealed* once it takes no more appends. A truncation or recovery replaces a segment with a new one that
-//! uses the same files. The old segment is then *detached*: it can still be read, but no longer changes the files.
-//!
 //! An append need not reach the file at once. It may be *coalesced* with others in the segment's write buffer. In a
-//! store it may wait in the queue of the *journal*, which makes the appends of many logs durable with one sync.
+//! store it may wait in the queue of the [journal](crate::journal).
 //!
 //! Other files of this directory add methods to [`Segment`] for searching, iterating, recovering and truncating.
 

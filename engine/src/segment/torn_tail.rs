@@ -1,5 +1,4 @@
-//! Searches for a *survivor*: an intact batch after a corrupt range. A survivor shows that the log continued. So only a
-//! range without one can be tolerated as a *torn tail*, an append that a crash left unfinished.
+//! Searches for a survivor after a corrupt range, to decide whether that range is a torn tail.
 //!
 //! Every byte position is a candidate, because a corrupt length hides the start of the next batch. Most candidates
 //! fail on the magic byte. The CRCs of the rest are computed within a budget per segment, so that crafted input

@@ -1,8 +1,8 @@
 //! A cursor over the batches of an open segment. Every reader uses it, so all of them detect the same corruption.
 //!
 //! Batches must fill the segment exactly, and their offsets must increase and stay within the segment's range (see
-//! [`OffsetOrder`]). Anything else is [`Error::Corrupt`]. That includes a *torn tail*, an append that a crash left
-//! unfinished. Only recovery may meet one, so recovery uses [`Segment::visit_before_torn_tail`] instead.
+//! [`OffsetOrder`]). Anything else is [`Error::Corrupt`]. That includes a torn tail. Only recovery may meet one, so
+//! recovery uses [`Segment::visit_before_torn_tail`] instead.
 
 use std::sync::atomic::Ordering;
 

@@ -3,7 +3,7 @@
 //! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So
 //! an append that does not fit changes nothing.
 //!
-//! *Sealing* ends the appends to a segment: it completes the indexes, and trims the preallocated space from the files.
+//! Sealing completes the indexes, and trims the preallocated space from the files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -396,7 +396,7 @@ impl SegmentWriter {
     }
 
     /// Splits the last element of `facts`, so that an append indexes its batches correctly. That element must describe
-    /// a *run*: batches that each have `size` bytes and one offset, and that all have the same timestamp.
+    /// a marker group whose batches each have `size` bytes and one offset, and all have the same timestamp.
     ///
     /// An append treats each element as one batch. So each batch that is to get an index entry needs an element of its
     /// own, and so does the first batch, which may set the largest timestamp. The batches between those share an
@@ -600,7 +600,7 @@ pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
     segment.release_transactions_to_file()
 }
 
-/// Appends the *closing entry* to the time index, even if the index is full. It has the segment's largest timestamp.
+/// Appends the time index's closing entry with the segment's largest timestamp, even if the index is full.
 pub(super) fn append_closing_entry(segment: &Segment) -> Result<(), Error> {
     let max = segment.max_timestamp_so_far()?;
     let entry = TimeIndexEntry { timestamp: max.timestamp, offset: max.offset };

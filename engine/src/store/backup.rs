@@ -4,8 +4,8 @@
 //!    a state that a crash could have left.
 //! 2. Copy the batches of those views. A view keeps its segments readable during retention and compaction.
 //! 3. Run crash recovery on the copy, which checks every CRC and builds the indexes and producer snapshots.
-//! 4. Write the copy's *journal*, the store's write-ahead log, as a clean shutdown would leave it. It records the logs'
-//!    sizes and the values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
+//! 4. Write the copy's [journal](crate::journal) as a clean shutdown would leave it. It records the logs' sizes and the
+//!    values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
 //! 5. Replace the last producer snapshots with the store's producer state. Recovery built them from the copied batches,
 //!    so they lack what retention and compaction have removed.
 //! 6. Write the settings file. Until then it is a placeholder, which keeps stores from opening the copy.

@@ -1,6 +1,5 @@
-//! State shared by all parts of a store: its settings, its scheduler of background jobs, its *journal* (a write-ahead
-//! log for all partitions), and whether it has stopped. A *stopped* store has failed or was closed, and accepts no
-//! writes.
+//! State shared by all parts of a store: its settings, its scheduler of background jobs, its [journal](crate::journal),
+//! and whether it has stopped. A *stopped* store has failed or was closed, and accepts no writes.
 //!
 //! The rest of this header is the reference for the locks of the whole store. Of those, only `roles` is in this file.
 //!

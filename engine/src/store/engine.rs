@@ -3,8 +3,7 @@
 //! `Engine::open` recovers the log directory, builds the coordinator and the cleaner, and starts the background jobs.
 //! `shut_down` waits for the commits in flight, gives some jobs a last run, and closes the files.
 //!
-//! The *journal* is the store's write-ahead log for all partitions. The *catalog* has the topics and their partitions.
-//! The `root` is the manager of the logs in the store's directory.
+//! The [`Catalog`] has the topics, and the `root` is the manager of the logs in the store's directory.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -412,7 +411,7 @@ impl Engine {
     /// Gives the jobs that free disk space a last run, for the logs that have grown. The store must still be running.
     fn reclaim_disk_space(&self) {
         let scheduler = &self.context().scheduler;
-        // First end the background runs of these jobs. A *retired* job no longer starts in the background.
+        // First end the background runs of these jobs. Retiring a job keeps the scheduler from starting it again.
         scheduler.retire(Job::frees_disk_space);
         self.cleaner.interrupt(|| scheduler.wait_for_retired());
         let partitions = self.catalog().partitions();

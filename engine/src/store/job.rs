@@ -1,10 +1,10 @@
 //! The background jobs of a store, and the policy with which the scheduler runs each.
 //!
-//! A *lane* is a queue of jobs with threads of its own, so a long job delays only the jobs of its lane. The table below
-//! calls each lane by the name of its threads, and the code by a variant of `Lane`.
+//! Jobs run in the lanes of the [scheduler](crate::scheduler). Each [`Lane`] has the name of its threads, so
+//! `Lane::Commit` runs on `redrive-commit`.
 //!
-//! *Ids* are transactional ids. The *id offsets* are a file that maps each id to the offset of its newest record. A
-//! *table* is an index of the latest value of each key in a topic. The *journal* is the store's write-ahead log.
+//! In the names of jobs, `Ids` stands for transactional ids, and `IdOffsets` for the
+//! [id offsets](crate::replay::transactions::resume::id_offsets).
 //!
 //! A job also has one of three roles. A `Queue` job empties a queue of its own. A `Duty` keeps a promise to the user,
 //! so its failure is reported. A `Cache` job only makes later work faster, so its failure is only logged.

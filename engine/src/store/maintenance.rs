@@ -1,8 +1,8 @@
 //! The upkeep of the logs and their directory: retention, removing deleted files, expiring producers, and checkpoints.
 //! A function that returns a `Due` is a background job, and the result says when it should run again.
 //!
-//! A log's *tail* is the bytes after its last recovery checkpoint, which crash recovery has to scan. *The minimum* in
-//! the constants below is the setting `redrive.checkpoint.min.bytes`.
+//! Crash recovery has to scan each log's [tail](crate::checkpoint), so the recovery checkpoints bound its work. *The
+//! minimum* in the constants below is the setting `redrive.checkpoint.min.bytes`.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -130,7 +130,7 @@ impl Metrics {
         };
 
         // The coordinator has an index for each partition of `__transaction_state` that it leads or follows. For a
-        // partition that it leads, it also has a *shard*, which serves the requests, or the reason why there is none.
+        // partition that it leads, it also has a shard, or the reason why there is none.
         let led = states.partitions();
         for state_log in states.all_followed() {
             metrics.ids += state_log.ids() as u64;

@@ -1,11 +1,11 @@
 //! Runs the store's [jobs](super::job), and decides which of them a change of a log has made due.
 //!
 //! Each change of a log schedules the partition's `Follow` job. That job applies the new records to the state in memory
-//! that depends on them, and schedules any longer job that is now due. A *tick* is the short interval at which such
-//! work is batched or retried.
+//! that depends on them, and schedules any longer job that is now due. Such work is batched or retried at the next tick
+//! of the store's [context](super::context).
 //!
-//! *Ids* are transactional ids. The coordinator keeps an index of them for each partition of `__transaction_state`,
-//! whether it leads that partition or not. A *standby task* keeps such an index up to date, verified and checkpointed.
+//! The coordinator keeps an index of transactional ids for each partition of `__transaction_state`, whether it leads
+//! that partition or not. A *standby task* keeps such an index up to date, verified and checkpointed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -216,8 +216,8 @@ impl Upkeep {
     fn compact(&self, partition: &Partition) -> Option<Due> {
         let context = self.context();
         let step = self.cleaner.step(partition.log());
-        // All logs share one allowance for *dead* bytes, those of superseded records. This log may have reduced the
-        // share of other logs, so schedule compaction for each log that is now larger than its share.
+        // All logs share one allowance for dead bytes. This log may have reduced the share of other logs, so schedule
+        // compaction for each log that is now larger than its share.
         for log in self.cleaner.take_logs_with_smaller_share() {
             let job = Job::Partition(Work::Compact, Arc::new(log.topic_partition().clone()));
             context.scheduler.schedule(&job, Due::Now);
@@ -296,7 +296,7 @@ impl Upkeep {
         }
     }
 
-    /// Extends the *id offsets*, a file with the offset of each id's newest record, which shortens the next load.
+    /// Extends the [id offsets](crate::replay::transactions::resume::id_offsets), which shortens the next load.
     fn checkpoint_id_offsets(&self, partition: &Partition) -> Result<Option<Due>, Error> {
         let Some(followed) = self.requests.coordinator.states().followed(partition.log()) else {
             return Ok(None);

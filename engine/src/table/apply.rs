@@ -1,12 +1,9 @@
 //! Connects a table's index to the shared [upsert loop](crate::key_index::Upsert): how keys are compared, and which
 //! record is newer.
 //!
-//! The index stores no keys, so a new key must be compared with that of the slot's older record. A *plain* record is
-//! read in place in the log. A *packed* record, in a compressed batch, takes a decompression, unless its slot has a
-//! *note* that points to a copy of the key in an arena. A slot never changes its key, so a note stays valid.
-//!
-//! A *candidate* is a scanned record that may be the latest of its key. A record's *location* is its *address*, a byte
-//! position, if it is plain. If it is packed, the location is its *ordinal*, a number that stands for its offset.
+//! The index stores no keys, so a new key must be compared with that of the slot's older record. An in-place record is
+//! read from the log. A compressed record takes a decompression, unless its slot has a note that points to a copy of
+//! the key. A slot never changes its key, so a note stays valid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,8 +1,4 @@
 //! Reads the batches that a table's locations point into, and caches the decompressed ones.
-//!
-//! A *plain* record is located by its *address*, a byte position in the concatenated segments. A *packed* record, in a
-//! compressed or old-format batch, is located by its *ordinal*: its offset, renumbered so that large gaps between
-//! segments are left out. A *part* is the bytes of one segment that the table covers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -176,7 +172,7 @@ impl ReadBatch {
         Ok(Self { stored, records, addresses, ordinals, starts })
     }
 
-    /// The *span* of a location's record, which is the positions of its fields. `None` if it is not in this batch.
+    /// The positions of the fields of a location's record, or `None` if it is not in this batch.
     fn span(&self, location: KeyLocation) -> Option<RecordSpan> {
         let number = location.number();
         let start = if location.is_packed() {

@@ -1,11 +1,9 @@
-//! Builds a *layer*, the index of one range of a table's log, from the records that a scan finds. It drops those of
-//! aborted transactions.
+//! Builds a layer from the records that a scan finds. It drops those of aborted transactions.
 //!
 //! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable
 //! offset. So each batch's outcome is known when it is read, and chunks can be applied in any order.
 //!
-//! The scan delivers each record as a *candidate*, which may be the latest of its key. A `Filler` puts the candidates
-//! into the hash table. An *address* is a byte position in the concatenated segments.
+//! A `Filler` puts the candidates into the hash table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -177,8 +175,8 @@ impl LayerBuilder {
     #[inline(always)]
     fn set_final_locations(&self, batch: &ScannedBatch, candidates: &mut [KeyCandidate]) {
         if batch.is_packed {
-            // A *packed* record, in a compressed batch, cannot be read at an address. Its location is an *ordinal*,
-            // a number that stands for its offset, and its rank is the address of its batch.
+            // A compressed record cannot be read at an address. Its location is its ordinal, and its rank is the
+            // address of its batch.
             let address = self.range.address + batch.address;
             let part = self.filler.segments().part_at(address);
             for candidate in candidates {

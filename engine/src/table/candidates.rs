@@ -1,7 +1,6 @@
-//! *Candidates*: the records that one thread has read from a keyed topic, and not yet applied to the table's index.
+//! The candidates that one thread has not yet applied to the table's index.
 //!
-//! The key of a *plain* record stays in the *window*, the scanned bytes of the log. The key of a *packed* record, whose
-//! batch had to be decompressed or converted, is copied.
+//! The key of an in-place record stays in the window. The key of a compressed record is copied.
 
 use super::counts::TableCounts;
 use super::location::KeyLocation;

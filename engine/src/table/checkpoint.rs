@@ -1,5 +1,5 @@
-//! The checkpoint of a table: the *layers* of its index merged into one hash table, which a load maps and searches in
-//! place. A *line* of that hash table is a group of slots that fills one cache line.
+//! The checkpoint of a table: the layers of its index merged into one hash table, which a load maps and searches in
+//! place.
 //!
 //! ```text
 //! │ header │ checksums of the contents │ padding │ contents: the lines of the hash table, the blocks of the log │

@@ -1,15 +1,12 @@
 //! Checks the records that a table reads from the part of the log that its checkpoint covers.
 //!
-//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each *block* of those bytes,
-//! usually a page, is checked when it is first used: against its [checksum](super::log_blocks) in the checkpoint, or
-//! else by the CRCs of its batches.
+//! A scan checks all that it reads, but a load skips the bytes that its checkpoint covers. Each
+//! [block](super::log_blocks) of those bytes is checked when it is first used: against its checksum in the checkpoint,
+//! or else by the CRCs of its batches.
 //!
 //! A batch's CRC leaves out its base offset and leader epoch, so a block can differ from its checksum although the CRCs
 //! of its batches are right. The stored checksums are themselves checked before use, so such a difference always means
 //! that the log has changed. Only the reads of that block fail.
-//!
-//! A *part* is the bytes of one segment. A *position* is counted from the start of a part, and an *address* from the
-//! start of the first part.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};

@@ -6,8 +6,6 @@
 //!
 //! Only uncompressed records are deferred. Their byte positions show which of two is later, so the later record wins
 //! in whatever order they are applied.
-//!
-//! A *candidate* is a scanned record that may be the latest of its key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

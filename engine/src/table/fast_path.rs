@@ -1,8 +1,5 @@
-//! Turns the batches of a keyed topic into *candidates* for a table's index: each record's key, hash and location. The
-//! fast path takes every valid batch with records, of any size and codec.
-//!
-//! A *plain* record can be read in place in the *window*, the scanned bytes. A *packed* record must first be
-//! decompressed.
+//! Turns the batches of a keyed topic into candidates, each with a record's key, hash and location. The fast path takes
+//! every valid batch with records, of any size and codec.
 //!
 //! # The simple loop
 //!

@@ -1,19 +1,17 @@
-//! Fills the hash table of one *layer*, the index of a range of a table's log, from any number of threads. It grows the
-//! table within the memory budget.
+//! Fills the hash table of one layer, from any number of threads. It grows the table within the memory budget.
 //!
-//! The threads bring *candidates*: scanned records, each of which may be the latest of its key. A slot of the table
-//! holds the location of a record and a few bits of its key's hash, but not the key. So if a candidate's hash matches a
-//! slot, the key of the slot's older record must be read from the log and compared. Two mechanisms keep that cheap:
+//! The table stores no keys. So if a candidate's hash matches a slot, the key of the slot's older record must be read
+//! from the log and compared. Two mechanisms keep that cheap:
 //!
-//! - *Copying keys.* Reading the key of a *packed* record, in a compressed batch, takes a decompression. Copies of the
-//!   keys avoid that, but take several times the memory of the table, and a compacted log has few updates that would
-//!   need them. So at first an older packed key is read from its batch. Once that is frequent, all packed keys so far
-//!   are copied into an *arena*, and later keys are copied as they arrive.
+//! - *Copying keys.* Reading the key of a compressed record takes a decompression. Copies of the keys avoid that, but
+//!   take several times the memory of the table, and a compacted log has few updates that would need them. So at first
+//!   an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied into an
+//!   arena, and later keys are copied as they arrive.
 //! - *Deferring updates.* If the log is not in the page cache, reading an older uncompressed key is a random read from
-//!   disk. Once that is observed, such updates are collected instead of applied. A *sweep* then applies many of them in
-//!   the order of their older records, so that the log is read sequentially. See `deferred.rs`.
+//!   disk. Once that is observed, such updates are collected instead of applied. They are
+//!   [applied later](super::deferred) in the order of their older records, so that the log is read sequentially.
 //!
-//! A `Charge` is the partition's share of the memory budget. The table is allocated in *lines*: 64-byte cache lines.
+//! A `Charge` is the partition's share of the memory budget.
 
 use std::io;
 use std::sync::Arc;
@@ -75,8 +73,7 @@ pub(super) struct Filler {
 #[derive(Debug)]
 struct KeyIndex {
     table: SlotTable,
-    /// The copies of packed keys, once copying has started. Each slot of the table then has a *note* that points to its
-    /// copy.
+    /// The copies of packed keys, once copying has started. The slots' notes point to them.
     arena: Option<Arena>,
 }
 

@@ -1,13 +1,10 @@
 //! The methods with which a store keeps a table's snapshot current, while it runs the slow work as background jobs.
 //!
-//! A snapshot's index is a stack of *layers*, each for one range of the log. Unlike [`TableSnapshot::catch_up`],
-//! *following* only scans the new batches into a new layer. It neither merges layers nor loads the log again. After
-//! compaction it keeps reading the replaced segments, which give the same values. After the log start offset has risen,
-//! it hides the entries below that offset.
+//! Unlike [`TableSnapshot::catch_up`], *following* only scans the new batches into a new layer. It neither merges
+//! layers nor loads the log again. After compaction it keeps reading the replaced segments, which give the same values.
+//! After the log start offset has risen, it hides the entries below that offset.
 //!
-//! The last stable offset can *divide* a committed transaction, so that only its first records are below that offset.
-//! Following *completes* it with the remaining records, so that snapshots have
-//! [whole transactions](super::interleaved).
+//! Following also completes the [divided transactions](super::interleaved), so that snapshots have whole ones.
 
 use std::sync::Arc;
 

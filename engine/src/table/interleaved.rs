@@ -10,9 +10,9 @@
 //! half of A. A table that ended before A1 would lack c, although its producer already knows that it is committed.
 //!
 //! But every transaction that begins below the last stable offset has its marker below the high watermark, so its
-//! outcome is known. The remaining records of such *divided* transactions, here A2, therefore go into one more *layer*
-//! of the table's index. The next catch-up drops that layer, and indexes those records again when the last stable
-//! offset has passed them.
+//! outcome is known. A snapshot therefore *completes* such *divided* transactions: their remaining records, here A2, go
+//! into one more layer. The next catch-up drops that layer, and indexes those records again when the last stable offset
+//! has passed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

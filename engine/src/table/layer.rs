@@ -1,12 +1,10 @@
-//! A *layer* is the immutable index of one range of a table's log. A later layer overrides, or *shadows*, the entries
-//! of earlier ones.
+//! One layer of a table's index. A later layer [shadows](super::shadows) the entries of earlier ones.
 //!
 //! Its hash table was either built by a scan or is stored in a checkpoint. If a stored table turns out to be damaged,
 //! each method here falls back to a table that is rebuilt from the log: `slots.read` returns `None`, and the method
 //! continues with `slots.rebuilt()`.
 //!
-//! The hash table maps a key's hash to the *location* of its latest record in the log. It is stored in *lines*, each a
-//! cache line of slots. The *content* of a slot is a location, or 0 if the slot is empty.
+//! The content of each slot of its hash table is a location, or 0 if the slot is empty.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -14,10 +14,8 @@ const TOMBSTONE: u64 = 1;
 
 /// Where a record is, and whether it is a tombstone.
 ///
-/// A *plain* record can be read in place, and is named by its *address*: its byte position in the concatenated
-/// segments. A *packed* record has no address, because its batch is compressed or of an old format. It is named by its
-/// *ordinal*: its offset, renumbered so that it fits in 41 bits. Ordinals start at 0 in the first segment, and each
-/// segment takes at most 2³¹ of them, however far away the next segment's base offset is.
+/// An ordinal must fit in 41 bits. So ordinals start at 0 in the first segment, and each segment takes at most 2³¹ of
+/// them, however far away the next segment's base offset is.
 ///
 /// Of two locations of one kind, the later record compares greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,12 +1,11 @@
-//! Merges *layers*, the indexes of consecutive ranges of a table's log, so that a lookup has few to search.
+//! Merges consecutive layers, so that a lookup has few to search.
 //!
 //! A layer stores no keys, so a merge reads them from the log, in log order. The later layers are applied to a copy of
 //! the first. That reads all keys of the later layers, but from the first layer only the keys that they update. If the
 //! copy becomes full, the merge starts again, and reads all keys into a new table.
 //!
-//! A `Filler` builds the new hash table from *candidates*: records that may be the latest of their key. A record is
-//! *packed* if its batch is compressed, and *plain* if it can be read in place. A `Charge` is a share of the memory
-//! budget.
+//! A `Filler` builds the new hash table, with the layers' records as its candidates. A `Charge` is a share of the
+//! memory budget.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -4,7 +4,15 @@
 //! locations of their latest records. A load makes one layer. Catching up scans the tail into another, and merges keep
 //! their number logarithmic. So taking a snapshot copies nothing, and the bottom layer can be a mapped checkpoint.
 //!
-//! A record is *plain* if it can be read in place, and *packed* if its batch is compressed or of an old format.
+//! A *part* is the bytes of one segment that a snapshot covers, and a *position* is counted from the start of a part. A
+//! record has one of two kinds of *location*:
+//!
+//! - An *in-place* record can be read where it is in the log, and is located by its address.
+//! - A *compressed* record is located by its *ordinal*: its offset, renumbered so that large gaps between segments are
+//!   left out. The records of old message formats count as compressed, because their batches must be converted first.
+//!
+//! [`scan`](crate::scan) explains addresses, windows and candidates, and [`key_index`](crate::key_index) explains
+//! lines, notes and the arena.
 //!
 //! Read the files in this order:
 //!

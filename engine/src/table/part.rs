@@ -1,7 +1,4 @@
-//! A *part* is the bytes of one segment that a table's snapshot covers. This file maps them, and finds a batch in them.
-//!
-//! A table names a record by its *address*, a byte position in the concatenated parts. A compressed record has an
-//! *ordinal* instead: its offset, renumbered so that large gaps between segments are left out.
+//! Maps the bytes of one part, and finds a batch in them.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};

@@ -1,8 +1,7 @@
 //! Iterates over a table's records in offset order.
 //!
-//! The locations in the index are sorted first, so the log is read sequentially. *Plain* records, which are read in
-//! place, and *packed* ones, in compressed batches, have different kinds of location. So they form two sorted lists,
-//! which are merged by offset.
+//! The locations in the index are sorted first, so the log is read sequentially. In-place and compressed records have
+//! different kinds of location. So they form two sorted lists, which are merged by offset.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -183,8 +182,7 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
         let Self { records: TableRecords { state, plain, checked, .. }, count_max, sink } = self;
         let locations = plain.locations.as_slice();
         let Some(first) = locations.first() else { return Ok(0) };
-        // A plain location's number is its *address*, a byte position in the concatenated segments. `part` is the
-        // segment of the first location, and a *position* is counted from the start of that segment.
+        // The number of an in-place location is its address. `part` is the part of the first location.
         let part = state.segments.part_at(first.number());
         let bytes = part.bytes(Pattern::Scan)?;
         sink.set_segment(bytes);

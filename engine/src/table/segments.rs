@@ -1,9 +1,6 @@
 //! The range of a log that a table's snapshot covers, as one [`SegmentPart`] for each segment.
 //!
-//! This file turns a record's location into its part. A *plain* record is located by its *address*, a byte position in
-//! the concatenated parts. A *packed* record, in a compressed batch, is located by its *ordinal*: its offset,
-//! renumbered so that it fits in a location. Ordinals start at 0, and each segment takes at most 2³¹ of them, however
-//! far away the next segment's base offset is.
+//! This file finds the part that a [`KeyLocation`] points into, by its address or its ordinal.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! [`TableSnapshot`], the public interface of a table: loading it, catching up, lookups, iteration and checkpoints.
-//!
-//! The index is a stack of *layers*, each for one range of the log. It maps a key to the *location* of its latest
-//! record. A record is *packed* if its batch must be decompressed or converted before the record can be read.
 
 use std::sync::Arc;
 
@@ -354,8 +351,7 @@ impl TableSnapshot {
         self.write_checkpoint_with(to, placement)
     }
 
-    /// Like [`write_checkpoint`](Self::write_checkpoint), and also stores the *placement*: whether all keys are in the
-    /// partition that the default partitioner gives them.
+    /// Like [`write_checkpoint`](Self::write_checkpoint), and also stores the keys' [placement](super::placement).
     pub(crate) fn write_checkpoint_with(
         &self,
         to: &TableCheckpoint,

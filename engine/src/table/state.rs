@@ -1,11 +1,10 @@
-//! What a table's snapshot consists of: a view of the log, and the *layers* that index consecutive ranges of it.
+//! What a table's snapshot consists of: a view of the log, and its layers.
 //!
 //! A state is cheap to clone, because it shares its layers. Catching up clones it and adds a layer, and a lookup
 //! searches the layers from the newest down.
 //!
-//! A state's *offset* is the end of what it shows, usually the last stable offset. That offset *divides* a transaction
-//! that has records below it and its marker at or above it. A state may *complete* such transactions: it then has one
-//! more layer, with their remaining records.
+//! A state's *offset* is the end of what it shows, usually the last stable offset. A state has one more layer if it
+//! completes the transactions that this offset [divides](super::interleaved).
 
 use std::collections::BTreeSet;
 use std::ops::Range;

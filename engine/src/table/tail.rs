@@ -1,4 +1,4 @@
-//! Scans the *tail* of a log, the part that a table's state does not cover yet, into a new layer of its index.
+//! Scans the batches that a table's state does not cover yet into a new layer of its index.
 //!
 //! Both a load and a catch-up end here. This file sets up the shared scan for that range.
 

@@ -1,7 +1,4 @@
 //! An election, and the state of the partition that this broker then leads: queued, loading, served or refused.
-//!
-//! A partition is served by a *shard*, which holds its loaded state and handles its requests under one leader epoch. A
-//! partition is *refused* if it cannot be served, and its requests then fail with CoordinatorNotAvailable.
 
 use std::cmp::Reverse;
 use std::num::NonZero;

@@ -1,15 +1,14 @@
-//! The index of a *followed* log, which is kept current whether or not this broker leads it.
+//! The index of a followed log.
 //!
-//! The index is the result of replaying the log, and locates the latest record of each transactional id. With it, an
-//! election reads only the log's tail. On the leader, the *shard* that handles the partition's requests looks up ids in
-//! the index, and keeps the ids that it has used *decoded* in memory. Three background tasks maintain the index:
+//! With the index, an election reads only the log's tail. On the leader, the partition's shard also looks up ids in it.
+//! Three background tasks maintain the index:
 //!
 //! - `catch_up` extends it to the high watermark, or rebuilds it after a compaction or truncation.
 //! - `verify` checks the CRCs of the batches that the load skipped because a checkpoint covered them.
 //! - `checkpoint` writes the index to a checkpoint file, so that a restart need not replay the whole log.
 //!
-//! A second file, the *id offsets*, has the offset of each id's latest record, and is cheaper to keep current. An index
-//! that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
+//! A second file, the [id offsets](crate::replay::transactions::resume::id_offsets), is cheaper to keep current. An
+//! index that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
 //!
 //! An index is *valid* while it has the log's state as of the offset at which the index ends. It is *extensible* while
 //! the log has had only appends since the index was loaded. After a compaction pass, for example, an index is still
@@ -316,9 +315,9 @@ impl FollowedLog {
         // The load uses the id offsets only if they save it this many bytes, and never if this is `None`.
         let saved_bytes_min = if may_use_id_offsets { self.id_offsets.step_bytes() } else { None };
 
-        // The *base* of a replay is the current index, if the replay can extend it and need not start again. The replay
-        // is repeated if the log changes under it, so each run chooses its own base. `base_bytes` is the log bytes that
-        // the base of the last run covers, or `None` if that run had no base.
+        // The replay's [base](crate::replay::transactions::resume) is the current index, if the replay can extend it.
+        // The replay is repeated if the log changes under it, so each attempt chooses its own base. `base_bytes` is the
+        // log bytes that the base of the last attempt covers, or `None` if that attempt had no base.
         let may_extend = resume != Resume::FromCheckpoint;
         let base_bytes = Cell::new(None);
         let next_run = || {

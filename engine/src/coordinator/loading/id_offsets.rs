@@ -1,10 +1,7 @@
-//! Decides when the id offsets of a followed log are extended, started again or removed.
+//! Decides when the [id offsets](crate::replay::transactions::resume::id_offsets) of a followed log are extended,
+//! started again or removed.
 //!
-//! The *id offsets* are a file with the offset of each transactional id's latest record. After a crash, a load uses it
-//! to serve requests without replaying the whole log. The file is extended in *steps*, each of which adds the records
-//! appended since the last one. Its *anchor* identifies the last batch that it covers.
-//!
-//! A *followed* log is one whose *index*, the result of replaying it, is kept current in the background.
+//! After a crash, a load uses that file to serve requests without replaying the whole log.
 
 use super::loaded_log::LoadedLog;
 use crate::error::Error;
@@ -104,7 +101,7 @@ impl IdOffsetsUpkeep {
         let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
         match &mut *self.progress.lock() {
             // The first step may have to read the whole log to create the file, so it waits for enough appends. If the
-            // index was loaded from the file (it is *provisional*), the file exists already and any append is enough.
+            // index is provisional, the file exists already and any append is enough.
             IdOffsetsProgress::Waiting { log_bytes } => {
                 let size = log.appended_size();
                 *log_bytes = size.min(*log_bytes);

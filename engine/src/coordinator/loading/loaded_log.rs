@@ -1,8 +1,7 @@
 //! The result of loading an open log, and checks of whether it still describes that log.
 //!
-//! A load builds a *map* from each transactional id to its latest record. The log may be appended to, compacted or
-//! truncated during and after the load. Each load therefore records the log's version. Comparing it with a later
-//! version shows which kind of change has happened.
+//! The log may be appended to, compacted or truncated during and after the load. Each load therefore records the log's
+//! version. Comparing it with a later version shows which kind of change has happened.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

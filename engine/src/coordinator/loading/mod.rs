@@ -1,5 +1,12 @@
 //! Elections: partition loads, the indexes that shorten them, and the requests held while they run.
 //!
+//! A load [replays](mod@crate::replay) the partition's log into a map, from which a [shard](crate::coordinator::shard)
+//! then serves requests. A request that arrives during the load can be *held*, which means that it waits for the load.
+//! A partition that cannot be served is *refused*, and its requests fail with CoordinatorNotAvailable.
+//!
+//! A log is *followed* if its map, there called its index, is kept current in the background, whether or not this
+//! broker leads it.
+//!
 //! `state_manager.rs` receives the elections, and `election.rs` has each partition's state. `partition_load.rs` runs a
 //! load, whose result is in `loaded_log.rs`, while `held.rs` keeps the requests waiting.
 //!

@@ -1,10 +1,8 @@
-//! Loads a partition of `__transaction_state` and installs its *shard*, which then serves the partition's requests.
+//! Loads a partition of `__transaction_state` and installs its shard. The load of a followed log can start from that
+//! log's index.
 //!
 //! A worker claims a queued partition and loads it without holding the manager's lock. A newer election or a
 //! resignation may supersede the load at any time, so each step checks that the claim still holds.
-//!
-//! The result of a load is a *map* from each transactional id to its latest record. A *followed* log has an index that
-//! is kept current in the background, so its load can start from that index.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

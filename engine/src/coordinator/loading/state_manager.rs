@@ -1,10 +1,7 @@
 //! Tracks the partitions that this broker leads (Kafka's TransactionStateManager).
 //!
-//! This file handles elections and resignations, and routes each request to its partition's *shard*, which holds the
-//! loaded state and handles the partition's requests. `partition_load.rs` adds the loads.
-//!
-//! A request that arrives during a load can be *held*, which means that it waits for the load. A partition whose load
-//! has failed is *refused*, and its requests fail with CoordinatorNotAvailable.
+//! This file handles elections and resignations, and routes each request to its partition's shard. `partition_load.rs`
+//! adds the loads.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,12 +1,11 @@
 //! Sends the markers of decided transactions to the partitions' leaders (Kafka's TransactionMarkerChannelManager).
 //!
-//! A marker is the control record that commits or aborts a transaction in one partition. Each broker has a queue, or
-//! *channel*, with at most one request in flight. A marker that fails waits for a backoff and is then routed again,
-//! because its partition's leader may have changed. [`MarkerChannels::drive`] runs all of these steps.
+//! Each broker has a queue, or *channel*, with at most one request in flight. A marker that fails waits for a backoff
+//! and is then routed again, because its partition's leader may have changed. [`MarkerChannels::drive`] runs all of
+//! these steps.
 //!
-//! A *shard* serves one partition of `__transaction_state`. It hands over its *decided* transactions, those whose
-//! PrepareCommit or PrepareAbort record is acknowledged. Their markers are sent only while cluster metadata *confirms*
-//! that this broker leads the shard's partition.
+//! Each [shard](crate::coordinator::shard) hands over its decided transactions. Their markers are sent only while
+//! cluster metadata *confirms* that this broker leads the shard's partition.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;

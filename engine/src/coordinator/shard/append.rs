@@ -3,9 +3,6 @@
 //! A record passes through three steps: `enqueue`, `append_waiting` and `acknowledge`. Only the last one changes the
 //! id's state and responds, so no client sees a state that a failover could lose. `truncate_to` rolls back records that
 //! were appended but not yet acknowledged.
-//!
-//! A *shard* serves one partition of `__transaction_state`. An id that requests use is *decoded* into a numbered *slot*
-//! in the shard's memory. While the id has a record in flight, it is *pending* and accepts no other change.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;

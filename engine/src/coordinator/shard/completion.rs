@@ -1,9 +1,6 @@
 //! Completes decided transactions: hands their markers to the sender, then queues their final records.
 //!
-//! A transaction is *decided* once its PrepareCommit or PrepareAbort record is acknowledged. Its final record,
-//! CompleteCommit or CompleteAbort, may be written only after every partition has its marker.
-//!
-//! A *shard* serves one partition of `__transaction_state`, and keeps each id that is in use in a numbered *slot*.
+//! The final record, CompleteCommit or CompleteAbort, may be written only after every partition has its marker.
 
 use std::sync::Arc;
 

@@ -1,10 +1,9 @@
 //! Expires idle ids with tombstones (Kafka's removeExpiredTransactionalIds).
 //!
-//! A shard has two kinds of ids. The *decoded* ones, which requests have used, are in memory, each in a slot. The
-//! others are only in the *loaded map*, the index that the partition's replay built. Expiration visits the decoded ids
-//! first and then the map, whose ids it expires without giving them slots. It holds the shard's lock only briefly.
+//! Expiration visits the decoded ids first and then the loaded map, whose ids it expires without giving them slots. It
+//! holds the shard's lock only briefly.
 //!
-//! From before its tombstone is appended until that is acknowledged, an id is *pending* and accepts no other change.
+//! An id is pending from before its tombstone is appended until that is acknowledged.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,10 +1,10 @@
-//! Tracks the expiring ids that a shard has not decoded, and knows only from its loaded map (the replayed index).
+//! Tracks the expiring ids that a shard has not decoded, and knows only from its loaded map.
 //!
 //! Such an id is identified by the offset of its latest record, and a whole batch of tombstones changes state at once.
 //! Expiration therefore needs only 8 bytes per id, and holds the shard's lock only briefly.
 //!
-//! A batch is *pending* from `begin` until `end`, which acknowledges it or rolls it back. A request may *decode* one of
-//! its ids into a numbered *slot* in memory during that time, and the batch then remembers that slot.
+//! The ids of a batch are pending from `begin` until `end`, which acknowledges the batch or rolls it back. A request
+//! may decode one of them during that time, and the batch then remembers its slot.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,4 @@
-//! The transactional ids of a partition.
-//!
-//! Most ids are idle, and exist only in the *loaded map*: the index that the partition's replay built, which points
-//! at their latest records. An id that a request uses is *decoded* into a numbered *slot*, which from then on
-//! overrides the map. When a newer map has caught up with an idle id, its slot is *evicted*.
+//! The transactional ids of a partition: the loaded map, and the slots that override it.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -314,9 +310,8 @@ impl TransactionalIds {
         self.pruned_to.is_some()
     }
 
-    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. An id's *last epoch*, the one before
-    /// its latest bump, identifies a retried request. It is kept in `last_epochs` if the id was updated at or after
-    /// `retries_since_ms`, because its client may still retry.
+    /// Evicts the idle ids in `slots` whose latest record is in the loaded map. An id's last epoch is kept in
+    /// `last_epochs` if the id was updated at or after `retries_since_ms`, because its client may still retry.
     pub(super) fn evict(
         &mut self,
         slots: Range<usize>,

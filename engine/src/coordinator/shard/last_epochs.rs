@@ -1,7 +1,7 @@
 //! Remembers the last producer epoch of ids that were evicted from memory while their clients may still retry.
 //!
-//! The *last epoch* is the one before the latest bump, and it identifies a retried request. Records do not store it.
-//! It is nearly always absent or one below the current epoch, so one bit for each record is enough.
+//! Records do not store the [last epoch](crate::coordinator::state_machine). It is nearly always absent or one below
+//! the current epoch, so one bit for each record is enough.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,7 @@
 //! Answers ListTransactions for one partition, while requests continue.
 //!
-//! The listing combines the *loaded map*, the index that the partition's replay built, with the ids that requests have
-//! *decoded* into memory since. A decoded id has the newer state. When a newer map replaces the loaded one, the idle
-//! decoded ids are *evicted*: they are then only in the new map.
+//! The listing combines the loaded map with the decoded ids, which have the newer state. When a newer map replaces the
+//! loaded one, the evicted ids are only in the new map.
 
 use std::sync::Arc;
 

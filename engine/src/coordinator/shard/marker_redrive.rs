@@ -1,11 +1,9 @@
 //! Marker re-drive: a new leader resumes the transactions that its predecessor left unfinished.
 //!
 //! Each transaction in PrepareCommit or PrepareAbort is queued for [`Shard::take_decided`] again, so that its markers
-//! are resent under the new coordinator epoch. Open transactions are *decoded* from the *loaded map* (the replayed
-//! index) into memory, so that they can time out.
+//! are resent under the new coordinator epoch. Open transactions are decoded, so that they can time out.
 //!
-//! A *standby* keeps an index of the log current before the election, and also tracks the prepared transactions. A
-//! leader that starts from a standby therefore need not read them.
+//! A leader that starts from a standby need not read the [prepared transactions](super::prepared).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

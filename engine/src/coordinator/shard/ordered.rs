@@ -5,9 +5,8 @@
 //! must be durable before the next step. A store's journal keeps the appends of all logs in order, so here they can
 //! all be queued at once.
 //!
-//! An id with a change in flight is *pending*, and no request, timeout or expiration can touch it. Here the id stays
-//! pending from the first step to the last. The steps run on a copy of its state, which replaces the original once all
-//! three records are durable.
+//! No request, timeout or expiration can touch a pending id. Here the id stays pending from the first step to the last.
+//! The steps run on a copy of its state, which replaces the original once all three records are durable.
 //!
 //! The store calls `begin_ordered`, `decide` and `complete`, each followed by `queue_ordered`, and then
 //! `finish_ordered`.

@@ -1,5 +1,5 @@
-//! The prepared transactions, which a new leader must complete. A *standby*, which keeps an index of the log current
-//! before an election, also tracks these transactions, so that the new leader need not read them.
+//! The prepared transactions, which a new leader must complete. A standby tracks them before the election, so that the
+//! new leader need not read them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,11 +1,7 @@
 //! A shard's state and request handlers.
 //!
-//! A shard serves one partition of `__transaction_state`. It starts with only the *loaded map*: the index from each id
-//! to its latest record, which the partition's replay built. The first request for an id *decodes* that record into a
-//! numbered *slot* in memory. [`Shard::renew`] later adopts a newer map, and frees the slots of idle ids.
-//!
-//! An id with a record in flight is *pending*, and accepts no other change. A *standby* keeps an index of the log
-//! current in the background, and hands it to the shard as a newer map.
+//! A shard starts with only the loaded map, and decodes each id at its first request. [`Shard::renew`] later adopts a
+//! newer map, such as the standby's index, and evicts the idle ids.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;

@@ -1,7 +1,6 @@
 //! Aborts transactions that have timed out, and tells the coordinator when a shard's next timeout is due.
 //!
-//! A *shard* serves one partition of `__transaction_state`. Only the ids that it has *decoded* from its index into
-//! memory are checked, so every open transaction must be decoded first.
+//! Only decoded ids are checked, so every open transaction must be decoded first.
 
 use std::sync::atomic::Ordering;
 

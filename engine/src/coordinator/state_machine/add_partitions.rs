@@ -1,7 +1,6 @@
 //! AddPartitionsToTxn and AddOffsetsToTxn: start or extend a transaction.
 //!
-//! A change takes effect only when its record is acknowledged, and is *pending* until then. These requests do not
-//! change the producer, so they answer with `ProducerIdAndEpoch::NONE`.
+//! These requests do not change the producer, so they answer with `ProducerIdAndEpoch::NONE`.
 
 use super::{
     CoordinatorError, PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion,

@@ -1,10 +1,10 @@
 //! Decides a transaction's outcome: a client's EndTxn request, or an abort that the coordinator initiates.
 //!
 //! The decision is a PrepareCommit or PrepareAbort record. From transaction version 2 on, it also bumps the producer
-//! epoch. When the epochs are exhausted, the transactional id *rotates* to a new producer id.
+//! epoch, or rotates the producer id.
 //!
-//! A change takes effect only when its record is acknowledged, and is *pending* until then. The producer in a response
-//! is the one that the client must use next, and `ProducerIdAndEpoch::NONE` tells the client to keep its own.
+//! The producer in a response is the one that the client must use next, and `ProducerIdAndEpoch::NONE` tells the client
+//! to keep its own.
 
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{

@@ -1,8 +1,5 @@
-//! InitProducerId: a producer takes over a transactional id.
-//!
-//! The request bumps the producer epoch, which fences older producers. When the epochs are exhausted, the transactional
-//! id *rotates* to a new producer id instead. The id also remembers its *last epoch*, the one before the bump, to
-//! recognize a retry (KIP-360). A change is *pending* until its record is acknowledged.
+//! InitProducerId: a producer takes over a transactional id. The request bumps the producer epoch, or rotates the
+//! producer id.
 
 use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH, NO_TIMESTAMP};
 use super::{

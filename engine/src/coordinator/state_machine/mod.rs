@@ -11,7 +11,11 @@
 //! | all markers written | [`Completion::transit`] | the final record, to append and complete |
 //! | id idle | `expire`, `end_expiry` | whether to remove it |
 //!
-//! While a record is in flight the transaction is *pending*, and requests get the retriable ConcurrentTransactions.
+//! A change takes effect only when its record is acknowledged. Until then the id is *pending*: it accepts no other
+//! change, and requests get the retriable ConcurrentTransactions.
+//!
+//! A bump of the producer epoch fences older producers. The id remembers its *last epoch*, the one before the bump, to
+//! recognize a retried request (KIP-360). When the epochs are exhausted, the id *rotates* to a new producer id instead.
 //!
 //! Read `state_machine.rs` (the fields) and `transition.rs` first. Then follow a transaction through
 //! `init_producer_id.rs`, `add_partitions.rs`, `end_transaction.rs` and `completion.rs`. `record.rs` encodes the state.

@@ -1,7 +1,6 @@
 //! Converts between the state of a transactional id and the value of its record in `__transaction_state`.
 //!
-//! An id's *last epoch* is its producer epoch before the latest bump, and identifies a retried request. Kafka 4.4 does
-//! not store it, so a record has it only if the id's loaded record did.
+//! Kafka 4.4 does not store an id's last epoch, so a record has it only if the id's loaded record did.
 
 use super::state_machine::NO_EPOCH;
 use super::{PartitionSet, TransactionStateMachine, TransactionVersion};

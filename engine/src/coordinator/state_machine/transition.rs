@@ -1,7 +1,6 @@
 //! State transitions: which are valid, and how one is prepared, checked and rolled back.
 //!
-//! A transition takes effect only when its record is acknowledged. Until then the id is *pending*, and a
-//! [`TransitMetadata`] holds the state that it will get.
+//! While an id is pending, a [`TransitMetadata`] holds the state that it will get.
 
 use super::state_machine::NO_TIMESTAMP;
 use super::{

@@ -1,8 +1,8 @@
 //! Verification of one partition directory: its file names, its small files, its log with the indexes and snapshots,
 //! and finally whether the log ends where the checkpoints say.
 //!
-//! `RootOffsets` are the offsets in the checkpoint files of the partition's log directory. A directory is *held* if a
-//! running broker has locked it.
+//! `RootOffsets` are the offsets in the checkpoint files of the partition's log directory. Some checks depend on
+//! whether that directory is [held](crate::log_dir::LogDir::is_held).
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;

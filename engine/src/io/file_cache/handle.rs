@@ -1,5 +1,5 @@
 //! The handle that a [`FileCache`](super::FileCache) returns. Each call gets the open file from the pool, which reopens
-//! it if it was closed. State that must survive a close is in the handle's *slot*, which the pool shares.
+//! it if it was closed. State that must survive a close is in the handle's slot in the [pool](super::pool).
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read};

@@ -1,8 +1,6 @@
 //! Reads idle producers from the recovery checkpoint on demand, and rebuilds the producers of a damaged block.
 //!
-//! The recovery checkpoint is a file with the producer state at a flushed offset of a log. It stores the *idle*
-//! producers, which have no open transaction, in blocks. Opening a log may leave the blocks unread until they are
-//! needed.
+//! Opening a log may leave the checkpoint's blocks unread until they are needed.
 //!
 //! A rebuild starts from the newest snapshot up to the checkpoint's offset, and replays the batches from there to that
 //! offset. It either finds all producers of the block, or fails. The following steps could remove that snapshot, those

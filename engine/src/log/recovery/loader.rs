@@ -4,7 +4,7 @@
 //! 2. A segment is recovered if its index files are missing or contradict its batches.
 //! 3. After an unclean shutdown, the segment that holds the recovery point and all later segments are *unclean*, and
 //!    are recovered too. If one must be truncated, the segments after it are deleted. If the log has a valid recovery
-//!    checkpoint (a flushed point inside a segment) and the opener allows it, the scan *resumes* at that point.
+//!    checkpoint and the opener allows it, the scan starts there.
 //! 4. Overlapping segments are repaired.
 //! 5. Leader epochs and producer snapshots after the log end are removed. The producer state is rebuilt from the
 //!    newest snapshot and the batches after it.
@@ -12,9 +12,9 @@
 //! This file has steps 1 and 4, and selects the segments for steps 2 and 3. `loader/scan.rs` recovers one segment, and
 //! `loader/finish.rs` has step 5.
 //!
-//! A *store* is a set of logs with a shared journal, which records how far each log was acknowledged. A store refuses
-//! any repair that would change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit
-//! can look like a torn write, an overlap or an offset overflow, and the repair would lose valid records.
+//! A store's [journal](crate::journal) records how far each log was acknowledged. A store refuses any repair that would
+//! change acknowledged bytes. Batch lengths and base offsets have no checksum, so a flipped bit can look like a torn
+//! write, an overlap or an offset overflow, and the repair would lose valid records.
 
 mod finish;
 mod scan;

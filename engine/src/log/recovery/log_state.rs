@@ -20,7 +20,7 @@ pub struct LogState {
     pub now_ms: i64,
 }
 
-/// The caller that opens a log. A *store* is a set of logs with a shared journal, through which their writes go.
+/// The caller that opens a log.
 ///
 /// With `resumes`, recovery starts its scan at the log's recovery checkpoint instead of at the start of a segment. The
 /// caller must then have synced the log directory.

@@ -1,5 +1,9 @@
 //! Opens a log, and repairs what a crash has left.
 //!
+//! The *recovery checkpoint* is a file with a flushed position in a segment and the producer state there, from which a
+//! scan can resume. It stores the producers without an open transaction as [idle](crate::producer_state) ones, in
+//! blocks that are read on demand. A scan also takes [savepoints](super::savepoints).
+//!
 //! Start with `open`, and then `loader`, which has the steps. The steps use `temporary_files`, `split` and `overlap` for the
 //! segment files, `first_epochs` for the leader epochs, and `producer_state` and `cleaned_transactions` for the producers.
 //! `recovery_checkpoint` and `checkpoint_source` let a recovery skip most of the active segment.

@@ -64,10 +64,9 @@ impl Log {
         // Kafka checkpoints the log start offset of every tiered partition.
         let may_be_tiered =
             state.log_start_offset.is_some() && topic_partition.topic != TRANSACTION_STATE_TOPIC;
-        // A store keeps a *witness file* in its transaction log. The file is named like a deleted segment, so any other
-        // program that opens the log removes it. As long as it exists, the store knows that no write has bypassed its
-        // journal. So the store's own open must keep its witness files; it has already removed the outdated ones. In
-        // any other partition, a witness file is left from a topic's deletion, and is removed.
+        // A store keeps a witness file in its transaction log; see `log_dir::journal_recovery`. The file is named like
+        // a deleted segment, but the store's own open must keep it, and has already removed the outdated ones. In any
+        // other partition, a witness file is left from a topic's deletion, and is removed.
         let witnesses: &[&str] = match opener {
             Opener::Store { .. } if topic_partition.topic == TRANSACTION_STATE_TOPIC => {
                 &[OPENING_WITNESS, WITNESS]

@@ -19,8 +19,8 @@
 //!
 //! - A u32 at position 68 has the size of the header, so the later fields start 4 bytes further on.
 //! - The producers with an open transaction are in the header, as a u64 size and a snapshot of that size.
-//! - The other producers are *idle*, and are stored as a tree of blocks (see `producer_state/blocks.rs`). The tree's
-//!   root ends the header. A *link* follows, and then the blocks.
+//! - The other producers are stored as a tree of blocks (see `producer_state/blocks.rs`). The tree's root ends the
+//!   header. The link to the newest [update](crate::checkpoint::Updatable) follows, and then the blocks.
 //! - The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks and a whole new header,
 //!   and points the link at that header. If the link is damaged, the first header is used. That is safe, because all
 //!   headers of a file are for the same segment.

@@ -1,5 +1,4 @@
-//! Detects which *CPU paths* (instruction sets) this machine supports, and runs a loop in the version that was compiled
-//! for one.
+//! Detects which CPU paths this machine supports, and runs a loop in the version that was compiled for one.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,7 +1,8 @@
 //! Run-time selection of CPU-specific code.
 //!
 //! A release runs on any CPU of its architecture. Hot loops are written once, as [`Work`] over the [`Cpu`] trait, and
-//! compiled again for each instruction set. [`CpuKind`] selects the version to run.
+//! compiled again for each instruction set. Each version is a *CPU path*: AVX-512, AVX2, NEON or portable. [`CpuKind`]
+//! selects the one to run.
 //!
 //! Read `ops` for the traits, `portable` for their simplest implementation, and then `dispatch`.
 

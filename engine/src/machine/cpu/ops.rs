@@ -1,5 +1,5 @@
-//! The vector operations that hot loops are built from. Each *CPU path* (AVX-512, AVX2, NEON or portable) implements
-//! them in [`Cpu`], and a loop is written once as a [`Work`].
+//! The vector operations that hot loops are built from. Each CPU path implements them in [`Cpu`], and a loop is written
+//! once as a [`Work`].
 
 use super::loops::Loop;
 use crate::machine::crc::Padded;

@@ -1,8 +1,7 @@
 //! Applies the updates from one chunk of `__consumer_offsets` to a table of offsets, in a way that overlaps their cache
 //! misses.
 //!
-//! An *update* is one record. The table's hash *buckets* point to *rows*. A row holds up to 16 neighbouring partitions
-//! of a group's topic, and points to a *cell* with each partition's value. This file has the effect of this loop:
+//! This file has the effect of this loop:
 //!
 //! ```text
 //! for each update:
@@ -20,8 +19,8 @@
 //!
 //! A table that fits the cache needs only two stages. Its rows are guessed in one short loop, and updated in a second.
 //!
-//! Both variants use the table's *fast path*, which declines an unusual update, such as one that needs a new row. That
-//! update takes the *slow path*, the two calls shown above, and then the fast path continues.
+//! Both variants use the table's [fast path](super::common), which declines an unusual update, such as one that needs a
+//! new row. That update takes the slow path, the two calls shown above, and then the fast path continues.
 
 use std::io;
 

@@ -1,7 +1,6 @@
 //! Fills the map of a partition of `__consumer_offsets`, with chunks from any number of threads.
 //!
-//! A *chunk* is the part of the log that one thread scans at a time. Each of its records is an *update*. The updates of
-//! transactions that are still undecided are held back, and the others are applied.
+//! The updates of transactions that are still undecided are held back, and the others are applied.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

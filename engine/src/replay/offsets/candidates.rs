@@ -1,6 +1,6 @@
-//! The records that one thread has read from `__consumer_offsets` and not yet applied. Each record becomes an *update*.
-//! Each transactional batch or marker also becomes an *event*. The events decide which transactional updates are
-//! committed.
+//! The records that one thread has read from `__consumer_offsets` and not yet applied. Besides the update for each
+//! record, there is an *event* for each transactional batch or marker. The events decide which transactional updates
+//! are committed.
 
 use super::repeats::RepeatFilter;
 use super::shape::Shapes;

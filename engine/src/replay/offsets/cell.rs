@@ -1,12 +1,11 @@
-//! A *cell* holds the newest value and the newest tombstone of one key of `__consumer_offsets`.
+//! The formats of compact and full cells.
 //!
-//! An offset commit without metadata has 24 bytes, its *head*. Since Kafka 4.1 the topic id adds a *tail* of 18 bytes,
-//! which is the same for all partitions of the topic. So the tail is stored only once, in the *row* that the key shares
-//! with neighbouring partitions, and a *compact* cell has only the head. Any other value, and any key with a tombstone,
-//! has a *full* cell. A value is *live* unless a tombstone follows it in the log.
+//! An offset commit without metadata has 24 bytes, which are the head. Since Kafka 4.1 the topic id adds a suffix of 18
+//! bytes, which is the same for all partitions of the topic. Such values fit a compact cell. Any other value, and any
+//! key with a tombstone, needs a full cell.
 //!
-//! A *rank* is a log offset plus one, so that 0 means none. A *unit* is 32 bytes, and the `units` field is a full
-//! cell's size. Byte 8 is the length of a compact value, or 0 in a full cell.
+//! A *unit* is 32 bytes, and the `units` field is a full cell's size. Byte 8 is the length of a compact value, or 0 in
+//! a full cell.
 //!
 //! ```text
 //!          0          8      9      12       16         24     28          32

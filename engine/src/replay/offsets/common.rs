@@ -1,11 +1,6 @@
 //! The fast path for applying the usual update to a table of offsets: a commit whose row exists, and whose value is new
 //! or keeps its length.
 //!
-//! A *row* holds up to 16 neighbouring partitions of a group's topic. It has a *column* for each, with a pointer to the
-//! *cell* that holds the partition's value. Rows and cells are stored in one buffer, the *arena*, and the slots of the
-//! hash buckets point to the rows. A *compact* cell stores only the start of its value, the *head*, and shares the rest
-//! with its row. A *full* cell stores the whole value.
-//!
 //! For the usual commits, this has the effect of [`OffsetTable::update`](super::table::OffsetTable::update). But it
 //! calls no function, and it reads through *views*: slices of a fixed size. It accepts only keys and values of up to
 //! 255 bytes, so the compiler can prove that every index is within the view, and omits the bounds checks.

@@ -1,6 +1,6 @@
 //! Reads and writes the numbers inside the hash table of committed offsets.
 //!
-//! The table stores its keys in *rows* and its values in *cells*. Both are plain bytes in one large buffer.
+//! Rows and cells are plain bytes in the table's arena.
 
 use crate::types::Offset;
 

@@ -1,8 +1,7 @@
 //! Lets a group coordinator read a replayed map of offsets by group, without copying it.
 //!
-//! The map consists of one or more hash tables. They store *rows* of up to 16 partitions of one group's topic, with a
-//! *column* for each partition. A row can be found only by the hash of its whole key. So to list a group's offsets,
-//! this file adds a small index from the hash of each group id to its rows.
+//! The map consists of one or more hash tables. A row can be found only by the hash of its whole key. So to list a
+//! group's offsets, this file adds a small index from the hash of each group id to its rows.
 
 use std::collections::HashSet;
 use std::num::NonZero;
@@ -33,9 +32,9 @@ pub(crate) struct GroupedMap {
     indexes: Vec<Vec<IndexEntry>>,
 }
 
-/// An entry for one row. The upper half is the *tag*, 32 bits of the hash of the row's group id, so that entries sort
-/// by tag. The lower half is the position of the row. This is the format of the table's [slots](super::slot) with the
-/// halves swapped.
+/// An entry for one row. The upper half is a tag from the hash of the row's group id, so that entries sort by tag. The
+/// lower half is the position of the row. This is the format of the table's [slots](super::slot) with the halves
+/// swapped.
 type IndexEntry = u64;
 
 #[inline]

@@ -1,9 +1,8 @@
 //! [`OffsetMap`], the loaded offsets and groups of one partition of `__consumer_offsets`, and the values that it
 //! returns.
 //!
-//! The map keeps records undecoded, in *rows* of up to 16 partitions of one group's topic, with a *cell* for each
-//! partition's newest value and tombstone. A value is *live* unless a tombstone follows it in the log. The record of a
-//! group, and that of each member, has a row to itself with one cell. A query decodes only what it returns.
+//! The map keeps records undecoded. The record of a group, and that of each member, has a row to itself with one cell.
+//! A query decodes only what it returns.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

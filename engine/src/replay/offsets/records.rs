@@ -1,7 +1,6 @@
-//! The slow path that reads any batch of `__consumer_offsets`. Each record becomes an *update* of one key in the map's
-//! table.
+//! The slow path that reads any batch of `__consumer_offsets` into updates.
 //!
-//! That table has three kinds of keys, all in Kafka's format:
+//! The hash table has three kinds of keys, all in Kafka's format:
 //!
 //! | key | value | deleted by |
 //! |---|---|---|
@@ -9,8 +8,8 @@
 //! | the key of a classic group, used for a group of any type | the record type, and the metadata if the group is classic | the tombstone of the group |
 //! | the key of a member, in the other types of group | empty | its tombstone |
 //!
-//! The table puts keys that differ only in their last four bits into one *row*. That suits offset commits, whose keys
-//! end with the partition. The other two kinds have [`OWN_ROW`] appended, so that each key gets a row of its own.
+//! Keys that differ only in their last four bits share a [row](super::row). That suits offset commits, whose keys end
+//! with the partition. The other two kinds have [`OWN_ROW`] appended, so that each key gets a row of its own.
 
 use std::ops::Range;
 
@@ -197,9 +196,9 @@ fn read_control_record(
 }
 
 impl Candidates for OffsetCandidates {
-    /// The size of a *step*: the bytes to scan before the updates are applied. A short step keeps its records in the L2
-    /// cache until then. But the end of each step copies the commits of all open transactions. If those are many, it is
-    /// faster to scan the whole range that the thread has claimed in one step.
+    /// The size of a [step](crate::scan) of the scan, in bytes. A short step keeps its records in the L2 cache until
+    /// then. But the end of each step copies the commits of all open transactions. If those are many, it is faster to
+    /// scan the whole range that the thread has claimed in one step.
     fn step_bytes(&self) -> usize {
         if self.ended.copies.updates.len() < HELD_UPDATES_MAX { SHORT_STEP_BYTES } else { usize::MAX }
     }

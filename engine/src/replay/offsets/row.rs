@@ -1,11 +1,8 @@
-//! A *row* stores once what the offset commits of up to 16 neighbouring partitions have in common.
+//! The format of a row.
 //!
-//! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a *row*,
-//! and those bits are the *column* of each. The row has one copy of the group, the topic and the topic id, and takes
-//! one slot of the hash table. The row's *width* is the number of columns that it has space for.
-//!
-//! Each column points to a *cell* with that partition's value. The usual, *compact* cell has only the start of the
-//! value, its *head*. The end of the value, with the topic id, is the same for all columns, and is the row's *tail*.
+//! The key of an offset commit ends with the partition. Keys that differ only in their last four bits share a row, and
+//! those bits select the column. The row has one copy of the group, the topic and the topic id, and takes one slot of
+//! the hash table. The row's *width* is the number of columns that it has space for.
 //!
 //! A row is laid out like this. The constants below describe its fields.
 //!

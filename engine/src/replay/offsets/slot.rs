@@ -1,8 +1,7 @@
 //! A slot of the hash table of offsets, packed into 64 bits.
 //!
-//! A slot points to a *row*, which stores a key in the table's one large buffer. The upper half of the slot is the
-//! row's position in that buffer, divided by `UNIT`. The lower half is the *tag*: 32 bits of the row's hash. An empty
-//! slot is 0.
+//! The upper half of the slot is a row's position in the arena, divided by `UNIT`. The lower half is the *tag*: 32 bits
+//! of the row's hash. An empty slot is 0.
 
 use super::fields::UNIT;
 

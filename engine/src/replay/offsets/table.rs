@@ -1,18 +1,11 @@
 //! The hash table from the keys of `__consumer_offsets` to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight [slots](super::slot). A slot has a *tag* of 32 hash bits, and the position of a
-//! [row](super::row). A row stands for up to 16 keys that differ only in the partition. It has a *column* for each,
-//! with the position of the [cell](super::cell) that holds the key's value. The row's *width* is its number of columns.
+//! A bucket is a cache line of eight [slots](super::slot). A slot points to a [row](super::row), and each of the row's
+//! columns to a [cell](super::cell).
 //!
-//! A *compact* cell has only the start of the value, and shares the end, the *tail*, with the other cells of its row. A
-//! *full* cell has the whole value, and can also record a tombstone.
-//!
-//! Updates arrive in any order. So each value and tombstone has a *rank*, its log offset plus one, and the higher wins.
-//! A value is *live* unless a tombstone has a higher rank.
-//!
-//! Rows and cells are appended to one buffer, the *arena*. Faulting in its fresh pages is the largest cost of loading a
-//! compacted log. Nothing is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to
-//! grow by at least half.
+//! Rows and cells are appended to the arena. Faulting in its fresh pages is the largest cost of loading a compacted
+//! log. Nothing is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to grow by
+//! at least half.
 
 use std::io;
 use std::sync::atomic::Ordering;

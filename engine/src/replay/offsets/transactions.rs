@@ -1,7 +1,6 @@
 //! Matches transactional offset commits with their markers, while the chunks of the log arrive in any order.
 //!
-//! A *chunk* is the range of the log that one thread scans at a time, and an *update* is one of its records. The
-//! producer's next marker decides a commit, and is usually in the same chunk. What a chunk leaves undecided is
+//! The producer's next marker decides a commit, and is usually in the same chunk. What a chunk leaves undecided is
 //! summarized as a [`LogSpan`], which has two things for each producer:
 //!
 //! - its first marker, which decides its commits before the span;

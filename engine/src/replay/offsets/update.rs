@@ -1,7 +1,6 @@
-//! An *update*: a record of `__consumer_offsets` that has been read and not yet applied to the map.
+//! The update that is made from each record of `__consumer_offsets`.
 //!
-//! It does not own its key and value. They are either in the *window*, the scanned bytes of the log, or in a buffer of
-//! copies.
+//! It does not own its key and value. They are either in the scan's window or in a buffer of copies.
 
 use crate::types::Offset;
 
@@ -27,7 +26,7 @@ pub(super) enum Effect {
 /// A record, by the position of its key in a buffer. Its value starts `gap` bytes after the end of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Update {
-    /// The hash of the key's *row*, the entry of the map that the key shares with up to 15 neighbouring partitions.
+    /// The hash of the key's row.
     pub(super) hash: u64,
     pub(super) offset: Offset,
     pub(super) key_at: u32,

@@ -1,5 +1,14 @@
-//! The load of `__transaction_state`. An id's state is that of its record with the highest address (its byte position
-//! in the log), so threads can apply the chunks of a partition in any order.
+//! The load of `__transaction_state`. It builds on [`scan`](crate::scan), which explains chunks, windows, candidates
+//! and addresses. An id's state is that of its record with the highest address, so threads can apply the chunks of a
+//! partition in any order.
+//!
+//! That newest record of an id is *live*, and the *live bytes* are the total size of those records. A record's
+//! *location* is the address of its batch, its *ordinal* (its index in that batch), and its state. A state is *final*
+//! if the coordinator has nothing left to do in it, and a transaction in any other state is *unfinished*. An id is
+//! *canonical* if it has the bytes that Kafka would write back, with malformed UTF-8 replaced by U+FFFD.
+//!
+//! A *layer* is the finished index of one range of the log, usually all of it. A map is a *stack* of layers: a load
+//! that continues from earlier state adds an *upper* layer, which overrides the ones below it.
 //!
 //! The directories follow the data:
 //!

@@ -1,8 +1,7 @@
 //! Checks that a checkpoint which stores no byte positions still belongs to its log.
 //!
-//! A checkpoint is saved state that was derived from the log up to some offset. If it stores no byte positions, it
-//! stays valid when earlier segments are compacted. So it records the identity of only one segment: the one with the
-//! last batch that the checkpoint covers. That identity is its *anchor*.
+//! A checkpoint without byte positions stays valid when earlier segments are compacted. So it records the identity of
+//! only one segment: the one with the last batch that the checkpoint covers. That identity is its *anchor*.
 
 use std::sync::Arc;
 

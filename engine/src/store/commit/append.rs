@@ -1,8 +1,8 @@
 //! Appends the records of a large or replicated commit, which is step 2 of a [commit](super::commit).
 //!
 //! The next step, PrepareCommit, must never survive a crash that loses one of the records. So this step ends only when
-//! every record batch is *settled*: it is durable, or has its place in the store's *journal*, a queue that makes
-//! appends durable in their order. A large batch may *bypass* the journal, and then needs a sync of its segment.
+//! every record batch is *settled*: it is durable, or has its place in the journal. A large batch that bypasses the
+//! journal needs a sync of its segment.
 
 use std::collections::VecDeque;
 

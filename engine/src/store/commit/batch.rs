@@ -5,8 +5,7 @@
 //! [`commit`](crate::store::commit) module says why their order makes a commit atomic. Here, *batch* means the group of
 //! commits, and Kafka's batches are called *record batches*.
 //!
-//! Each step *queues* its appends in the store's *journal*, which makes appends durable in their order. A *shard* is
-//! the part of the coordinator that serves one partition of `__transaction_state`.
+//! Each step queues its appends in the journal.
 //!
 //! A *small* commit takes all five steps here. A *large* commit has taken step 1 alone and appended its own records,
 //! and joins a batch for steps 3 to 5. A commit may have *reads*: keys and offsets that must be unchanged when it
@@ -69,7 +68,7 @@ pub(crate) enum Submission {
     Check(Box<TransactionReads>),
 }
 
-/// A *verdict*: the result of a batch for one commit.
+/// The verdict on one commit.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum CommitVerdict {
     /// All steps are durable. The commit's `result` says whether it was committed or aborted.

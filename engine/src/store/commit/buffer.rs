@@ -3,8 +3,8 @@
 //! Everything that a log could reject is checked here, when a record is added, so that a commit does not fail halfway.
 //! The batch headers are filled in last, which is called *sealing*.
 //!
-//! A `Write` has the records for one partition, as a list of *runs*. A run is one buffer, which the log gets in one
-//! append. It holds several small batches, or a single batch if the topic is compressed.
+//! A `Write` has the records for one partition, as a list of [`AppendBuffer`]s. The log gets each buffer in one append.
+//! A buffer holds several small batches, or a single batch if the topic is compressed.
 
 use std::ops::Range;
 use std::sync::Arc;

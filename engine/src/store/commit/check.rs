@@ -4,8 +4,8 @@
 //! holds the store's `roles` lock exclusively until the commit's records and markers are in their logs. Every append
 //! needs that lock, so no append comes between the check and the commit.
 //!
-//! A transaction reads keys from a *table*, the latest value of each key in a topic. It may also expect a partition to
-//! have no records at or after an offset. The check must find every record that precedes the commit:
+//! A transaction reads keys from a [table](crate::store::table). It may also expect a partition to have no records at
+//! or after an offset. The check must find every record that precedes the commit:
 //!
 //! | the record | is found in |
 //! |---|---|

@@ -6,8 +6,7 @@
 //! | [`commit_large`] | otherwise | the journal, and a sync of the records that bypass it |
 //! | [`commit_replicated`] | with replicas or a marker transport | each step waits for the previous one's acknowledgement |
 //!
-//! The *journal* is the store's queue in front of all logs, which makes appends durable in their order. A
-//! [`CommitBatch`] is a group of concurrent commits that share one sync. If the transaction has read, the batch
+//! A [`CommitBatch`] is a group of concurrent commits that share one sync. If the transaction has read, the batch
 //! [checks](super::check) the reads before step 1, or for a large commit before step 3.
 //!
 //! # Why a crash never shows half of a commit

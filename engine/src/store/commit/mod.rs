@@ -1,5 +1,9 @@
 //! Commits: from the buffered records of a transaction to its markers.
 //!
+//! Commits rely on the [journal](crate::journal), which makes appends durable in their order, and on the coordinator's
+//! [shards](crate::coordinator::Shard). A *claim* is a lock on topics, which keeps conflicting commits from
+//! overlapping. Concurrent commits run as one batch, and each gets a *verdict*, its result in that batch.
+//!
 //! Start with `commit`, which explains the five steps of a commit and why a crash never shows half of one. Then read,
 //! in the order of the data:
 //!

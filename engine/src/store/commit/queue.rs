@@ -1,8 +1,7 @@
 //! Commit batching: which commits share a [`CommitBatch`], and which thread runs it.
 //!
 //! One batch runs at a time. A blocking commit that finds no batch running runs alone, on its own thread. All other
-//! commits wait here, and the store's `commit` thread runs them together as the next batch. Each commit gets a
-//! *verdict*, its result in that batch.
+//! commits wait here, and the store's `commit` thread runs them together as the next batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,7 +38,7 @@ pub(crate) enum ReadCheck {
 /// The queue through which all commits of a store pass.
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
-    /// The *claims* of commits: locks on topics, which keep conflicting commits from overlapping.
+    /// The claims that commits have on topics.
     pub(crate) admission: Arc<Admission>,
     /// Finds out which of the transactions that wait for an exclusive claim are still being polled.
     pub(crate) roll_call: RollCall,

@@ -4,10 +4,9 @@
 //! without a gap, because a gap may have held a tombstone or a marker. After a gap, a truncation of applied records or
 //! a change of the log start offset, the partition is loaded again.
 //!
-//! A load resumes from the partition's checkpoint and applies the records after it, the *tail*. Without a usable
+//! A load resumes from the partition's checkpoint and applies the [tail](crate::checkpoint). Without a usable
 //! checkpoint it replays the whole log. A checkpoint's blocks are read on demand, so damage may show late, and then
-//! also causes a replay. *Replay* is the engine's bulk load of a log, which is much faster per record than applying the
-//! records one by one.
+//! also causes a replay. A [replay](mod@crate::replay) is much faster per record than applying the records one by one.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

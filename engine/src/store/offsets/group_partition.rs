@@ -1,8 +1,7 @@
 //! [`GroupPartition`]: the reads and writes that a group coordinator makes on one loaded partition of
 //! `__consumer_offsets`.
 //!
-//! An offset that a transaction has committed is *pending* until the transaction's marker. A `GroupPartition` wraps a
-//! *shard*, which serves the partition during one leadership, and has the lock on its in-memory state.
+//! A `GroupPartition` wraps a [shard](super::shard), which has the lock on the partition's in-memory state.
 
 use std::fmt;
 use std::sync::Arc;

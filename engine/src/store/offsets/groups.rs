@@ -1,8 +1,6 @@
 //! The consumer groups of one partition of `__consumer_offsets`, and how each record changes them (Kafka's
 //! `OffsetMetadataManager`).
 //!
-//! An offset that is committed in a transaction is *pending* until the transaction's marker commits or discards it.
-//!
 //! The committed offsets may come from a checkpoint file whose blocks are read on demand. So a query must first `read`
 //! the part that it needs, and that read may find the checkpoint damaged.
 

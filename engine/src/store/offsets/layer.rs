@@ -3,8 +3,7 @@
 //! A query looks at the changes first, and then at the state below. So applying a record never modifies the large
 //! state. A [merge](super::merge) later folds the changes into it.
 //!
-//! The result of a merge is a tree of blocks, whose leaves have the groups. A block is *unwritten* until a checkpoint
-//! has stored it.
+//! The result of a merge is a [tree](super::tree), whose new blocks stay in memory until a checkpoint has stored them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;

@@ -9,8 +9,8 @@
 //! So requests wait only for steps 1 and 3, which copy no committed offset. Only one merge runs at a time. In the
 //! background, steps 2 and 4 are throttled, and end when the store stops or the topic is deleted.
 //!
-//! The *tail* is the part of the log after the checkpoint, which the next load has to apply. A checkpoint's *anchor*
-//! identifies the segment of its last batch, and ties the checkpoint to this log.
+//! The checkpoint shortens the [tail](crate::checkpoint) that the next load has to apply, and its
+//! [anchor](crate::scan::checkpoint::anchor) ties it to this log.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

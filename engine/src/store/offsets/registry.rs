@@ -1,7 +1,7 @@
 //! Keeps track of a store's partitions of `__consumer_offsets`, and runs the background jobs that keep them current.
 //!
-//! Every partition has an in-memory state that follows its log. A partition that this store leads also has a *shard*,
-//! which serves requests for as long as that leadership lasts.
+//! Every partition has an in-memory state that follows its log. A partition that this store leads also has a
+//! [shard](super::shard).
 
 use std::collections::BTreeMap;
 use std::num::NonZero;

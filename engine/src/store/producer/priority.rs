@@ -4,7 +4,7 @@
 //!
 //! - The *turn*. The commits of one producer run one at a time, and the transaction takes the next place among them.
 //!   A `RunningCommit` is such a place, and a `Holder` is the state that the producer's clones share.
-//! - An exclusive *claim* on the topics, which makes the commits of other producers wait.
+//! - An exclusive [claim](crate::store::commit) on the topics, which makes the commits of other producers wait.
 //!
 //! The user's closure runs while the transaction has both, and the closure may itself commit or never return. So
 //! priority lasts only for a limited time, the *lease*. When the lease expires, the other commits continue, and the
@@ -14,8 +14,8 @@
 //! example because the task awaits one of the commits that now wait. A whole lease would then be wasted. So the future
 //! first gets an *offer*, a much shorter lease. The real lease starts only if the future is polled during the offer.
 //!
-//! When an offer expires, a *roll call* wakes all waiting futures, to find out which of them are still polled. Each
-//! future records its answers in its `Attendance`, and one that does not answer gets no offer.
+//! When an offer expires, a [liveness check](super::liveness) finds out which of the waiting futures are still polled.
+//! The others get no offer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

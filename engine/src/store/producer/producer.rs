@@ -3,7 +3,7 @@
 //! A transaction only buffers its records. Its commit hands them to the store's `commit` module, either on the caller's
 //! thread or on the store's.
 //!
-//! A *position* is a consumer's offset that a transaction commits along with its records.
+//! A transaction can also commit a consumer's [positions](crate::store::offsets) along with its records.
 
 use std::collections::btree_map::Entry;
 use std::ops::Range;

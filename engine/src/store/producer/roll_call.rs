@@ -1,9 +1,9 @@
 //! Finds out which of the futures that wait for [priority](super::priority) are still polled.
 //!
-//! When a future's priority is ready, it gets an *offer*: a short time in which it must be polled, while other commits
-//! wait. A task that has stopped polling one future has often stopped polling many, as with a buffered stream. The
-//! other commits would then wait for each of those offers to expire in turn. So one expired offer starts a *roll call*,
-//! which wakes all waiting futures. A future that does not answer gets no offer.
+//! Other commits wait while a future has an offer of priority. A task that has stopped polling one future has often
+//! stopped polling many, as with a buffered stream. The other commits would then wait for each of those offers to
+//! expire in turn. So one expired offer starts a *liveness check*, which wakes all waiting futures. A future that does
+//! not answer gets no offer.
 
 use std::sync::atomic::Ordering;
 

@@ -1,8 +1,7 @@
 //! [`Producer::transact`], which repeats a transaction after a conflict.
 //!
-//! The first few attempts are plain transactions. Later attempts run with [priority](super::priority): other commits on
-//! the same topics wait for a limited time, the *lease*, so that the transaction does not starve. An async call first
-//! gets an *offer* of priority, which expires unless its future is polled soon.
+//! The first few attempts are plain transactions. Later attempts run with [priority](super::priority), so that the
+//! transaction does not starve. That module explains leases and offers.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -14,8 +14,7 @@
 //!
 //! A broker or an older release may have used the directory since, and ignored the change. Its records must not be
 //! lost. So a new partition is kept if it has records. A deleted topic is kept if it now has another id, or if another
-//! program has opened it since the deletion began. The *witness file* shows that: a deletion puts this file in each
-//! partition, and any other program deletes the file when it opens the partition.
+//! program has opened it since the deletion began. To detect that, a deletion puts a witness file in each partition.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;

@@ -1,7 +1,8 @@
 //! Opening a directory: the checks that refuse it, and the work that a crash left unfinished.
 //!
-//! Start with `recovery`, which has the steps. The store's *journal* is a write-ahead log for all partitions, and shows
-//! how far each log must reach. The comparison with the journal is in `log_dir/journal_recovery`.
+//! Start with `recovery`, which has the steps. The store's [journal](crate::journal) shows how far each log must reach.
+//! The comparison with the journal is in [`journal_recovery`](crate::log_dir::journal_recovery), which also explains
+//! the witness file.
 //!
 //! | file | job |
 //! |---|---|

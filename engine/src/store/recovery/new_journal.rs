@@ -1,10 +1,7 @@
 //! Starts the journal that takes over from the one of the previous run.
 //!
-//! Besides records, the journal stores *facts*: copies or checksums of small files, with which recovery checks those
-//! files.
-//!
-//! The *witness* is an empty file that any other program deletes when it opens the log. If the next open still finds
-//! the witness, no other program has written to the logs, so the journal is up to date.
+//! The new journal gets the [facts](crate::journal) with which recovery checks the small files. The
+//! [witness file](crate::log_dir::journal_recovery) tells the next open whether that journal is still up to date.
 
 use std::num::NonZero;
 use std::sync::Arc;

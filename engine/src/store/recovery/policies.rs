@@ -1,5 +1,5 @@
-//! Records in the journal the settings that delete records or expire ids, so that the next open can detect a damaged
-//! settings file before it acts on it. The journal calls such a record a *fact*.
+//! Records the settings that delete records or expire ids as [facts](crate::journal) in the journal, so that the next
+//! open can detect a damaged settings file before it acts on it.
 
 use crate::journal::Fact;
 use crate::log_dir::{LogManager, expirations, policy_checksum};

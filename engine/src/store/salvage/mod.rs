@@ -1,8 +1,12 @@
 //! *Salvage*: makes a damaged store usable again, for `redrive recover --accept-data-loss`.
 //!
 //! Kafka truncates a log at its first bad batch, because a replica has the rest. A store has no other copy, so a
-//! salvage drops only the damaged batches. An empty batch takes their offsets, so that all other records keep their
-//! offsets, and consumers' positions stay valid.
+//! salvage drops only the damaged batches. A range of offsets whose batches are lost is a *gap*. An empty batch and any
+//! new transaction markers fill it, so that all other records keep their offsets, and consumers' positions stay valid.
+//!
+//! New files are first *staged*: written under names that no store or broker reads. The store's
+//! [journal](crate::journal) is evidence of what the logs had, and is up to date while the
+//! [witness file](crate::log_dir::journal_recovery) exists.
 //!
 //! | file | job |
 //! |---|---|

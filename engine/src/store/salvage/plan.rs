@@ -1,8 +1,4 @@
-//! The plan for one log in a *salvage*, the repair of a damaged store: the segments that the log is going to have, and
-//! the edits of each.
-//!
-//! A *gap* is a range of offsets whose batches are lost. The new segment fills it with an empty batch, and with any new
-//! transaction markers.
+//! The plan for one log: the segments that the log is going to have, and the edits of each.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

@@ -1,4 +1,4 @@
-//! The result of a *salvage*, which repairs a damaged store by giving up what cannot be recovered.
+//! The result of a salvage.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,8 +1,7 @@
 //! Finds the intact batches of a damaged segment, and plans the edits that drop or repair everything else.
 //!
-//! The scan keeps each batch that passes its CRC. After damage, it searches byte by byte for the next *run*: a sequence
-//! of intact batches. A record's value can itself contain whole batches, so a run must also be shown to belong to the
-//! log.
+//! The scan keeps each batch that passes its CRC. After damage, it searches byte by byte for the next run of adjacent
+//! intact batches. A record's value can itself contain whole batches, so a run must also be shown to belong to the log.
 //!
 //! A batch's CRC leaves out its first four fields. So a batch that passes may still need a repair:
 //!
@@ -261,8 +260,7 @@ impl Scan<'_> {
         correct.end
     }
 
-    /// Plans to drop the bytes from the last kept batch up to `position`. The offsets up to `offset` become a *gap*,
-    /// which the new segment fills with an empty batch.
+    /// Plans to drop the bytes from the last kept batch up to `position`. The offsets up to `offset` become a gap.
     fn drop_up_to(&mut self, position: usize, offset: i64) {
         let removed = self.kept_end..position;
         let is_one_batch =

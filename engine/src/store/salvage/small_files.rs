@@ -1,6 +1,6 @@
-//! Repairs a damaged store's small files, such as its settings and checkpoints, as part of a *salvage*. It handles
-//! those whose damage would make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic.
-//! The *journal* is the store's write-ahead log, which also has copies or checksums of some of these files.
+//! Repairs a damaged store's small files, such as its settings and checkpoints. It handles those whose damage would
+//! make an open fail, and that cannot be rebuilt from the logs. Each replacement is atomic. The journal has
+//! [facts](crate::journal) about some of these files.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -40,8 +40,8 @@ impl SmallFiles<'_> {
 
     /// Saves a copy of a file's damaged contents under another name.
     fn save_copy(&self, path: &Path) -> Result<(), Error> {
-        // The copy keeps a temporary, *staged* name until the salvage completes. If this attempt is interrupted, the
-        // next one recognizes the copy by that name, and still reports the file.
+        // The copy keeps its staged name until the salvage completes. If this attempt is interrupted, the next one
+        // recognizes the copy by that name, and still reports the file.
         let copy = staged_path(&removed_path(self.storage, path)?);
         self.write(&copy, &self.read(path)?.unwrap_or_default())
     }

@@ -1,6 +1,5 @@
-//! Writes the new files of a *salvage*, the repair of a damaged store, and later moves them into place. Until then
-//! they are *staged*: they have names that no store or broker reads. The bytes that a salvage drops are saved in files
-//! too. A *gap* is a range of lost offsets, which the new segment fills with an empty batch and any new markers.
+//! Stages the new files of a salvage, and later moves them into place. The bytes that a salvage drops are saved in
+//! files too.
 //!
 //! | file | contents |
 //! |---|---|

@@ -1,8 +1,8 @@
 //! Finds the offsets that a log of a damaged store has lost, and returns the plan for its repair. It only reads.
 //!
-//! Damaged bytes are evidence of a loss in themselves. A truncated or missing segment leaves only a *gap* in the
-//! offsets. In a *dense* log, which was never compacted, every gap is a loss. But compaction leaves gaps too, so in a
-//! compacted log another file, such as an index or the store's journal, must show that the gap had batches.
+//! Damaged bytes are evidence of a loss in themselves. A truncated or missing segment leaves only missing offsets. In a
+//! *dense* log, which was never compacted, every missing offset is a loss. But compaction removes offsets too, so in a
+//! compacted log another file, such as an index or the store's journal, must show that those offsets had batches.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -30,7 +30,7 @@ const INDEX_BYTES_MAX: usize = 1 << 30;
 pub(super) struct Survey<'a> {
     pub(super) dir: &'a LogDir,
     pub(super) partition: &'a PartitionDir,
-    /// What the store's write-ahead log, the *journal*, says that this log must contain.
+    /// What the journal says that this log must contain.
     pub(super) journal: Option<&'a Expected>,
     /// Whether the journal is undamaged, so that no acknowledged record is after its end.
     pub(super) is_journal_whole: bool,

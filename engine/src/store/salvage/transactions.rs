@@ -2,8 +2,7 @@
 //!
 //! If a transaction has lost its marker, it would share the outcome of its producer's next one. If an open transaction
 //! has lost its coordinator's records, it could get the markers of the previous one. Either could commit aborted
-//! records. A *gap* is a range of lost offsets, and a *run* is a producer's transactional records with no marker or gap
-//! between them.
+//! records. A *fragment* of a transaction is a producer's transactional records with no marker or gap between them.
 //!
 //! The true outcome can be found only if the producer epoch identifies the transaction:
 //!

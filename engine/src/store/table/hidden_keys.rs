@@ -1,7 +1,4 @@
 //! The keys of a table that have hidden records, which counting and iterating must leave out.
-//!
-//! If a key is in several partitions of a table, only its newest record counts. Its live records in the other
-//! partitions are *hidden*.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,6 +3,14 @@
 //! Writers know nothing of tables. A read first compares the log with the table's snapshot of it, and scans any new
 //! records, so it sees every commit that has returned. Work that grows with the number of keys runs in the background.
 //!
+//! Readers get a *version*: the immutable index of one partition at one moment, which is a stack of
+//! [layers](crate::table). *Catching up* adds a layer for the new records, and publishes a new version. A *load* makes
+//! a whole index while readers wait, and a *rebuild* makes one while they still use the old index.
+//!
+//! Each version knows the [placement](crate::table::Placement) of its keys once that is checked, which can let lookups
+//! skip the partition. A *shared key* has records in several partitions. Only the newest of them counts, and its live
+//! records in the other partitions are *hidden*.
+//!
 //! Start with `table`, and follow a read through `state` to `partition`.
 //!
 //! | file | job |
@@ -23,8 +31,8 @@
 //!
 //! 1. A read compares the log's offsets and segments with those of the table's snapshot. If they are equal, it uses the
 //!    snapshot, and takes no lock.
-//! 2. The *tail* is the part of the log after the snapshot. If it is short and has only committed, uncompressed
-//!    batches, a lookup searches a list of its records before the snapshot. That takes no lock of the table either.
+//! 2. If the tail after the snapshot is short and has only committed, uncompressed batches, a lookup searches a list of
+//!    its records before the snapshot. That takes no lock of the table either.
 //! 3. For any other tail, the read scans it into a new snapshot, which shares the old one's index. Entries below the
 //!    log start offset are hidden. A reader makes only small merges, and leaves larger ones to background jobs.
 //! 4. It loads the partition again only after a truncation, or if the log has lost batches that the table has not read.

@@ -1,12 +1,8 @@
 //! Keeps a table's index of one partition up to date with the log.
 //!
-//! Readers get an immutable *version* of the index. *Catching up* scans the new records, adds them to the index as one
-//! more *layer*, and publishes a new version. If the log has changed in another way, the partition is *loaded* again.
-//! These steps run under the `progress` lock, where readers wait for them. Slower work is in
-//! [`upkeep`](super::upkeep), such as a *rebuild*, which makes a new index while readers still use the old one.
-//!
-//! A version's *placement* says whether all its keys are in the partition that the default partitioner gives them. If
-//! they are, lookups of other keys can skip the partition.
+//! After appends, the index catches up. If the log has changed in another way, the partition is loaded again. These
+//! steps run under the `progress` lock, where readers wait for them. Slower work, such as a rebuild, is in
+//! [`upkeep`](super::upkeep).
 
 use std::num::NonZero;
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 //! key has changed if it now has a record at or above that offset. Compaction and a rebuild of the index keep offsets,
 //! so they cause no false conflict.
 //!
-//! The imported type `Version` is something else: one partition's index at one moment. This file calls it the *index*.
-//! The *recent* records are a short list of those that the log has gained since that moment.
+//! The imported type `Version` is a version of a partition's index, not of a key, so this file calls it the index. The
+//! *recent* records are a short list of those that the log has gained since that index was made.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,15 +1,11 @@
-//! Decides which record counts when a key is in several partitions of a table. That happens after partitions were
-//! added, or because a writer chose so.
+//! Decides which record counts when a key is in several partitions of a table. That happens after an
+//! [addition](crate::store::topic) of partitions, or because a writer chose so.
 //!
-//! Each of those partitions has a latest record for the key, and the newest of them decides; see [`NewestOfKey`]. Its
-//! live records in the other partitions are *hidden*.
+//! Each of those partitions has a latest record for the key, and the newest of them decides; see [`NewestOfKey`].
 //!
 //! A lookup simply asks each partition that may have the key. Counting and iterating need all keys that have hidden
 //! records. [`SharedKeys`] first finds those by reading the partitions in order, and then keeps up by checking only the
 //! keys of new records.
-//!
-//! A *version* is one partition's index at one moment. An *addition* is one occasion on which the topic gained
-//! partitions.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;

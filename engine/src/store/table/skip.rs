@@ -3,8 +3,7 @@
 //! If all keys of a partition are where the default partitioner puts them, a lookup of any other key skips that
 //! partition. Likewise, the check of a transaction's reads skips each partition whose records are all visible.
 //!
-//! Both results are cached with the log's *stamp*, which changes whenever the log's offsets do. A *version* is the
-//! partition's index at one moment.
+//! Both results are cached with the log's *stamp*, which changes whenever the log's offsets do.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

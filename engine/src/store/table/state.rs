@@ -1,8 +1,7 @@
 //! The state behind a table's handles: its partitions, and the reads and background work that concern all of them.
 //!
-//! A *version* is the immutable index of one partition at one moment. This file finds a current version for a read, and
-//! assembles the versions of all partitions into a consistent snapshot. A *shared key* is one that has records in
-//! several partitions. Only the newest of those records counts.
+//! This file finds a current version for a read, and assembles the versions of all partitions into a consistent
+//! snapshot.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -3,8 +3,8 @@
 //! Compaction sees one partition at a time. If it removed such a tombstone, the key's old value in the other partition
 //! would remain, and would appear in the table again.
 //!
-//! A key usually gets into a second partition through an *addition*: an occasion on which the topic gained partitions,
-//! so that the partitioner sends some keys elsewhere. The topic records each partition's end offset at each addition.
+//! A key usually gets into a second partition through an [addition](crate::store::topic), after which the partitioner
+//! sends some keys elsewhere. The topic records each partition's end offset at each addition.
 //!
 //! The search uses a *snapshot* of each partition, which gives the latest record of each key. The snapshots come from
 //! an open table of the topic if there is one, and are otherwise loaded for this search alone.

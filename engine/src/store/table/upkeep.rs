@@ -4,10 +4,8 @@
 //! Each job starts from one immutable version of the index, and runs without the `progress` lock, while readers publish
 //! later versions. Its result is then applied to the latest version, or discarded if the partition was loaded again.
 //!
-//! An index is a stack of *layers*, one for each range of the log. Its *placement* says whether all keys are in the
-//! partition that the default partitioner gives them. *Catching up* adds a layer for the new records. A *load* makes an
-//! index while readers wait, and a *rebuild* makes one while they still use the old index. An index has *old segments*
-//! if it still reads, and so pins, segments that compaction has replaced or retention has deleted.
+//! An index has *old segments* if it still reads, and so pins, segments that compaction has replaced or retention has
+//! deleted.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

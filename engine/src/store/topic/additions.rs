@@ -1,4 +1,4 @@
-//! Records each *addition*: the offsets at which a topic's logs ended when the topic gained partitions.
+//! Records the offsets at which a topic's logs ended at each addition.
 //!
 //! An addition moves keys to other partitions, so a key can have records in two. These offsets show which of the
 //! records came before the addition and which after it, without relying on a clock.

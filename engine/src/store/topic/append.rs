@@ -1,7 +1,6 @@
 //! Appends single records to a topic without a transaction, either on the caller's thread or on the store's.
 //!
-//! The store's *journal* is a write-ahead log that all partitions share, so that one sync makes all their appends
-//! durable. Every append holds the store-wide `roles` lock shared while it writes.
+//! Every append holds the store-wide `roles` lock shared while it writes.
 
 use std::fmt;
 use std::pin::Pin;
@@ -114,7 +113,7 @@ impl Topic {
     }
 
     /// Waits until an append may start. It needs space in the journal. It must also wait for any transaction that has
-    /// an exclusive *claim* on the topic, which keeps other writers out.
+    /// an exclusive [claim](crate::store::commit) on the topic.
     ///
     /// Returns the append's own claim, if it needs one, and a shared guard of `roles`.
     fn admit_append(&self) -> Result<(Option<Claim>, impl Sized)> {

@@ -8,11 +8,11 @@
 //!    completes a change that has reached this point, and undoes any other.
 //! 3. The record from step 1 is removed.
 //!
-//! The store's journal keeps copies and checksums of small files, so that recovery can detect damage to them. Such an
-//! entry is a `Fact`, and `Log::queue_fact` queues one for the journal's next write.
+//! The store's journal keeps [facts](crate::journal) about the small files, and `Log::queue_fact` queues one for the
+//! journal's next write.
 //!
-//! The *reserve* is a file that sets disk space aside, so that a deletion works on a full disk. `reserve::retry` runs
-//! an operation, and if the disk is full, removes that file and runs the operation again.
+//! The [`reserve`] lets a deletion work on a full disk. `reserve::retry` runs an operation, and if the disk is full,
+//! removes the reserve and runs the operation again.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -509,8 +509,8 @@ impl Catalog {
         let root = Arc::clone(&directory.root);
         let name = &topic.name;
         let paths = Vec::from_iter(topic.partitions.read().values().map(|one| one.log().directory()));
-        // Put a *witness* file in each partition. Any other program deletes it when it opens the partition, which tells
-        // recovery not to complete an interrupted deletion.
+        // Put a witness file in each partition. If another program removes it, recovery does not complete an
+        // interrupted deletion.
         for path in paths {
             reserve::retry(storage, root.path(), || Ok(create_witness(storage, &path)?))?;
         }

@@ -1,7 +1,8 @@
-//! Deletes a topic together with its *positions*, the offsets that readers have committed for it.
+//! Deletes a topic together with its readers' [positions](crate::store::offsets).
 //!
-//! 1. The deletion is recorded in `redrive-topic-change`. Before that, each partition gets a *witness* file, whose
-//!    absence would show that another program has opened the partition since.
+//! 1. The deletion is recorded in `redrive-topic-change`. Before that, each partition gets a
+//!    [witness file](crate::log_dir::journal_recovery), whose absence would show that another program has opened the
+//!    partition since.
 //! 2. The topic is removed from the settings file, which decides the deletion. From here on, the next open completes
 //!    it.
 //! 3. Its partitions are removed.

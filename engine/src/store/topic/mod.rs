@@ -2,9 +2,9 @@
 //!
 //! Start with `topic`, the application's handle, and `partition`, which has one log's role and high watermark.
 //! `partition_wait` has the waits for one partition, and `follower_writes` a follower's appends and truncations.
-//! `catalog` creates and finds topics, and `deletion` removes them.
-//! `append`, `records` and `wait` implement the calls of those names. `additions` and `clock` order a key's records
-//! after a topic has grown. `moment` and `recovered_commits` give readers whole transactions.
+//! `catalog` creates and finds topics, and `deletion` removes them. `append`, `records` and `wait` implement the calls
+//! of those names. `additions` and `clock` order a key's records after an *addition*, an occasion on which the topic
+//! gained partitions. `moment` and `recovered_commits` give readers whole transactions.
 
 pub(super) mod additions;
 pub(super) mod append;

@@ -4,8 +4,7 @@
 //! durable and replicated, and wakes the futures that wait for that. Those futures are in `partition_wait`.
 //!
 //! - `roles` is a store-wide lock. Every write holds it shared, and a change of role holds it exclusively.
-//! - The *journal* is a write-ahead log that all partitions share, so that one sync makes all their appends durable. A
-//!   large batch *bypasses* it, and is synced in its own segment.
+//! - All partitions share one [journal](crate::journal). A large batch bypasses it, and is synced in its own segment.
 //! - A store's log refuses direct writes, because the store would not learn of them. So this file calls the log's
 //!   `_unguarded` methods, which skip that refusal.
 

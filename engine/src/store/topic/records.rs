@@ -1,5 +1,4 @@
-//! The iterator over a partition's committed records. It decodes them ahead in *runs*: groups that are decoded in one
-//! loop.
+//! The iterator over a partition's committed records. It reads ahead, so that one loop decodes many records.
 
 use std::ops::Range;
 

@@ -1,9 +1,6 @@
 //! The last steps of opening a log, once its segments are recovered: make the last segment the active segment, fit the
 //! leader epochs and the producer state to the log's range, and assemble the [`Log`].
 //!
-//! The *recovery checkpoint* is a file with the producer state at a flushed offset, whose blocks are read on demand. A
-//! *store* is a set of logs with a shared journal.
-//!
 //! These fields of the loader say how the log was found:
 //!
 //! - `state.clean_shutdown`: the log was closed cleanly, and no sync has failed.
@@ -160,9 +157,9 @@ impl LogLoader {
         let Extent { log_start, end, .. } = extent;
         let active = &self.segments[self.segments.len() - 1];
 
-        // The savepoints are copies of the producer state in memory, which read their *idle* producers from the
-        // recovery checkpoint on demand. If a block of that file turns out to be damaged, it is rebuilt from a
-        // snapshot. The steps below may delete that snapshot, and in that case all blocks are read now.
+        // The savepoints read their idle producers from the recovery checkpoint on demand. If a block of that file
+        // turns out to be damaged, it is rebuilt from a snapshot. The steps below may delete that snapshot, and in that
+        // case all blocks are read now.
         let newest_snapshot = self.snapshots.last().copied();
         if let Some(point) = self.resume
             && !can_leave_unread(&point, active.base_offset(), newest_snapshot, log_start)

@@ -6,12 +6,9 @@
 //! 4. Truncate the segment, and write its indexes.
 //! 5. Keep the producer state at the segment's end, for the next segment or for the open log.
 //!
-//! A segment is *unclean* if it may have unflushed data after a crash. Any other segment is scanned only to rebuild its
-//! indexes or to repair an overlap.
+//! A segment that is not [unclean](super) is scanned only to rebuild its indexes or to repair an overlap.
 //!
-//! The *recovery checkpoint* is a file with a flushed position in a segment and the producer state there, from which a
-//! scan can resume. A *savepoint* is a copy of the producer state in memory. A roll is *unfinished* if the crash came
-//! before the roll's producer snapshot was written in the background.
+//! A roll is *unfinished* if the crash came before the roll's producer snapshot was written in the background.
 
 use std::sync::Arc;
 

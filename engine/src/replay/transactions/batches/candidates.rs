@@ -1,11 +1,9 @@
-//! Reads the records of `__transaction_state` into *candidates* for the index: each record's id, address and state.
+//! Reads the records of `__transaction_state` into candidates, each with the record's id, address and [`RecordKind`].
 //!
-//! The *fast path* checks a *run* of adjacent single-record batches at once, and `read_fast` calls it. `read_batch` is
-//! the slow path, which accepts any batch. Both read from a *window*, the bytes of a segment that are in memory.
+//! `read_fast` calls the fast path. `read_batch` is the slow path, which accepts any batch.
 //!
-//! A record's *address* is the byte position of its batch in the log. That is not enough to find a record in a
-//! compressed or multi-record batch, so such a record also gets a *side entry* with its index in the batch. A *mark*
-//! says whether a record is a tombstone, has a side entry, or else which state it has.
+//! The address of a batch is not enough to find a record in a compressed or multi-record batch, so such a record also
+//! gets a [side entry](crate::replay::transactions::index).
 
 use std::collections::BTreeMap;
 use std::ops::Range;

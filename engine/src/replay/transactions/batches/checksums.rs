@@ -1,4 +1,4 @@
-//! The second loop of the fast path, which checks the CRCs of a *run*: adjacent batches that fit the L1 cache.
+//! The second loop of the fast path, which checks the CRCs of a run.
 //!
 //! A simple loop would compute each batch's CRC from byte 21 to its end, with branches for the last bytes. Here the
 //! range is extended at its *start* to whole blocks of 32 bytes, and that padding is masked out. So all batches with
@@ -10,8 +10,7 @@
 //!          └─────── 32 bytes ───────┘
 //! ```
 //!
-//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `RUN_START`. While
-//! it works, this loop also prefetches the next run, one cache line (`BLOCK`) with each step of the prefetcher.
+//! While it works, this loop also prefetches the next run, one cache line (`BLOCK`) with each step of the prefetcher.
 
 use super::framing::{CLASSES, CRC_BLOCK, FramedRun};
 use super::layout::{RUN_START, RunPrefetcher, RunView, ViewSpan, bytes, is_in_view};

@@ -1,8 +1,5 @@
 //! The fast path for the batches of one record that coordinators write.
 //!
-//! It reads a *chunk*, the range of a segment that one thread scans at a time, from a *window* of bytes in memory. Each
-//! record becomes a *candidate* for the index of transactional ids. An *address* is a byte position in the whole log.
-//!
 //! # The simple loop
 //!
 //! It has the effect of this loop, which is what the slow path runs:
@@ -18,8 +15,7 @@
 //! # Why the code differs
 //!
 //! That loop waits for the CRC instruction's latency, and mispredicts the end of the inner loops over a batch's bytes
-//! and its topics. So the fast path takes a *run* of batches that fits the L1 cache, and gives each of the four steps a
-//! loop of its own:
+//! and its topics. So the fast path takes a whole run, and gives each of the four steps a loop of its own:
 //!
 //! 1. `framing`: headers, offsets and record framing, in log order. It sorts the batches by size and by number of
 //!    topics;

@@ -1,13 +1,9 @@
-//! The first loop of the fast path. It checks the headers, offsets and record framing of a *run* of single-record
-//! batches, and sorts the batches into *classes* by size and by number of topics, so that the later loops have
-//! predictable branches.
+//! The first loop of the fast path. It checks the headers, offsets and record framing of a run, and sorts the batches
+//! into *classes* by size and by number of topics, so that the later loops have predictable branches.
 //!
 //! A simple loop would decode each varint of a record, and check at the end that they add up to the size of the batch.
 //! Each read then depends on the one before. But in the [common batch](super::layout) the size and the id length
 //! determine all other lengths, so their expected bytes are looked up in tables and compared.
-//!
-//! Positions are within the run's *view*, a byte array of fixed size in which the first batch is at `RUN_START`. A
-//! value's *status* is the byte with the transaction's state.
 
 use std::hint::black_box;
 

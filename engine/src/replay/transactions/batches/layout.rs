@@ -1,7 +1,6 @@
 //! Where the fast path expects the fields of a batch, and the [`RunView`] through which it reads them.
 //!
-//! The fast path checks a *run* of adjacent batches at a time. It is quickest for the layout that coordinators usually
-//! write.
+//! The fast path is quickest for the layout that coordinators usually write.
 //!
 //! # The common batch
 //!

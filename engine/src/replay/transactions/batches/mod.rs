@@ -1,5 +1,9 @@
-//! The first step of replaying `__transaction_state`: checks the batches of one *chunk*, the range of the log that a
-//! thread scans at a time. It lists each record's id and position in the log as a *candidate* for the index of ids.
+//! The first step of replaying `__transaction_state`: checks the batches of one [chunk](crate::scan), and lists each
+//! record as a candidate for the index of ids.
+//!
+//! The fast path checks a *run* at a time: adjacent single-record batches that fit the L1 cache. Its positions are
+//! within the run's *view*, a byte array of fixed size in which the first batch is at `RUN_START`. A value's *status*
+//! is the byte with the transaction's state.
 //!
 //! Read `candidates` first, which accepts any batch. `fast_path` does the same work for runs of the single-record
 //! batches that coordinators write, and `layout` draws such a batch. The fast path has one loop for each check:

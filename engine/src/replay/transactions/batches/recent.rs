@@ -1,5 +1,5 @@
-//! The last loop of the fast path. It turns the records of a *run* of adjacent batches into *candidates* for the index,
-//! and merges the candidates that have the same id.
+//! The last loop of the fast path. It turns the records of a run into candidates, and merges the candidates that have
+//! the same id.
 //!
 //! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates
 //! while both ids are in the CPU cache costs about a third of an index update.
@@ -8,8 +8,8 @@
 //! cache, by the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if
 //! their ids are equal. If the cache misses a merge, the index makes it later.
 //!
-//! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. The records are
-//! read from the run's *view*, a byte array of fixed size. Each record also takes one step of prefetching the next run.
+//! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. Each record also
+//! takes one step of prefetching the next run.
 
 use super::framing::Single;
 use super::layout::{PRODUCER_ID_AT, RunPrefetcher, RunView, bytes, is_in_view};

@@ -1,7 +1,7 @@
-//! Keeps the sizes of the single-record batches that a load has scanned, to count the *live bytes* afterwards.
+//! Keeps the sizes of the single-record batches that a load has scanned, to count the
+//! [live bytes](crate::replay::transactions) afterwards.
 //!
-//! The live bytes are the total size of each id's newest record. The index has no space for sizes, and reading them
-//! from the log again costs a cache miss for each id.
+//! The index has no space for sizes, and reading them from the log again costs a cache miss for each id.
 
 use crate::batch::HEADER_LEN;
 use crate::replay::transactions::index::IdIndex;
@@ -10,8 +10,8 @@ use crate::scan::MapBudget;
 
 /// With more batches than this for each id, it is faster to read the live ones again.
 const BATCHES_PER_ID_MAX: usize = 8;
-/// Sizes are stored in *runs* of adjacent batches, and short runs waste memory. So keeping sizes stops if there is more
-/// than one run for every `RUN_BATCHES_MIN` batches, beyond an allowance of `SHORT_RUNS_MAX` runs.
+/// The sizes of adjacent batches are stored as one run, and short runs waste memory. So keeping sizes stops if there is
+/// more than one run for every `RUN_BATCHES_MIN` batches, beyond an allowance of `SHORT_RUNS_MAX` runs.
 const RUN_BATCHES_MIN: usize = 16;
 const SHORT_RUNS_MAX: usize = 1024;
 /// Sizes do not count towards the memory budget, so they are kept only if the free budget is this many times larger.

@@ -1,10 +1,10 @@
 //! The fast path for the batches that id expiry writes: many tombstones in one uncompressed batch.
 //!
-//! Each tombstone becomes a *candidate* for the index of ids, with an *address* of its own: a position in the log from
-//! which its key can be found. The records of other multi-record batches need an extra entry in a side table for that.
+//! Each tombstone gets an address of its own, from which its key can be found. The records of other multi-record
+//! batches need a [side entry](crate::replay::transactions::index) for that.
 //!
-//! Every length is checked against the batch. The id alone is read from the *window*, all the scanned bytes, so that 64
-//! bytes can be loaded for it. The bytes after its end are masked.
+//! Every length is checked against the batch. The id alone is read from the whole window, so that 64 bytes can be
+//! loaded for it. The bytes after its end are masked.
 //!
 //! ```text
 //! length │ attributes │ timestamp delta │ offset delta │ key length │ key │ value length −1 │ header count 0

@@ -1,12 +1,11 @@
-//! The third loop of the fast path, which validates the values of a *run* of adjacent batches.
+//! The third loop of the fast path, which validates the values of a run.
 //!
 //! A simple loop parses each value, with a bounds check for every field: that is [`has_warnings`]. But in the
 //! [common value](super::layout) most bytes cannot be invalid. [`is_common`] only follows the lengths from topic to
 //! topic, and checks once that they lead to the end of the batch. The values are sorted by their number of topics, so
 //! the end of that inner loop is predictable.
 //!
-//! The *status* is the byte with the transaction's state. A value stores each length and count plus one, and 0 means
-//! null. Positions are within the run's *view*, a byte array of fixed size that may be read past the end of a batch.
+//! A value stores each length and count plus one, and 0 means null. The view may be read past the end of a batch.
 
 use super::framing::{CLASSES, FramedRun};
 use super::layout::{RunPrefetcher, RunView, STATUS_AT, TOPIC_COUNT_AT, ViewSpan, bytes, is_in_view};

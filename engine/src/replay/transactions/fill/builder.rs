@@ -5,7 +5,7 @@
 //!
 //! - `InLog`: the key of the older record, in the mapped log.
 //! - `Listed`: a copy of the id, which is found by searching a list by the record's address.
-//! - `Arena`: a copy of the id in a buffer called the *arena*. The slot's *note* points to it, which saves the search.
+//! - `Arena`: a copy of the id in the arena. The slot's note points to it, which saves the search.
 //! - `ByHash`: a digest of the id, which is the slot's note. It replaces `Arena` if the load's hasher makes digests.
 //!
 //! The two forms with notes are faster, but need memory for a note beside each slot.
@@ -15,8 +15,8 @@
 //! - If the log does not stay mapped, the index starts as `Listed`. It adds notes once the searches of the list have
 //!   cost more than writing the notes would. With little memory, or with digests, it has notes from the start.
 //!
-//! The input is *candidates*: the records that a thread has scanned, each of which may be the newest of its id. They
-//! arrive in a `CandidateList`, whatever the form. The *free budget* is the memory that the load may still use.
+//! Candidates arrive in a `CandidateList`, whatever the form. The *free budget* is the memory that the load may still
+//! use.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -35,7 +35,7 @@ use crate::scan::{LoadContext, MapBuilder, PartitionContext, ScanStart, ScannedC
 const BYTES_PER_INITIAL_ID: u64 = 8 << 10;
 /// The limit of that capacity. A huge log often has few ids.
 const INITIAL_IDS_MAX: u64 = 1 << 19;
-/// A load that resumes from a checkpoint scans only the log's *tail*. For the first `SHORT_TAIL_BYTES` of the tail, the
+/// A load that resumes from a checkpoint scans only the log's tail. For the first `SHORT_TAIL_BYTES` of the tail, the
 /// table gets capacity for one id per `BYTES_PER_TAIL_ID`, which is about one batch.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
 const BYTES_PER_TAIL_ID: u64 = 192;

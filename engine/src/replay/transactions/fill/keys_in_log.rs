@@ -1,6 +1,4 @@
 //! Lets the index compare an id with the key of an older record in the mapped log, so that it needs no copies of ids.
-//!
-//! The index knows a record by its *address*, the byte position of its batch in the concatenated segments.
 
 use crate::batch::{HEADER_LEN, read_varint, read_varlong};
 use crate::replay::transactions::index::{BatchHead, LogKeys};

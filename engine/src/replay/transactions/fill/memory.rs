@@ -1,10 +1,9 @@
 //! Allocates, grows and trims an index within its partition's share of the memory budget.
 //!
-//! That share is the partition's [`Charge`]. An index consists of its table, optionally a *note* for each slot, and
-//! optionally an *arena* with copies of the ids, to which the notes point. Its `Form` says which of those it has. The
-//! `Side` entries, which locate the records of compressed and multi-record batches, count towards the same share.
+//! That share is the partition's [`Charge`]. An index consists of its table, and its `Form` says whether it also has
+//! notes and an arena. The `Side` entries count towards the same share.
 //!
-//! Memory is allocated in cache *lines*. Every function here fails only with [`Error::Memory`].
+//! Memory is allocated in whole [lines](crate::key_index). Every function here fails only with [`Error::Memory`].
 
 use std::io;
 

@@ -1,7 +1,7 @@
 //! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
 //!
-//! The loop applies *candidates*: scanned records, each of which may be the newest of its id. Of two records of one id,
-//! the one that is later in the log wins. Comparing ids is left to the `IdComparison` that the index currently uses.
+//! Of two records of one id, the one that is later in the log wins. Comparing ids is left to the `IdComparison` that
+//! the index currently uses.
 //!
 //! This file also counts the ids by state as they change, so that a load needs no final pass over the table.
 

@@ -1,4 +1,4 @@
-//! *Candidates*: the records that a thread has read and not yet applied to the index, with copies of their ids.
+//! The candidates that a thread has not yet applied to the index, with copies of their ids.
 //!
 //! The copies are packed closely, so they stay in the CPU cache. They also let the scan reuse its read buffer at once.
 

@@ -1,7 +1,6 @@
-//! What the index stores for each id: the address of its newest record, and a *mark* with that record's state.
+//! What the index stores for each id: the address and the [`RecordKind`] of its newest record.
 //!
-//! An *address* is a byte position in the concatenated segments. The mark lets a query count or select ids by state
-//! without reading the log.
+//! The kind lets a query count or select ids by state without reading the log.
 
 use crate::key_index::{CONTENT_BITS, radix_sort, sort_by_rank};
 use crate::transaction_log::TransactionState;

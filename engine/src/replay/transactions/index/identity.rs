@@ -1,13 +1,12 @@
-//! How the index decides whether a slot belongs to the id of a *candidate*, a scanned record that is being applied.
+//! How the index decides whether a slot belongs to the id of a candidate.
 //!
 //! A slot has only 15 bits of the id's hash, so a match must be confirmed. There are two ways:
 //!
 //! - [`InLog`] compares the id with the key of the slot's record, in the log.
-//! - [`Noted`] keeps a *note* for each slot: either the position of a copy of the id in a buffer called the *arena*, or
-//!   a [`Digest`] of the id.
+//! - [`Noted`] uses the slot's note, which either points into the arena or is a [`Digest`] of the id.
 //!
-//! Each has a fast comparison for *common* (usual) ids, which may fail to decide, and an exact one. Ids are compared in
-//! *blocks* of 64 bytes. A candidate holds the first block of its id, and `long_ids` holds the ids that are longer.
+//! Each has a fast comparison for *common* (usual) ids, which may fail to decide, and an exact one. A candidate holds
+//! the first block of its id, and `long_ids` holds the ids that are longer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -34,7 +33,7 @@ pub(crate) type BatchHead = [u8; ID_AT + BLOCK];
 
 /// The log, for comparing ids with older records.
 pub(crate) trait LogKeys {
-    /// The log from an *address*, a byte position in the concatenated segments. Empty if that part is not in memory.
+    /// The log from an address on. Empty if that part is not in memory.
     fn from(&self, address: u64) -> &[u8];
 
     /// The first bytes of [`from`](Self::from), if there are enough.

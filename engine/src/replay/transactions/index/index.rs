@@ -1,14 +1,6 @@
 //! [`IdIndex`], the hash table from each transactional id to the address of its newest record.
 //!
-//! An *address* is a byte position in the concatenated segments. The index is filled with *candidates*: scanned
-//! records, each of which may be the newest of its id.
-//!
-//! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match. Two
-//! forms keep a *note* for each slot: the position of a copy of the id in an *arena*, or a digest. A loaded index needs
-//! neither.
-//!
-//! Besides the address, an entry has a *mark* with the record's state or kind. The table consists of cache *lines* of
-//! eight slots.
+//! The table stores no ids. While it loads, its [`Form`] says what a new id is compared with when the hashes match.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

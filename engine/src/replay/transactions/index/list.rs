@@ -1,15 +1,12 @@
-//! The index's *listed* form: copies of ids in log order, which are found by the *address* of their record, its byte
-//! position in the log.
+//! The index's `Listed` form: copies of ids in log order, which are found by the address of their record.
 //!
-//! To compare ids without the log, the index can keep a *note* for each slot that points to a copy of its id. But
-//! writing that note costs every new id a second cache miss, and in a compacted log it is hardly ever read: only a
-//! chance match of the hash bits in a slot leads to a comparison.
+//! With notes, the index can compare ids without the log. But writing a note costs every new id a second cache miss,
+//! and in a compacted log it is hardly ever read: only a chance match of a tag leads to a comparison.
 //!
-//! So a load at first only appends its copies to a buffer, the *arena*, and searches them for those few comparisons.
-//! Once the searches have cost as much as the notes would, each slot gets the note of its copy.
+//! So a load at first only appends its copies to the arena, and searches them for those few comparisons. Once the
+//! searches have cost as much as the notes would, each slot gets the note of its copy.
 //!
-//! The ids come from *candidates*, the scanned records that are about to be applied to the index. Each copy is an
-//! *entry* of 64-bit words:
+//! Each copy is an *entry* of 64-bit words:
 //!
 //! ```text
 //! entry   │ address, length of the id │ hash │ id, padded to words │
@@ -40,7 +37,7 @@ const NOTES_PER_SEARCH: usize = 32;
 /// A thread writes the notes of this many calls of [`IdList::add`] at a time, which are some thousand ids each.
 const PARTS_PER_PIECE: usize = 2;
 
-/// An index of the entries in an arena, by address. It points to *runs* of a few consecutive entries.
+/// An index of the entries in an arena, by address. It points to sorted runs of a few entries each.
 #[derive(Debug, Default)]
 pub(super) struct IdList {
     /// The runs of each call of [`add`](Self::add), by the address of that call's last record. The address ranges of

@@ -1,8 +1,10 @@
-//! The index from an id to the address of its newest record.
+//! The index from an id to the address of its newest record. It is built on [`key_index`](crate::key_index), which
+//! explains lines, tags, notes and the arena.
 //!
-//! An address is a byte position in the concatenated segments of a log: 40 bits, 1 TiB. The newest record has the
-//! largest address, so any number of threads can apply records in any order. Entries are never removed: a tombstone is
-//! stored like any other record, and readers skip it.
+//! An [address](crate::scan) has 40 bits, enough for 1 TiB. The newest record has the largest address, so any number of
+//! threads can apply records in any order. Entries are never removed: a tombstone is stored like any other record, and
+//! readers skip it. A record in a compressed or multi-record batch also has a *side entry*, with its index in the
+//! batch.
 //!
 //! While it loads, the index has one of four [forms](Form), which differ in what an id is compared with:
 //!
@@ -13,8 +15,7 @@
 //! | `Arena` | a copy of the id | 20 to 40, plus the id rounded up to 8 |
 //! | `ByHash` | 63 bits of a keyed digest, 15 hash bits and the table position | 20 to 40 |
 //!
-//! The last two keep a *note* for each slot: the position of the copy, or the digest. A loaded index has the first
-//! form.
+//! The last two keep a note for each slot. A loaded index has the first form.
 //!
 //! Read `entry` (what a slot holds) and `candidate` (what is applied) first, then `index`. `apply` and `identity`
 //! insert and compare ids, `list` is the `Listed` form, and `side` locates the records of compressed and multi-record

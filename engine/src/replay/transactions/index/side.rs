@@ -1,9 +1,9 @@
-//! *Side entries*: extra data for the records of compressed and multi-record batches.
+//! The side entries of an index.
 //!
-//! The index knows a record only by an *address*, normally the byte position of its batch in the log. Several records
-//! of one batch need different addresses. So each gets the address of its batch plus its rank among the batch's ids:
-//! the three ids of a batch at 1000 get 1000, 1001 and 1002. That sum is unique and still increases in log order. A
-//! side entry maps the sum back to the batch and the record's index in it.
+//! The index knows a record only by an address, normally that of its batch. Several records of one batch need different
+//! addresses. So each gets the address of its batch plus its rank among the batch's ids: the three ids of a batch at
+//! 1000 get 1000, 1001 and 1002. That sum is unique and still increases in log order. A side entry maps the sum back to
+//! the batch and the record's index in it.
 //!
 //! A record is *superseded* once a later record of its id has been applied. The uncompressed batches of
 //! tombstones that id expiry writes need no side entries, and only their addresses are kept here.

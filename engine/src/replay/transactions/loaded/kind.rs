@@ -1,8 +1,7 @@
 //! Plugs `__transaction_state` into the generic load, and turns each scanned index into a [`ReplayedPartition`].
 //!
-//! A load may *resume* from a checkpoint or an earlier load, and then scans only the rest of the log. What it skips is
-//! its *base*. The scanned index becomes a *layer*, and the map is the *stack* of the base and that layer. The *live
-//! bytes* are the total size of each id's newest record.
+//! The scanned index becomes a layer. If the load has [resumed](crate::replay::transactions::resume), the map is the
+//! stack of its base and that layer.
 
 use std::sync::{Arc, OnceLock};
 

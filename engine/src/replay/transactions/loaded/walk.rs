@@ -1,10 +1,10 @@
-//! One pass over a loaded log, which tells its visitor for every record whether it is *live*: the newest of its id.
-//! Several threads can share the pass, each with its own ranges of the segments.
+//! One pass over a loaded log, which tells its visitor for every record whether it is live. Several threads can share
+//! the pass, each with its own ranges of the segments.
 //!
-//! The profiler uses this to explain what a log consists of. The walk reads each segment a *window* of bytes at a time.
-//! For *runs* of adjacent single-record batches, it reuses the framing and CRC checks of the replay's fast path. That
-//! path returns a *view*, a byte array in which the run starts at `RUN_START`, and a `Single` with the positions of
-//! each record's fields in the view. The walk reads any other batch record by record.
+//! The profiler uses this to explain what a log consists of. The walk reads each segment one window at a time. For
+//! runs, it reuses the framing and CRC checks of the replay's [fast path](crate::replay::transactions::batches). That
+//! path returns the run's view, and a `Single` with the positions of each record's fields in the view. The walk reads
+//! any other batch record by record.
 
 use std::hint::select_unpredictable;
 use std::ops::ControlFlow;

@@ -1,9 +1,8 @@
 //! Reads entries from a part of the log in which most batches are wanted, as after compaction.
 //!
 //! There it is faster to check every batch than to parse the wanted ones one by one. The checks are those of the
-//! replay's fast path, whose loops verify the framing and the CRCs of a whole *run* of adjacent batches. It returns a
-//! *view*, a byte array in which the run starts at `RUN_START`, and a `Single` with the positions of each record's
-//! fields.
+//! replay's [fast path](crate::replay::transactions::batches), whose loops verify the framing and the CRCs of a whole
+//! run. It returns the run's view, and a `Single` with the positions of each record's fields.
 
 use std::ops::ControlFlow;
 

@@ -12,7 +12,7 @@ use crate::transaction_log::{
 };
 use crate::types::Offset;
 
-/// The *canonical* form of an id: its bytes as Kafka would write them back, with malformed UTF-8 replaced by U+FFFD.
+/// The [canonical](crate::replay::transactions) form of an id.
 pub(crate) fn canonical(id: &[u8]) -> Cow<'_, [u8]> {
     if id.is_ascii() {
         return Cow::Borrowed(id);

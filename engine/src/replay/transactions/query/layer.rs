@@ -1,14 +1,7 @@
-//! A *layer* is the finished index of one replayed range of a log, usually all of it, with the means to read its
-//! records.
+//! One layer of a map: a finished [index](crate::replay::transactions::index), with the means to read its records.
 //!
-//! A lookup probes the index for the *address* of an id's newest record, which is its byte position in the log, and
-//! reads the record from there. The index holds only a *tag*, some bits of each id's hash, so the record's key must
-//! confirm a match. A record in a compressed or multi-record batch also has a *side entry* with its index in the batch.
-//!
-//! A load that continues from earlier state adds an *upper* layer, which overrides the ones below it.
-//!
-//! An entry's *mark* has its record's state, or says that the record is a tombstone or has a side entry. A state is
-//! *final* if the coordinator has nothing left to do in it. An id is *canonical* if its malformed UTF-8 is replaced.
+//! A lookup probes the index for the address of an id's newest record, and reads the record from there. The index
+//! stores no ids, so the record's key must confirm a match.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,4 @@
-//! Tells the sequential readers of a log which records are *live*: the newest of their ids.
+//! Tells the sequential readers of a log which records are live.
 //!
 //! A lookup for each record would hash its id and miss the cache. Instead, one scan of the index finds all live
 //! batches. A reader then gets a bitmap with a bit for each *granule* of 64 bytes of its range of the log, which is set

@@ -1,11 +1,9 @@
 //! Reads records back from the log after the load, because the index holds only their addresses.
 //!
-//! An *address* is a byte position in the concatenated segments. A *location* is the address of a record's batch, the
-//! record's *ordinal* (its index in that batch), and its state. A read takes a list of locations in log order, and
-//! fetches neighbouring batches together. The log may have changed since the load, so each record's CRC and state are
-//! checked again.
+//! A read takes a list of locations in log order, and fetches neighbouring batches together. The log may have changed
+//! since the load, so each record's CRC and state are checked again.
 //!
-//! A long read may use the replay's *fast path*, which checks the framing and CRCs of many adjacent batches at once.
+//! A long read may use the replay's [fast path](crate::replay::transactions::batches).
 
 use std::fmt::Display;
 use std::io;
@@ -60,8 +58,8 @@ pub(crate) struct RecordReader {
     pub(crate) listing: Arc<LogListing>,
     pub(crate) addresses: Addresses,
     pub(crate) limits: Limits,
-    /// The segments, once they are *pinned*: held open. That happens before the first compaction pass, because the pass
-    /// writes new files under the old names. No descriptor is held until then.
+    /// The segments, once they are held open. That happens before the first compaction pass, because the pass writes
+    /// new files under the old names. No descriptor is held until then.
     pub(crate) pinned: OnceLock<Vec<Arc<Segment>>>,
 }
 

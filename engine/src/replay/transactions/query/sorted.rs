@@ -1,7 +1,7 @@
 //! Copies of entries, sorted by id, for listings of millions of ids.
 //!
 //! Comparing ids directly costs two cache misses per comparison, and real ids share long prefixes. So the sort works in
-//! rounds on *runs* of ids that are still tied. A round skips the common prefix of a run, copies the next seven bytes
+//! rounds on groups of ids that are still tied. A round skips the common prefix of a group, copies the next seven bytes
 //! of each id into an array of small items, and sorts those items.
 
 use std::ops::Range;

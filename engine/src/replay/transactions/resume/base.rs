@@ -1,11 +1,11 @@
-//! Decides which part of a partition a load can skip, called its *base*.
+//! Decides on the base of a load.
 //!
 //! The base is the part that one of these covers, in order of preference:
 //!
 //! 1. An earlier load of the same open log.
-//! 2. The *id offsets*, a file that locates each id's newest record. They are used only if they save enough scanning
-//!    compared with the index checkpoint, or with a full scan if there is no checkpoint.
-//! 3. The *index checkpoint*, a saved copy of the partition's map.
+//! 2. The [id offsets](super::id_offsets). They are used only if they save enough scanning compared with the index
+//!    checkpoint, or with a full scan if there is no checkpoint.
+//! 3. The [index checkpoint](super::checkpoint).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

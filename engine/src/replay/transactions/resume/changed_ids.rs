@@ -1,10 +1,9 @@
 //! Finds the old entries of the ids that have changed since a checkpoint or an earlier load. The caller subtracts those
 //! entries from the old counts by state.
 //!
-//! A checkpoint stores only a *tag*, a part of each id's hash. A record whose tag matches is a *candidate*, and only
-//! its key in the log can confirm the match. One lookup after another would wait for memory or the disk twice per id.
-//! So the checkpoint is first searched for all ids, and then all candidates are read in log order. Both steps then know
-//! what to fetch ahead.
+//! A checkpoint stores only a part of each id's hash, so only a record's key in the log can confirm a match. One lookup
+//! after another would wait for memory or the disk twice per id. So the checkpoint is first searched for all ids, and
+//! then all matching records are read in log order. Both steps then know what to fetch ahead.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -14,7 +13,7 @@ use crate::checkpoint::Mismatch;
 use crate::error::Error;
 use crate::replay::transactions::query::{EntryRef, IdLayer, LogAccess, REPLACED, ReadCursor, canonical};
 
-/// A list of ids, which may repeat. They are *canonical*: any malformed UTF-8 is replaced, as Kafka does.
+/// A list of canonical ids, which may repeat.
 #[derive(Debug, Default)]
 pub(super) struct ChangedIds {
     bytes: Vec<u8>,

@@ -1,4 +1,5 @@
-//! Loads that continue from a checkpoint or from an earlier load, and so scan only the rest of the log.
+//! Loads that continue from a checkpoint or from an earlier load, and so scan only the rest of the log. The part that a
+//! load skips is its *base*.
 //!
 //! `base` decides what a load can skip. `stack` answers queries from that base and the newly scanned layer above it,
 //! and `changed_ids` corrects the base's counts. `base_checkpoint` opens and writes the index checkpoint, whose format

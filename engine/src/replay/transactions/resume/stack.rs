@@ -1,8 +1,7 @@
 //! A map in layers, for a load that did not scan the whole log.
 //!
-//! The *bottom* covers the start of the log. It is a checkpoint, an earlier replay, or the [id offsets](IdOffsets), a
-//! file that only locates each id's newest record. Each *upper* layer is the index of a range that was appended later,
-//! and overrides the layers below it.
+//! The *bottom* covers the start of the log. It is a checkpoint, an earlier replay, or the [id offsets](IdOffsets). The
+//! upper layers index the ranges that were appended later.
 //!
 //! The layers answer lookups, the counts, and queries for ids in non-final states. In three cases the stack instead
 //! replays the whole log into one layer, which then answers everything:
@@ -11,8 +10,7 @@
 //! - A query finds that the checkpoint does not match the log.
 //! - A query needs counts, and the bottom is the id offsets, which have none.
 //!
-//! A state is *final* if the coordinator has nothing left to do in it. An id is *canonical* if its malformed UTF-8 is
-//! replaced. A layer *is resumed* if its range starts after the start of the log, which makes it an upper layer.
+//! A layer *is resumed* if its range starts after the start of the log, which makes it an upper layer.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;

@@ -2,7 +2,7 @@
 //! replay it.
 //!
 //! The file grows by [updates](crate::checkpoint::Updatable). Each appends the changed blocks of the tree and a new
-//! *linked header*. The file is replaced once most of its blocks are outdated.
+//! linked header. The file is replaced once most of its blocks are outdated.
 //!
 //! ```text
 //! first header   "RDRVOFFS" │ version u32 │ 0 u32 │ 0 u32
@@ -12,8 +12,7 @@
 //! ```
 //!
 //! Integers are big-endian, and the other fields are as in the [packed groups](super::packed). A load reads only the
-//! headers. Each block of the [tree](super::tree) is checked when it is first read. A *pending* offset is one that an
-//! open transaction has committed. A block is *unwritten* while it is only in memory.
+//! headers. Each block of the [tree](super::tree) is checked when it is first read.
 //!
 //! The file has the values themselves, and no positions in the log. So compaction does not outdate it, and only the
 //! segment of its last batch, its [`Anchor`], must be unchanged. But compaction may have removed tombstones and markers

@@ -1,7 +1,7 @@
 //! Builds a [tree](super::tree) of groups, and merges changes into it.
 //!
 //! The tree is copy-on-write. A merge reads and replaces only the blocks with a changed key, and shares the others with
-//! the old tree. The new blocks are *unwritten* until a checkpoint stores them.
+//! the old tree.
 
 use std::sync::Arc;
 

@@ -24,7 +24,7 @@ pub(crate) fn is_final(state: TransactionState) -> bool {
     matches!(state, Empty | CompleteCommit | CompleteAbort | Dead)
 }
 
-/// The length and checksum of a *section*, the part of the file with copies of the records in one state.
+/// The length and checksum of one section of the [image](super::image).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct IndexSection {
     pub(super) len: u64,

@@ -1,7 +1,7 @@
 //! An open index checkpoint, called its *image*, which is queried in place without being loaded.
 //!
-//! A lookup searches the *blocks* of the file's hash table for the locations of records in the log. The records of
-//! unfinished transactions are also copied into the file, in one *section* for each state, in this format:
+//! A lookup searches the file's hash table for the locations of records in the log. The records of unfinished
+//! transactions are also copied into the file, in one *section* for each state, in this format:
 //!
 //! ```text
 //! stored record   offset i64 │ size in the log u32 │ id length u32 │ value length u32 │ id │ value

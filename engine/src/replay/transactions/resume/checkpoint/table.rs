@@ -5,9 +5,8 @@
 //! slot    │ tag │ ordinal │ address │ state, 3 bits │
 //! ```
 //!
-//! The *address* is the byte position of the record's batch, and the *ordinal* is its index in that batch. Both take
-//! only as many bits as the log needs, and the *tag* gets the rest. The table stores no ids, so a match must be
-//! confirmed in the log.
+//! The address and the ordinal take only as many bits as the log needs, and the tag from the id's hash gets the rest.
+//! The table stores no ids, so a match must be confirmed in the log.
 //!
 //! An id's SipHash-2-4 selects a block with its low 32 bits, and supplies the tag from its high bits. A full block
 //! overflows into the next. The replay uses another hash function, so tuning that one does not change this format.

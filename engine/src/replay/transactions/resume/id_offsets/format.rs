@@ -1,7 +1,7 @@
-//! The format of `redrive-id-offsets`, the file that maps each id's hash to the offset of its newest record.
+//! The format of `redrive-id-offsets`, whose entries map an id's hash to an offset.
 //!
-//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a *run*, which is a tree of the entries for
-//! one range of the log, and a new *linked header* that lists all runs.
+//! The file grows by [updates](crate::checkpoint::Updatable). Each appends a run, and a new linked header that lists
+//! all runs.
 //!
 //! ```text
 //! first header   "RDRVIDOF" │ version u32 │ body length u32 │ CRC-32C of the body u32 │ hash key 2 × u64
@@ -13,7 +13,7 @@
 //! ```
 //!
 //! The runs are in log order, and each has a hash at most once. A run's tree finds a block by its *summary*, the first
-//! hash in the block. The *anchor* identifies the segment with the last covered batch, and so ties the file to its log.
+//! hash in the block.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};

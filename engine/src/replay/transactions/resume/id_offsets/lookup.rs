@@ -1,10 +1,7 @@
-//! Answers lookups from the *id offsets*: the file that maps each id's hash to the offset of its newest record.
+//! Answers lookups of canonical ids from the id offsets.
 //!
-//! The file has several *runs*, each a search tree for one range of the log. A lookup searches them newest first, and
-//! then reads the record to confirm its id. If the log has no such record, the lookup fails with a `Mismatch`, and the
-//! caller replays the log instead.
-//!
-//! Ids here are *canonical*: any malformed UTF-8 is replaced, as Kafka does.
+//! A lookup searches the runs for the id's hash, newest first, and then reads the record to confirm its id. If the log
+//! has no such record, the lookup fails with a `Mismatch`, and the caller replays the log instead.
 
 use std::fmt::{self, Debug};
 

@@ -1,8 +1,11 @@
-//! `redrive-id-offsets`: the offset of each id's newest record, which bounds the load after a crash.
+//! The *id offsets*, in the file `redrive-id-offsets`: the offset of each id's newest record, which bounds the load
+//! after a crash.
 //!
-//! An index checkpoint is written whole, and compaction outdates it. This file instead grows by small *runs*, each for
-//! one range of the log. It survives compaction, because compaction keeps the offsets of records. But it has no counts,
-//! and a lookup searches every run. So it serves requests only until a background load has built a full index.
+//! An index checkpoint is written whole, and compaction outdates it. This file instead grows in *steps*. Each step adds
+//! a small *sorted run*, a search tree for the records appended since the last step. The file survives compaction,
+//! because compaction keeps the offsets of records, and an [anchor](crate::scan::checkpoint::anchor) ties it to its
+//! log. But it has no counts, and a lookup searches every run. So it serves requests only until a background load has
+//! built a full index.
 //!
 //! `format` describes the file, `lookup` queries it, and `writer` extends it.
 //!

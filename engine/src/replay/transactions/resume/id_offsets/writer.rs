@@ -1,11 +1,8 @@
-//! Extends the *id offsets* of an open log: the file that maps each id's hash to the offset of its newest record.
+//! Extends the id offsets of an open log.
 //!
-//! Each *step* reads the records that the file does not cover yet, and appends their entries as a new sorted *run*. The
-//! newest runs are merged once they are much larger than the run before them, so there are logarithmically many. The
-//! old copies of merged runs stay in the file as dead bytes. A file that is mostly dead bytes is replaced by one with a
-//! single run.
-//!
-//! The file's *anchor* identifies the segment with the last covered batch, and so ties the file to its log.
+//! Each step appends one run. The newest runs are merged once they are much larger than the run before them, so there
+//! are logarithmically many. The old copies of merged runs stay in the file as dead bytes. A file that is mostly dead
+//! bytes is replaced by one with a single run.
 
 use std::ops::ControlFlow;
 
