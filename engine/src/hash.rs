@@ -252,8 +252,9 @@ impl IdHasher {
         self.cpu.run(TwoDigests { hasher: self, bytes, len: id.len() })
     }
 
-    /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
-    pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
+    /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`]. It
+    /// selects the CPU path itself, on each call.
+    pub(crate) fn dispatch_hash_prefix(&self, bytes: &[u8], len: usize) -> u64 {
         let (hash, _is_ascii) = self.cpu.run(HashPrefix { hasher: self, bytes, len });
         hash
     }
@@ -262,7 +263,7 @@ impl IdHasher {
     pub(crate) fn hash(&self, id: &[u8]) -> u64 {
         // A padded short id takes the fast path for a single block.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
-        self.hash_start(bytes, id.len())
+        self.dispatch_hash_prefix(bytes, id.len())
     }
 }
 

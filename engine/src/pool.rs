@@ -84,18 +84,29 @@ pub(crate) fn for_each_on_threads(count: usize, threads: usize, task: &(dyn Fn(u
 }
 
 /// Maps `items` on other threads, starting them in order. `progress` receives the number of finished items,
-/// periodically and once at the end. If no thread can start, this thread does the work, so the call never fails.
-pub fn parallel_map<'a, I: Sync, T: Send>(
+/// periodically and once at the end. If no thread can start, this thread does the work.
+pub(crate) fn map_with_progress<'a, I: Sync, T: Send>(
     items: &'a [I],
     threads: NonZero<usize>,
     mut progress: impl FnMut(usize),
     work: impl Fn(&'a I) -> T + Sync,
-) -> Result<Vec<T>, Error> {
+) -> Vec<T> {
     let results = TaskResults::new(items.len());
     run_with_progress(items.len(), threads, &mut progress, &|number| {
         results.set(number, work(&items[number]))
     });
-    Ok(results.into_vec())
+    results.into_vec()
+}
+
+/// Maps `items` on other threads, and passes the number of finished items to `progress`. It never fails, and returns a
+/// `Result` only because that signature was released.
+pub fn parallel_map<'a, I: Sync, T: Send>(
+    items: &'a [I],
+    threads: NonZero<usize>,
+    progress: impl FnMut(usize),
+    work: impl Fn(&'a I) -> T + Sync,
+) -> Result<Vec<T>, Error> {
+    Ok(map_with_progress(items, threads, progress, work))
 }
 
 /// Runs `task` for each number below `count`. It is not generic, so the threads and the channel are compiled only once.

@@ -5,6 +5,11 @@
 
 use std::fmt;
 
+/// Kafka's value for a missing timestamp, such as the start time of an id that has not started a transaction.
+pub(crate) const NO_TIMESTAMP: i64 = -1;
+/// The broker epoch in a store's clean shutdown marker. A store is not registered as a broker, so it has none.
+pub(crate) const NO_BROKER_EPOCH: i64 = -1;
+
 /// A log offset: the number of a record in its partition. Valid offsets are 0 … 2^63 − 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Offset(pub i64);

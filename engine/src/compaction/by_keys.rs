@@ -4,7 +4,7 @@
 //! The sweep gives the older records flags too, by looking up their keys, and then copies, rewrites or drops each
 //! batch.
 //!
-//! Marks are indexed by a record's `number`: its position among the data records of the dirty range, or among the older
+//! Flags are indexed by a record's `number`: its position among the data records of the dirty range, or among the older
 //! data records of its segment.
 
 use std::ops::{ControlFlow, Range};
@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use super::check::Check;
 use super::dirty::Dirty;
-use super::filter::{ALL_FINAL, BatchMarks, BatchVerdict, Rules};
+use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
 use super::key_map::KeyMap;
-use super::marks::Marks;
 use super::output::{Liveness, Output, SegmentSweep};
+use super::record_flags::RecordFlags;
 use super::records::{AHEAD, RecordFields, RecordReader, SegmentBatch};
 use super::sum::Sum;
 use super::transactions::{BatchRole, CleanedTransactions};
@@ -77,11 +77,11 @@ impl<'a> ByKeys<'a> {
         })
     }
 
-    /// Marks the records below the first dirty offset that the dirty range supersedes.
-    fn mark_older(&mut self, segment: &Segment, pace: &mut Pace<'_>) -> Result<Marks, Error> {
-        let mut marks = Marks::default();
+    /// Flags the records below the first dirty offset that the dirty range supersedes.
+    fn flag_older(&mut self, segment: &Segment, pace: &mut Pace<'_>) -> Result<RecordFlags, Error> {
+        let mut flags = RecordFlags::default();
         if segment.base_offset() >= self.range.first_dirty_offset {
-            return Ok(marks);
+            return Ok(flags);
         }
         segment.visit_from(Offset(0), |found| {
             if found.frame.last_offset() >= self.range.first_dirty_offset {
@@ -93,16 +93,16 @@ impl<'a> ByKeys<'a> {
                 self.reader.each(&batch, |RecordFields { key, value, .. }| {
                     let is_dead = key.is_none();
                     let is_tombstone = value.is_none();
-                    let number = marks.push(is_dead, is_tombstone);
+                    let number = flags.push(is_dead, is_tombstone);
                     if let Some(key) = key {
-                        self.map.look_up(key, number, &mut marks);
+                        self.map.look_up(key, number, &mut flags);
                     }
                 })?;
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        self.map.finish_look_ups(&mut marks);
-        Ok(marks)
+        self.map.finish_look_ups(&mut flags);
+        Ok(flags)
     }
 
     /// The fast path for the consecutive single-record batches that start at byte `position`. It drops superseded
@@ -116,21 +116,21 @@ impl<'a> ByKeys<'a> {
         rules: &Rules<'_>,
         pace: &mut Pace<'_>,
     ) -> Result<SingleBatchTotals, Error> {
-        let Dirty { marks, mapped_end, .. } = self.dirty;
+        let Dirty { flags, mapped_end, .. } = self.dirty;
         let bytes = &sweep.bytes[position..];
         let mut singles = SingleBatchTotals::default();
         while let Some((size, offset)) = single_header(&bytes[singles.bytes..]) {
             let number = first_number + singles.records;
-            // Only the dirty records whose keys are in the map have final marks. The batch that ends at the high
+            // Only the dirty records whose keys are in the map have final flags. The batch that ends at the high
             // watermark is left to the slow path too, because it must keep its header even if it is superseded.
-            let has_final_marks = offset >= self.range.first_dirty_offset.0 && number < *mapped_end;
+            let has_final_flags = offset >= self.range.first_dirty_offset.0 && number < *mapped_end;
             let is_in_order = offset >= sweep.next_offset.0;
-            if !has_final_marks || !is_in_order || Offset(offset).next() == rules.high_watermark {
+            if !has_final_flags || !is_in_order || Offset(offset).next() == rules.high_watermark {
                 break;
             }
 
-            if !marks.is_dead(number) {
-                if marks.is_tombstone(number) {
+            if !flags.is_dead(number) {
+                if flags.is_tombstone(number) {
                     break;
                 }
                 let start = position + singles.bytes;
@@ -152,13 +152,13 @@ impl<'a> ByKeys<'a> {
     /// has recorded their sizes. `number` is the next record's number. The live batches are prefetched and added to
     /// `live_ranges`.
     fn skip_sized(&mut self, bytes: &[u8], position: usize, number: usize, singles: &mut SingleBatchTotals) {
-        let Dirty { marks, sizes, .. } = self.dirty;
+        let Dirty { flags, sizes, .. } = self.dirty;
         // A size of 0 means that the key scan has recorded none.
         let sizes = sizes.get(number..).unwrap_or_default().iter().take_while(|size| **size > 0);
         for (size, number) in sizes.zip(number..) {
             let start = position + singles.bytes;
             let size = usize::from(*size);
-            if !marks.is_dead(number) {
+            if !flags.is_dead(number) {
                 singles.retained += 1;
                 match self.live_ranges.last_mut() {
                     Some(last) if last.end == start => last.end += size,
@@ -195,9 +195,9 @@ impl Liveness for ByKeys<'_> {
     ) -> Result<(), Error> {
         let base_offset = segment.base_offset();
         self.transactions.add_aborted(aborted_in(self.view, self.range, segment)?);
-        let older_marks = self.mark_older(segment, pace)?;
+        let older_flags = self.flag_older(segment, pace)?;
         let keeps_legacy_tombstones = segment.modified_ms()? > self.legacy_tombstones_from_ms;
-        // The next record's number in `older_marks`, and in the marks of the dirty range.
+        // The next record's number in `older_flags`, and in the flags of the dirty range.
         let mut older_number = 0;
         let mut dirty_number = self.dirty.first_number(base_offset);
 
@@ -212,17 +212,17 @@ impl Liveness for ByKeys<'_> {
                 Frame::Legacy(_) => self.reader.count(&batch)?,
             };
 
-            // Find the batch's marks. Control records have none, and so use up no numbers.
+            // Find the batch's flags. Control records have none, and so use up no numbers.
             let is_data = matches!(role, BatchRole::Data | BatchRole::AbortedData);
             let records = if batch.last_offset() < self.range.first_dirty_offset {
                 let from = older_number;
                 older_number += if is_data { count } else { 0 };
-                BatchMarks { marks: &older_marks, numbers: from..from + count, mapped_end: ALL_FINAL }
+                BatchFlags { flags: &older_flags, numbers: from..from + count, mapped_end: ALL_FINAL }
             } else {
                 let from = dirty_number;
                 dirty_number += if is_data { count } else { 0 };
-                BatchMarks {
-                    marks: &self.dirty.marks,
+                BatchFlags {
+                    flags: &self.dirty.flags,
                     numbers: from..from + count,
                     mapped_end: self.dirty.mapped_end,
                 }

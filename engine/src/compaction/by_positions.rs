@@ -6,9 +6,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::filter::{ALL_FINAL, BatchMarks, BatchVerdict, Rules};
-use super::marks::Marks;
+use super::filter::{ALL_FINAL, BatchFlags, BatchVerdict, Rules};
 use super::output::{Liveness, Output, SegmentSweep};
+use super::record_flags::RecordFlags;
 use super::records::{RecordReader, header, read_single};
 use super::sum::Sum;
 use super::transactions::BatchRole;
@@ -80,15 +80,15 @@ impl<'a> ByPositions<'a> {
         let batch = self.reader.check(segment, &found)?;
         sweep.advance_to(&batch)?;
 
-        // Give each record its marks, which say whether it is dead and whether it is a tombstone.
-        let mut marks = Marks::default();
+        // Give each record its flags.
+        let mut flags = RecordFlags::default();
         let mut unmatched = live.iter().peekable();
         let is_past_horizon = rules.is_past_horizon(&frame);
         self.reader.each(&batch, |record| {
-            // `marks.len()` is the index of this record in its batch.
-            let is_live = unmatched.next_if(|live| live.index as usize == marks.len()).is_some();
+            // `flags.len()` is the index of this record in its batch.
+            let is_live = unmatched.next_if(|live| live.index as usize == flags.len()).is_some();
             let is_tombstone = record.value.is_none();
-            marks.push(!is_live, is_tombstone);
+            flags.push(!is_live, is_tombstone);
             let is_expired_tombstone = is_past_horizon && is_tombstone;
             if is_live && !is_expired_tombstone {
                 self.expected.add(&record);
@@ -96,18 +96,18 @@ impl<'a> ByPositions<'a> {
         })?;
         // A position that is left over names a record that the batch does not have.
         if let Some(last) = unmatched.next_back() {
-            let reason = format!("record {} is missing from a batch of {} records", last.index, marks.len());
+            let reason = format!("record {} is missing from a batch of {} records", last.index, flags.len());
             return Err(Error::Changed { path: segment.path(SegmentFileKind::Log), position, reason });
         }
 
         // All of these flags are final. The rules decide what becomes of the batch, and the sweep writes the records
         // that stay.
-        let records = BatchMarks { marks: &marks, numbers: 0..marks.len(), mapped_end: ALL_FINAL };
+        let records = BatchFlags { flags: &flags, numbers: 0..flags.len(), mapped_end: ALL_FINAL };
         let output_position = sweep.position();
         let verdict = rules.decide(&frame, BatchRole::Data, &records);
         let stays = |index| records.survives(index, is_past_horizon);
         let retained = sweep.apply(verdict, &batch, &frame, stays, (self.reader, rules.config), pace)?;
-        report.records_before += marks.len() as u64;
+        report.records_before += flags.len() as u64;
         report.records_after += retained as u64;
         let is_copied = verdict == BatchVerdict::Keep;
         Ok(RetainedSpan {

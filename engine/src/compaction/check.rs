@@ -2,7 +2,7 @@
 //! runs before they replace the old segments.
 //!
 //! This file computes what the new segments must hold, from a second read of the old files. It looks up each key in the
-//! key map itself, so it does not depend on the marks, rules or writer that produced the new segments. It uses the
+//! key map itself, so it does not depend on the flags, rules or writer that produced the new segments. It uses the
 //! general record parser, so it also catches a fault in the single-record parser. The old and new records are compared
 //! by order-independent sums of their hashes.
 //!

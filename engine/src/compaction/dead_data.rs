@@ -42,9 +42,9 @@ const SHARED_MINIMUMS: Threshold<u64> = Threshold::new(16, &[1, 2]);
 const RARE_PASS_MS: i64 = 10_000;
 /// A log of the minimum size gets a sample of this many records.
 const SAMPLED_RECORDS_MIN: u64 = 256;
-/// The bytes that a first estimate may read for each byte that was appended in this run. A first estimate reads the
-/// whole log, so this limit keeps a large store from reading its logs just because it was opened. A log that has grown
-/// by less than `BYTES_MIN` counts as if it had grown by that much.
+/// The bytes that a first estimate may read for each byte that was appended in the store's lifetime. A first estimate
+/// reads the whole log, so this limit keeps a large store from reading its logs just because it was opened. A log that
+/// has grown by less than `BYTES_MIN` counts as if it had grown by that much.
 const READ_PER_APPENDED: Threshold<u64> = Threshold::new(1024, &[4]);
 /// A running store saves an estimate whenever it has read this multiple of `BYTES_MIN`.
 const SAVED_MINIMUMS: u64 = 8;
@@ -55,7 +55,7 @@ const ALREADY_MS: i64 = i64::MIN;
 #[derive(Debug, Default)]
 pub(super) struct DeadData {
     logs: Mutex<BTreeMap<TopicPartition, Arc<TrackedLog>>>,
-    /// Set once every large log has been given a share, including the logs that this run has not changed.
+    /// Set once every large log has been given a share, including the logs that have not changed in this lifetime.
     is_initial_sharing_done: OnceLock<()>,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct DeadData {
 struct TrackedLog {
     /// Tells a recreated partition from its predecessor.
     log: Weak<Log>,
-    /// The log's size when this run first examined it.
+    /// The log's size when it was first examined in this lifetime.
     initial_bytes: u64,
     progress: Mutex<EstimateProgress>,
     /// `None` until the estimate's file has been read. The lock is held while the log is sampled.
@@ -123,8 +123,8 @@ impl DeadData {
     }
 
     /// Gives a share to a log to which the rule applies, and returns whether it had none before. The first call also
-    /// gives a share to each such log in `all_logs`, because a short run never examines the logs that it has not
-    /// changed.
+    /// gives a share to each such log in `all_logs`, because a short-lived store never examines the logs that it has
+    /// not changed.
     pub(super) fn add_share(&self, log: &Arc<Log>, all_logs: impl FnOnce() -> Vec<Arc<Log>>) -> bool {
         let had_share = std::mem::replace(&mut self.track(log).progress.lock().is_sharing, true);
         let is_first_call = self.is_initial_sharing_done.set(()).is_ok();
@@ -312,8 +312,8 @@ impl DeadData {
         self.track(log).cached(log).state.neglected_bytes
     }
 
-    /// Stores whether a run has ended before the cleaner could deal with a log. Repeated calls keep the size from the
-    /// first call.
+    /// Stores whether the store was closed before the cleaner could deal with a log. Repeated calls keep the size from
+    /// the first call.
     pub(super) fn set_neglected(&self, log: &Arc<Log>, is_neglected: bool) {
         let tracked = self.track(log);
         let mut cached = tracked.cached(log);
@@ -362,7 +362,7 @@ impl TrackedLog {
 }
 
 impl CachedCleanerState {
-    /// Brings the estimate up to date, or starts one if the log's `growth` in this run justifies reading all of it.
+    /// Brings the estimate up to date, or starts one if the log's `growth` in this lifetime justifies a full read.
     fn extend(
         &mut self,
         view: &LogView,
@@ -379,8 +379,8 @@ impl CachedCleanerState {
 
         if estimate.is_none() {
             let is_affordable = written_bytes(view) / READ_PER_APPENDED.get() <= growth.max(BYTES_MIN.get());
-            // Read the log anyway if a pass has read it before, or if it is neglected, which means that earlier runs
-            // have appended.
+            // Read the log anyway if a pass has read it before, or if it is neglected, which means that earlier
+            // lifetimes have appended.
             let was_compacted = *compacted_ms > i64::MIN;
             let is_needed = was_compacted || neglected_bytes.is_some();
             if !is_affordable && !is_needed {

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::key_map::{KeyMap, QUEUE, RECORDS_MAX};
-use super::marks::Marks;
+use super::record_flags::RecordFlags;
 use super::records::{AHEAD, RecordFields, RecordReader};
 use super::transactions::{BatchRole, CleanedTransactions};
 use super::{CleaningRange, Pace};
@@ -27,8 +27,8 @@ const SIZES_MAX: Threshold<usize> = Threshold::new(1 << 23, &[5]);
 /// The result of scanning the dirty range.
 #[derive(Debug)]
 pub(super) struct Dirty {
-    /// Marks for data records, starting at the batch with the first dirty offset.
-    pub(super) marks: Marks,
+    /// Flags for data records, starting at the batch with the first dirty offset.
+    pub(super) flags: RecordFlags,
     /// The size of each record's batch, by record number, which lets the sweep step over the batch without reading it.
     /// The size is 0 if the sweep must read the batch. A batch gets a size only if it has one record that is not a
     /// tombstone, and its two neighbours are single-record batches too.
@@ -48,7 +48,7 @@ impl Dirty {
     /// The result before any record is scanned.
     fn empty(first_dirty_offset: Offset) -> Self {
         Self {
-            marks: Marks::default(),
+            flags: RecordFlags::default(),
             sizes: Vec::new(),
             starts: Vec::new(),
             end_offset: first_dirty_offset,
@@ -89,7 +89,7 @@ pub(super) fn find_keys(
             break;
         }
 
-        dirty.starts.push((segment.base_offset(), dirty.marks.len()));
+        dirty.starts.push((segment.base_offset(), dirty.flags.len()));
         transactions.add_aborted(log.aborted_between(segment.base_offset().max(first_dirty_offset), next)?);
         segment.visit_runs_from(first_dirty_offset.max(segment.base_offset()), |found, after| {
             pace.spend(found.size)?;
@@ -100,13 +100,13 @@ pub(super) fn find_keys(
                 // Aborted records need only their numbers, because the sweep drops their whole batch. Visit the actual
                 // records, because the header's count is not trusted.
                 BatchRole::AbortedData => reader.each(&batch, |_| {
-                    dirty.marks.push_plain();
+                    dirty.flags.push_plain();
                 })?,
                 BatchRole::Data => reader.each(&batch, |RecordFields { offset, key, value, .. }| {
-                    // A record without a key is marked dead at once.
+                    // A record without a key is flagged as dead at once.
                     let is_dead = key.is_none() && !is_full;
                     let is_tombstone = value.is_none();
-                    let number = dirty.marks.push(is_dead, is_tombstone);
+                    let number = dirty.flags.push(is_dead, is_tombstone);
                     let Some(key) = key else {
                         dirty.invalid_records += 1;
                         return;
@@ -114,7 +114,7 @@ pub(super) fn find_keys(
                     if offset < first_dirty_offset {
                         older_keys.push((key.to_vec(), number));
                     } else if !is_full {
-                        let is_mapped = number < RECORDS_MAX && map.put(key, number, &mut dirty.marks);
+                        let is_mapped = number < RECORDS_MAX && map.put(key, number, &mut dirty.flags);
                         is_full = !is_mapped;
                         if is_mapped {
                             dirty.end_offset = offset.next();
@@ -128,7 +128,7 @@ pub(super) fn find_keys(
                 return Ok(ControlFlow::Continue(Consumed::NOTHING));
             }
             dirty.end_offset = dirty.end_offset.max(batch.last_offset().next());
-            dirty.mapped_end = dirty.marks.len();
+            dirty.mapped_end = dirty.flags.len();
 
             // Let the fast path take the single-record batches that follow.
             let cpu = map.cpu();
@@ -142,13 +142,13 @@ pub(super) fn find_keys(
         }
     }
 
-    map.finish_puts(&mut dirty.marks);
+    map.finish_puts(&mut dirty.flags);
     for (key, number) in older_keys {
-        map.look_up(&key, number, &mut dirty.marks);
+        map.look_up(&key, number, &mut dirty.flags);
     }
-    map.finish_look_ups(&mut dirty.marks);
+    map.finish_look_ups(&mut dirty.flags);
     // The records after the point where the map became full are left to the next pass, even those without a key.
-    dirty.marks.revive_from(dirty.mapped_end);
+    dirty.flags.revive_from(dirty.mapped_end);
     Ok(dirty)
 }
 
@@ -178,17 +178,17 @@ impl Work for ScanSingles<'_> {
         while at < bytes.len().min(RUN_BYTES.get()) {
             fault_ahead(bytes, at);
             // Collect the positions and lengths of the next keys, so that the map can hash and insert them together.
-            let first_number = dirty.marks.len();
+            let first_number = dirty.flags.len();
             let mut keys = [(0, 0); QUEUE];
             let mut count = 0;
-            let count_max = map.room(&mut dirty.marks).min(RECORDS_MAX.saturating_sub(first_number));
+            let count_max = map.room(&mut dirty.flags).min(RECORDS_MAX.saturating_sub(first_number));
             while count < count_max
                 && let Some(SingleRecord { size, offset, key, value }) = single_record(&bytes[at..], cpu)
                 && offset >= dirty.end_offset.0
             {
                 prefetch_ahead(bytes, at + AHEAD);
                 let is_dead = false;
-                let number = dirty.marks.push(is_dead, value.is_none());
+                let number = dirty.flags.push(is_dead, value.is_none());
                 dirty.end_offset = Offset(offset).next();
                 let (key_position, key_len) = key;
                 keys[count] = (at + key_position, key_len);
@@ -210,7 +210,7 @@ impl Work for ScanSingles<'_> {
             if count == 0 {
                 break;
             }
-            map.put_all(cpu, bytes, &keys[..count], first_number, &mut dirty.marks);
+            map.put_all(cpu, bytes, &keys[..count], first_number, &mut dirty.flags);
             dirty.mapped_end = first_number + count;
         }
         at

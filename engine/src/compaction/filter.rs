@@ -6,14 +6,14 @@
 
 use std::ops::Range;
 
-use super::marks::Marks;
+use super::record_flags::RecordFlags;
 use super::transactions::BatchRole;
 use crate::batch::legacy::LegacyRecord;
 use crate::batch::{BatchBuilder, BatchFrame, BuildError, Compression, NewRecord, Record};
 use crate::log::{KeptTombstones, LastRecords, LogConfig};
 use crate::types::Offset;
 
-/// The `mapped_end` of records whose marks are all final.
+/// The `mapped_end` of records whose flags are all final.
 pub(super) const ALL_FINAL: usize = usize::MAX;
 
 /// The inputs, other than keys, that apply to a whole group of segments.
@@ -47,27 +47,27 @@ pub(super) enum BatchVerdict {
     },
 }
 
-/// The marks of one batch's records, which say whether each is superseded or a tombstone.
+/// The flags of one batch's records, which say whether each is superseded or a tombstone.
 #[derive(Clone, Debug)]
-pub(super) struct BatchMarks<'a> {
-    pub(super) marks: &'a Marks,
-    /// The records' indexes in `marks`.
+pub(super) struct BatchFlags<'a> {
+    pub(super) flags: &'a RecordFlags,
+    /// The records' indexes in `flags`.
     pub(super) numbers: Range<usize>,
-    /// The index in `marks` at which the key map became full. The marks from there on are not final, so those records
+    /// The index in `flags` at which the key map became full. The flags from there on are not final, so those records
     /// are all retained.
     pub(super) mapped_end: usize,
 }
 
-impl BatchMarks<'_> {
+impl BatchFlags<'_> {
     /// Whether the batch's record at `index` is retained.
     pub(super) fn survives(&self, index: usize, is_past_horizon: bool) -> bool {
         let number = self.numbers.start + index;
-        let is_deleted = self.marks.is_dead(number) || (is_past_horizon && self.marks.is_tombstone(number));
+        let is_deleted = self.flags.is_dead(number) || (is_past_horizon && self.flags.is_tombstone(number));
         number >= self.mapped_end || !is_deleted
     }
 
     fn is_tombstone(&self, index: usize) -> bool {
-        self.marks.is_tombstone(self.numbers.start + index)
+        self.flags.is_tombstone(self.numbers.start + index)
     }
 }
 
@@ -84,7 +84,7 @@ impl Rules<'_> {
         &self,
         frame: &BatchFrame<'_>,
         role: BatchRole,
-        records: &BatchMarks<'_>,
+        records: &BatchFlags<'_>,
     ) -> BatchVerdict {
         let count = records.numbers.len();
         let is_past_horizon = self.is_past_horizon(frame);
@@ -99,7 +99,7 @@ impl Rules<'_> {
             }
             BatchRole::Marker(_) | BatchRole::MarkerWithoutData => (count, false),
             // The fast path: all records are live, and none is a tombstone.
-            BatchRole::Data if records.marks.are_plain(records.numbers.clone()) => (count, false),
+            BatchRole::Data if records.flags.are_plain(records.numbers.clone()) => (count, false),
             BatchRole::Data => {
                 let survivors = (0..count).filter(|index| records.survives(*index, is_past_horizon));
                 survivors.fold((0, false), |(kept, has_tombstone), index| {

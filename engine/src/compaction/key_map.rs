@@ -8,8 +8,8 @@
 //! and then applied in order. Inserts and lookups share that queue, so the caller must finish one kind before it starts
 //! the other.
 //!
-//! A record is identified by its index, `number`. When the map finds that a record is superseded, it marks that index
-//! as dead in the caller's `Marks`, a bitmap of the records.
+//! A record is identified by its index, `number`. When the map finds that a record is superseded, it flags that index
+//! as dead in the caller's `RecordFlags`, a bitmap of the records.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,7 +21,7 @@ use crate::machine::lines::{Line, Lines, WORDS};
 use crate::machine::prefetch::{prefetch_at, prefetch_far};
 use crate::threshold::Threshold;
 
-use super::marks::Marks;
+use super::record_flags::RecordFlags;
 
 /// A key's 128-bit hash. Its first half selects the line.
 type KeyHash = [u64; 2];
@@ -33,7 +33,7 @@ const IN_LINE: usize = 3;
 /// The 64-bit word of a line at which its record indexes start. Each word holds two of them.
 const NUMBERS_AT: usize = 2 * IN_LINE;
 const _: () = assert!(WORDS == NUMBERS_AT + IN_LINE.div_ceil(2));
-/// Upper bound on record indexes. The marks for this many take 32 MiB.
+/// Upper bound on record indexes. The flags for this many take 32 MiB.
 pub(super) const RECORDS_MAX: usize = 1 << 27;
 /// Operations per prefetch batch.
 pub(super) const QUEUE: usize = 64;
@@ -195,28 +195,28 @@ impl KeyMap {
         self.cpu
     }
 
-    /// Inserts a key and marks its previous record dead. Returns `false`, changing nothing, if the map is full.
+    /// Inserts a key and flags its previous record as dead. Returns `false`, changing nothing, if the map is full.
     #[inline]
-    pub(super) fn put(&mut self, key: &[u8], number: usize, marks: &mut Marks) -> bool {
-        if self.len + self.queue.len() >= self.usable && !self.make_room(marks) {
+    pub(super) fn put(&mut self, key: &[u8], number: usize, flags: &mut RecordFlags) -> bool {
+        if self.len + self.queue.len() >= self.usable && !self.make_room(flags) {
             return false;
         }
         let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
         if is_queue_full {
-            self.finish_puts(marks);
+            self.finish_puts(flags);
         }
         true
     }
 
     /// How many keys [`put_all`](Self::put_all) can take now, at most [`QUEUE`]. Grows the table if necessary.
-    pub(super) fn room(&mut self, marks: &mut Marks) -> usize {
+    pub(super) fn room(&mut self, flags: &mut RecordFlags) -> usize {
         if self.len + self.queue.len() + QUEUE > self.usable || !self.queue.is_empty() {
-            self.make_room(marks);
+            self.make_room(flags);
         }
         self.usable.saturating_sub(self.len).min(QUEUE)
     }
 
-    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose marks have been pushed. `cpu` must
+    /// Like [`put`](Self::put), for consecutive records from index `first` on, whose flags have been pushed. `cpu` must
     /// match [`cpu`](Self::cpu).
     #[inline(always)]
     pub(super) fn put_all(
@@ -225,13 +225,13 @@ impl KeyMap {
         bytes: &[u8],
         keys: &[KeySpan],
         first: usize,
-        marks: &mut Marks,
+        flags: &mut RecordFlags,
     ) {
         let hashes = self.hash_all(cpu, bytes, keys);
         self.len += cpu.call(
             loops::FillKeyMap,
             #[inline(always)]
-            || put(self.lines_used(), hashes.into_iter().zip(first..first + keys.len()), marks),
+            || put(self.lines_used(), hashes.into_iter().zip(first..first + keys.len()), flags),
         );
     }
 
@@ -266,12 +266,12 @@ impl KeyMap {
 
     /// Applies the queued inserts, and grows the table if it is nearly full. Returns whether another key fits.
     #[cold]
-    fn make_room(&mut self, marks: &mut Marks) -> bool {
-        self.finish_puts(marks);
+    fn make_room(&mut self, flags: &mut RecordFlags) -> bool {
+        self.finish_puts(flags);
         if self.len + QUEUE > self.usable && self.slots < self.slots_reserved {
             // If at least 15 of 16 records so far had a new key, many more keys are likely. Grow by a large step then,
             // because each step moves every entry.
-            let are_most_keys_new = self.len >= marks.len() / 16 * 15;
+            let are_most_keys_new = self.len >= flags.len() / 16 * 15;
             let factor = if are_most_keys_new { 8 } else { 2 };
             self.grow(factor);
         }
@@ -279,25 +279,25 @@ impl KeyMap {
     }
 
     /// Applies the queued inserts.
-    pub(super) fn finish_puts(&mut self, marks: &mut Marks) {
-        self.len += put(self.lines_used(), self.queue.iter().copied(), marks);
+    pub(super) fn finish_puts(&mut self, flags: &mut RecordFlags) {
+        self.len += put(self.lines_used(), self.queue.iter().copied(), flags);
         self.queue.clear();
     }
 
-    /// Marks a record dead if the map has its key.
+    /// Flags a record as dead if the map has its key.
     #[inline]
-    pub(super) fn look_up(&mut self, key: &[u8], number: usize, marks: &mut Marks) {
+    pub(super) fn look_up(&mut self, key: &[u8], number: usize, flags: &mut RecordFlags) {
         let is_queue_full = self.enqueue(self.hasher.two_digests_of(key), number);
         if is_queue_full {
-            self.finish_look_ups(marks);
+            self.finish_look_ups(flags);
         }
     }
 
     /// Applies the queued lookups.
-    pub(super) fn finish_look_ups(&mut self, marks: &mut Marks) {
+    pub(super) fn finish_look_ups(&mut self, flags: &mut RecordFlags) {
         for (hash, number) in &self.queue {
             if slot(&self.lines, find(self.lines_used(), *hash)) != FREE {
-                marks.kill(*number);
+                flags.kill(*number);
             }
         }
         self.queue.clear();
@@ -324,13 +324,13 @@ fn prefetch(lines: &[Line], hash: KeyHash) {
 
 /// Inserts hashes with their record indexes, and returns how many were new.
 #[inline(always)]
-fn put(lines: &[Line], records: impl Iterator<Item = (KeyHash, usize)>, marks: &mut Marks) -> usize {
+fn put(lines: &[Line], records: impl Iterator<Item = (KeyHash, usize)>, flags: &mut RecordFlags) -> usize {
     let mut added = 0;
     for (hash, number) in records {
         let at = find(lines, hash);
         match number_of(slot(lines, at)) {
             None => added += 1,
-            Some(superseded) => marks.kill(superseded),
+            Some(superseded) => flags.kill(superseded),
         }
         set(lines, at, (hash, number as u32 + 1));
     }
@@ -409,19 +409,19 @@ mod tests {
     fn fill(bytes: usize, load_factor: f64, keys_max: u64) -> usize {
         let mut map = KeyMap::new(bytes, load_factor).expect("a map");
         map.clear(keys_max).expect("memory");
-        let mut marks = Marks::default();
+        let mut flags = RecordFlags::default();
         let mut expected = HashMap::new();
         let mut dead = Vec::new();
         for number in 0.. {
             // Every third key is a repeat.
             let key = if number % 3 == 2 { number / 2 } else { number }.to_string();
-            marks.push(false, false);
-            if !map.put(key.as_bytes(), number, &mut marks) {
+            flags.push(false, false);
+            if !map.put(key.as_bytes(), number, &mut flags) {
                 break;
             }
             dead.extend(expected.insert(key, number));
         }
-        map.finish_puts(&mut marks);
+        map.finish_puts(&mut flags);
         assert_eq!(map.len(), expected.len());
         assert!(map.slots * size_of::<Line>() <= bytes * IN_LINE);
         for (key, number) in &expected {
@@ -429,7 +429,7 @@ mod tests {
         }
         assert_eq!(map.newest(b"none"), None);
         dead.sort_unstable();
-        assert!((0..marks.len()).filter(|number| marks.is_dead(*number)).eq(dead));
+        assert!((0..flags.len()).filter(|number| flags.is_dead(*number)).eq(dead));
         expected.len()
     }
 

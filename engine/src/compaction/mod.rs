@@ -30,7 +30,7 @@
 //! A pass sees one partition. In a topic that a [`Store`](crate::Store) has grown, a tombstone may hide a value in another, so
 //! outside a store every tombstone of such a topic is kept.
 
-// Reading order for one pass: `cleaner`, then `dirty` with `key_map` and `marks` for the keys, `by_keys` or
+// Reading order for one pass: `cleaner`, then `dirty` with `key_map` and `record_flags` for the keys, `by_keys` or
 // `by_positions` with `filter` and `output` for the sweep, and `check` before the swap. For when a pass runs: `choice`,
 // then `log_cleaner` as in Kafka, or `store_cleaner` with `dead_data` for a store. Both run their passes through
 // `passes`.
@@ -49,9 +49,9 @@ mod grown_topic;
 mod key_map;
 mod live_sample;
 mod log_cleaner;
-mod marks;
 mod output;
 mod passes;
+mod record_flags;
 mod records;
 mod states;
 mod store_cleaner;

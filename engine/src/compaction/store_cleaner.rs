@@ -3,7 +3,7 @@
 //! Kafka's rules can make a pass due, and so can the rule for [dead data](super::dead_data), which also gives the
 //! *forecast* of when it will make a log due.
 //!
-//! # Short runs
+//! # Short lifetimes
 //!
 //! A store's *lifetime* is the time from opening it to closing it. Every lifetime may be too short for a pass to
 //! finish, and the logs would then grow without bound. Three rules prevent that:
@@ -327,7 +327,7 @@ impl StoreCleaner {
         self.passes.retain_ratios(|partition| partition.topic != topic);
     }
 
-    // ---- short runs ----
+    // ---- short lifetimes ----
 
     /// Cancels the running passes, and keeps others from starting until `wait` has returned.
     pub(crate) fn interrupt(&self, wait: impl FnOnce()) {
@@ -336,8 +336,8 @@ impl StoreCleaner {
         self.passes.states.reopen();
     }
 
-    /// Runs the passes that a close waits for: short passes on `logs`, which this run has changed, and passes of any
-    /// length on those that are overdue.
+    /// Runs the passes that a close waits for: short passes on `logs`, which have changed in this lifetime, and passes
+    /// of any length on those that are overdue.
     pub(crate) fn before_close(&self, mut logs: Vec<Arc<Log>>) {
         // A throttle must not make the close slow, so the bytes are also limited to what it allows in 0.1 s.
         let throttled_bytes = (self.passes.config.io_max_bytes_per_second / 10.0) as u64;
@@ -380,7 +380,8 @@ impl StoreCleaner {
         self.awaits_crash_handling.store(true, Ordering::Release);
     }
 
-    /// Marks the large logs as neglected, because the crashed run had no chance to. An overdue log is compacted first.
+    /// Marks the large logs as neglected, because the crashed store had no chance to. An overdue log is compacted
+    /// first.
     pub(crate) fn after_crash(&self, logs: &[Arc<Log>]) {
         for log in logs {
             if log.size() < CRASHED_MINIMUMS * BYTES_MIN.get() || !self.may_need_pass(log) {
@@ -389,7 +390,7 @@ impl StoreCleaner {
             if self.is_overdue(log) {
                 self.compact_overdue(log);
             }
-            // Mark the log even after a pass, because this run may be as short as the last.
+            // Mark the log even after a pass, because this lifetime may be as short as the last.
             self.mark_neglected(log);
         }
         self.awaits_crash_handling.store(false, Ordering::Release);

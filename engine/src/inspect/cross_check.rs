@@ -15,7 +15,7 @@ use super::coordinators::{
 };
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
-use super::producers::Producers;
+use super::producers::{LatestMarkers, Producers};
 use super::scan::{Decision, Watch, gcd};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
 use crate::cold::{ColdCollect, ColdSort};
@@ -162,8 +162,7 @@ impl Inspector {
 
         // The data partitions are read first, so that the pass over the transaction log knows which producers to watch.
         // The file checks report the unreadable partitions, so the list that this read makes of them is dropped.
-        let with_markers = true;
-        let data = self.read_data(|_| true, with_markers, &mut OpenTransactions::default())?;
+        let data = self.read_data(|_| true, LatestMarkers::Read, &mut OpenTransactions::default())?;
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 

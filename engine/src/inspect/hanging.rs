@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::contents::{CONSUMER_OFFSETS, count_records, was_committed};
 use super::coordinators::{Coordinators, Depth, IdState};
 use super::inspector::Inspector;
-use super::producers::{DataPartitions, Producers};
+use super::producers::{DataPartitions, LatestMarkers, Producers};
 use super::scan::Watch;
 use crate::error::Error;
 use crate::log::LogOffsets;
@@ -115,8 +115,7 @@ impl Inspector {
         select: impl Fn(&TopicPartition) -> bool,
     ) -> Result<OpenTransactions, Error> {
         let mut report = OpenTransactions::default();
-        let with_markers = false;
-        let data = self.read_data(select, with_markers, &mut report)?;
+        let data = self.read_data(select, LatestMarkers::Skip, &mut report)?;
         report.partitions = data.len();
         report.damage = data.values().filter_map(|one| one.damage.clone()).collect();
         report.replicas = Vec::from_iter(data.values().map(|one| CheckedReplica {
@@ -157,16 +156,15 @@ impl Inspector {
     }
 
     /// Reads the producers of the selected data partitions. Adds the notices and the unreadable partitions to `report`.
-    /// With `with_markers`, also reads the latest marker of each producer that has no open transaction.
     pub(super) fn read_data(
         &self,
         select: impl Fn(&TopicPartition) -> bool,
-        with_markers: bool,
+        latest_markers: LatestMarkers,
         report: &mut OpenTransactions,
     ) -> Result<DataPartitions<'_>, Error> {
         let select = |name: &TopicPartition| name.topic != TRANSACTION_STATE_TOPIC && select(name);
         let (reads, notices) =
-            self.read_partitions(select, |dir, partition| Producers::read(dir, partition, with_markers))?;
+            self.read_partitions(select, |dir, partition| Producers::read(dir, partition, latest_markers))?;
         report.notices = notices;
         let mut data = DataPartitions::new();
         for (name, read) in reads {
@@ -214,8 +212,7 @@ impl Inspector {
         let needs_reread = |name: &TopicPartition| {
             data.get(name).is_some_and(|one| one.dir.is_held() && !one.open.is_empty())
         };
-        let with_markers = false;
-        let reread = self.read_data(needs_reread, with_markers, &mut OpenTransactions::default())?;
+        let reread = self.read_data(needs_reread, LatestMarkers::Skip, &mut OpenTransactions::default())?;
         report.transactions.retain_mut(|diagnosis| {
             let name = &diagnosis.partition.topic_partition;
             if let Some(now) = reread.get(name) {

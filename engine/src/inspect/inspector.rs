@@ -10,7 +10,7 @@ use crate::batch::Limits;
 use crate::error::Error;
 use crate::io::Storage;
 use crate::log_dir::{Cluster, LogDir, Notice, PartitionDir};
-use crate::pool::parallel_map;
+use crate::pool::map_with_progress;
 use crate::replay::Cancel;
 use crate::types::{Offset, TopicPartition};
 
@@ -110,7 +110,7 @@ impl Inspector {
         let cluster = Cluster::new(&self.dirs)?;
         let names: Vec<_> = cluster.partitions().filter(|name| select(name)).collect();
         let progress = |done| (self.progress)(done, names.len());
-        let reads = parallel_map(&names, self.threads, progress, |&name| {
+        let reads = map_with_progress(&names, self.threads, progress, |&name| {
             let mut pauses = RETRY_PAUSES.iter();
             let mut notices = Vec::new();
             let is_live = cluster.replicas(name).iter().any(|(dir, _)| dir.is_held());
@@ -125,7 +125,7 @@ impl Inspector {
                 }
             }
             None
-        })?;
+        });
 
         let (reads, notices): (_, Vec<_>) = reads.into_iter().flatten().unzip();
         if self.cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok((reads, notices.concat())) }

@@ -13,6 +13,13 @@ use crate::types::{Offset, ProducerId, TopicPartition};
 
 pub(super) type DataPartitions<'a> = BTreeMap<TopicPartition, Producers<'a>>;
 
+/// Whether to read the latest marker of each producer that has no open transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LatestMarkers {
+    Read,
+    Skip,
+}
+
 /// The open transactions and latest markers of one replica.
 #[derive(Debug)]
 pub(super) struct Producers<'a> {
@@ -32,10 +39,10 @@ impl<'a> Producers<'a> {
     pub(super) fn read(
         dir: &'a LogDir,
         partition: &'a PartitionDir,
-        with_markers: bool,
+        latest_markers: LatestMarkers,
     ) -> Result<Self, Error> {
         let (copy, damage) = open_log(dir, partition)?;
-        let state = with_markers.then(|| copy.log.producer_state());
+        let state = (latest_markers == LatestMarkers::Read).then(|| copy.log.producer_state());
         // Only a marker sets a producer's coordinator epoch, so a producer that has one has had a marker.
         let markers: BTreeMap<_, _> = (state.iter().flat_map(|state| state.entries()))
             .filter(|entry| entry.coordinator_epoch() >= 0 && entry.current_txn_first_offset().is_none())

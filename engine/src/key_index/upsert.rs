@@ -16,8 +16,8 @@ use crate::machine::cpu::{Cpu, Work, cold_path, loops};
 
 /// The prefetch distance, in candidates.
 const AHEAD: usize = 32;
-/// The candidates in a run. The number of entries, which all threads share, is updated once per run.
-const RUN: usize = 256;
+/// The candidates in a group. The number of entries, which all threads share, is updated once per group.
+const GROUP: usize = 256;
 
 /// The result of filling a vacant slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub(crate) trait UpsertRules {
     fn update(&mut self, words: &mut impl Words, candidate: &Self::Candidate, slot: ProbedSlot)
     -> Option<()>;
 
-    /// Whether the loop must return before its next run, so that the caller can change an index that is not yet full.
+    /// Whether the loop must return before its next group, so that the caller can change an index that is not yet full.
     #[inline(always)]
     fn must_stop(&self) -> bool {
         false
@@ -85,7 +85,7 @@ pub(crate) trait UpsertRules {
 }
 
 /// The work of applying candidates. Running it stops early if the table or the arena must grow, or if the rules ask for
-/// that. It returns the number of candidates in the completed runs, and the caller continues from there. Some later
+/// that. It returns the number of candidates in the completed groups, and the caller continues from there. Some later
 /// candidates may have been applied too, but applying a candidate twice changes nothing.
 pub(crate) struct Upsert<'a, W, E: UpsertRules> {
     /// The table's mapping from hashes to lines.
@@ -96,9 +96,9 @@ pub(crate) struct Upsert<'a, W, E: UpsertRules> {
     pub(crate) rules: E,
 }
 
-/// The candidates of a run whose tag matched, each with its slot.
+/// The candidates of a group whose tag matched, each with its slot.
 struct Probed<'a, C> {
-    items: [(&'a C, ProbedSlot); RUN],
+    items: [(&'a C, ProbedSlot); GROUP],
     len: usize,
 }
 
@@ -111,19 +111,19 @@ impl<W: Words, E: UpsertRules> Work for Upsert<'_, W, E> {
         let Self { shape, candidates, .. } = self;
         let Some(first) = candidates.first() else { return 0 };
         // `first` only fills the unused items.
-        let mut matches = Probed { items: [(first, ProbedSlot::default()); RUN], len: 0 };
+        let mut matches = Probed { items: [(first, ProbedSlot::default()); GROUP], len: 0 };
         let mut leftovers = Vec::new();
         let mut done = 0;
         candidates.iter().take(AHEAD).for_each(|candidate| self.prefetch(candidate));
 
         while done < candidates.len() && !self.rules.must_stop() {
-            // Stop for the table to grow if it has no space for a run of a useful length.
+            // Stop for the table to grow if it has no space for a group of a useful length.
             let rest = &candidates[done..];
             let space = shape.capacity().saturating_sub(self.words.len());
-            if space < rest.len().min(RUN / 4) {
+            if space < rest.len().min(GROUP / 4) {
                 break;
             }
-            let len = rest.len().min(space).min(RUN);
+            let len = rest.len().min(space).min(GROUP);
 
             // Each loop takes `self` by value and returns it, which lets the loop keep the state in registers.
             self = cpu.call(
@@ -169,8 +169,8 @@ impl<'a, W: Words, E: UpsertRules> Upsert<'a, W, E> {
             // Accept the first slot whose tag matches. `update_all` compares its key.
             match self.shape.probe(cpu, &mut self.words, E::hash(candidate), |_| true) {
                 ProbeResult::Found(slot) => {
-                    // `matched` is always below `RUN`. The modulo only saves the bounds check.
-                    matches.items[matched % RUN] = (candidate, slot);
+                    // `matched` is always below `GROUP`. The modulo only saves the bounds check.
+                    matches.items[matched % GROUP] = (candidate, slot);
                     matched += 1;
                 }
                 // The guard makes the insertion. If that fails, the candidate is a leftover, like one whose lines are

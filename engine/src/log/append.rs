@@ -29,14 +29,12 @@ use crate::producer_state::{ProducerRejection, ProducerStateManager, Verificatio
 use crate::segment::index::live::IndexRefusal;
 use crate::segment::writer::{BatchFacts, Incoming, SegmentAppendError};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::Offset;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// The verification guard of a batch that needs none.
 pub(super) const NO_GUARD: Option<VerificationGuard> = None;
 /// The transaction version of a batch that comes without one.
 pub(super) const DEFAULT_TRANSACTION_VERSION: i16 = 0;
-/// Kafka's value for a missing timestamp.
-pub(super) const NO_TIMESTAMP: i64 = -1;
 
 /// An append by the leader.
 #[derive(Clone, Copy, Debug)]
@@ -566,13 +564,12 @@ impl Log {
         now_ms: i64,
         apply: impl FnOnce(&mut ProducerStateManager, Offset) -> Vec<CompletedTransaction>,
     ) -> Result<(), AppendError> {
-        let marker_size = None;
-        self.write_run(writer, bytes, marker_size, bypass, now_ms, apply)
+        self.write_batches_or_markers(writer, bytes, None, bypass, now_ms, apply)
     }
 
     /// Like [`write`](Self::write), but if `marker_size` is given, `bytes` is a [marker group](super::markers) whose
     /// markers each have that size. `writer.batch_facts` then has a single entry that covers them all.
-    pub(super) fn write_run(
+    pub(super) fn write_batches_or_markers(
         &self,
         writer: &mut Writer,
         bytes: &[u8],
@@ -613,7 +610,7 @@ impl Log {
         let Some(active) = &mut writer.active else { return Ok(()) };
         if let Some(size) = marker_size {
             // Give each marker that gets an index entry its own entry in `batch_facts`.
-            active.split_run(&mut writer.batch_facts, size);
+            active.split_marker_group(&mut writer.batch_facts, size);
         }
         writer.savepoints.before_append(&writer.producers, bytes.len());
         match self.append_to(active, bytes, &writer.batch_facts, bypass, writer.coalesces) {

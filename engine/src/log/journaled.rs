@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::append::{
-    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD, NO_TIMESTAMP,
+    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD,
 };
 use super::core::{Core, Syncing};
 use super::log::Log;
@@ -21,7 +21,7 @@ use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::{ProducerRejection, VerificationGuard};
 use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
 use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// An append of at least this size may bypass the journal, which saves writing it twice.
 pub(crate) const BYPASS_BYTES_MIN: Threshold<usize> = Threshold::new(64 << 10, &[150, 600]);

@@ -192,7 +192,7 @@ impl Log {
         });
 
         writer.set_append_epoch(leader_epoch);
-        self.write_run(
+        self.write_batches_or_markers(
             writer,
             bytes,
             Some(MARKER_LEN as u32),

@@ -552,8 +552,7 @@ impl<B: AsRef<[u8]>> CommittedRecords<B> {
     /// Returns the cached form if the cache has made one.
     #[cold]
     fn offer_to_cache(&self, frame: &BatchFrame<'_>) -> Option<Arc<CheckedBatch>> {
-        let not_cached = None;
-        let records = records_of(frame, not_cached, &self.decompressor);
+        let records = records_of(frame, None, &self.decompressor);
         if !self.options.check_crcs || records.len() < LARGE_BATCH_BYTES.get() {
             return None;
         }

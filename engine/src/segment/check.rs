@@ -4,7 +4,7 @@
 //! segment's end offset and its largest timestamp, on which retention and timestamp searches depend. So this file
 //! checks only the last entries of the offset and time indexes.
 //!
-//! It also checks the last batch of a cleanly closed log, and loads the tails of long indexes into memory.
+//! It also checks the last batch of a cleanly closed log, and loads the last entries of long indexes into memory.
 
 use super::index::live::{LiveOffsetIndex, LiveTimeIndex};
 use super::index::{OffsetIndex, OffsetIndexEntry, TimeIndex, TimeIndexEntry};
@@ -15,13 +15,11 @@ use crate::batch::cursor::BatchCursor;
 use crate::error::{Error, Reason};
 use crate::io::storage::read_full_at;
 use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// Number of entries that are read from the end of each index. The value in brackets is an alternative for tests.
-const TAIL_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
+const LAST_ENTRIES: Threshold<u64> = Threshold::new(512, &[2]);
 const ACCESS: Access = Access::Positioned { buffer_bytes: 8 << 10 };
-/// Kafka's timestamp for "no timestamp".
-const NO_TIMESTAMP: i64 = -1;
 
 /// The result of [`Segment::check_indexes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +31,7 @@ pub(crate) enum IndexCheck {
 }
 
 /// The last entries of an index file.
-struct IndexTail {
+struct LastEntries {
     bytes: Vec<u8>,
     /// The number of entries in the file before `bytes`.
     skipped: usize,
@@ -57,8 +55,9 @@ fn position_of(entry: Option<&OffsetIndexEntry>) -> u64 {
 
 /// Whether the batch at the offset of a time index entry is missing, or has a max timestamp other than the entry's.
 ///
-/// Finding that batch needs a position to scan from. That is an entry in the tail of the offset index, or the segment's
-/// start if the tail is the whole index. Without either, the scan could be long, so the entry is accepted unchecked.
+/// Finding that batch needs a position to scan from. That is one of the last entries of the offset index, or the
+/// segment's start if those are the whole index. Without either, the scan could be long, so the entry is accepted
+/// unchecked.
 fn batch_contradicts(
     time_entry: TimeIndexEntry,
     offsets: &CheckedOffsetIndex,
@@ -94,12 +93,12 @@ impl Segment {
         Ok(IndexCheck::Consistent { end: offsets.end })
     }
 
-    /// Checks the tail of the offset index, by reading the batch of its last entry and all later batches. Returns
-    /// `None` if the index is wrong. If it is right, returns the findings, and the reader for the next check.
+    /// Checks the last entries of the offset index, by reading the batch of its last entry and all later batches.
+    /// Returns `None` if the index is wrong. If it is right, returns the findings, and the reader for the next check.
     fn check_offset_index(&self) -> Result<Option<(CheckedOffsetIndex, SegmentReader)>, Error> {
         let base_offset = self.base_offset();
-        let IndexTail { bytes, skipped } =
-            self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let LastEntries { bytes, skipped } =
+            self.last_entries(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
         let entries: Vec<_> = OffsetIndex::new(base_offset, &bytes).entries_used(self.size()).collect();
         // `entries_used` stops at the first invalid entry, so a shorter list means that there is one.
         if entries.len() * OffsetIndexEntry::BYTES != bytes.len() {
@@ -137,8 +136,8 @@ impl Segment {
         reader: &mut SegmentReader,
     ) -> Result<bool, Error> {
         let base_offset = self.base_offset();
-        let tail = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?.bytes;
-        if tail.is_empty() {
+        let last_entries = self.last_entries(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?.bytes;
+        if last_entries.is_empty() {
             // An empty index is right only if the batches have no timestamps.
             return Ok(offsets.max_timestamp <= NO_TIMESTAMP);
         }
@@ -146,7 +145,7 @@ impl Segment {
         // The first entry may be all zeros without being padding: it then stands for a record with timestamp 0 at the
         // base offset. `entries_used` would stop at that entry, so parse only the bytes after it.
         let zero_entry = TimeIndexEntry { timestamp: 0, offset: base_offset };
-        let entry_bytes = tail.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&tail);
+        let entry_bytes = last_entries.strip_prefix(&[0; TimeIndexEntry::BYTES]).unwrap_or(&last_entries);
         let entries: Vec<_> = TimeIndex::new(base_offset, entry_bytes).entries_used().collect();
         let has_invalid_entry = entries.len() * TimeIndexEntry::BYTES != entry_bytes.len();
         if has_invalid_entry {
@@ -230,26 +229,29 @@ impl Segment {
         Err(self.corrupt(last.position, expected, reason))
     }
 
-    /// Loads only the tail of each long index into memory. [`check_indexes`](Self::check_indexes) must have accepted
-    /// the indexes. An index is left to be loaded whole on first use if its tail is the whole file, or has an invalid
-    /// entry.
+    /// Loads only the last entries of each long index into memory. [`check_indexes`](Self::check_indexes) must have
+    /// accepted the indexes. An index is left to be loaded whole on first use if those are the whole file, or include
+    /// an invalid entry.
     pub(crate) fn load_index_ends(&self) -> Result<(), Error> {
         let base_offset = self.base_offset();
-        let tail = self.index_tail(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
-        let entries = Vec::from_iter(OffsetIndex::new(base_offset, &tail.bytes).entries_used(self.size()));
-        let is_valid = !entries.is_empty() && entries.len() * OffsetIndexEntry::BYTES == tail.bytes.len();
-        if tail.skipped > 0 && is_valid {
-            let index = LiveOffsetIndex::of_end(base_offset, tail.skipped + entries.len(), &entries);
+        let last_entries = self.last_entries(SegmentFileKind::OffsetIndex, OffsetIndexEntry::BYTES)?;
+        let entries =
+            Vec::from_iter(OffsetIndex::new(base_offset, &last_entries.bytes).entries_used(self.size()));
+        let is_valid =
+            !entries.is_empty() && entries.len() * OffsetIndexEntry::BYTES == last_entries.bytes.len();
+        if last_entries.skipped > 0 && is_valid {
+            let index = LiveOffsetIndex::of_end(base_offset, last_entries.skipped + entries.len(), &entries);
             let mut files = self.files.lock();
             let installed = self.offset_index.get_or_init(|| index);
             files.mark_offset_entries_written(installed.len());
         }
 
-        let tail = self.index_tail(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
-        let entries = Vec::from_iter(TimeIndex::new(base_offset, &tail.bytes).entries_used());
-        let is_valid = !entries.is_empty() && entries.len() * TimeIndexEntry::BYTES == tail.bytes.len();
-        if tail.skipped > 0 && is_valid {
-            let index = LiveTimeIndex::of_end(base_offset, tail.skipped + entries.len(), &entries);
+        let last_entries = self.last_entries(SegmentFileKind::TimeIndex, TimeIndexEntry::BYTES)?;
+        let entries = Vec::from_iter(TimeIndex::new(base_offset, &last_entries.bytes).entries_used());
+        let is_valid =
+            !entries.is_empty() && entries.len() * TimeIndexEntry::BYTES == last_entries.bytes.len();
+        if last_entries.skipped > 0 && is_valid {
+            let index = LiveTimeIndex::of_end(base_offset, last_entries.skipped + entries.len(), &entries);
             let mut files = self.files.lock();
             let installed = self.time_index.get_or_init(|| index);
             files.mark_time_entries_written(installed.len());
@@ -257,17 +259,17 @@ impl Segment {
         Ok(())
     }
 
-    /// Reads the last [`TAIL_ENTRIES`] entries of an index file.
-    fn index_tail(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<IndexTail, Error> {
+    /// Reads up to [`LAST_ENTRIES`] entries from the end of an index file.
+    fn last_entries(&self, kind: SegmentFileKind, entry_bytes: usize) -> Result<LastEntries, Error> {
         let path = self.path(kind);
         let entry_bytes = entry_bytes as u64;
-        let tail = self.storage.open(&path).and_then(|file| {
+        let last_entries = self.storage.open(&path).and_then(|file| {
             let len = file.size()?;
-            let start = (len / entry_bytes).saturating_sub(TAIL_ENTRIES.get()) * entry_bytes;
+            let start = (len / entry_bytes).saturating_sub(LAST_ENTRIES.get()) * entry_bytes;
             let mut bytes = vec![0; (len - start) as usize];
             read_full_at(&*file, start, &mut bytes)?;
-            Ok(IndexTail { bytes, skipped: (start / entry_bytes) as usize })
+            Ok(LastEntries { bytes, skipped: (start / entry_bytes) as usize })
         });
-        tail.map_err(Error::io("read", path))
+        last_entries.map_err(Error::io("read", path))
     }
 }

@@ -400,13 +400,14 @@ impl SegmentWriter {
     ///
     /// An append treats each element as one batch. So each batch that is to get an index entry needs an element of its
     /// own, and so does the first batch, which may set the largest timestamp. The batches between those share an
-    /// element. For example, a run of 10 batches in which the sixth gets an entry is split into 1, 4, 1 and 4 batches.
-    pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
-        let Some(run) = facts.pop() else { return };
+    /// element. For example, a group of 10 batches in which the sixth gets an entry is split into 1, 4, 1 and 4
+    /// batches.
+    pub(crate) fn split_marker_group(&self, facts: &mut Vec<BatchFacts>, size: u32) {
+        let Some(group) = facts.pop() else { return };
         let interval = u64::from(self.config.index_interval_bytes);
         let mut bytes_since_entry = self.bytes_since_entry;
-        let mut base_offset = run.base_offset;
-        let mut batches_left = run.size / size;
+        let mut base_offset = group.base_offset;
+        let mut batches_left = group.size / size;
         let mut is_first = true;
 
         while batches_left > 0 {
@@ -421,7 +422,7 @@ impl SegmentWriter {
                 _ => 1,
             };
             let last_offset = Offset(base_offset.0 + i64::from(count - 1));
-            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..run });
+            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..group });
 
             if bytes_since_entry > interval {
                 bytes_since_entry = 0;

@@ -35,15 +35,13 @@ use crate::log_dir::{LogManager, OpenOptions};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::types::{NO_BROKER_EPOCH, Offset, ProducerId, TopicPartition};
 
 /// The most files of the copy that are open at once. It is low, because the store's own files may already take half of
 /// the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
 /// The most bytes that are read from the file of producer ids, which holds one number.
 const PRODUCER_IDS_BYTES_MAX: usize = 4096;
-/// The broker epoch for the copy's clean shutdown marker. A store is not registered as a broker, so it has none.
-const NO_BROKER_EPOCH: i64 = -1;
 
 /// The store at the moment of the backup.
 struct BackupMoment {

@@ -39,10 +39,7 @@ use crate::machine::sync::{Mutex, OnceLock, RwLock};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
 use crate::scheduler::{Due, Occasion};
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
-use crate::types::ProducerId;
-
-/// The broker epoch for the clean shutdown marker. A store is not registered as a broker, so it has none.
-const NO_BROKER_EPOCH: i64 = -1;
+use crate::types::{NO_BROKER_EPOCH, ProducerId};
 
 /// The handles' reference to the engine. The child of a `fork` never drops the engine, and so leaves its parent's files
 /// alone.

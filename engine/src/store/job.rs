@@ -123,30 +123,29 @@ impl Job {
     pub(crate) fn policy(&self, settings: &Settings) -> Policy {
         let coordinator = &settings.coordinator;
         match self {
-            Self::Commit => policy("commit", Lane::Commits, Queue),
+            Self::Commit => policy("commit", Lane::Commit, Queue),
             Self::Sync => {
-                Policy { threads: settings.sync_threads.get(), ..policy("sync", Lane::GroupCommit, Queue) }
+                Policy { threads: settings.sync_threads.get(), ..policy("sync", Lane::Sync, Queue) }
             }
-            Self::SwitchJournal => policy("journal", Lane::JournalSwitches, Duty),
-            Self::Serve => policy("serve", Lane::CoordinatorRequests, Duty),
-            Self::WakeRequests => policy("waking requests", Lane::CoordinatorRequests, Duty),
-            Self::LoadIds => load_policy(policy("load", Lane::IdLoads, Queue), settings),
+            Self::SwitchJournal => policy("journal", Lane::Journal, Duty),
+            Self::Serve => policy("serve", Lane::Serve, Duty),
+            Self::WakeRequests => policy("waking requests", Lane::Serve, Duty),
+            Self::LoadIds => load_policy(policy("load", Lane::Load, Queue), settings),
             Self::AbortTimedOut => {
-                every(coordinator.abort_interval_ms, policy("timeouts", Lane::TransactionTimeouts, Duty))
+                every(coordinator.abort_interval_ms, policy("timeouts", Lane::Abort, Duty))
             }
             Self::ExpireIds => {
-                every(coordinator.remove_interval_ms, policy("id expiration", Lane::IdExpiration, Duty))
+                every(coordinator.remove_interval_ms, policy("id expiration", Lane::Expire, Duty))
             }
-            Self::CheckpointDirectory => every(
-                settings.checkpoint_interval_ms,
-                policy("checkpointing offsets", Lane::LogMaintenance, Duty),
-            ),
+            Self::CheckpointDirectory => {
+                every(settings.checkpoint_interval_ms, policy("checkpointing offsets", Lane::Maintain, Duty))
+            }
             Self::CheckpointLongestLogs => flush_policy("checkpointing the longest logs", settings),
             Self::RemoveTopics => {
-                every(settings.retention_interval_ms, policy("removing deleted topics", Lane::Removal, Duty))
+                every(settings.retention_interval_ms, policy("removing deleted topics", Lane::Free, Duty))
             }
-            Self::Free => policy("free", Lane::Removal, Duty),
-            Self::Stop => policy("stop", Lane::Stopping, Duty),
+            Self::Free => policy("free", Lane::Free, Duty),
+            Self::Stop => policy("stop", Lane::Stop, Duty),
             #[cfg(feature = "metrics")]
             Self::PublishMetrics => policy("metrics", Lane::Metrics, Cache),
             Self::Partition(work, _) => work.policy(settings),
@@ -174,40 +173,36 @@ impl Job {
 impl Work {
     fn policy(self, settings: &Settings) -> Policy {
         match self {
-            Self::Follow => policy("follow", Lane::LogFollowing, Duty),
-            Self::RebuildIds => policy("rebuilding the index of ids", Lane::IdRebuilds, Duty),
-            Self::VerifyIds => policy("index maintenance", Lane::IdCheckpoints, Duty),
-            Self::CheckpointIds => policy("index checkpoint", Lane::IdCheckpoints, Cache),
+            Self::Follow => policy("follow", Lane::Follow, Duty),
+            Self::RebuildIds => policy("rebuilding the index of ids", Lane::Ids, Duty),
+            Self::VerifyIds => policy("index maintenance", Lane::Standby, Duty),
+            Self::CheckpointIds => policy("index checkpoint", Lane::Standby, Cache),
             // The job is throttled, so it would delay the recovery checkpoints if it shared their lane.
             Self::CheckpointIdOffsets => {
-                Policy { lane: Lane::IdOffsets.thread_name(), ..flush_policy("id offsets", settings) }
+                Policy { lane: Lane::Runs.thread_name(), ..flush_policy("id offsets", settings) }
             }
-            Self::LoadOffsets => load_policy(policy("offsets", Lane::OffsetLoads, Duty), settings),
-            Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::OffsetMaintenance, Cache),
-            Self::MergeOffsets => policy("merging committed offsets", Lane::OffsetMaintenance, Cache),
-            Self::CheckpointOffsets => policy("offsets checkpoint", Lane::OffsetMaintenance, Cache),
-            Self::RebuildTables => policy("rebuilding tables", Lane::TableMaintenance, Cache),
-            Self::MergeTables => policy("merging tables", Lane::TableMaintenance, Cache),
-            Self::CheckPlacement => policy("checking the placement of keys", Lane::TableMaintenance, Cache),
-            Self::CheckpointTables => policy("table checkpoint", Lane::TableMaintenance, Cache),
-            Self::Compact => Policy {
-                threads: settings.cleaner.threads.max(1),
-                ..policy("compaction", Lane::Compaction, Duty)
-            },
+            Self::LoadOffsets => load_policy(policy("offsets", Lane::Offsets, Duty), settings),
+            Self::RebuildOffsets => policy("rebuilding committed offsets", Lane::Merge, Cache),
+            Self::MergeOffsets => policy("merging committed offsets", Lane::Merge, Cache),
+            Self::CheckpointOffsets => policy("offsets checkpoint", Lane::Merge, Cache),
+            Self::RebuildTables => policy("rebuilding tables", Lane::Index, Cache),
+            Self::MergeTables => policy("merging tables", Lane::Index, Cache),
+            Self::CheckPlacement => policy("checking the placement of keys", Lane::Index, Cache),
+            Self::CheckpointTables => policy("table checkpoint", Lane::Index, Cache),
+            Self::Compact => {
+                Policy { threads: settings.cleaner.threads.max(1), ..policy("compaction", Lane::Clean, Duty) }
+            }
             Self::Retention => {
-                every(settings.retention_interval_ms, policy("retention", Lane::LogMaintenance, Duty))
+                every(settings.retention_interval_ms, policy("retention", Lane::Maintain, Duty))
             }
-            Self::ExpireProducers => every(
-                settings.retention_interval_ms,
-                policy("producer expiration", Lane::LogMaintenance, Duty),
-            ),
-            Self::DeleteSegments => {
-                policy("deleting segments below the log start", Lane::LogMaintenance, Duty)
+            Self::ExpireProducers => {
+                every(settings.retention_interval_ms, policy("producer expiration", Lane::Maintain, Duty))
             }
-            Self::RemoveSegments => policy("removing deleted segments", Lane::Removal, Duty),
+            Self::DeleteSegments => policy("deleting segments below the log start", Lane::Maintain, Duty),
+            Self::RemoveSegments => policy("removing deleted segments", Lane::Free, Duty),
             Self::CheckpointLog => flush_policy("recovery checkpoint", settings),
             Self::WriteEpochs => {
-                every(FLUSH_INTERVAL_MS, policy("writing leader epochs", Lane::LogMaintenance, Duty))
+                every(FLUSH_INTERVAL_MS, policy("writing leader epochs", Lane::Maintain, Duty))
             }
         }
     }
@@ -224,10 +219,7 @@ fn load_policy(policy: Policy, settings: &Settings) -> Policy {
 
 /// The policy for the checkpoints that bound the work after a crash.
 fn flush_policy(name: &'static str, settings: &Settings) -> Policy {
-    every(
-        FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms),
-        policy(name, Lane::RecoveryCheckpoints, Cache),
-    )
+    every(FLUSH_INTERVAL_MS.min(settings.checkpoint_interval_ms), policy(name, Lane::Flush, Cache))
 }
 
 /// Limits a job to at most one run in each interval.

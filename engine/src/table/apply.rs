@@ -35,7 +35,7 @@ fn points_to_copy(note: u64) -> bool {
 pub(super) struct UpsertOutcome {
     /// The change in the number of entries that are tombstones.
     pub(super) tombstones: isize,
-    /// The number of older keys that were read from packed batches.
+    /// The number of older keys that were read from compressed batches.
     pub(super) reads: usize,
     /// An older key could not be read. The table must then be discarded.
     pub(super) error: Option<Error>,
@@ -45,7 +45,7 @@ pub(super) struct UpsertOutcome {
 pub(super) struct KeyRules<'a> {
     /// The note of each slot. Empty if there is no arena.
     pub(super) notes: &'a [AtomicU64],
-    /// The copies of packed keys. `None` until copying has started.
+    /// The copies of compressed keys. `None` until copying has started.
     pub(super) arena: Option<ArenaWriter<'a>>,
     /// The buffers that hold the candidates' keys.
     pub(super) keys: KeyBuffers<'a>,
@@ -53,8 +53,8 @@ pub(super) struct KeyRules<'a> {
     pub(super) cache: &'a BatchCache,
     /// The access pattern, sequential or random, with which older keys are read from the log.
     pub(super) pattern: Pattern,
-    /// The loop stops once it has read more than this many older keys from packed batches, so that the caller can start
-    /// copying keys.
+    /// The loop stops once it has read more than this many older keys from compressed batches, so that the caller can
+    /// start copying keys.
     pub(super) reads_max: usize,
     pub(super) outcome: &'a mut UpsertOutcome,
 }
@@ -77,11 +77,11 @@ impl<'a> UpsertRules for KeyRules<'a> {
         }
     }
 
-    /// Prefetches the older key for the comparison: in the log if its record is plain, or else in the arena.
+    /// Prefetches the older key for the comparison: in the log if its record is in place, or else in the arena.
     #[inline(always)]
     fn locate(&self, slot: ProbedSlot, _: &KeyCandidate) -> &'a [u8] {
         let older = KeyLocation(slot.content());
-        if !older.is_packed() {
+        if !older.is_compressed() {
             let record = self.segments.mapped_from(older.number(), self.pattern);
             prefetch_at(record, 0);
             prefetch_at(record, BLOCK);
@@ -134,7 +134,7 @@ impl<'a> UpsertRules for KeyRules<'a> {
         claim: impl FnOnce(u64) -> bool,
     ) -> Insertion {
         let location = candidate.location;
-        let needs_note = location.is_packed() && self.arena.is_some();
+        let needs_note = location.is_compressed() && self.arena.is_some();
         let note = if needs_note { self.make_note(candidate) } else { Some(NO_NOTE) };
         let Some(note) = note else { return Insertion::ArenaFull };
         if !claim(location.0) {
@@ -152,8 +152,8 @@ impl<'a> UpsertRules for KeyRules<'a> {
     #[inline(always)]
     fn update(&mut self, words: &mut impl Words, candidate: &KeyCandidate, slot: ProbedSlot) -> Option<()> {
         let location = candidate.location;
-        // If keys are being copied, a slot that may get a packed record needs a note.
-        if location.is_packed()
+        // If keys are being copied, a slot that may get a compressed record needs a note.
+        if location.is_compressed()
             && self.notes.get(slot.at).is_some_and(|note| note.load(Ordering::Acquire) == NO_NOTE)
         {
             let note = self.make_note(candidate)?;
@@ -167,9 +167,9 @@ impl<'a> UpsertRules for KeyRules<'a> {
             #[inline(always)]
             |current| {
                 let current = KeyLocation(current);
-                // Two plain or two packed locations compare directly. An address cannot be compared with an ordinal,
-                // so a mixed pair is compared through the candidate's rank.
-                if current.is_packed() == location.is_packed() {
+                // Two in-place or two compressed locations compare directly. An address cannot be compared with an
+                // ordinal, so a mixed pair is compared through the candidate's rank.
+                if current.is_compressed() == location.is_compressed() {
                     current < location
                 } else {
                     offset_or_address(segments, current) < candidate.rank
@@ -203,10 +203,10 @@ impl KeyRules<'_> {
         self.notes.get(slot.at).map_or(NO_NOTE, |note| note.load(Ordering::Acquire))
     }
 
-    /// The note for a packed candidate; `None` if the arena must grow.
+    /// The note for a compressed candidate; `None` if the arena must grow.
     #[inline(always)]
     fn make_note(&mut self, candidate: &KeyCandidate) -> Option<u64> {
-        // The key of a packed candidate is a copy, so it can be read in whole blocks.
+        // The key of a compressed candidate is a copy, so it can be read in whole blocks.
         make_note(self.arena.as_mut()?, self.keys.starting_at_key(candidate), candidate.key_len as usize)
     }
 
@@ -222,7 +222,7 @@ impl KeyRules<'_> {
     ) -> Option<bool> {
         let key = self.keys.starting_at_key(candidate);
         let len = candidate.key_len as usize;
-        if KeyLocation(slot.content()).is_packed() {
+        if KeyLocation(slot.content()).is_compressed() {
             // The note is also missing while the thread that claimed the slot is about to write it.
             let note = self.note_of(slot);
             // The comparison loads whole blocks, so the candidate's buffer must extend to the end of the last one.
@@ -238,8 +238,8 @@ impl KeyRules<'_> {
     }
 }
 
-/// Whether the record at a location has this `key`. A packed record is decompressed. If the record cannot be read, the
-/// error is stored in `outcome`, and the result is false.
+/// Whether the record at a location has this `key`. A compressed record is decompressed. If the record cannot be read,
+/// the error is stored in `outcome`, and the result is false.
 #[inline(never)]
 fn has_key(
     segments: &Segments,
@@ -249,7 +249,7 @@ fn has_key(
     key: &[u8],
     outcome: &mut UpsertOutcome,
 ) -> bool {
-    outcome.reads += usize::from(location.is_packed());
+    outcome.reads += usize::from(location.is_compressed());
     match RecordCursor::new(pattern).key(segments, Some(cache), location) {
         Ok(older) => older == key,
         Err(fault) => {
@@ -259,12 +259,16 @@ fn has_key(
     }
 }
 
-/// The offset of a packed record, or the address of a plain one.
+/// The offset of a compressed record, or the address of an in-place one.
 ///
-/// It is compared with the [rank](KeyCandidate::rank) of a candidate of the other kind. A plain candidate's rank is its
-/// offset, and a packed candidate's rank is the address of its batch, so both sides have the same unit.
+/// It is compared with the [rank](KeyCandidate::rank) of a candidate of the other kind. An in-place candidate's rank is
+/// its offset, and a compressed candidate's rank is the address of its batch, so both sides have the same unit.
 #[inline(never)]
 fn offset_or_address(segments: &Segments, location: KeyLocation) -> u64 {
     let number = location.number();
-    if location.is_packed() { segments.part_of_ordinal(number).offset_of(number).0 as u64 } else { number }
+    if location.is_compressed() {
+        segments.part_of_ordinal(number).offset_of(number).0 as u64
+    } else {
+        number
+    }
 }

@@ -36,7 +36,7 @@ pub(super) struct ReadBatch {
     addresses: Range<u64>,
     /// The ordinals of its offsets.
     ordinals: Range<u64>,
-    /// The start of each record, in offset order. Empty unless the batch was read for a packed location.
+    /// The start of each record, in offset order. Empty unless the batch was read for a compressed location.
     starts: Vec<RecordStart>,
 }
 
@@ -68,12 +68,12 @@ impl ReadBatch {
         decompressor: &mut Decompressor,
     ) -> Result<Self, Error> {
         let is_tombstone = false;
-        let location = KeyLocation::plain(address, is_tombstone);
+        let location = KeyLocation::in_place(address, is_tombstone);
         let previous = None;
         Self::read(segments, location, previous, Pattern::Scan, decompressor)
     }
 
-    /// Reads the batch of a plain record. Its other records may be unchecked, so they must not be used.
+    /// Reads the batch of an in-place record. Its other records may be unchecked, so they must not be used.
     pub(super) fn for_one_record(
         segments: &Segments,
         location: KeyLocation,
@@ -97,7 +97,7 @@ impl ReadBatch {
     ) -> Result<Self, Error> {
         let number = location.number();
         let part = part_of(segments, location);
-        let target = if location.is_packed() {
+        let target = if location.is_compressed() {
             Target::Offset(part.offset_of(number))
         } else {
             Target::Position(number - part.address)
@@ -105,7 +105,7 @@ impl ReadBatch {
 
         // If the location is before the end of `previous`, the difference wraps to a large number, which is not near.
         let is_near = |previous: &&Self| {
-            if location.is_packed() {
+            if location.is_compressed() {
                 number.wrapping_sub(previous.ordinals.end) < NEAR_OFFSETS.get()
             } else {
                 number.wrapping_sub(previous.addresses.end) < NEAR_BYTES.get()
@@ -156,9 +156,9 @@ impl ReadBatch {
             stored.slice(HEADER_LEN..)
         };
 
-        // A packed location gives only an offset, so list where the record of each offset starts.
+        // A compressed location gives only an offset, so list where the record of each offset starts.
         let mut starts = Vec::new();
-        if location.is_packed() {
+        if location.is_compressed() {
             let is_valid = all_spans(&frame, &records, |span| {
                 starts.push(RecordStart { offset_delta: span.offset_delta, position: span.start });
             });
@@ -175,7 +175,7 @@ impl ReadBatch {
     /// The positions of the fields of a location's record, or `None` if it is not in this batch.
     fn span(&self, location: KeyLocation) -> Option<RecordSpan> {
         let number = location.number();
-        let start = if location.is_packed() {
+        let start = if location.is_compressed() {
             let delta = i32::try_from(number.checked_sub(self.ordinals.start)?).ok()?;
             let found = self.starts.binary_search_by_key(&delta, |start| start.offset_delta).ok()?;
             self.starts[found].position
@@ -194,7 +194,7 @@ impl ReadBatch {
 
 fn part_of(segments: &Segments, location: KeyLocation) -> &SegmentPart {
     let number = location.number();
-    if location.is_packed() { segments.part_of_ordinal(number) } else { segments.part_at(number) }
+    if location.is_compressed() { segments.part_of_ordinal(number) } else { segments.part_at(number) }
 }
 
 /// A cache of decompressed batches. Eviction gives a second chance to a batch that was used since it was queued.
@@ -292,8 +292,8 @@ impl RecordCursor {
             return Ok((self.batch.insert(batch), span));
         }
 
-        // Only the batches of packed records are cached. A plain record needs no decompression.
-        let cache = if location.is_packed() { cache } else { NO_CACHE };
+        // Only the batches of compressed records are cached. An in-place record needs no decompression.
+        let cache = if location.is_compressed() { cache } else { NO_CACHE };
         let batch = match cache.and_then(|cache| cache.get(location.number())) {
             Some(batch) => batch,
             None => {
@@ -319,8 +319,8 @@ impl RecordCursor {
         Ok((self.batch.insert(batch), span))
     }
 
-    /// The positions of a record's fields, and the bytes that they refer to. For a plain record, this reads no batch
-    /// header.
+    /// The positions of a record's fields, and the bytes that they refer to. For an in-place record, this reads no
+    /// batch header.
     #[inline]
     pub(super) fn fields<'a>(
         &'a mut self,
@@ -328,10 +328,10 @@ impl RecordCursor {
         cache: Option<&BatchCache>,
         location: KeyLocation,
     ) -> Result<(&'a Region, RecordSpan), Error> {
-        if location.is_packed() {
+        if location.is_compressed() {
             self.read(segments, cache, location).map(|(batch, span)| (&batch.records, span))
         } else {
-            segments.plain(location, self.pattern)
+            segments.in_place(location, self.pattern)
         }
     }
 

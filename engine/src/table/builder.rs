@@ -110,10 +110,10 @@ impl MapBuilder for LayerBuilder {
         found: &mut KeyCandidates,
         scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
-        let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
+        let compressed_batches = found.batches.iter().filter(|batch| batch.is_compressed).count();
         let counts = self.prepare_candidates(found);
         self.counts.lock().add(&counts);
-        let chunk = CandidateChunk { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
+        let chunk = CandidateChunk { window: scanned.window, compressed_batches, is_alone: scanned.is_alone };
         let keys =
             self.filler.apply(found, chunk, &partition.charge, &|keys| partition.expected_keys(keys))?;
         partition.keys.store(keys, Ordering::Relaxed);
@@ -174,21 +174,21 @@ impl LayerBuilder {
     /// the scan, and put its offset in `rank`.
     #[inline(always)]
     fn set_final_locations(&self, batch: &ScannedBatch, candidates: &mut [KeyCandidate]) {
-        if batch.is_packed {
+        if batch.is_compressed {
             // A compressed record cannot be read at an address. Its location is its ordinal, and its rank is the
             // address of its batch.
             let address = self.range.address + batch.address;
             let part = self.filler.segments().part_at(address);
             for candidate in candidates {
                 let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
-                candidate.location = KeyLocation::packed(ordinal, candidate.location.is_tombstone());
+                candidate.location = KeyLocation::compressed(ordinal, candidate.location.is_tombstone());
                 candidate.rank = address;
             }
         } else if self.range.address > 0 {
             // Any other record keeps an address, but counted from the table's first segment.
             for candidate in candidates {
                 let address = self.range.address + candidate.location.number();
-                candidate.location = KeyLocation::plain(address, candidate.location.is_tombstone());
+                candidate.location = KeyLocation::in_place(address, candidate.location.is_tombstone());
             }
         }
     }

@@ -19,11 +19,11 @@ const SHORT_KEY: usize = 32;
 pub(super) struct KeyCandidate {
     pub(super) hash: u64,
     pub(super) location: KeyLocation,
-    /// Decides whether this record is newer than one of the other kind. A plain record is located by byte position and
-    /// a packed one by offset, so their locations cannot be compared. The rank has the other kind's unit: for a plain
-    /// record it is the offset, and for a packed record the byte position of its batch.
+    /// Decides whether this record is newer than one of the other kind. An in-place record is located by byte position
+    /// and a compressed one by offset, so their locations cannot be compared. The rank has the other kind's unit: for
+    /// an in-place record it is the offset, and for a compressed record the byte position of its batch.
     ///
-    /// A scan cannot compute final locations. So it gives every candidate a plain location, and its offset as the
+    /// A scan cannot compute final locations. So it gives every candidate an in-place location, and its offset as the
     /// rank. The builder corrects both.
     pub(super) rank: u64,
     /// The position of the key in the window or, with [`COPIED`], in the copies.
@@ -59,7 +59,7 @@ pub(super) struct ScannedBatch {
     pub(super) last_offset: Offset,
     /// Its byte position, counted from the first segment of the scan.
     pub(super) address: u64,
-    pub(super) is_packed: bool,
+    pub(super) is_compressed: bool,
     /// The index after its last candidate.
     pub(super) end: usize,
     pub(super) counts: TableCounts,
@@ -110,14 +110,14 @@ impl KeyCandidates {
         &mut self,
         frame: &BatchFrame<'_>,
         address: u64,
-        is_packed: bool,
+        is_compressed: bool,
         counts: TableCounts,
     ) {
         self.batches.push(ScannedBatch {
             producer_id: frame.is_transactional().then(|| frame.producer_id()),
             last_offset: frame.last_offset(),
             address,
-            is_packed,
+            is_compressed,
             end: self.list.len(),
             counts,
         });

@@ -42,7 +42,7 @@ pub(super) fn estimate_keys(segments: &Segments, hasher: &IdHasher, addresses: R
         let hashes_max = if frame.is_control() { 0 } else { hashes.len() + KEYS_PER_BATCH };
         all_spans(&frame, &batch.records, |span| {
             if span.has_key && hashes.len() < hashes_max {
-                hashes.push(hasher.hash_start(&batch.records[span.key_at..], span.key_len));
+                hashes.push(hasher.dispatch_hash_prefix(&batch.records[span.key_at..], span.key_len));
             }
         });
         records_per_byte.push(f64::from(frame.records_count()) / frame.size() as f64);

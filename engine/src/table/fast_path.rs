@@ -16,10 +16,10 @@
 //! # Why the code differs
 //!
 //! - Records are read as [spans](crate::batch::all_spans), in one pass that is compiled for each CPU path. A key is
-//!   hashed with vector instructions, 64 bytes at a time, and a plain record's key stays in the window.
-//! - Each plain record prefetches the log ahead of it, so memory is read while records are parsed. The CRC is checked
-//!   after the records, when their batch is in the CPU cache. A compressed batch has its CRC checked first, since a
-//!   codec should not see corrupt input. Its records prefetch the next batches.
+//!   hashed with vector instructions, 64 bytes at a time, and an in-place record's key stays in the window.
+//! - Each in-place record prefetches the log ahead of it, so memory is read while records are parsed. The CRC is
+//!   checked after the records, when their batch is in the CPU cache. A compressed batch has its CRC checked first,
+//!   since a codec should not see corrupt input. Its records prefetch the next batches.
 //! - The fast path reports no errors. It stops at the first batch that it does not accept, drops that batch's
 //!   candidates, and leaves the batch to the slow path.
 //!
@@ -47,9 +47,9 @@ const AHEAD: usize = 4 << 10;
 const AHEAD_LINES: usize = 3;
 /// The candidates must be applied once there are this many, which take 8 MiB.
 const CANDIDATES_MAX: usize = 1 << 18;
-/// The values of `IS_PACKED` for `add_records`.
-const PACKED: bool = true;
-const PLAIN: bool = false;
+/// The values of `IS_COMPRESSED` for `add_records`.
+const COMPRESSED: bool = true;
+const IN_PLACE: bool = false;
 
 impl Candidates for KeyCandidates {
     /// If this many bytes are read before the candidates are applied, the candidates and keys stay in the L2 cache.
@@ -83,7 +83,7 @@ impl Candidates for KeyCandidates {
         let mut address = batch_address + HEADER_LEN as u64;
         let mut counts = TableCounts::default();
         let read = scan.each_record(batch, segment, position, |scan, record| {
-            let location = KeyLocation::plain(address, record.value.is_none());
+            let location = KeyLocation::in_place(address, record.value.is_none());
             address += record.size as u64;
             if record.offset < segment.log_start {
                 return Ok(());
@@ -108,10 +108,10 @@ impl Candidates for KeyCandidates {
         });
 
         // A batch that is not in the window may have been converted from an old format. Its records could then not be
-        // read in place in the log, so they count as packed.
-        let is_packed = frame.needs_decompression() || in_window.is_none();
+        // read in place in the log, so they count as compressed.
+        let is_compressed = frame.needs_decompression() || in_window.is_none();
         match read {
-            Ok(()) => scan.found.end_batch(frame, batch_address, is_packed, counts),
+            Ok(()) => scan.found.end_batch(frame, batch_address, is_compressed, counts),
             Err(_) => scan.found.discard_batch(),
         }
         read
@@ -167,13 +167,13 @@ impl Work for ReadTableBatches<'_, '_> {
             }
 
             fault_ahead(window, at);
-            let is_packed = frame.needs_decompression();
+            let is_compressed = frame.needs_decompression();
             let records_start = at + HEADER_LEN;
             // `counts` is `None` if a record is malformed.
             let counts = if frame.is_control() {
-                let is_valid = !is_packed && all_spans(&frame, &frame.bytes()[HEADER_LEN..], |_| {});
+                let is_valid = !is_compressed && all_spans(&frame, &frame.bytes()[HEADER_LEN..], |_| {});
                 is_valid.then(TableCounts::default)
-            } else if is_packed {
+            } else if is_compressed {
                 if !has_valid_crc(frame.bytes(), cpu) {
                     break;
                 }
@@ -194,7 +194,7 @@ impl Work for ReadTableBatches<'_, '_> {
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
-                    || add_records::<PACKED>(cpu, hasher, &frame, records, found),
+                    || add_records::<COMPRESSED>(cpu, hasher, &frame, records, found),
                 )
             } else {
                 let records = RecordBytes {
@@ -207,21 +207,21 @@ impl Work for ReadTableBatches<'_, '_> {
                 cpu.call(
                     loops::ReadTableRecords,
                     #[inline(always)]
-                    || add_records::<PLAIN>(cpu, hasher, &frame, records, found),
+                    || add_records::<IN_PLACE>(cpu, hasher, &frame, records, found),
                 )
             };
 
-            // A packed batch's CRC was checked before decompressing it. Any other is checked now, while it is in the
-            // cache.
+            // A compressed batch's CRC was checked before decompressing it. Any other is checked now, while it is in
+            // the cache.
             let counts = match counts {
-                Some(counts) if is_packed || has_valid_crc(frame.bytes(), cpu) => counts,
+                Some(counts) if is_compressed || has_valid_crc(frame.bytes(), cpu) => counts,
                 _ => {
                     found.discard_batch();
                     break;
                 }
             };
             if !frame.is_control() {
-                found.end_batch(&frame, address + at as u64, is_packed, counts);
+                found.end_batch(&frame, address + at as u64, is_compressed, counts);
             }
             stats.records += counts.records;
             tracker.accept(&frame, stats);
@@ -234,22 +234,22 @@ impl Work for ReadTableBatches<'_, '_> {
 /// The records of a batch, in a buffer that may go on after them.
 #[derive(Clone, Copy)]
 struct RecordBytes<'a> {
-    /// The buffer: the window for a plain batch, or the decompressed bytes of a packed one.
+    /// The buffer: the window for an uncompressed batch, or the decompressed bytes of a compressed one.
     bytes: &'a [u8],
     /// The position of the first record in the buffer.
     start: usize,
     /// The size of all records.
     len: usize,
-    /// The byte position of the buffer in the concatenated segments of the scan. It is 0 for a packed batch, whose
+    /// The byte position of the buffer in the concatenated segments of the scan. It is 0 for a compressed batch, whose
     /// records get their locations later.
     address: u64,
-    /// The log after a packed batch, which is prefetched while the batch's records are parsed.
+    /// The log after a compressed batch, which is prefetched while the batch's records are parsed.
     to_prefetch: &'a [u8],
 }
 
 /// Adds the candidates of a batch, and counts its records. `None` if one is malformed.
 #[inline(always)]
-fn add_records<const IS_PACKED: bool>(
+fn add_records<const IS_COMPRESSED: bool>(
     cpu: impl Cpu,
     hasher: &IdHasher,
     frame: &BatchFrame<'_>,
@@ -269,7 +269,7 @@ fn add_records<const IS_PACKED: bool>(
         &bytes[..buffer.len],
         #[inline(always)]
         |span| {
-            if IS_PACKED {
+            if IS_COMPRESSED {
                 prefetch_far(buffer.to_prefetch, prefetched, 1);
                 prefetched += BLOCK;
             } else {
@@ -287,7 +287,7 @@ fn add_records<const IS_PACKED: bool>(
                 }
                 _ => long_hash(cpu, hasher, from_key, span.key_len),
             };
-            let key_at = if IS_PACKED {
+            let key_at = if IS_COMPRESSED {
                 found.copy_key(from_key, span.key_len)
             } else {
                 (buffer.start + span.key_at) as u32
@@ -296,7 +296,7 @@ fn add_records<const IS_PACKED: bool>(
             tombstones += u64::from(is_tombstone);
             found.list.push(KeyCandidate {
                 hash,
-                location: KeyLocation::plain(address + span.start as u64, is_tombstone),
+                location: KeyLocation::in_place(address + span.start as u64, is_tombstone),
                 rank: base_offset.wrapping_add(span.offset_delta as u64),
                 key_at,
                 key_len: span.key_len as u32,

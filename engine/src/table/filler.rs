@@ -5,8 +5,8 @@
 //!
 //! - *Copying keys.* Reading the key of a compressed record takes a decompression. Copies of the keys avoid that, but
 //!   take several times the memory of the table, and a compacted log has few updates that would need them. So at first
-//!   an older packed key is read from its batch. Once that is frequent, all packed keys so far are copied into an
-//!   arena, and later keys are copied as they arrive.
+//!   an older compressed key is read from its batch. Once that is frequent, all compressed keys so far are copied into
+//!   an arena, and later keys are copied as they arrive.
 //! - *Deferring updates.* If the log is not in the page cache, reading an older uncompressed key is a random read from
 //!   disk. Once that is observed, such updates are collected instead of applied. They are
 //!   [applied later](super::deferred) in the order of their older records, so that the log is read sequentially.
@@ -32,7 +32,7 @@ use crate::machine::mapping::Pattern;
 use crate::scan::Charge;
 use crate::threshold::Threshold;
 
-/// Copying starts after this many older keys were read from packed batches, plus one for every `BATCHES_PER_READ`
+/// Copying starts after this many older keys were read from compressed batches, plus one for every `BATCHES_PER_READ`
 /// scanned batches.
 const READS_MAX: Threshold<usize> = Threshold::new(64, &[0, 2]);
 const BATCHES_PER_READ: usize = 8;
@@ -57,10 +57,10 @@ pub(super) struct Filler {
     index: Growing<KeyIndex>,
     /// The number of entries that are tombstones.
     tombstones: AtomicIsize,
-    /// The number of packed batches that were scanned so far.
-    packed_batches: AtomicUsize,
-    /// The number of older keys that were read from packed batches.
-    packed_key_reads: AtomicUsize,
+    /// The number of compressed batches that were scanned so far.
+    compressed_batches: AtomicUsize,
+    /// The number of older keys that were read from compressed batches.
+    compressed_key_reads: AtomicUsize,
     deferred: Deferred,
     /// The access pattern, sequential or random, with which older keys are read from the log.
     pattern: Pattern,
@@ -73,7 +73,7 @@ pub(super) struct Filler {
 #[derive(Debug)]
 struct KeyIndex {
     table: SlotTable,
-    /// The copies of packed keys, once copying has started. The slots' notes point to them.
+    /// The copies of compressed keys, once copying has started. The slots' notes point to them.
     arena: Option<Arena>,
 }
 
@@ -109,8 +109,8 @@ impl KeyIndex {
         self.charge(charge)
     }
 
-    /// Adds notes and an arena, and copies the keys of all packed entries. If an error leaves an entry without a note,
-    /// its key is still compared in its batch.
+    /// Adds notes and an arena, and copies the keys of all compressed entries. If an error leaves an entry without a
+    /// note, its key is still compared in its batch.
     fn copy_keys(&mut self, charge: &Charge<'_>, source: &KeySource) -> Result<(), Error> {
         let keys = self.table.len();
         let failed = |source| charge.allocation_failed(keys, &source);
@@ -119,17 +119,17 @@ impl KeyIndex {
         self.table.replace_notes(allocate(charge, self.table.lines().len()).map_err(failed)?);
         let arena = self.arena.insert(Arena::default());
 
-        // List the packed entries with their slot numbers, in log order, so that each batch is decompressed once.
+        // List the compressed entries with their slot numbers, in log order, so that each batch is decompressed once.
         let slots = self.table.contents().map(KeyLocation).zip(0..);
-        let mut packed: Vec<(KeyLocation, usize)> =
-            slots.filter(|(location, _)| location.is_packed()).collect();
-        packed.sort_unstable();
+        let mut compressed: Vec<(KeyLocation, usize)> =
+            slots.filter(|(location, _)| location.is_compressed()).collect();
+        compressed.sort_unstable();
         let (_, notes) = self.table.shared();
         let mut cursor = RecordCursor::default();
         let mut extent = ArenaExtent::default();
         let mut padded = Vec::new();
 
-        for (done, (location, slot)) in packed.into_iter().enumerate() {
+        for (done, (location, slot)) in compressed.into_iter().enumerate() {
             let key = cursor.key(&source.segments, NO_CACHE, location)?;
             padded.clear();
             padded.extend_from_slice(key);
@@ -206,8 +206,8 @@ impl Filler {
             source,
             index: Growing::new(KeyIndex { table, arena: None }, charge.threads()),
             tombstones: AtomicIsize::new(0),
-            packed_batches: AtomicUsize::new(0),
-            packed_key_reads: AtomicUsize::new(0),
+            compressed_batches: AtomicUsize::new(0),
+            compressed_key_reads: AtomicUsize::new(0),
             deferred: Deferred::default(),
             pattern: Pattern::Scan,
             can_grow: true,
@@ -239,7 +239,7 @@ impl Filler {
         charge: &Charge<'_>,
         expected_keys: &dyn Fn(usize) -> usize,
     ) -> Result<usize, Error> {
-        self.packed_batches.fetch_add(chunk.packed_batches, Ordering::Relaxed);
+        self.compressed_batches.fetch_add(chunk.compressed_batches, Ordering::Relaxed);
         found.pad();
         let KeyCandidates { list, copied, extent, .. } = found;
         let keys = KeyBuffers::new(chunk.window, copied);
@@ -275,7 +275,7 @@ impl Filler {
             // record that the candidate replaces. A wrong guess affects only the order of the sweep.
             let first_match = index.table.find(self.source.cpu, candidate.hash, |_| true);
             match first_match.map(|slot| KeyLocation(slot.content())) {
-                Some(older) if !older.is_packed() && !candidate.location.is_packed() => {
+                Some(older) if !older.is_compressed() && !candidate.location.is_compressed() => {
                     updates.push(DeferredUpdate { older, candidate: *candidate })
                 }
                 _ => others.push(*candidate),
@@ -320,10 +320,10 @@ impl Filler {
         work: &mut FillerContext<'_, '_>,
     ) -> Result<(), Error> {
         let FillerContext { is_alone, charge, expected_keys, .. } = *work;
-        let reads_max = READS_MAX.get() + self.packed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
+        let reads_max = READS_MAX.get() + self.compressed_batches.load(Ordering::Relaxed) / BATCHES_PER_READ;
 
         // `apply_all` repeats the upsert loop until all candidates are in the table. Each time the loop stops early,
-        // the second closure removes the cause: too many packed keys were read, or the table or the arena is full.
+        // the second closure removes the cause: too many compressed keys were read, or the table or the arena is full.
         self.index.apply_all(
             candidates,
             is_alone,
@@ -348,10 +348,10 @@ impl Filler {
         Ok(())
     }
 
-    /// How many more older keys may be read from packed batches. Copying keys starts when this reaches 0.
+    /// How many more older keys may be read from compressed batches. Copying keys starts when this reaches 0.
     #[inline]
     fn reads_left(&self, reads_max: usize) -> usize {
-        reads_max.saturating_sub(self.packed_key_reads.load(Ordering::Relaxed))
+        reads_max.saturating_sub(self.compressed_key_reads.load(Ordering::Relaxed))
     }
 
     /// Runs the upsert loop once, and returns the number of candidates that it has applied before it stopped.
@@ -396,12 +396,12 @@ impl Filler {
         };
 
         self.tombstones.fetch_add(outcome.tombstones, Ordering::Relaxed);
-        self.packed_key_reads.fetch_add(outcome.reads, Ordering::Relaxed);
+        self.compressed_key_reads.fetch_add(outcome.reads, Ordering::Relaxed);
         outcome.error.map_or(Ok(count), Err)
     }
 
-    /// Copies the keys of all packed entries, and makes later ones be copied as they arrive. Does nothing if copying
-    /// has already started.
+    /// Copies the keys of all compressed entries, and makes later ones be copied as they arrive. Does nothing if
+    /// copying has already started.
     pub(super) fn copy_keys(&self, charge: &Charge<'_>) -> Result<(), Error> {
         while self.index.read().arena.is_none() {
             self.index.change(|index| {
@@ -451,8 +451,8 @@ struct FillerContext<'a, 'b> {
 pub(super) struct CandidateChunk<'a> {
     /// The bytes that their keys are in, unless they are copies.
     pub(super) window: &'a [u8],
-    /// The number of packed batches that they come from.
-    pub(super) packed_batches: usize,
+    /// The number of compressed batches that they come from.
+    pub(super) compressed_batches: usize,
     /// Whether no other thread works on the layer. It is only a hint.
     pub(super) is_alone: bool,
 }

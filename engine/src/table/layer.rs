@@ -144,8 +144,8 @@ impl TableLayer {
         Ok(())
     }
 
-    /// The locations of all entries, sorted. That puts the plain (uncompressed) records in log order among themselves,
-    /// and the packed (compressed) ones among themselves.
+    /// The locations of all entries, sorted. That puts the in-place records in log order among themselves, and the
+    /// compressed ones among themselves.
     pub(super) fn sorted_locations(&self) -> Result<Vec<KeyLocation>, Error> {
         let mut locations = Vec::new();
         self.push_locations(&mut locations)?;

@@ -218,11 +218,11 @@ fn apply_layers(
                 apply_group(&mut found, filler, charge)?;
             }
             let from_key = &bytes[span.key_at..];
-            let hash = state.lineage.hasher.hash_start(from_key, span.key_len);
+            let hash = state.lineage.hasher.dispatch_hash_prefix(from_key, span.key_len);
             let key_at = found.copy_key(from_key, span.key_len);
             // The layers come in log order and have each key once, so a candidate is later than any entry of its key.
-            // If one of the two records is plain and the other packed, the filler lets the rank decide which is later.
-            // The highest rank makes the candidate win.
+            // If one of the two records is in place and the other compressed, the filler lets the rank decide which is
+            // later. The highest rank makes the candidate win.
             found.list.push(KeyCandidate {
                 hash,
                 location,
@@ -238,18 +238,18 @@ fn apply_layers(
 
 /// Applies a group of candidates, and clears it.
 fn apply_group(found: &mut KeyCandidates, filler: &Filler, charge: &Charge<'_>) -> Result<(), Error> {
-    let has_packed = found.list.iter().any(|candidate| candidate.location.is_packed());
-    if has_packed {
-        // Layers usually share keys. So copy the keys of packed records at once, instead of decompressing them for
+    let has_compressed = found.list.iter().any(|candidate| candidate.location.is_compressed());
+    if has_compressed {
+        // Layers usually share keys. So copy the keys of compressed records at once, instead of decompressing them for
         // each comparison.
         filler.copy_keys(charge)?;
-        // All candidates of a merge have the highest rank, so of a plain and a packed record, the one that is applied
-        // last wins. An earlier plain update that was still deferred would thus replace a later packed one. So finish
-        // the deferred updates first.
+        // All candidates of a merge have the highest rank, so of an in-place and a compressed record, the one that is
+        // applied last wins. An earlier in-place update that was still deferred would thus replace a later compressed
+        // one. So finish the deferred updates first.
         filler.apply_deferred(charge)?;
     }
     // All keys were copied into `found`, so the chunk has no bytes of the log.
-    let chunk = CandidateChunk { window: &[], packed_batches: 0, is_alone: true };
+    let chunk = CandidateChunk { window: &[], compressed_batches: 0, is_alone: true };
     filler.apply(found, chunk, charge, &unknown_key_count)?;
     found.clear();
     Ok(())

@@ -40,15 +40,15 @@ pub struct TableRecords {
     state: Arc<SnapshotState>,
     /// Records below this offset are skipped.
     from: Offset,
-    /// A plain location cannot be compared with a packed one, so the two kinds are read separately and merged by
-    /// offset.
-    plain: RemainingRecords,
-    packed: RemainingRecords,
+    /// An in-place location cannot be compared with a compressed one, so the two kinds are read separately and merged
+    /// by offset.
+    in_place: RemainingRecords,
+    compressed: RemainingRecords,
     /// The byte range, in the concatenated segments, of the last batch whose CRC the fast path has checked.
     checked: Range<u64>,
 }
 
-/// The remaining records of one kind, plain or packed.
+/// The remaining records of one kind, in-place or compressed.
 #[derive(Debug, Default)]
 struct RemainingRecords {
     locations: vec::IntoIter<KeyLocation>,
@@ -116,15 +116,15 @@ impl TableRecords {
 
     /// The locations must be sorted.
     fn new(state: &Arc<SnapshotState>, mut locations: Vec<KeyLocation>, from: Offset) -> Self {
-        let mut packed: Vec<KeyLocation> =
-            locations.extract_if(.., |location| location.is_packed()).collect();
-        packed.shrink_to_fit();
+        let mut compressed: Vec<KeyLocation> =
+            locations.extract_if(.., |location| location.is_compressed()).collect();
+        compressed.shrink_to_fit();
         locations.shrink_to_fit();
         Self {
             state: Arc::clone(state),
             from,
-            plain: RemainingRecords::new(locations),
-            packed: RemainingRecords::new(packed),
+            in_place: RemainingRecords::new(locations),
+            compressed: RemainingRecords::new(compressed),
             checked: 0..0,
         }
     }
@@ -132,11 +132,12 @@ impl TableRecords {
     /// Passes up to `count_max` records to `sink`, and returns their number, which is 0 only at the end. After an
     /// error, `sink` may already have received the records before it.
     pub(crate) fn take_run(&mut self, count_max: usize, sink: &mut impl RecordSink) -> Result<usize, Error> {
-        let needs_merge =
-            self.plain.next.is_some() || self.packed.next.is_some() || self.packed.locations.len() > 0;
+        let needs_merge = self.in_place.next.is_some()
+            || self.compressed.next.is_some()
+            || self.compressed.locations.len() > 0;
         if !needs_merge && self.from == FROM_START {
             let cpu = self.state.lineage.hasher.cpu();
-            return cpu.run(TakePlain { records: self, count_max, sink });
+            return cpu.run(TakeInPlace { records: self, count_max, sink });
         }
         let Some(record) = self.next() else { return Ok(0) };
         let record = record?;
@@ -150,37 +151,41 @@ impl Iterator for TableRecords {
     type Item = Result<TableRecord, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let filled =
-            self.plain.fill(&self.state, self.from).and_then(|()| self.packed.fill(&self.state, self.from));
+        let filled = self
+            .in_place
+            .fill(&self.state, self.from)
+            .and_then(|()| self.compressed.fill(&self.state, self.from));
         if let Err(error) = filled {
-            self.plain = RemainingRecords::default();
-            self.packed = RemainingRecords::default();
+            self.in_place = RemainingRecords::default();
+            self.compressed = RemainingRecords::default();
             return Some(Err(error));
         }
-        let with_lowest_offset = match (&self.plain.next, &self.packed.next) {
-            (Some(plain), Some(packed)) if packed.offset() < plain.offset() => &mut self.packed,
-            (Some(_), _) => &mut self.plain,
-            (None, _) => &mut self.packed,
+        let with_lowest_offset = match (&self.in_place.next, &self.compressed.next) {
+            (Some(in_place), Some(compressed)) if compressed.offset() < in_place.offset() => {
+                &mut self.compressed
+            }
+            (Some(_), _) => &mut self.in_place,
+            (None, _) => &mut self.compressed,
         };
         with_lowest_offset.next.take().map(Ok)
     }
 }
 
-/// The fast path of [`TableRecords::take_run`]: plain records of one segment, without an allocation for each batch.
-struct TakePlain<'a, S> {
+/// The fast path of [`TableRecords::take_run`]: in-place records of one segment, without an allocation for each batch.
+struct TakeInPlace<'a, S> {
     records: &'a mut TableRecords,
     count_max: usize,
     sink: &'a mut S,
 }
 
-impl<S: RecordSink> Work for TakePlain<'_, S> {
+impl<S: RecordSink> Work for TakeInPlace<'_, S> {
     type Output = Result<usize, Error>;
     type Loop = loops::IterateTable;
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> Self::Output {
-        let Self { records: TableRecords { state, plain, checked, .. }, count_max, sink } = self;
-        let locations = plain.locations.as_slice();
+        let Self { records: TableRecords { state, in_place, checked, .. }, count_max, sink } = self;
+        let locations = in_place.locations.as_slice();
         let Some(first) = locations.first() else { return Ok(0) };
         // The number of an in-place location is its address. `part` is the part of the first location.
         let part = state.segments.part_at(first.number());
@@ -225,7 +230,7 @@ impl<S: RecordSink> Work for TakePlain<'_, S> {
 
         *checked = part.address + batch.start as u64..part.address + batch.end as u64;
         // Consume the `count` locations that were passed to the sink.
-        plain.locations.nth(count - 1);
+        in_place.locations.nth(count - 1);
         Ok(count)
     }
 }

@@ -148,8 +148,8 @@ impl Segments {
         &self.parts[self.parts[1..].partition_point(|part| part.segment.base_offset() <= offset)]
     }
 
-    /// A point in the log that is before every record at or above an offset. For plain records, the point is the start
-    /// of the offset's batch, so that batch's records below the offset are after the point too.
+    /// A point in the log that is before every record at or above an offset. For in-place records, the point is the
+    /// start of the offset's batch, so that batch's records below the offset are after the point too.
     pub(super) fn bound_at(&self, offset: Offset) -> Result<LowerBound, Error> {
         let offset = offset.min(self.end_offset);
         let part = self.part_of_offset(offset);
@@ -159,22 +159,23 @@ impl Segments {
         // The tombstone bit would make the bound higher than the location of a value at this very point.
         let is_tombstone = false;
         Ok(LowerBound {
-            plain: KeyLocation::plain(part.address + position, is_tombstone),
-            packed: KeyLocation::packed(ordinal, is_tombstone),
+            in_place: KeyLocation::in_place(part.address + position, is_tombstone),
+            compressed: KeyLocation::compressed(ordinal, is_tombstone),
         })
     }
 
     /// Like [`bound_at`](Self::bound_at), but exact: the point is also after all records below the offset.
     pub(super) fn exact_bound_at(&self, offset: Offset) -> Result<LowerBound, Error> {
         let mut bound = self.bound_at(offset)?;
-        let address = bound.plain.number();
+        let address = bound.in_place.number();
         let part = self.part_at(address);
         let position = address - part.address;
         if position >= part.len {
             return Ok(bound);
         }
 
-        // The point is at the start of a batch. If that is plain, move the point past its records below the offset.
+        // The point is at the start of a batch. If its records are in place, move the point past those below the
+        // offset.
         let found = part.find_batch(Target::Position(position), Some(position), Pattern::Scan)?;
         if let Frame::Batch(frame) = found.frame
             && !frame.needs_decompression()
@@ -183,7 +184,8 @@ impl Segments {
                 let record_offset = frame.base_offset().0.wrapping_add(span.offset_delta.into());
                 if record_offset < offset.0 {
                     let is_tombstone = false;
-                    bound.plain = KeyLocation::plain(address + (HEADER_LEN + span.end) as u64, is_tombstone);
+                    bound.in_place =
+                        KeyLocation::in_place(address + (HEADER_LEN + span.end) as u64, is_tombstone);
                 }
             });
             if !is_valid {
@@ -205,9 +207,9 @@ impl Segments {
         mapped.and_then(|bytes| bytes.get((address - part.address) as usize..)).unwrap_or_default()
     }
 
-    /// The bytes of a plain record's part, and the positions of the record's fields in them.
+    /// The bytes of an in-place record's part, and the positions of the record's fields in them.
     #[inline]
-    pub(super) fn plain(
+    pub(super) fn in_place(
         &self,
         location: KeyLocation,
         pattern: Pattern,

@@ -190,7 +190,7 @@ impl TableSnapshot {
             return Ok(Some(None));
         }
         let (mut bytes, span) = cursor.fields(&self.0.segments, NO_CACHE, location)?;
-        if span.value_len > LOOKUP_VALUE_BYTES_MAX.get() && !location.is_packed() {
+        if span.value_len > LOOKUP_VALUE_BYTES_MAX.get() && !location.is_compressed() {
             bytes = self.0.segments.part_at(location.number()).bytes(Pattern::Scan)?;
         }
         Ok(Some(Some(bytes.slice(span.value_at..span.value_at + span.value_len))))
@@ -219,7 +219,7 @@ impl TableSnapshot {
     pub(crate) fn latest_alone(&self, key: &[u8]) -> Result<Option<TableRecord>, Error> {
         let mut cursor = RecordCursor::new(Pattern::Lookup);
         let Some(location) = self.0.find(key, &mut cursor)? else { return Ok(None) };
-        if location.is_packed() {
+        if location.is_compressed() {
             return cursor.read(&self.0.segments, NO_CACHE, location).map(TableRecord::new).map(Some);
         }
         let (batch, span) = ReadBatch::for_one_record(&self.0.segments, location)?;

@@ -64,12 +64,12 @@ fn a_cleaner_bug_is_detected_before_any_segment_is_replaced() {
     assert_eq!(clean(&log("t"), true, |_| {}).expect("a compaction pass"), [2, 3, 4, 5]);
     let mistakes: [fn(&mut Dirty); 3] = [
         // The newest record of a key is lost.
-        |dirty| dirty.marks.kill(2),
-        |dirty| dirty.marks.kill(5),
+        |dirty| dirty.flags.kill(2),
+        |dirty| dirty.flags.kill(5),
         // The superseded records are kept. One is still deleted, so that the segment is replaced.
         |dirty| {
-            dirty.marks.revive_from(0);
-            dirty.marks.kill(0);
+            dirty.flags.revive_from(0);
+            dirty.flags.kill(0);
         },
     ];
     for (number, mistake) in mistakes.into_iter().enumerate() {

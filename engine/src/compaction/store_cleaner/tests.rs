@@ -1,4 +1,4 @@
-//! Tests that a store's logs are compacted even if every run of the program is short.
+//! Tests that a store's logs are compacted even if every lifetime of the store is short.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -19,14 +19,14 @@ use crate::types::TopicPartition;
 const NOW: i64 = 1_700_000_000_000;
 const MB: u64 = 1_000_000;
 
-/// One run of a program, without background jobs.
-struct ProgramRun {
+/// One lifetime of a store, without background jobs.
+struct StoreLifetime {
     root: Arc<LogManager>,
     log: Arc<Log>,
     cleaner: StoreCleaner,
 }
 
-impl ProgramRun {
+impl StoreLifetime {
     /// A close may compact 10 MB.
     fn start(storage: &Arc<dyn Storage>, now_ms: i64) -> Self {
         let config = LogConfig {
@@ -85,12 +85,12 @@ fn storage() -> Arc<dyn Storage> {
 }
 
 #[test]
-fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
+fn a_close_leaves_a_long_pass_to_later_lifetimes_until_the_log_has_grown_by_half() {
     let storage = storage();
     let sizes = [18, 8, 2, 2].map(|megabytes| {
-        let run = ProgramRun::start(&storage, NOW);
-        run.update(megabytes);
-        run.close()
+        let store = StoreLifetime::start(&storage, NOW);
+        store.update(megabytes);
+        store.close()
     });
     assert_eq!(sizes, [18, 26, 2, 4]);
 }
@@ -98,29 +98,29 @@ fn a_close_leaves_a_long_pass_to_later_runs_until_the_log_has_grown_by_half() {
 #[test]
 fn a_close_marks_a_neglected_log_also_while_a_checkpoint_has_its_gate() {
     let storage = storage();
-    let run = ProgramRun::start(&storage, NOW);
-    run.update(18);
-    let gate = run.log.compaction.enter().expect("an open log");
+    let store = StoreLifetime::start(&storage, NOW);
+    store.update(18);
+    let gate = store.log.compaction.enter().expect("an open log");
     thread::scope(|scope| {
-        spawn_until_blocked(scope, || run.cleaner.before_close(vec![Arc::clone(&run.log)]));
+        spawn_until_blocked(scope, || store.cleaner.before_close(vec![Arc::clone(&store.log)]));
         // The flag lifts the throttle of the checkpoint that the close waits for.
-        eventually(|| run.log.compaction.is_hurried());
+        eventually(|| store.log.compaction.is_hurried());
         drop(gate);
     });
-    run.end();
+    store.end();
 
-    let run = ProgramRun::start(&storage, NOW);
-    assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), Some(run.log.size()));
+    let store = StoreLifetime::start(&storage, NOW);
+    assert_eq!(store.cleaner.dead_data.neglected_bytes(&store.log), Some(store.log.size()));
 }
 
 #[test]
 fn a_close_does_not_pay_the_throttle_for_a_pass_that_it_has_cancelled() {
-    let run = ProgramRun::start(&storage(), NOW);
-    run.update(6);
-    let debt = run.cleaner.passes.throttle.wait_after(1_000_000 * MB, Instant::now());
+    let store = StoreLifetime::start(&storage(), NOW);
+    store.update(6);
+    let debt = store.cleaner.passes.throttle.wait_after(1_000_000 * MB, Instant::now());
     assert!(debt >= Duration::from_secs(600), "{debt:?}");
-    run.cleaner.before_close(vec![Arc::clone(&run.log)]);
-    assert_eq!(run.cleaner.dead_data.neglected_bytes(&run.log), None, "the close has examined the log");
+    store.cleaner.before_close(vec![Arc::clone(&store.log)]);
+    assert_eq!(store.cleaner.dead_data.neglected_bytes(&store.log), None, "the close has examined the log");
 }
 
 #[test]
@@ -128,14 +128,14 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
     for (has_time, expected) in [(false, [6, 12, 18, 24, 30, 8]), (true, [6, 12, 18, 24, 30, 36])] {
         let storage = storage();
         let sizes = [0, 1, 2, 3, 4, 5].map(|number| {
-            let run = ProgramRun::start(&storage, NOW);
-            run.cleaner.after_crash(&[Arc::clone(&run.log)]);
+            let store = StoreLifetime::start(&storage, NOW);
+            store.cleaner.after_crash(&[Arc::clone(&store.log)]);
             if has_time && number == 3 {
                 // Nothing is due yet, so this only clears the mark.
-                assert_eq!(run.cleaner.step(&run.log), Step::Idle(None));
+                assert_eq!(store.cleaner.step(&store.log), Step::Idle(None));
             }
-            run.update(6);
-            run.end()
+            store.update(6);
+            store.end()
         });
         assert_eq!(sizes, expected);
     }
@@ -143,24 +143,24 @@ fn a_start_after_a_crash_compacts_only_a_log_that_the_cleaner_has_not_reached_si
 
 #[test]
 fn the_background_leaves_a_log_alone_until_a_start_after_a_crash_has_caught_up() {
-    let run = ProgramRun::start(&storage(), NOW);
-    run.update(20);
-    run.cleaner.expect_after_crash();
-    assert_eq!(run.cleaner.step(&run.log), Step::Blocked);
-    run.cleaner.after_crash(&[Arc::clone(&run.log)]);
-    assert_eq!(run.cleaner.step(&run.log), Step::Compacted);
+    let store = StoreLifetime::start(&storage(), NOW);
+    store.update(20);
+    store.cleaner.expect_after_crash();
+    assert_eq!(store.cleaner.step(&store.log), Step::Blocked);
+    store.cleaner.after_crash(&[Arc::clone(&store.log)]);
+    assert_eq!(store.cleaner.step(&store.log), Step::Compacted);
 }
 
 #[test]
 fn tombstones_that_a_pass_has_had_to_keep_cause_no_further_pass() {
     let storage = storage();
-    let run = ProgramRun::start(&storage, NOW);
-    (0..18).for_each(|number| run.append(&vec![number; MB as usize], None));
-    *run.log.compaction.kept_tombstones.lock() = Some(KeptTombstones::All);
-    let steps = [(); 3].map(|()| run.cleaner.step(&run.log));
+    let store = StoreLifetime::start(&storage, NOW);
+    (0..18).for_each(|number| store.append(&vec![number; MB as usize], None));
+    *store.log.compaction.kept_tombstones.lock() = Some(KeptTombstones::All);
+    let steps = [(); 3].map(|()| store.cleaner.step(&store.log));
     assert_eq!(steps, [Step::Compacted, Step::Compacted, Step::Idle(None)]);
-    assert_eq!(run.close(), 18);
+    assert_eq!(store.close(), 18);
 
-    let run = ProgramRun::start(&storage, NOW + 60_000);
-    assert_eq!(run.cleaner.step(&run.log), Step::Idle(None));
+    let store = StoreLifetime::start(&storage, NOW + 60_000);
+    assert_eq!(store.cleaner.step(&store.log), Step::Idle(None));
 }

@@ -1,7 +1,7 @@
 //! InitProducerId: a producer takes over a transactional id. The request bumps the producer epoch, or rotates the
 //! producer id.
 
-use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH, NO_TIMESTAMP};
+use super::state_machine::{EPOCH_EXHAUSTED, NO_EPOCH};
 use super::{
     CoordinatorConfig, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch, Step,
     TransactionStateMachine, TransactionVersion,
@@ -9,7 +9,7 @@ use super::{
 use crate::transaction_log::TransactionState::{
     CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::ProducerId;
+use crate::types::{NO_TIMESTAMP, ProducerId};
 
 /// Two-phase commit transactions never time out.
 const NO_TIMEOUT: i32 = i32::MAX;

@@ -6,8 +6,6 @@ use crate::transaction_log::TransactionState;
 use crate::types::ProducerId;
 
 pub(super) const NO_EPOCH: i16 = -1;
-/// The start time of an id that has not started a transaction.
-pub(super) const NO_TIMESTAMP: i64 = -1;
 
 /// The last epoch that a client gets. The next one is reserved for fencing that client.
 pub(super) const EPOCH_EXHAUSTED: Threshold<i16> = Threshold::new(i16::MAX - 1, &[6]);

@@ -2,7 +2,6 @@
 //!
 //! While an id is pending, a [`TransitMetadata`] holds the state that it will get.
 
-use super::state_machine::NO_TIMESTAMP;
 use super::{
     AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine,
@@ -10,7 +9,7 @@ use super::{
 use crate::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::ProducerId;
+use crate::types::{NO_TIMESTAMP, ProducerId};
 
 /// The action that an operation requires.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ use crate::log::LeaderEpochCheckpoint;
 use crate::log_dir::files::layout::LEADER_EPOCHS;
 use crate::log_dir::{Cluster, DirectoryName, LogDir, NoticeKind, PartitionDir};
 use crate::offsets_log::CONSUMER_OFFSETS_TOPIC;
-use crate::pool::parallel_map;
+use crate::pool::map_with_progress;
 use crate::transaction_log::TRANSACTION_STATE_TOPIC;
 use crate::types::TopicPartition;
 
@@ -180,7 +180,7 @@ impl Verify {
                 elapsed,
             });
         };
-        let reports = parallel_map(&order, self.threads, report_progress, |&number| {
+        let reports = map_with_progress(&order, self.threads, report_progress, |&number| {
             let (dir_index, partition) = &self.partitions[number];
             let dir = &self.dirs[*dir_index];
             let context = VerifyContext {
@@ -196,7 +196,7 @@ impl Verify {
             let mut scan = watch.map(|watch| Scan::new(watch, name.partition));
             let report = verify_partition(context, dir, partition, &checkpoints[dir.root()], scan.as_mut())?;
             Ok((report, scan.map(|scan| (partition.path.clone(), scan))))
-        })?;
+        });
         let (mut reports, scans): (Vec<_>, Vec<_>) = reports.into_iter().collect::<Result<_, Error>>()?;
         if cancel.load(Ordering::Relaxed) {
             return Err(Error::Cancelled);

@@ -32,13 +32,13 @@ const VALUE: usize = 28;
 
 const FULL: u8 = 0;
 pub(crate) const HEAD_BYTES: usize = 24;
-pub(super) const TAIL_BYTES: usize = 18;
-pub(super) const COMPACT_BYTES_MAX: usize = HEAD_BYTES + TAIL_BYTES;
+pub(super) const SUFFIX_BYTES: usize = 18;
+pub(super) const COMPACT_BYTES_MAX: usize = HEAD_BYTES + SUFFIX_BYTES;
 
 const _: () = assert!(FORM + HEAD_BYTES == UNIT && VALUE <= UNIT);
 
 pub(crate) type Head = [u8; HEAD_BYTES];
-pub(super) type ValueTail = [u8; TAIL_BYTES];
+pub(super) type ValueSuffix = [u8; SUFFIX_BYTES];
 
 /// Space in which the value of a compact cell is put together.
 pub(super) struct ValueBuffer([u8; COMPACT_BYTES_MAX]);
@@ -49,12 +49,12 @@ impl Default for ValueBuffer {
     }
 }
 
-/// The head of a value that fits a compact cell, and its tail if it has one.
+/// The head of a value that fits a compact cell, and its suffix if it has one.
 #[inline(always)]
-pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&ValueTail>)> {
+pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&ValueSuffix>)> {
     let (head, rest) = value.split_first_chunk::<HEAD_BYTES>()?;
-    let tail = if rest.is_empty() { None } else { Some(rest.try_into().ok()?) };
-    (head[0] == 0).then_some((head, tail))
+    let suffix = if rest.is_empty() { None } else { Some(rest.try_into().ok()?) };
+    (head[0] == 0).then_some((head, suffix))
 }
 
 /// A cell, for reading.
@@ -62,14 +62,14 @@ pub(super) fn split(value: &[u8]) -> Option<(&Head, Option<&ValueTail>)> {
 pub(super) struct Cell<'a> {
     /// From the start of the cell to the end of the table.
     bytes: &'a [u8],
-    tail: &'a ValueTail,
+    suffix: &'a ValueSuffix,
 }
 
 impl<'a> Cell<'a> {
     #[inline(always)]
-    pub(super) fn new(bytes: &'a [u8], tail: &'a ValueTail) -> Self {
+    pub(super) fn new(bytes: &'a [u8], suffix: &'a ValueSuffix) -> Self {
         assert!(bytes.len() >= UNIT, "one check for all fields");
-        Self { bytes, tail }
+        Self { bytes, suffix }
     }
 
     #[inline(always)]
@@ -116,7 +116,7 @@ impl<'a> Cell<'a> {
     pub(super) fn live_rest(self) -> Option<&'a [u8]> {
         let rest_len = self.live_len()?.saturating_sub(HEAD_BYTES);
         if self.is_compact() {
-            self.tail.get(..rest_len)
+            self.suffix.get(..rest_len)
         } else {
             self.bytes[VALUE + HEAD_BYTES..].get(..rest_len)
         }
@@ -136,7 +136,7 @@ impl<'a> Cell<'a> {
         scratch[..HEAD_BYTES].copy_from_slice(&self.bytes[FORM..UNIT]);
         // The cell stores the value's length in place of the head's first byte, which is always 0.
         scratch[0] = 0;
-        scratch[HEAD_BYTES..].copy_from_slice(self.tail);
+        scratch[HEAD_BYTES..].copy_from_slice(self.suffix);
         Some((offset, &scratch[..len]))
     }
 }

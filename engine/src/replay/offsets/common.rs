@@ -90,7 +90,7 @@ impl FastPathTable<'_> {
 
         let pointer_at = row::pointer_at(key_len.into(), column);
         let cell_at = row::read_pointer(row_bytes, pointer_at);
-        let cell = Cell::new(view(self.arena, cell_at)?, row.tail());
+        let cell = Cell::new(view(self.arena, cell_at)?, row.suffix());
         let value = &record[usize::from(key_len) + usize::from(update.gap)..][..value_len];
         let rank = OffsetRank::of(update.offset);
         let is_newer = rank > cell.value_rank();

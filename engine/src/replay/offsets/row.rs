@@ -7,12 +7,12 @@
 //! A row is laid out like this. The constants below describe its fields.
 //!
 //! ```text
-//! 0        8             16       20      21         22     40
-//! │ values │ uncommitted │ key's  │ width │ has tail │ tail │ the key of column 0 │ a cell for each column │
-//! │        │ rank        │ length │       │          │      │                     │ in the width, as u32   │
+//! 0        8             16       20      21           22       40
+//! │ values │ uncommitted │ key's  │ width │ has suffix │ suffix │ the key of column 0 │ a cell for each column │
+//! │        │ rank        │ length │       │            │        │                     │ in the width, as u32   │
 //! ```
 
-use super::cell::{self, Cell, Head, TAIL_BYTES, ValueTail};
+use super::cell::{self, Cell, Head, SUFFIX_BYTES, ValueSuffix};
 use super::fields::{OffsetRank, UNIT, read_u32, read_u64, write_u32, write_u64};
 use super::update::Update;
 use crate::hash::IdHasher;
@@ -26,9 +26,9 @@ const UNCOMMITTED: usize = 8;
 const KEY_LEN: usize = 16;
 /// The position of the number of columns that the row has space for. That is 0 once the row was moved.
 const WIDTH: usize = 20;
-const HAS_TAIL: usize = 21;
-const TAIL: usize = 22;
-pub(super) const KEY: usize = TAIL + TAIL_BYTES;
+const HAS_SUFFIX: usize = 21;
+const SUFFIX: usize = 22;
+pub(super) const KEY: usize = SUFFIX + SUFFIX_BYTES;
 
 pub(super) const COLUMNS: usize = 16;
 pub(super) const POINTER_BYTES: usize = 4;
@@ -142,18 +142,18 @@ impl<'a> OffsetRow<'a> {
     }
 
     #[inline(always)]
-    pub(super) fn tail(self) -> &'a ValueTail {
-        &self.bytes[TAIL..KEY].as_chunks().0[0]
+    pub(super) fn suffix(self) -> &'a ValueSuffix {
+        &self.bytes[SUFFIX..KEY].as_chunks().0[0]
     }
 
     /// The start of a value, if a compact cell of this row can store the value. A compact cell holds only that start.
-    /// So the value must either have no tail, or have the same tail as the row.
+    /// So the value must either have no suffix, or have the same suffix as the row.
     #[inline(always)]
     pub(super) fn head_of(self, value: &[u8]) -> Option<&Head> {
         match cell::split(value)? {
             (head, None) => Some(head),
-            (head, Some(tail)) => {
-                (self.bytes[HAS_TAIL] != 0 && is_same_tail(self.tail(), tail)).then_some(head)
+            (head, Some(suffix)) => {
+                (self.bytes[HAS_SUFFIX] != 0 && is_same_suffix(self.suffix(), suffix)).then_some(head)
             }
         }
     }
@@ -161,7 +161,7 @@ impl<'a> OffsetRow<'a> {
     /// The cell at a position in the table, which must be one of this row's.
     #[inline(always)]
     pub(super) fn cell_at(self, at: usize) -> Cell<'a> {
-        Cell::new(&self.table[at..], self.tail())
+        Cell::new(&self.table[at..], self.suffix())
     }
 
     /// The cell of a column. A column beyond the width has the empty cell.
@@ -193,8 +193,10 @@ impl<'a> OffsetRow<'a> {
 
 /// Compares three overlapping words, which takes fewer instructions than the compiler's code for `==`.
 #[inline(always)]
-fn is_same_tail(one: &ValueTail, other: &ValueTail) -> bool {
-    one[..8] == other[..8] && one[8..16] == other[8..16] && one[TAIL_BYTES - 8..] == other[TAIL_BYTES - 8..]
+fn is_same_suffix(one: &ValueSuffix, other: &ValueSuffix) -> bool {
+    one[..8] == other[..8]
+        && one[8..16] == other[8..16]
+        && one[SUFFIX_BYTES - 8..] == other[SUFFIX_BYTES - 8..]
 }
 
 /// Whether two keys of `key_len` bytes belong in one row. Each must be followed by enough bytes to compare whole blocks.
@@ -257,10 +259,10 @@ pub(super) fn note_uncommitted(row: &mut [u8], rank: OffsetRank) {
     rank.max(OffsetRank::read(row, UNCOMMITTED)).write(row, UNCOMMITTED);
 }
 
-/// Stores a tail unless the row has one. A tail never changes, because cells depend on it.
-pub(super) fn offer_tail(row: &mut [u8], tail: &ValueTail) {
-    if row[HAS_TAIL] == 0 {
-        row[HAS_TAIL] = 1;
-        row[TAIL..KEY].copy_from_slice(tail);
+/// Stores a suffix unless the row has one. A suffix never changes, because cells depend on it.
+pub(super) fn offer_suffix(row: &mut [u8], suffix: &ValueSuffix) {
+    if row[HAS_SUFFIX] == 0 {
+        row[HAS_SUFFIX] = 1;
+        row[SUFFIX..KEY].copy_from_slice(suffix);
     }
 }

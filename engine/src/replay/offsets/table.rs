@@ -305,9 +305,9 @@ impl OffsetTable {
 
     /// Stores a committed value, unless the key has a later one.
     fn commit(&mut self, place: KeyPlace, key: &[u8], rank: OffsetRank, value: &[u8]) -> io::Result<()> {
-        // The first value with a tail gives the row its tail.
-        if let Some((_, Some(tail))) = cell::split(value) {
-            row::offer_tail(&mut self.arena[place.row..], tail);
+        // The first value with a suffix gives the row its suffix.
+        if let Some((_, Some(suffix))) = cell::split(value) {
+            row::offer_suffix(&mut self.arena[place.row..], suffix);
         }
         let (at, cell) = self.cell(place);
         if rank <= cell.value_rank() {

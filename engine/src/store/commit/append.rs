@@ -91,7 +91,7 @@ pub(crate) async fn append_records(
         let partition = write.partition.clone();
         let mut presence = None;
         let mut sequence = 0;
-        for index in 0..write.runs.len() {
+        for index in 0..write.buffers.len() {
             if result.is_err() {
                 break;
             }
@@ -137,7 +137,7 @@ pub(crate) async fn append_records(
         if let Some(presence) = presence {
             written.push(presence);
         }
-        write.runs.clear();
+        write.buffers.clear();
     }
 
     for append in unsettled {

@@ -352,7 +352,7 @@ impl<'a> CommitBatch<'a> {
     fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<RefusedCommit>> {
         match self.begin_transaction(&commit) {
             Ok(transaction) => {
-                let batch_count = commit.writes.iter().map(|write| write.runs.len()).sum();
+                let batch_count = commit.writes.iter().map(|write| write.buffers.len()).sum();
                 Ok(BegunCommit {
                     transaction,
                     batch_count,
@@ -430,7 +430,7 @@ impl NewCommit {
     pub(crate) fn seal(&mut self) {
         for write in &mut self.writes {
             let mut sequence = 0;
-            for index in 0..write.runs.len() {
+            for index in 0..write.buffers.len() {
                 let batch = write.seal(index, self.producer, sequence);
                 sequence = increment_sequence(sequence, batch.count);
             }
@@ -486,9 +486,9 @@ fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
 }
 
 /// Queues the record batches of one commit for one partition, and adds their offsets to `placed`.
-fn queue_write(Write { partition, runs, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
-    for run in runs {
-        let info = partition.queue_built(&mut run.bytes, now_ms)?;
+fn queue_write(Write { partition, buffers, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
+    for buffer in buffers {
+        let info = partition.queue_built(&mut buffer.bytes, now_ms)?;
         placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
     }
     Ok(())

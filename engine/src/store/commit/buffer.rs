@@ -39,7 +39,7 @@ const TRANSACTIONAL: i16 = 0x10;
 /// small ones compress worse.
 const BATCH_BYTES: Threshold<usize> = Threshold::new(8 << 10, &[1, 120]);
 
-/// Where a commit's records were appended: a partition and an offset range for each [`BatchRun`].
+/// Where a commit's records were appended: a partition and an offset range for each [`AppendBuffer`].
 pub(crate) type Placed = Vec<(Partition, Range<i64>)>;
 
 /// The records for one partition.
@@ -48,13 +48,13 @@ pub(crate) struct Write {
     pub(crate) partition: Partition,
     /// The topic's settings at the time when the first record was added.
     config: Arc<LogConfig>,
-    /// The runs of batches, in their order.
-    pub(crate) runs: Vec<BatchRun>,
+    /// The buffers, in their order.
+    pub(crate) buffers: Vec<AppendBuffer>,
 }
 
 /// Consecutive batches that are appended with one write.
 #[derive(Debug)]
-pub(crate) struct BatchRun {
+pub(crate) struct AppendBuffer {
     /// For each batch, space for the header and then the records.
     pub(crate) bytes: Vec<u8>,
     /// The number of records in all batches.
@@ -67,7 +67,7 @@ pub(crate) struct BatchRun {
     codec: Option<Compression>,
 }
 
-/// The header fields of one batch in a [`BatchRun`].
+/// The header fields of one batch in an [`AppendBuffer`].
 #[derive(Clone, Copy, Debug)]
 struct BufferedBatch {
     /// The byte position of the header.
@@ -80,9 +80,9 @@ struct BufferedBatch {
 /// Where a record is in a [`Write`] that is not sealed yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordLocation {
-    /// The index of the run.
-    run: u32,
-    /// The byte position in the run. The size limit of a batch fits in 31 bits.
+    /// The index of the buffer.
+    buffer: u32,
+    /// The byte position in the buffer. The size limit of a batch fits in 31 bits.
     byte: u32,
 }
 
@@ -114,7 +114,7 @@ pub(crate) fn partition_set(writes: &[Write]) -> PartitionSet {
 
 impl Write {
     pub(crate) fn new(partition: Partition) -> Self {
-        Self { config: partition.0.config.load_full(), partition, runs: Vec::new() }
+        Self { config: partition.0.config.load_full(), partition, buffers: Vec::new() }
     }
 
     /// Fails for a record that no batch can hold.
@@ -140,10 +140,11 @@ impl Write {
         spare: usize,
     ) -> Result<RecordLocation> {
         let is_compressed = self.config.compression_type.target(Compression::None) != Compression::None;
-        let is_last_batch_full =
-            |run: &BatchRun| !is_compressed && run.bytes.len() - run.last.start >= BATCH_BYTES.get();
-        // Whether the record starts another batch in the last run.
-        let mut needs_header = self.runs.last().is_some_and(is_last_batch_full);
+        let is_last_batch_full = |buffer: &AppendBuffer| {
+            !is_compressed && buffer.bytes.len() - buffer.last.start >= BATCH_BYTES.get()
+        };
+        // Whether the record starts another batch in the last buffer.
+        let mut needs_header = self.buffers.last().is_some_and(is_last_batch_full);
         let size = size_bound(record) + if needs_header { HEADER_LEN } else { 0 };
         let limit = self.config.batch_bytes_max();
 
@@ -153,50 +154,51 @@ impl Write {
         let timestamp = if has_timestamp { record.timestamp } else { now_ms.max(0) };
         self.check(record.key.is_some(), timestamp, now_ms).map_err(AppendError::from)?;
 
-        // Start a new run if there is none, or if the record would make the last run too large for one append.
-        let needs_run = self.runs.last().is_none_or(|last| last.bytes.len() + size > limit);
-        if needs_run {
-            // Give back the full run's unused capacity, but only beyond a sixteenth of its size. glibc reuses a freed
-            // block only for a request that is no larger, so a slightly shrunk block could not serve a later run.
-            if let Some(BatchRun { bytes, .. }) = self.runs.last_mut() {
+        // Start a new buffer if there is none, or if the record would make the last buffer too large for one append.
+        let needs_buffer = self.buffers.last().is_none_or(|last| last.bytes.len() + size > limit);
+        if needs_buffer {
+            // Give back the full buffer's unused capacity, but only beyond a sixteenth of its size. glibc reuses a
+            // freed block only for a request that is no larger, so a slightly shrunk block could not serve a later
+            // buffer.
+            if let Some(AppendBuffer { bytes, .. }) = self.buffers.last_mut() {
                 bytes.shrink_to(bytes.len() + bytes.len() / 16);
             }
             let mut bytes = Vec::with_capacity(HEADER_LEN + size);
             bytes.resize(HEADER_LEN, 0);
             let last = BufferedBatch::new(0, timestamp);
-            self.runs.push(BatchRun { bytes, count: 0, full: Vec::new(), last, codec: None });
-            // The new run already has space for its first header.
+            self.buffers.push(AppendBuffer { bytes, count: 0, full: Vec::new(), last, codec: None });
+            // The new buffer already has space for its first header.
             needs_header = false;
         }
 
-        let index = self.runs.len() - 1;
-        let run = &mut self.runs[index];
-        let len = run.bytes.len();
-        if len + size > run.bytes.capacity() {
+        let index = self.buffers.len() - 1;
+        let buffer = &mut self.buffers[index];
+        let len = buffer.bytes.len();
+        if len + size > buffer.bytes.capacity() {
             // The extra capacity is `spare`, but at least a sixteenth and at most three times the current size.
             let extra = spare.clamp(len / 16, 3 * len);
-            run.bytes.reserve_exact((size + extra).min(limit - len));
+            buffer.bytes.reserve_exact((size + extra).min(limit - len));
         }
 
         if needs_header {
-            run.full.push(run.last);
-            run.last = BufferedBatch::new(len, timestamp);
-            run.bytes.resize(len + HEADER_LEN, 0);
+            buffer.full.push(buffer.last);
+            buffer.last = BufferedBatch::new(len, timestamp);
+            buffer.bytes.resize(len + HEADER_LEN, 0);
         }
 
-        let location = RecordLocation { run: index as u32, byte: run.bytes.len() as u32 };
-        run.last.push(record, timestamp, &mut run.bytes);
-        run.count += 1;
+        let location = RecordLocation { buffer: index as u32, byte: buffer.bytes.len() as u32 };
+        buffer.last.push(record, timestamp, &mut buffer.bytes);
+        buffer.count += 1;
         Ok(location)
     }
 
     /// The locations of all records, in the order in which they were added.
     pub(crate) fn locations(&self) -> impl Iterator<Item = RecordLocation> {
-        (0..).zip(&self.runs).flat_map(move |(index, run)| {
-            run.full.iter().chain([&run.last]).flat_map(move |batch| {
+        (0..).zip(&self.buffers).flat_map(move |(index, buffer)| {
+            buffer.full.iter().chain([&buffer.last]).flat_map(move |batch| {
                 let mut byte = (batch.start + HEADER_LEN) as u32;
                 (0..batch.count).map(move |_| {
-                    let location = RecordLocation { run: index, byte };
+                    let location = RecordLocation { buffer: index, byte };
                     byte += self.record_at(location).size as u32;
                     location
                 })
@@ -205,11 +207,11 @@ impl Write {
     }
 
     pub(crate) fn record_at(&self, location: RecordLocation) -> BufferedRecord<'_> {
-        let run = &self.runs[location.run as usize];
-        debug_assert!(run.codec.is_none(), "a sealed batch may be compressed");
-        let batch = run.batch_at(location.byte as usize);
+        let buffer = &self.buffers[location.buffer as usize];
+        debug_assert!(buffer.codec.is_none(), "a sealed batch may be compressed");
+        let batch = buffer.batch_at(location.byte as usize);
         // Without the batch's header, the parsed record's timestamp is its delta from the batch's base timestamp.
-        let record = Records::first_of(None, &run.bytes[location.byte as usize..]);
+        let record = Records::first_of(None, &buffer.bytes[location.byte as usize..]);
         let record = record.expect("this process has encoded the record");
         BufferedRecord {
             partition: self.partition.topic_partition().partition,
@@ -248,33 +250,33 @@ impl Write {
         })
     }
 
-    /// Compresses the run with this index, and writes its batch headers for `producer`, which may be `NONE`. `sequence`
-    /// is the sequence number of its first record. The run can be sealed again for another producer.
+    /// Compresses the buffer with this index, and writes its batch headers for `producer`, which may be `NONE`.
+    /// `sequence` is the sequence number of its first record. The buffer can be sealed again for another producer.
     pub(crate) fn seal(
         &mut self,
         index: usize,
         producer: ProducerIdAndEpoch,
         mut sequence: i32,
-    ) -> &mut BatchRun {
-        let run = &mut self.runs[index];
-        if run.codec.is_none() {
-            run.compress(&self.config, self.partition.log().limits().decompressed_bytes_max);
+    ) -> &mut AppendBuffer {
+        let buffer = &mut self.buffers[index];
+        if buffer.codec.is_none() {
+            buffer.compress(&self.config, self.partition.log().limits().decompressed_bytes_max);
         }
 
-        let codec = run.codec.unwrap_or(Compression::None);
-        let batches = run.full.iter().chain([&run.last]);
-        // Each batch ends where the next one starts, and the last one at the end of the run.
-        let ends = batches.clone().skip(1).map(|next| next.start).chain([run.bytes.len()]);
+        let codec = buffer.codec.unwrap_or(Compression::None);
+        let batches = buffer.full.iter().chain([&buffer.last]);
+        // Each batch ends where the next one starts, and the last one at the end of the buffer.
+        let ends = batches.clone().skip(1).map(|next| next.start).chain([buffer.bytes.len()]);
         for (batch, end) in batches.zip(ends) {
-            batch.write_header(&mut run.bytes[batch.start..end], codec, producer, sequence);
+            batch.write_header(&mut buffer.bytes[batch.start..end], codec, producer, sequence);
             sequence = increment_sequence(sequence, batch.count);
         }
-        run
+        buffer
     }
 }
 
-impl BatchRun {
-    /// The batches of a sealed run.
+impl AppendBuffer {
+    /// The batches of a sealed buffer.
     pub(crate) fn frames(&self) -> impl Iterator<Item = BatchFrame<'_>> {
         let batches = self.full.iter().chain([&self.last]);
         batches.map(|batch| {

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::{ControlFlow, Range};
 
 use super::admission::Topics;
-use super::buffer::{BatchRun, Write};
+use super::buffer::{AppendBuffer, Write};
 use super::reads::{TableReads, TransactionReads};
 use crate::batch::{Decompressor, Limits};
 use crate::read_committed::ConsumeOptions;
@@ -58,14 +58,14 @@ impl Checker {
 
     /// Records a commit's sealed batches, which are not in their logs yet, for the later checks.
     pub(super) fn add(&mut self, writes: &[Write]) {
-        for Write { partition, runs, .. } in writes {
+        for Write { partition, buffers, .. } in writes {
             if !self.topics.contains(&partition.0.topic_serial) {
                 continue;
             }
 
             self.written_partitions.insert(partition.0.serial);
             let written = self.written.entry(partition.0.topic_serial).or_default();
-            for frame in runs.iter().flat_map(BatchRun::frames) {
+            for frame in buffers.iter().flat_map(AppendBuffer::frames) {
                 let batch = frame.without_crc_check();
                 let records = batch.records(&mut self.decompressor, &Limits::default());
                 for record in records.expect("this process has sealed the small batch") {

@@ -12,7 +12,7 @@ use super::reads::TransactionReads;
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::store::producer::roll_call::RollCall;
+use crate::store::producer::liveness::LivenessChecks;
 use crate::store::task::{Sender, oneshot};
 use crate::threshold::Threshold;
 
@@ -41,7 +41,7 @@ pub(crate) struct CommitQueue {
     /// The claims that commits have on topics.
     pub(crate) admission: Arc<Admission>,
     /// Finds out which of the transactions that wait for an exclusive claim are still being polled.
-    pub(crate) roll_call: RollCall,
+    pub(crate) liveness: LivenessChecks,
     waiting: Mutex<WaitingCommits>,
     /// Held while a batch has transactions open in the logs.
     running: Mutex<()>,
@@ -59,7 +59,7 @@ impl CommitQueue {
         Self {
             requests,
             admission: Arc::default(),
-            roll_call: RollCall::default(),
+            liveness: LivenessChecks::default(),
             waiting: Mutex::default(),
             running: Mutex::default(),
         }

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::holder::Holder;
-use super::roll_call::Attendance;
+use super::liveness::LastAnswer;
 use super::running::RunningCommit;
 use crate::machine::sync::Mutex;
 use crate::store::commit::admission::{Access, Claim, Topics};
@@ -50,8 +50,8 @@ pub(super) enum PriorityOutcome {
     Acquired(Priority),
     /// The future was not polled before its offer expired.
     MissedOffer,
-    /// The future got no offer, because it did not answer a [roll call](super::roll_call).
-    MissedRollCall,
+    /// The future got no offer, because it did not answer a [liveness check](super::liveness).
+    MissedLivenessCheck,
 }
 
 /// The state that a caller shares with the background task that ends its lease on time. It also serves for an offer.
@@ -87,7 +87,7 @@ impl Priority {
         lease: Duration,
     ) -> Result<PriorityOutcome> {
         let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
-        let attendance = Arc::new(queue.roll_call.join());
+        let last_answer = Arc::new(queue.liveness.register());
         // The offer starts empty. The task below puts the turn into it, and then signals through `sender`.
         let offer = Self::with_turn(None);
         let (sender, receiver) = oneshot();
@@ -95,7 +95,7 @@ impl Priority {
             queue: Arc::clone(queue),
             scope: scope.clone(),
             offer: Arc::clone(&offer.0),
-            attendance: Arc::clone(&attendance),
+            last_answer: Arc::clone(&last_answer),
         };
 
         // Wait on the store's thread, so that nothing depends on the caller's future being polled.
@@ -112,16 +112,17 @@ impl Priority {
             let was_unused = request.offer.expire_after(offer_time, &request.queue).await;
             if was_unused {
                 tracing::trace!("an offer of priority has expired");
-                request.queue.roll_call.call();
+                request.queue.liveness.start_check();
             }
         });
 
-        // Wait for the offer, and answer roll calls during the wait. `keep_answering` never ends, so `unless` always
-        // returns the receiver's result. That is `None` if the task has dropped `sender` without making an offer.
-        let answering = queue.roll_call.keep_answering(&attendance);
+        // Wait for the offer, and answer liveness checks during the wait. `keep_answering` never ends, so `unless`
+        // always returns the receiver's result. That is `None` if the task has dropped `sender` without making an
+        // offer.
+        let answering = queue.liveness.keep_answering(&last_answer);
         let has_offer = unless(answering, receiver).await.flatten().is_some();
         if !has_offer {
-            return Ok(PriorityOutcome::MissedRollCall);
+            return Ok(PriorityOutcome::MissedLivenessCheck);
         }
         // Take the turn out of the offer, unless that has expired, and start the real lease with it.
         match offer.into_turn(holder) {
@@ -183,7 +184,7 @@ struct PriorityRequest {
     queue: Arc<CommitQueue>,
     scope: Scope,
     offer: Arc<PriorityLease>,
-    attendance: Arc<Attendance>,
+    last_answer: Arc<LastAnswer>,
 }
 
 impl PriorityRequest {
@@ -192,7 +193,7 @@ impl PriorityRequest {
         let claiming = exclude_others(&self.queue, &self.scope, CallMode::Async);
         // Stop waiting if the caller drops its future, which ends the offer.
         let claim = unless(self.offer.ended.wait(), claiming).await?;
-        if self.queue.roll_call.is_absent(&self.attendance) { None } else { Some(claim) }
+        if self.queue.liveness.has_missed_check(&self.last_answer) { None } else { Some(claim) }
     }
 }
 

@@ -191,7 +191,7 @@ impl Producer {
                     missed_offers += 1;
                     None
                 }
-                PriorityOutcome::MissedRollCall => None,
+                PriorityOutcome::MissedLivenessCheck => None,
             };
 
             let has_priority = priority.is_some();

@@ -17,10 +17,7 @@ use crate::log::LogRecovery;
 use crate::log_dir::{LogDir, Notice};
 use crate::store::config::options::StoreOptions;
 use crate::store::error::Result;
-use crate::types::{Offset, TopicPartition};
-
-/// The broker epoch that a store writes in Kafka's clean shutdown marker, because it has none.
-const NO_BROKER_EPOCH: i64 = -1;
+use crate::types::{NO_BROKER_EPOCH, Offset, TopicPartition};
 
 /// The result of a store's recovery.
 #[derive(Debug)]

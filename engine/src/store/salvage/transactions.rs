@@ -30,8 +30,8 @@ use crate::transaction_log::TransactionState::{
 use crate::transaction_log::{TRANSACTION_STATE_TOPIC, Value};
 use crate::types::{Offset, ProducerId};
 
-/// A run of records whose marker is in doubt, because a gap or the end of the log comes before any marker.
-struct Run {
+/// A fragment whose marker is in doubt, because a gap or the end of the log comes before any marker.
+struct Fragment {
     producer_id: ProducerId,
     epoch: i16,
     /// From the first record to the end of the last.
@@ -47,10 +47,10 @@ struct Run {
     coordinator_epoch: i32,
 }
 
-/// The runs in doubt in one log, and that log's gaps.
+/// The fragments in doubt in one log, and that log's gaps.
 #[derive(Default)]
 struct LogDoubts {
-    runs: Vec<Run>,
+    fragments: Vec<Fragment>,
     /// The gaps that may have had a marker. Each shrinks as new markers take its offsets.
     gaps: Vec<Range<i64>>,
 }
@@ -91,7 +91,7 @@ pub(super) fn end_doubtful(
     let mut all_doubts = Vec::new();
     for log in &*logs {
         let found = find_doubts(storage, log)?;
-        producers.extend(found.runs.iter().map(|run| (run.producer_id, Evidence::default())));
+        producers.extend(found.fragments.iter().map(|fragment| (fragment.producer_id, Evidence::default())));
         all_doubts.push(found);
     }
 
@@ -104,7 +104,7 @@ pub(super) fn end_doubtful(
     }
 
     for (log, found) in logs.iter_mut().zip(all_doubts) {
-        if !found.runs.is_empty() {
+        if !found.fragments.is_empty() {
             add_markers(storage, log, found, &producers)?;
         }
     }
@@ -124,11 +124,11 @@ fn marker_of(batch: &BatchFrame<'_>) -> Option<TransactionMarker> {
     Some(TransactionMarker { producer_id: batch.producer_id(), producer_epoch: batch.producer_epoch(), end })
 }
 
-/// Finds the runs of transactional records whose marker a gap may have taken, or that have no marker.
+/// Finds the fragments whose marker a gap may have taken, or that have no marker.
 fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error> {
     let mut found = LogDoubts::default();
     // Each producer's records since its last marker, split at the gaps.
-    let mut open = BTreeMap::<ProducerId, Vec<Run>>::new();
+    let mut open = BTreeMap::<ProducerId, Vec<Fragment>>::new();
     let mut coordinator_epochs = HashMap::new();
     log.visit(storage, &mut |part| {
         if let Part::Gap(edit) = part
@@ -143,9 +143,9 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
         let offsets = batch.base_offset().0..batch.last_offset().next().0;
         let gap_count = found.gaps.len();
 
-        let runs = open.entry(producer_id).or_default();
-        if let Some(last) = runs.last_mut() {
-            // Records continue the last run if no gap has come since it began.
+        let fragments = open.entry(producer_id).or_default();
+        if let Some(last) = fragments.last_mut() {
+            // Records continue the last fragment if no gap has come since it began.
             let has_gap_since_last = last.gaps.start != gap_count;
             if !batch.is_control() && !has_gap_since_last {
                 last.offsets.end = offsets.end;
@@ -157,7 +157,7 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
 
         if !batch.is_control() {
             let coordinator_epoch = coordinator_epochs.get(&producer_id).copied().unwrap_or(0);
-            runs.push(Run {
+            fragments.push(Fragment {
                 producer_id,
                 epoch,
                 offsets,
@@ -168,22 +168,22 @@ fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error>
             });
         } else if let Some(marker) = marker_of(&batch) {
             coordinator_epochs.insert(producer_id, marker.end.coordinator_epoch);
-            // A run with no gap before this marker has its true outcome. The others are in doubt.
-            for run in open.remove(&producer_id).unwrap_or_default() {
-                if !run.gaps.is_empty() {
-                    found.runs.push(Run { next_marker: Some((offsets.start, marker)), ..run });
+            // A fragment with no gap before this marker has its true outcome. The others are in doubt.
+            for fragment in open.remove(&producer_id).unwrap_or_default() {
+                if !fragment.gaps.is_empty() {
+                    found.fragments.push(Fragment { next_marker: Some((offsets.start, marker)), ..fragment });
                 }
             }
         }
         Ok(())
     })?;
 
-    // The runs that no marker follows.
-    for mut run in open.into_values().flatten() {
-        if run.next_epoch.is_none() {
-            run.gaps.end = found.gaps.len();
+    // The fragments that no marker follows.
+    for mut fragment in open.into_values().flatten() {
+        if fragment.next_epoch.is_none() {
+            fragment.gaps.end = found.gaps.len();
         }
-        found.runs.push(run);
+        found.fragments.push(fragment);
     }
     Ok(found)
 }
@@ -289,32 +289,32 @@ impl Evidence {
         self.last_shared_epoch < Some(epoch) && Some(epoch) <= self.last_exclusive_epoch
     }
 
-    /// Whether a run's transaction continues after it, so that the run needs no new marker. It may continue in the
-    /// producer's next batch or, if there is none, as the coordinator's current transaction.
-    fn is_continued(&self, run: &Run) -> bool {
-        let following_epoch = match (run.next_epoch, self.current) {
+    /// Whether a fragment's transaction continues after it, so that the fragment needs no new marker. It may continue
+    /// in the producer's next batch or, if there is none, as the coordinator's current transaction.
+    fn is_continued(&self, fragment: &Fragment) -> bool {
+        let following_epoch = match (fragment.next_epoch, self.current) {
             (Some(epoch), _) | (None, Some((Ongoing, epoch))) => epoch,
             // Under version 2, a decision has the epoch after that of its records.
             (None, Some((PrepareCommit | PrepareAbort, epoch))) => epoch.saturating_sub(1),
             (None, _) => return false,
         };
-        if self.is_exclusive(run.epoch) {
-            following_epoch == run.epoch
+        if self.is_exclusive(fragment.epoch) {
+            following_epoch == fragment.epoch
         } else {
             // A shared epoch proves nothing, so the transaction is certain to continue only if no marker can be lost.
-            run.gaps.is_empty()
+            fragment.gaps.is_empty()
         }
     }
 }
 
-/// Plans a marker for each run in doubt that would not get its true outcome otherwise.
+/// Plans a marker for each fragment in doubt that would not get its true outcome otherwise.
 fn add_markers(
     storage: &dyn Storage,
     log: &mut LogPlan,
     found: LogDoubts,
     producers: &Producers,
 ) -> Result<(), Error> {
-    let LogDoubts { mut runs, mut gaps } = found;
+    let LogDoubts { mut fragments, mut gaps } = found;
     // The transaction indexes may still list aborts whose markers were in the gaps.
     let mut aborts = Vec::new();
     for segment in &log.segments {
@@ -324,37 +324,38 @@ fn add_markers(
 
     // The gaps may have too few offsets for all new markers. Serve the transactions with an exclusive epoch first: each
     // has certainly lost a marker, so the gaps have an offset for it.
-    runs.cold_sort_by_key(|run| {
-        let rank: u8 = if producers[&run.producer_id].is_exclusive(run.epoch) { 0 } else { 1 };
-        (rank, run.gaps.end)
+    fragments.cold_sort_by_key(|fragment| {
+        let rank: u8 = if producers[&fragment.producer_id].is_exclusive(fragment.epoch) { 0 } else { 1 };
+        (rank, fragment.gaps.end)
     });
 
     // The markers that go after the end of the log, at most one for each producer.
     let mut at_end = BTreeMap::new();
-    for run in runs {
-        let producer_id = run.producer_id;
+    for fragment in fragments {
+        let producer_id = fragment.producer_id;
         let evidence = &producers[&producer_id];
         let is_indexed_abort = aborts.iter().any(|abort| {
             abort.producer_id == producer_id
-                && (abort.first_offset.0..abort.last_offset.0).contains(&run.offsets.start)
+                && (abort.first_offset.0..abort.last_offset.0).contains(&fragment.offsets.start)
         });
-        if evidence.is_continued(&run) && !is_indexed_abort {
+        if evidence.is_continued(&fragment) && !is_indexed_abort {
             continue;
         }
 
         // The transaction commits only if its epoch identifies it, and the evidence for that epoch is a commit.
-        let is_exclusive = evidence.is_exclusive(run.epoch);
-        let producer_epoch = if is_exclusive { run.epoch.saturating_add(1) } else { run.epoch };
+        let is_exclusive = evidence.is_exclusive(fragment.epoch);
+        let producer_epoch = if is_exclusive { fragment.epoch.saturating_add(1) } else { fragment.epoch };
         let outcome = if is_exclusive { evidence.outcomes.get(&producer_epoch).copied() } else { None };
         let end = EndTransactionMarker {
             committed: outcome == Some(TransactionOutcome::Commit) && !is_indexed_abort,
-            coordinator_epoch: run.coordinator_epoch,
+            coordinator_epoch: fragment.coordinator_epoch,
         };
         let wanted = TransactionMarker { producer_id, producer_epoch, end };
-        let placed = place_marker(log, &run, wanted, &mut gaps[run.gaps.clone()], &mut at_end);
+        let placed = place_marker(log, &fragment, wanted, &mut gaps[fragment.gaps.clone()], &mut at_end);
 
-        // Report an abort as a loss, unless it affects only this run, and the evidence shows that the run was aborted.
-        let is_known_abort = outcome == Some(TransactionOutcome::Abort) && placed.offsets == run.offsets;
+        // Report an abort as a loss, unless it affects only this fragment, and the evidence shows that the fragment was
+        // aborted.
+        let is_known_abort = outcome == Some(TransactionOutcome::Abort) && placed.offsets == fragment.offsets;
         if !placed.is_commit && !is_known_abort {
             log.report.aborted_offsets.push(placed.offsets);
         }
@@ -369,46 +370,46 @@ fn add_markers(
     Ok(())
 }
 
-/// The effect of the marker that was planned for a run.
+/// The effect of the marker that was planned for a fragment.
 struct PlacedMarker {
     is_commit: bool,
-    /// The offsets of the run. They extend further if the producer's later records had to be aborted with it.
+    /// The offsets of the fragment. They extend further if the producer's later records had to be aborted with it.
     offsets: Range<i64>,
 }
 
-/// Finds an offset for the marker that ends `run`, in the `gaps` after the run or at the end of the log. If there is no
-/// such offset before the producer's next batch, the later records are aborted together with the run.
+/// Finds an offset for the marker that ends `fragment`, in the `gaps` after the fragment or at the end of the log. If
+/// there is no such offset before the producer's next batch, the later records are aborted together with the fragment.
 fn place_marker(
     log: &mut LogPlan,
-    run: &Run,
+    fragment: &Fragment,
     mut marker: TransactionMarker,
     gaps: &mut [Range<i64>],
     at_end: &mut BTreeMap<ProducerId, TransactionMarker>,
 ) -> PlacedMarker {
     // If no later batch of the producer follows, the marker goes to the end of the log. If the producer already has a
-    // marker there, that one applies to this run too.
-    if run.next_epoch.is_none() {
-        let marker = at_end.entry(run.producer_id).or_insert(marker);
-        return PlacedMarker { is_commit: marker.end.committed, offsets: run.offsets.clone() };
+    // marker there, that one applies to this fragment too.
+    if fragment.next_epoch.is_none() {
+        let marker = at_end.entry(fragment.producer_id).or_insert(marker);
+        return PlacedMarker { is_commit: marker.end.committed, offsets: fragment.offsets.clone() };
     }
 
     // Take the last offset of the first gap that has one left.
     if let Some(gap) = gaps.iter_mut().find(|gap| gap.start < gap.end) {
         gap.end -= 1;
         log.markers.insert(gap.end, marker);
-        return PlacedMarker { is_commit: marker.end.committed, offsets: run.offsets.clone() };
+        return PlacedMarker { is_commit: marker.end.committed, offsets: fragment.offsets.clone() };
     }
 
-    // The gaps have no offset left. So this run must share the outcome of the records up to the producer's next
+    // The gaps have no offset left. So this fragment must share the outcome of the records up to the producer's next
     // marker, and that marker is replaced by an abort.
-    if let Some((offset, mut next)) = run.next_marker {
+    if let Some((offset, mut next)) = fragment.next_marker {
         next.end.committed = false;
         log.markers.insert(offset, next);
-        return PlacedMarker { is_commit: false, offsets: run.offsets.start..offset };
+        return PlacedMarker { is_commit: false, offsets: fragment.offsets.start..offset };
     }
 
     // There is neither an offset nor a later marker, so abort all the producer's records at the end of the log.
     marker.end.committed = false;
-    at_end.insert(run.producer_id, marker);
-    PlacedMarker { is_commit: false, offsets: run.offsets.start..log.end_offset() }
+    at_end.insert(fragment.producer_id, marker);
+    PlacedMarker { is_commit: false, offsets: fragment.offsets.start..log.end_offset() }
 }

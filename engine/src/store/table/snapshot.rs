@@ -175,7 +175,7 @@ impl TableIter {
     /// Decodes a run of records, or moves on to the next partition.
     fn decode(&mut self) -> Result<()> {
         if let Some(records) = &mut self.current {
-            let count = records.take_run(DecodedRecords::RUN_MAX.get(), &mut self.decoded)?;
+            let count = records.take_run(DecodedRecords::READ_AHEAD_MAX.get(), &mut self.decoded)?;
             if count == 0 {
                 self.current = None;
             }

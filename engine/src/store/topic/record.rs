@@ -149,7 +149,7 @@ pub(crate) struct DecodedRecords {
 
 impl DecodedRecords {
     /// The most records that are decoded in one loop. They and their bytes usually fit in the L1 cache.
-    pub(crate) const RUN_MAX: Threshold<usize> = Threshold::new(48, &[1, 3]);
+    pub(crate) const READ_AHEAD_MAX: Threshold<usize> = Threshold::new(48, &[1, 3]);
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
@@ -180,7 +180,7 @@ impl DecodedRecords {
 
 impl RecordSink for DecodedRecords {
     fn set_segment(&mut self, bytes: &Region) {
-        assert!(self.is_empty(), "the records of the previous run have been taken");
+        assert!(self.is_empty(), "the records of the previous read-ahead have been taken");
         self.records.clear();
         self.next = 0;
         let is_same_segment =

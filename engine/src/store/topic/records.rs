@@ -8,10 +8,10 @@ use crate::read_committed::RecordSink;
 use crate::store::error::{Result, StoreError};
 use crate::types::Offset;
 
-/// The size of the first run: one record to return, and one more for [`Records::next_offset`].
-const FIRST_RUN: usize = 2;
-/// The bytes of log that a run may read ahead for each of its records.
-const RUN_BYTES_PER_RECORD: usize = 512;
+/// The size of the first read-ahead: one record to return, and one more for [`Records::next_offset`].
+const FIRST_READ_AHEAD: usize = 2;
+/// The bytes of log that a read-ahead may cover for each of its records.
+const READ_AHEAD_BYTES_PER_RECORD: usize = 512;
 
 /// An iterator over committed records. It checks each batch's length, offsets and CRC, and ends after an error.
 #[derive(Debug)]
@@ -73,9 +73,11 @@ impl Records {
     /// Decodes until a record is ready or the source has ended.
     fn fill(&mut self) {
         let Some(source) = self.source.as_mut().filter(|_| self.decoded.is_empty()) else { return };
-        // Runs grow with what the caller has taken, so for a reader that stops early, few records are decoded in vain.
-        let count_max = (FIRST_RUN + self.count / 4).min(DecodedRecords::RUN_MAX.get());
-        let mut taken = source.take_run(count_max, count_max * RUN_BYTES_PER_RECORD, &mut self.decoded);
+        // The read-ahead grows with what the caller has taken, so for a reader that stops early, few records are
+        // decoded in vain.
+        let count_max = (FIRST_READ_AHEAD + self.count / 4).min(DecodedRecords::READ_AHEAD_MAX.get());
+        let mut taken =
+            source.take_run(count_max, count_max * READ_AHEAD_BYTES_PER_RECORD, &mut self.decoded);
 
         let past_end = self.decoded.offsets().rev().take_while(|offset| *offset >= self.end).count();
         if past_end > 0 {
@@ -88,7 +90,7 @@ impl Records {
             self.next_offset = last + 1;
         }
         self.count += self.decoded.offsets().len();
-        // `taken` is the number of records in the run, which is 0 only at the end.
+        // `taken` is the number of records in the read-ahead, which is 0 only at the end.
         match taken {
             Ok(0) => self.next_offset = self.next_offset.max(self.end),
             Ok(_) => return,

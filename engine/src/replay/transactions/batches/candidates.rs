@@ -13,7 +13,7 @@ use super::sizes::BatchSizes;
 use super::tombstones::ReadTombstones;
 use crate::batch::{Batch, Compression, Record};
 use crate::key_index::ArenaExtent;
-use crate::replay::transactions::index::{CandidateList, Mark, NewestRecord, Side, SideRecord};
+use crate::replay::transactions::index::{CandidateList, NewestRecord, RecordKind, Side, SideRecord};
 use crate::scan::stats::UnknownKind;
 use crate::scan::{
     BatchFailure, BatchScanner, Candidates, FastRead, OffsetTracker, ScanError, ScanWindow, SegmentContext,
@@ -145,7 +145,7 @@ impl Candidates for IdCandidates {
         let mut has_too_many_ids = false;
 
         scan.each_record(batch, segment, position, |scan, record| {
-            let Some((id, mark)) = scan.parse_record(record)? else { return Ok(()) };
+            let Some((id, kind)) = scan.parse_record(record)? else { return Ok(()) };
 
             // A compressed batch may have millions of records, so drop the superseded ones as the list grows.
             if scan.found.list.len >= deduplicate_at {
@@ -160,7 +160,7 @@ impl Candidates for IdCandidates {
 
             // The statistics already count this record. Its number stands in for its address until the batch is done.
             let number = (scan.stats.records - 1) & NUMBER_MASK;
-            scan.push(id, NewestRecord::new(number, mark))
+            scan.push(id, NewestRecord::new(number, kind))
         })
         .and_then(|()| scan.assign_addresses(first_candidate, address, first_number, is_single, frame.size()))
         .inspect_err(|_| scan.found.list.truncate(size_before))
@@ -237,7 +237,7 @@ impl BatchScanner<'_, IdCandidates> {
         let list = &mut self.found.list;
         if is_single {
             for candidate in &mut list.slots[first..list.len] {
-                candidate.newest = NewestRecord::new(address, candidate.newest.mark());
+                candidate.newest = NewestRecord::new(address, candidate.newest.kind());
             }
             if self.config.keeps_sizes {
                 // A size above 16 bits is left out.
@@ -260,9 +260,9 @@ impl BatchScanner<'_, IdCandidates> {
         for (rank, candidate) in list.slots[first..list.len].iter_mut().enumerate() {
             let number = candidate.newest.address();
             let ordinal = number.wrapping_sub(first_number) & NUMBER_MASK;
-            records.push(SideRecord { ordinal: ordinal as u32, mark: candidate.newest.mark() });
+            records.push(SideRecord { ordinal: ordinal as u32, kind: candidate.newest.kind() });
             copies.push(candidate.id(&list.long_ids).into());
-            candidate.newest = NewestRecord::new(address + rank as u64, Mark::Side);
+            candidate.newest = NewestRecord::new(address + rank as u64, RecordKind::Side);
         }
         if !records.is_empty() {
             self.found.side.push(NewSideBatch { address, records, ids: copies });
@@ -270,8 +270,11 @@ impl BatchScanner<'_, IdCandidates> {
         Ok(())
     }
 
-    /// Validates a record, and returns its id and its state or tombstone mark. Returns `None` for an unknown version.
-    fn parse_record<'r>(&mut self, record: &Record<'r>) -> Result<Option<(&'r [u8], Mark)>, BatchFailure> {
+    /// Validates a record, and returns its id and its kind. Returns `None` for an unknown version.
+    fn parse_record<'r>(
+        &mut self,
+        record: &Record<'r>,
+    ) -> Result<Option<(&'r [u8], RecordKind)>, BatchFailure> {
         let offset = record.offset;
         let id = match state_record::key(record).map_err(|reason| (reason.into(), None))? {
             Key::TransactionalId(id) => id,
@@ -283,11 +286,11 @@ impl BatchScanner<'_, IdCandidates> {
         match state_record::value(record).map_err(|reason| (ScanError::Corrupt(reason), Some(id.to_vec())))? {
             StateValue::Tombstone => {
                 self.stats.tombstones += 1;
-                Ok(Some((id, Mark::Tombstone)))
+                Ok(Some((id, RecordKind::Tombstone)))
             }
             StateValue::Known { transaction, is_odd, .. } => {
                 self.stats.odd_values += u64::from(is_odd);
-                Ok(Some((id, Mark::State(transaction.state()))))
+                Ok(Some((id, RecordKind::State(transaction.state()))))
             }
             StateValue::Unknown { version } => {
                 self.note_unknown(offset, UnknownKind::Value(version));

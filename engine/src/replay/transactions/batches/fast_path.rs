@@ -311,15 +311,15 @@ mod tests {
     use crate::batch::{BatchBuilder, BatchFrame, CRC_START, Decompressor, Limits, NewRecord};
     use crate::machine::cpu::{BLOCK, CpuKind};
     use crate::replay::transactions::batches::tombstones::ReadTombstones;
-    use crate::replay::transactions::index::Mark;
+    use crate::replay::transactions::index::RecordKind;
     use crate::transaction_log::{
         Key, TaggedField, TopicPartitions, TransactionMetadata, TransactionState, Value, ValueVersion,
         encode_key,
     };
     use crate::types::{Offset, ProducerId};
 
-    /// The id and mark of each record, the size of the batch, and whether a value has warnings.
-    type Parsed = (Vec<(Vec<u8>, Mark)>, usize, bool);
+    /// The id and kind of each record, the size of the batch, and whether a value has warnings.
+    type Parsed = (Vec<(Vec<u8>, RecordKind)>, usize, bool);
 
     fn fast_path(hasher: &IdHasher, scratch: &mut RunScratch, window: &[u8]) -> Option<Parsed> {
         scratch.forget_window();
@@ -345,7 +345,7 @@ mod tests {
         let candidates = list.candidates();
         let long_ids = &list.long_ids;
         assert!(candidates.iter().all(|found| found.hash == hasher.hash(found.id(long_ids))));
-        let records = candidates.iter().map(|found| (found.id(long_ids).to_vec(), found.newest.mark()));
+        let records = candidates.iter().map(|found| (found.id(long_ids).to_vec(), found.newest.kind()));
         Some((records.collect(), size, is_odd))
     }
 
@@ -361,16 +361,16 @@ mod tests {
                 record.ok().filter(|record| (next..=frame.last_offset()).contains(&record.offset))?;
             next = record.offset.next();
             let Ok(Key::TransactionalId(id)) = Key::parse(record.key?) else { return None };
-            let mark = match record.value.map(Value::parse) {
-                None if frame.records_count() > 1 => Mark::BatchedTombstone,
-                None => Mark::Tombstone,
+            let kind = match record.value.map(Value::parse) {
+                None if frame.records_count() > 1 => RecordKind::BatchedTombstone,
+                None => RecordKind::Tombstone,
                 Some(Ok(Value::Known(fields))) => {
                     is_odd |= !fields.warnings.is_empty();
-                    Mark::State(fields.transaction().ok()?.state())
+                    RecordKind::State(fields.transaction().ok()?.state())
                 }
                 Some(_) => return None,
             };
-            found.push((str::from_utf8(id).ok()?.into(), mark));
+            found.push((str::from_utf8(id).ok()?.into(), kind));
         }
 
         (found.len() > 1 || frame.last_offset() == frame.base_offset()).then_some((

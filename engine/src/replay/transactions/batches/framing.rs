@@ -15,7 +15,7 @@ use super::layout::{
 use crate::batch::{CRC_START, HEADER_LEN, SINGLE_HEADER, only_record};
 use crate::machine::cpu::{BLOCK, Cpu};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::transactions::index::{Mark, NewestRecord};
+use crate::replay::transactions::index::{RecordKind, RelativeRecord};
 
 /// The most batches in a run. About this many of the smallest batches with a value fit in [`RUN_BYTES`].
 const BATCHES: usize = 256;
@@ -62,8 +62,8 @@ const _: () = assert!(is_in_view(TOPIC_COUNT_AT + 1));
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C)]
 pub(crate) struct Single {
-    /// The start of the batch and its status, as [`NewestRecord::relative`] packs them.
-    pub(crate) newest: u32,
+    /// The start of the batch and its status.
+    pub(crate) newest: RelativeRecord,
     pub(crate) id_at: u16,
     pub(crate) id_len: u16,
     /// The start of the value. For a tombstone, it is the start of the batch.
@@ -73,7 +73,7 @@ pub(crate) struct Single {
 impl Single {
     /// The position of the batch in its view.
     pub(crate) fn start(&self) -> usize {
-        NewestRecord::position_of(self.newest) as usize
+        self.newest.position()
     }
 }
 
@@ -285,7 +285,7 @@ impl FramedRun {
                 single.id_at = (start + COMMON_ID_AT) as u16;
                 single.id_len = id_len as u16;
                 single.value_at = value_at as u16;
-                single.newest = NewestRecord::relative(start, view[value_at + STATUS_AT]);
+                single.newest = RelativeRecord::new(start, view[value_at + STATUS_AT]);
                 self.by_topics.push(stored_count, [value_at as u16, end as u16]);
                 self.by_size.push(size_class(size), [start as u16, end as u16]);
             } else {
@@ -332,15 +332,11 @@ impl FramedRun {
 
         let (value_at, status) = match value {
             Some((at, _)) => (start + at, view[start + at + STATUS_AT]),
-            // A tombstone has no status. `NewestRecord::at` will add one, and so arrive at the code of a tombstone.
-            None => (start, Mark::Tombstone.code() as u8 - 1),
+            // A tombstone has no status. `RelativeRecord::at` will add one, and so arrive at the code of a tombstone.
+            None => (start, RecordKind::Tombstone.code() as u8 - 1),
         };
-        self.singles[number] = Single {
-            newest: NewestRecord::relative(start, status),
-            id_at,
-            id_len,
-            value_at: value_at as u16,
-        };
+        self.singles[number] =
+            Single { newest: RelativeRecord::new(start, status), id_at, id_len, value_at: value_at as u16 };
 
         let end = (start + size) as u16;
         self.by_size.push(size_class(size).min(CLASSES - 1), [start as u16, end]);

@@ -158,7 +158,7 @@ impl<'a> RunRecords<'a> {
     /// The record's position in the log and its state, as the index stores them.
     #[inline(always)]
     fn newest(self, single: &Single) -> NewestRecord {
-        NewestRecord::at(self.address, single.newest)
+        single.newest.at(self.address)
     }
 
     /// A record's slot in the cache, and its tag, shifted to its place above the index.
@@ -304,6 +304,7 @@ pub(crate) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usi
 mod tests {
     use super::*;
     use crate::machine::cpu::{CpuKind, Work};
+    use crate::replay::transactions::index::RelativeRecord;
 
     struct Add<'a>(RunRecords<'a>, &'a mut CandidateList);
 
@@ -324,7 +325,7 @@ mod tests {
                 b"aaabb".iter().flat_map(|last| [vec![b'x'; len - 1], vec![*last]].concat()).collect();
             view.resize(size_of::<RunView>(), 0);
             let single = |(number, id_len): (usize, usize)| Single {
-                newest: NewestRecord::relative(number, 0),
+                newest: RelativeRecord::new(number, 0),
                 id_at: (number * len) as u16,
                 id_len: id_len as u16,
                 value_at: 0,

@@ -17,7 +17,7 @@ use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::transactions::index::{Mark, NewestRecord};
+use crate::replay::transactions::index::{NewestRecord, RecordKind};
 
 /// The bits that may be set in a zigzag-encoded length of at most two bytes: 14 bits, less the lowest, which is the
 /// sign.
@@ -78,8 +78,10 @@ impl ReadTombstones<'_> {
             }
 
             // The address is one batch header before the record, so that its key is found like that of a single record.
-            let newest =
-                NewestRecord::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
+            let newest = NewestRecord::new(
+                self.input.address + (at - HEADER_LEN) as u64,
+                RecordKind::BatchedTombstone,
+            );
             let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
             let len = id_len(bytes, key_at, key_len)?;
             let hash = hash_text(cpu, self.input.hasher, id, len)?;

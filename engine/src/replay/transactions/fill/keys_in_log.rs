@@ -55,7 +55,7 @@ mod tests {
     use crate::machine::cpu::CpuKind;
     use crate::machine::lines::Lines;
     use crate::replay::transactions::index::{
-        ApplyContext, CandidateList, IdIndex, Mark, NewestRecord, Side,
+        ApplyContext, CandidateList, IdIndex, NewestRecord, RecordKind, Side,
     };
     use crate::transaction_log::encode_key;
     use crate::types::{Offset, TopicPartition};
@@ -65,7 +65,7 @@ mod tests {
         let (window, len) = only_id(batch).unwrap();
         let mut list = CandidateList::default();
         for address in [address, 1 << 30] {
-            list.push(window, len, 0, NewestRecord::new(address, Mark::Tombstone)).unwrap();
+            list.push(window, len, 0, NewestRecord::new(address, RecordKind::Tombstone)).unwrap();
         }
         let mut index = IdIndex::new(0, Lines::zeroed).unwrap();
         let hasher = &IdHasher::new(false, cpu);

@@ -12,8 +12,8 @@ use super::side::Side;
 use crate::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
 use crate::machine::cpu::Cpu;
 
-/// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A code stands for a transaction's
-/// state, or for another kind of record such as a tombstone. A decrease wraps below zero.
+/// The change in the number of entries, for each [`RecordKind::code`](super::RecordKind::code). A code stands for a
+/// transaction's state, or for another kind of record such as a tombstone. A decrease wraps below zero.
 pub(super) type CountChanges = [usize; 16];
 
 /// The rules for one call of the upsert loop.

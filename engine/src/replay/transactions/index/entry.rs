@@ -7,11 +7,11 @@ use crate::transaction_log::TransactionState;
 
 /// Bits of an address.
 pub(super) const ADDRESS_BITS: u32 = 40;
-const MARK_BITS: u32 = CONTENT_BITS - ADDRESS_BITS;
+const KIND_BITS: u32 = CONTENT_BITS - ADDRESS_BITS;
 
 /// The kind of a record, known without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum RecordKind {
     /// The only record of an uncompressed batch, with the transaction's state.
     State(TransactionState),
     /// The only record of an uncompressed batch, without a value.
@@ -23,7 +23,7 @@ pub(crate) enum Mark {
     Side,
 }
 
-impl Mark {
+impl RecordKind {
     /// A number from 1 to 11.
     #[inline(always)]
     pub(crate) fn code(self) -> usize {
@@ -36,64 +36,69 @@ impl Mark {
     }
 }
 
-/// An address and its mark in 44 bits, never 0. The address is the upper part, so a newer record compares greater.
+/// A record's address and kind in 44 bits, never 0. The address is the upper part, so a newer record compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NewestRecord(pub(super) u64);
 
 impl NewestRecord {
     #[inline(always)]
-    pub(crate) fn new(address: u64, mark: Mark) -> Self {
-        Self(address << MARK_BITS | mark.code() as u64)
-    }
-
-    /// Packs a batch's position with its value's status byte, which is the code of the transaction's state. The fast
-    /// path keeps this 32-bit form while it checks a run of adjacent batches. The position is relative to that run, and
-    /// is below 2²⁸. [`at`](Self::at) turns the result into an entry.
-    #[inline(always)]
-    pub(crate) fn relative(position: usize, status: u8) -> u32 {
-        ((position as u32) << MARK_BITS) + u32::from(status)
-    }
-
-    /// The position that [`relative`](Self::relative) has packed with a valid status.
-    #[inline(always)]
-    pub(crate) fn position_of(relative: u32) -> u32 {
-        relative >> MARK_BITS
-    }
-
-    /// The entry for a result of [`relative`](Self::relative). Its position counts from the address `base`, which may
-    /// have wrapped below zero.
-    ///
-    /// This adds one to the status to get the mark's code. So the status must be valid. For a tombstone, the caller
-    /// packs the code of `Mark::Tombstone` minus one as the status.
-    #[inline(always)]
-    pub(crate) fn at(base: u64, relative: u32) -> Self {
-        Self(((base << MARK_BITS) + 1).wrapping_add(relative.into()))
+    pub(crate) fn new(address: u64, kind: RecordKind) -> Self {
+        Self(address << KIND_BITS | kind.code() as u64)
     }
 
     #[inline(always)]
     pub(crate) fn address(self) -> u64 {
-        self.0 >> MARK_BITS
+        self.0 >> KIND_BITS
     }
 
-    /// The [`Mark::code`], or 0 for an empty slot.
+    /// The [`RecordKind::code`], or 0 for an empty slot.
     #[inline(always)]
     pub(super) fn code(self) -> usize {
-        self.0 as usize % (1 << MARK_BITS)
+        self.0 as usize % (1 << KIND_BITS)
     }
 
     #[inline(always)]
-    pub(crate) fn mark(self) -> Mark {
+    pub(crate) fn kind(self) -> RecordKind {
         match self.code() {
-            state @ 1..=8 => Mark::State(TransactionState::ALL[state - 1]),
-            9 => Mark::Tombstone,
-            10 => Mark::BatchedTombstone,
-            _ => Mark::Side,
+            state @ 1..=8 => RecordKind::State(TransactionState::ALL[state - 1]),
+            9 => RecordKind::Tombstone,
+            10 => RecordKind::BatchedTombstone,
+            _ => RecordKind::Side,
         }
     }
 
     #[inline(always)]
     pub(crate) fn is_side(self) -> bool {
-        self.code() == Mark::Side.code()
+        self.code() == RecordKind::Side.code()
+    }
+}
+
+/// A batch's position and its value's status byte in 32 bits. The [fast path](crate::replay::transactions::batches)
+/// keeps this form while it checks a run, and then turns it into a [`NewestRecord`].
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(transparent)]
+pub(crate) struct RelativeRecord(u32);
+
+impl RelativeRecord {
+    /// `position` is within the run's view, and is below 2²⁸. For a tombstone, `status` is the code of
+    /// [`RecordKind::Tombstone`] minus one.
+    #[inline(always)]
+    pub(crate) fn new(position: usize, status: u8) -> Self {
+        Self(((position as u32) << KIND_BITS) + u32::from(status))
+    }
+
+    /// The batch's position. It is right only if the status is valid.
+    #[inline(always)]
+    pub(crate) fn position(self) -> usize {
+        (self.0 >> KIND_BITS) as usize
+    }
+
+    /// The entry for the index. The position counts from the address `base`, which may have wrapped below zero.
+    ///
+    /// This adds one to the status to get the kind's code. So the status must be valid.
+    #[inline(always)]
+    pub(crate) fn at(self, base: u64) -> NewestRecord {
+        NewestRecord(((base << KIND_BITS) + 1).wrapping_add(self.0.into()))
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use super::apply::IdRules;
 use super::candidate::IdCandidate;
-use super::entry::{Mark, NewestRecord};
+use super::entry::{NewestRecord, RecordKind};
 use super::identity::{Digest, InLog, LogKeys, Noted};
 use super::list::{IdList, ListIds, ListedIds};
 use super::side::Side;
@@ -42,8 +42,8 @@ pub(crate) struct IdIndex {
     arena: Option<Arena>,
     /// Empty except in [`Form::Listed`].
     list: IdList,
-    /// The number of entries for each [`Mark::code`]. The records of compressed and multi-record batches have the code
-    /// of `Mark::Side`, and are not counted by their state.
+    /// The number of entries for each [`RecordKind::code`]. The records of compressed and multi-record batches have the
+    /// code of `RecordKind::Side`, and are not counted by their state.
     counts: [AtomicUsize; 16],
 }
 
@@ -257,27 +257,27 @@ impl IdIndex {
         });
     }
 
-    /// Number of entries by [`Mark::code`].
+    /// Number of entries by [`RecordKind::code`].
     pub(crate) fn counts(&self) -> [usize; 16] {
         self.counts.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// The entries with one of `marks`, in no order.
-    pub(crate) fn with_marks(&self, marks: impl IntoIterator<Item = Mark>) -> Vec<NewestRecord> {
+    /// The entries with one of `kinds`, in no order.
+    pub(crate) fn with_kinds(&self, kinds: impl IntoIterator<Item = RecordKind>) -> Vec<NewestRecord> {
         let mut found = Vec::new();
-        self.for_each_with_marks(marks, |entries| found.extend_from_slice(entries));
+        self.for_each_with_kinds(kinds, |entries| found.extend_from_slice(entries));
         found
     }
 
-    /// Visits the entries with one of `marks`, several at a time.
-    pub(crate) fn for_each_with_marks(
+    /// Visits the entries with one of `kinds`, several at a time.
+    pub(crate) fn for_each_with_kinds(
         &self,
-        marks: impl IntoIterator<Item = Mark>,
+        kinds: impl IntoIterator<Item = RecordKind>,
         mut visit: impl FnMut(&[NewestRecord]),
     ) {
         const BUFFER_LEN: usize = 256;
         // One bit for each wanted code.
-        let wanted = marks.into_iter().fold(0_usize, |set, mark| set | 1 << mark.code());
+        let wanted = kinds.into_iter().fold(0_usize, |set, kind| set | 1 << kind.code());
         let mut buffer = [NewestRecord(0); BUFFER_LEN];
         let mut count = 0;
         self.table.for_each_line(|slots| {

@@ -36,7 +36,7 @@ mod side;
 mod tests;
 
 pub(crate) use candidate::{CandidateList, IdCandidate};
-pub(crate) use entry::{Mark, NewestRecord, sort_by_address};
+pub(crate) use entry::{NewestRecord, RecordKind, RelativeRecord, sort_by_address};
 pub(crate) use identity::{BatchHead, LogKeys};
 pub(crate) use index::{ApplyContext, Form, IdIndex};
 pub(crate) use side::{Side, SideRecord};

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::entry::{Mark, NewestRecord};
+use super::entry::{NewestRecord, RecordKind};
 use crate::machine::sync::RwLock;
 
 /// The last record of one id in a batch.
@@ -18,8 +18,8 @@ use crate::machine::sync::RwLock;
 pub(crate) struct SideRecord {
     /// Index of the record in its batch.
     pub(crate) ordinal: u32,
-    /// The transaction's state, or [`Mark::Tombstone`].
-    pub(crate) mark: Mark,
+    /// The transaction's state, or [`RecordKind::Tombstone`].
+    pub(crate) kind: RecordKind,
 }
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct SideBatches {
     by_address: BTreeMap<u64, SideBatch>,
     /// Memory use of `by_address`.
     bytes: usize,
-    /// Addresses of the batches whose records are [`Mark::BatchedTombstone`].
+    /// Addresses of the batches whose records are [`RecordKind::BatchedTombstone`].
     tombstones: Vec<u64>,
 }
 
@@ -62,7 +62,7 @@ impl Side {
         batches.by_address.insert(batch, entry);
     }
 
-    /// Moves here the addresses of batches whose records are [`Mark::BatchedTombstone`].
+    /// Moves here the addresses of batches whose records are [`RecordKind::BatchedTombstone`].
     pub(crate) fn add_tombstone_batches(&self, batches: &mut Vec<u64>) {
         self.0.write().tombstones.append(batches);
     }
@@ -76,21 +76,23 @@ impl Side {
 
     /// The address of an entry's batch, after the load.
     pub(crate) fn batch(&self, newest: NewestRecord) -> Option<u64> {
-        match newest.mark() {
-            Mark::Side => self.get(newest.address()).map(|(batch, _)| batch),
-            Mark::BatchedTombstone => {
+        match newest.kind() {
+            RecordKind::Side => self.get(newest.address()).map(|(batch, _)| batch),
+            RecordKind::BatchedTombstone => {
                 let batches = &self.0.read().tombstones;
                 batches[..batches.partition_point(|batch| *batch <= newest.address())].last().copied()
             }
-            Mark::State(_) | Mark::Tombstone => Some(newest.address()),
+            RecordKind::State(_) | RecordKind::Tombstone => Some(newest.address()),
         }
     }
 
-    /// The state of an entry, or a tombstone mark.
-    pub(crate) fn mark(&self, newest: NewestRecord) -> Mark {
-        match newest.mark() {
-            Mark::Side => self.get(newest.address()).map_or(Mark::Tombstone, |(_, record)| record.mark),
-            mark => mark,
+    /// The kind of an entry, with `Side` resolved to a state or a tombstone.
+    pub(crate) fn kind(&self, newest: NewestRecord) -> RecordKind {
+        match newest.kind() {
+            RecordKind::Side => {
+                self.get(newest.address()).map_or(RecordKind::Tombstone, |(_, record)| record.kind)
+            }
+            kind => kind,
         }
     }
 

@@ -58,7 +58,7 @@ fn candidates(log: &IdLog, hasher: &IdHasher) -> (Vec<IdCandidate>, Vec<u8>) {
     let mut list = CandidateList::default();
     for (address, id) in log.ids.iter().enumerate() {
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
-        list.push(id, id.len(), hasher.hash(id), NewestRecord::new(address as u64, Mark::State(state)))
+        list.push(id, id.len(), hasher.hash(id), NewestRecord::new(address as u64, RecordKind::State(state)))
             .expect("space");
     }
     (list.candidates().to_vec(), list.long_ids)
@@ -102,7 +102,7 @@ fn assert_is(mut index: IdIndex, log: &IdLog, hasher: &IdHasher) {
         let found = get(index, hasher, id, &log).expect("every id is there");
         assert_eq!(found.address(), *address);
         let state = if address % 3 == 0 { Ongoing } else { CompleteCommit };
-        assert_eq!(found.mark(), Mark::State(state));
+        assert_eq!(found.kind(), RecordKind::State(state));
     }
 
     let mut all = Vec::new();
@@ -112,13 +112,13 @@ fn assert_is(mut index: IdIndex, log: &IdLog, hasher: &IdHasher) {
     addresses.sort_unstable();
     assert_eq!(all, addresses);
 
-    let mut ongoing = index.with_marks([Mark::State(Ongoing)]);
+    let mut ongoing = index.with_kinds([RecordKind::State(Ongoing)]);
     sort_by_address(&mut ongoing);
     assert!(
         ongoing.iter().map(|entry| entry.address()).eq(all.into_iter().filter(|address| address % 3 == 0))
     );
-    assert_eq!(index.counts()[Mark::State(Ongoing).code()], ongoing.len());
-    assert_eq!(index.counts()[Mark::State(CompleteCommit).code()], index.len() - ongoing.len());
+    assert_eq!(index.counts()[RecordKind::State(Ongoing).code()], ongoing.len());
+    assert_eq!(index.counts()[RecordKind::State(CompleteCommit).code()], index.len() - ongoing.len());
 
     for absent in [&b"absent"[..], b"id-", &[0; 91]] {
         assert!(get(index, hasher, absent, &log).is_none());
@@ -275,7 +275,7 @@ fn threads_that_insert_the_same_ids_leave_one_entry_each() {
 #[test]
 fn side_entries_are_distinguished_and_freed() {
     let side = Side::default();
-    let record = |ordinal| SideRecord { ordinal, mark: Mark::Tombstone };
+    let record = |ordinal| SideRecord { ordinal, kind: RecordKind::Tombstone };
     side.add(100, vec![record(0), record(4)], vec![Box::new(*b"a"), Box::new(*b"b")]);
     side.add(200, vec![record(9)], vec![Box::new(*b"a")]);
     assert!(side.is(100, b"a") && side.is(101, b"b") && side.is(200, b"a"));
@@ -283,32 +283,34 @@ fn side_entries_are_distinguished_and_freed() {
     assert_eq!(side.get(101), Some((100, record(4))));
     let bytes = side.bytes();
     let holds = |side: &Side, batch| side.get(batch).is_some();
-    side.supersede(NewestRecord::new(100, Mark::Side), NewestRecord::new(200, Mark::Side));
-    side.supersede(NewestRecord::new(200, Mark::Side), NewestRecord::new(100, Mark::Side));
+    side.supersede(NewestRecord::new(100, RecordKind::Side), NewestRecord::new(200, RecordKind::Side));
+    side.supersede(NewestRecord::new(200, RecordKind::Side), NewestRecord::new(100, RecordKind::Side));
     assert!(side.is(101, b"b"), "one of two is left");
-    side.supersede(NewestRecord::new(300, Mark::Tombstone), NewestRecord::new(101, Mark::Side));
+    side.supersede(NewestRecord::new(300, RecordKind::Tombstone), NewestRecord::new(101, RecordKind::Side));
     assert!(!holds(&side, 100) && holds(&side, 200) && side.bytes() < bytes);
     // A record does not supersede itself.
-    side.supersede(NewestRecord::new(200, Mark::Side), NewestRecord::new(200, Mark::Side));
+    side.supersede(NewestRecord::new(200, RecordKind::Side), NewestRecord::new(200, RecordKind::Side));
     assert!(holds(&side, 200));
 }
 
 #[test]
-fn newest_keeps_address_and_mark_and_sorts_by_address() {
-    let marks = TransactionState::ALL.map(Mark::State).into_iter().chain([
-        Mark::Tombstone,
-        Mark::BatchedTombstone,
-        Mark::Side,
+fn newest_keeps_address_and_kind_and_sorts_by_address() {
+    let kinds = TransactionState::ALL.map(RecordKind::State).into_iter().chain([
+        RecordKind::Tombstone,
+        RecordKind::BatchedTombstone,
+        RecordKind::Side,
     ]);
     let largest = (1 << ADDRESS_BITS) - 1;
-    for mark in marks {
+    for kind in kinds {
         for address in [0, 1, largest] {
-            let newest = NewestRecord::new(address, mark);
-            assert_eq!((newest.address(), newest.mark()), (address, mark));
+            let newest = NewestRecord::new(address, kind);
+            assert_eq!((newest.address(), newest.kind()), (address, kind));
             assert!(newest.0 > 0 && newest.0 < 1 << crate::key_index::CONTENT_BITS);
-            assert_eq!(newest.is_side(), mark == Mark::Side);
+            assert_eq!(newest.is_side(), kind == RecordKind::Side);
         }
-        assert!(NewestRecord::new(1, Mark::State(TransactionState::Empty)) > NewestRecord::new(0, mark));
+        assert!(
+            NewestRecord::new(1, RecordKind::State(TransactionState::Empty)) > NewestRecord::new(0, kind)
+        );
     }
 }
 

@@ -17,7 +17,7 @@ use crate::machine::cpu::CpuKind;
 use crate::machine::prefetch::prefetch_at;
 use crate::replay::transactions::fill::builder::BuiltIndex;
 use crate::replay::transactions::index::{
-    IdIndex, LogKeys, Mark, NewestRecord, Side, SideRecord, sort_by_address,
+    IdIndex, LogKeys, NewestRecord, RecordKind, Side, SideRecord, sort_by_address,
 };
 use crate::replay::transactions::resume::checkpoint::{IdLocation, is_final};
 use crate::scan::stats::{PartitionStats, StateCounts};
@@ -68,15 +68,15 @@ impl IdLayer {
     ) -> Self {
         let Finished { built: BuiltIndex { index, side, sizes }, stats, last_batch_end, .. } = finished;
 
-        let mut by_mark = index.counts();
+        let mut by_kind = index.counts();
         // The index counted side entries without their states, which only `side` knows.
-        if by_mark[Mark::Side.code()] > 0 {
-            for entry in index.with_marks([Mark::Side]) {
-                by_mark[side.mark(entry).code()] += 1;
+        if by_kind[RecordKind::Side.code()] > 0 {
+            for entry in index.with_kinds([RecordKind::Side]) {
+                by_kind[side.kind(entry).code()] += 1;
             }
         }
         let counts =
-            StateCounts(TransactionState::ALL.map(|state| by_mark[Mark::State(state).code()] as u64));
+            StateCounts(TransactionState::ALL.map(|state| by_kind[RecordKind::State(state).code()] as u64));
 
         // Add up the sizes now, while the index is in the CPU's cache. The next partition can then reuse their memory.
         let live_bytes = sizes.live_bytes(&index, counts.total(), records.listing.bytes());
@@ -157,7 +157,7 @@ impl IdLayer {
     }
 
     /// Looks up a canonical id in an upper layer, where a tombstone hides the id's entries in the lower layers.
-    pub(crate) fn newest(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<InLayer, Error> {
+    pub(crate) fn get_or_tombstone(&self, id: &[u8], cursor: &mut ReadCursor) -> Result<InLayer, Error> {
         // Collect the batches of all slots whose tag matches. Returning false continues the search.
         let mut batches = Vec::new();
         self.find(id, &mut |slot| {
@@ -185,7 +185,8 @@ impl IdLayer {
     /// written again.
     pub(crate) fn deleted_ids(&self, visit: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
         let cursor = &mut ReadCursor::default();
-        let slots = self.index.with_marks([Mark::Tombstone, Mark::BatchedTombstone, Mark::Side]);
+        let slots =
+            self.index.with_kinds([RecordKind::Tombstone, RecordKind::BatchedTombstone, RecordKind::Side]);
         let mut batches: Vec<_> = slots.into_iter().filter_map(|slot| self.side.batch(slot)).collect();
         batches.sort_unstable();
         batches.dedup();
@@ -245,11 +246,11 @@ impl IdLayer {
     /// The entries that may be in the accepted states, in log order.
     pub(crate) fn sorted_entries(&self, keep: &dyn Fn(TransactionState) -> bool) -> Vec<NewestRecord> {
         let kept = self.counts.iter().filter(|(state, count)| *count > 0 && keep(*state));
-        let marks: Vec<_> = kept.map(|(state, _)| Mark::State(state)).collect();
-        if marks.is_empty() {
+        let kinds: Vec<_> = kept.map(|(state, _)| RecordKind::State(state)).collect();
+        if kinds.is_empty() {
             return Vec::new();
         }
-        let mut entries = self.index.with_marks(marks.iter().copied().chain([Mark::Side]));
+        let mut entries = self.index.with_kinds(kinds.iter().copied().chain([RecordKind::Side]));
         sort_by_address(&mut entries);
         entries
     }
@@ -278,10 +279,10 @@ impl IdLayer {
 
     /// The records with a value that are in compressed or multi-record batches, in log order.
     fn locate_sides(&self) -> Vec<IdLocation> {
-        if self.index.counts()[Mark::Side.code()] == 0 {
+        if self.index.counts()[RecordKind::Side.code()] == 0 {
             return Vec::new();
         }
-        let mut entries = self.index.with_marks([Mark::Side]);
+        let mut entries = self.index.with_kinds([RecordKind::Side]);
         sort_by_address(&mut entries);
         entries.into_iter().filter_map(|entry| self.location_of(entry)).collect()
     }
@@ -289,11 +290,11 @@ impl IdLayer {
     /// Where the record of an entry is, or `None` for a tombstone.
     #[inline]
     fn location_of(&self, newest: NewestRecord) -> Option<IdLocation> {
-        let (batch, SideRecord { ordinal, mark }) = match newest.mark() {
-            Mark::Side => self.side.get(newest.address())?,
-            mark => (newest.address(), SideRecord { ordinal: 0, mark }),
+        let (batch, SideRecord { ordinal, kind }) = match newest.kind() {
+            RecordKind::Side => self.side.get(newest.address())?,
+            kind => (newest.address(), SideRecord { ordinal: 0, kind }),
         };
-        let Mark::State(state) = mark else { return None };
+        let RecordKind::State(state) = kind else { return None };
         Some(IdLocation { batch, ordinal, state })
     }
 
@@ -309,19 +310,19 @@ impl IdLayer {
         while let Some(&newest) = entries.get(live.len()) {
             let address = newest.address();
             let missing = || self.records.changed(address, REPLACED);
-            match newest.mark() {
-                Mark::State(_) | Mark::Tombstone => {
+            match newest.kind() {
+                RecordKind::State(_) | RecordKind::Tombstone => {
                     let only_record = 0;
                     live.push(self.records.position(address, only_record));
                 }
-                Mark::Side => {
+                RecordKind::Side => {
                     let (batch, record) = self.side.get(address).ok_or_else(missing)?;
                     live.push(self.records.position(batch, record.ordinal));
                 }
                 // The load does not store the index of such a record in its batch, because only compaction needs it.
                 // Read the batch to find the indexes of all its live tombstones. The first record has the address of
                 // the batch, and each record's size leads to the address of the next.
-                Mark::BatchedTombstone => {
+                RecordKind::BatchedTombstone => {
                     let batch = self.side.batch(newest).ok_or_else(missing)?;
                     let before = live.len();
                     let mut record_address = batch;
@@ -375,7 +376,7 @@ impl IdLayer {
         const LENGTH_END: usize = 12;
 
         // Each live record must have a batch to itself.
-        let singles = self.index.with_marks(TransactionState::ALL.map(Mark::State));
+        let singles = self.index.with_kinds(TransactionState::ALL.map(RecordKind::State));
         if singles.len() != self.counts.total() {
             return None;
         }

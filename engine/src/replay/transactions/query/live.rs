@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::batch::HEADER_LEN;
-use crate::replay::transactions::index::{IdIndex, Mark};
+use crate::replay::transactions::index::{IdIndex, RecordKind};
 use crate::replay::transactions::resume::checkpoint::IdLocation;
 use crate::transaction_log::TransactionState;
 
@@ -52,19 +52,19 @@ pub(crate) struct LiveRange<'a> {
 impl LiveRecords {
     /// `sides` are the live records of compressed and multi-record batches, in log order.
     pub(crate) fn new(index: &IdIndex, sides: Vec<IdLocation>, ids: usize, log_bytes: u64) -> Self {
-        let marks = TransactionState::ALL.map(Mark::State);
+        let kinds = TransactionState::ALL.map(RecordKind::State);
         let single_count = ids.saturating_sub(sides.len());
         let words = log_bytes.div_ceil(WORD_SPAN) as usize;
 
         let singles = if words <= single_count {
             let mut bits = vec![0; words];
-            index.for_each_with_marks(marks, |entries| {
+            index.for_each_with_kinds(kinds, |entries| {
                 entries.iter().for_each(|newest| set_bit(&mut bits, newest.address()));
             });
             LiveSingles::Bitmap(bits)
         } else {
             let mut addresses = Vec::with_capacity(single_count);
-            index.for_each_with_marks(marks, |entries| {
+            index.for_each_with_kinds(kinds, |entries| {
                 addresses.extend(entries.iter().map(|newest| newest.address()));
             });
             addresses.sort_unstable();

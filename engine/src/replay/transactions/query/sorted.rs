@@ -133,14 +133,14 @@ impl SortedEntries {
             all.buffers.extend(part.buffers);
         }
 
-        // Each run comes with its depth, the number of leading bytes that its ids are known to share.
+        // Each group comes with its depth, the number of leading bytes that its ids are known to share.
         let first_depth = 0;
-        let mut runs = vec![(&mut all.items[..], first_depth)];
-        while !runs.is_empty() {
-            let ties = map_on_callers_pool(runs, threads, |(run, depth)| {
-                sort_run(&all.buffers, run, depth, threads)
+        let mut groups = vec![(&mut all.items[..], first_depth)];
+        while !groups.is_empty() {
+            let ties = map_on_callers_pool(groups, threads, |(group, depth)| {
+                sort_group(&all.buffers, group, depth, threads)
             });
-            runs = ties.into_iter().flatten().collect();
+            groups = ties.into_iter().flatten().collect();
         }
         all
     }
@@ -170,11 +170,11 @@ pub(crate) fn map_on_callers_pool<T: Send, U: Send>(
     }
 }
 
-/// One round for a run of ids whose first `depth` bytes are equal. Returns the runs that are still tied, each with its
-/// new depth.
-fn sort_run<'a>(
+/// One round for a group of ids whose first `depth` bytes are equal. Returns the groups that are still tied, each with
+/// its new depth.
+fn sort_group<'a>(
     buffers: &[MmapMut],
-    run: &'a mut [SortItem],
+    group: &'a mut [SortItem],
     mut depth: usize,
     threads: usize,
 ) -> Vec<(&'a mut [SortItem], usize)> {
@@ -183,14 +183,14 @@ fn sort_run<'a>(
         let packed = packed(buffers, items, number);
         &packed[HEADER + depth..HEADER + field(packed, KEY_LEN_FIELD)]
     };
-    if run.is_empty() {
+    if group.is_empty() {
         return Vec::new();
     }
 
-    // Skip the bytes that all ids of the run share.
-    let mut common = key_from(run, 0, depth);
-    for number in 1..run.len() {
-        let key = key_from(run, number, depth);
+    // Skip the bytes that all ids of the group share.
+    let mut common = key_from(group, 0, depth);
+    for number in 1..group.len() {
+        let key = key_from(group, number, depth);
         if !key.starts_with(common) {
             common = &common[..common.iter().zip(key).take_while(|(a, b)| a == b).count()];
         }
@@ -202,19 +202,19 @@ fn sort_run<'a>(
 
     // Give each item its next seven bytes, padded with zeros, and then the number of those bytes that are real. An id
     // that ends here thus sorts before one that continues with zeros.
-    for number in 0..run.len() {
-        let key = key_from(run, number, depth);
+    for number in 0..group.len() {
+        let key = key_from(group, number, depth);
         let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
         let bytes = key.first_chunk().copied().unwrap_or_else(padded);
-        run[number].prefix = (u64::from_be_bytes(bytes) & !0xff) | key.len().min(PREFIX) as u64;
+        group[number].prefix = (u64::from_be_bytes(bytes) & !0xff) | key.len().min(PREFIX) as u64;
     }
-    sort_by_prefix(run, threads);
+    sort_by_prefix(group, threads);
 
     depth += PREFIX;
     // Ids with the same full prefix are still tied. A few are compared directly, and more go to the next round.
     let mut ties = Vec::new();
     let is_full_prefix = |item: &SortItem| item.prefix as u8 == PREFIX as u8;
-    for tie in run.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| is_full_prefix(&tie[0])) {
+    for tie in group.chunk_by_mut(|a, b| a.prefix == b.prefix).filter(|tie| is_full_prefix(&tie[0])) {
         match tie.len() {
             1 => {}
             2..8 => tie.sort_unstable_by_key(|item| key_from(&[*item], 0, depth)),

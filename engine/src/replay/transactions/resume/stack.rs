@@ -284,7 +284,7 @@ impl Stack {
         bottom_cursor: &mut ReadCursor,
     ) -> Result<Option<TransactionEntry>, Mismatch> {
         for layer in self.upper_layers() {
-            match layer.newest(id, upper_cursor)? {
+            match layer.get_or_tombstone(id, upper_cursor)? {
                 InLayer::Entry(entry) => return Ok(Some(entry)),
                 InLayer::Deleted => return Ok(None),
                 InLayer::Absent => {}
@@ -334,7 +334,7 @@ impl Stack {
             for layer in self.layers().filter(|layer| layer.index.len() > 0) {
                 let mut entries = Vec::new();
                 for entry in std::mem::take(&mut found) {
-                    if let InLayer::Absent = layer.newest(&canonical(entry.stored_id()), cursor)? {
+                    if let InLayer::Absent = layer.get_or_tombstone(&canonical(entry.stored_id()), cursor)? {
                         entries.push(entry);
                     }
                 }

@@ -3,9 +3,9 @@
 
 use std::ops::Range;
 
-/// The marks of a range's data records, indexed by their `number`: their position in that range.
+/// The flags of a range's data records, indexed by their `number`: their position in that range.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
+pub(super) struct RecordFlags {
     /// Records that are superseded or have no key.
     dead: Vec<u64>,
     /// Records without a value.
@@ -16,7 +16,7 @@ pub(super) struct Marks {
 /// The bits in a word of the bitmaps.
 const WORD: usize = u64::BITS as usize;
 
-impl Marks {
+impl RecordFlags {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -41,13 +41,13 @@ impl Marks {
         self.push(false, false);
     }
 
-    /// Marks a record dead.
+    /// Flags a record as dead.
     #[inline]
     pub(super) fn kill(&mut self, number: usize) {
         self.dead[number / WORD] |= 1 << (number % WORD);
     }
 
-    /// Marks all records from `number` onward live.
+    /// Flags all records from `number` onward as live.
     pub(super) fn revive_from(&mut self, number: usize) {
         for number in number..self.len {
             self.dead[number / WORD] &= !(1 << (number % WORD));
