@@ -1,9 +1,8 @@
 //! The idle producers of a partition, which the [table](super::table) has evicted to compact [pages](super::page). A
 //! change rewrites only the pages that it affects.
 //!
-//! After a restart, the pages are still in the unread [blocks](super::blocks) of the recovery checkpoint. Reading a
-//! block can fail, so it is a separate step, which the caller must take before it uses any producer in the block's
-//! range.
+//! After a restart, the pages are still in the unread [`blocks`] of the recovery checkpoint. Reading a block can fail,
+//! so it is a separate step, which the caller must take before it uses any producer in the block's range.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

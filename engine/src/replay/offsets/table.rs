@@ -1,7 +1,7 @@
 //! The hash table from the keys of `__consumer_offsets` to their newest values and tombstones.
 //!
-//! A bucket is a cache line of eight [slots](super::slot). A slot points to a [row](super::row), and each of the row's
-//! columns to a [cell](super::cell).
+//! A bucket is a cache line of eight [slots](super::slot). A slot points to a [`row`], and each of the row's columns to
+//! a [`cell`].
 //!
 //! Rows and cells are appended to the arena. Faulting in its fresh pages is the largest cost of loading a compacted
 //! log. Nothing is freed, but the unused space is bounded: a row moves at most once, and a cell moves only to grow by

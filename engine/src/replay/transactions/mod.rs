@@ -24,4 +24,4 @@ mod fill;
 mod index;
 pub(crate) mod loaded;
 pub(super) mod query;
-pub(super) mod resume;
+pub(crate) mod resume;

@@ -3,7 +3,7 @@
 //! `checkpoints` says where index checkpoints are kept. `coverage` checks that a segment still has the bytes that a
 //! checkpoint was built from. `anchor` applies that check to checkpoints that survive compaction.
 
-mod anchor;
+pub(crate) mod anchor;
 mod checkpoints;
 mod coverage;
 

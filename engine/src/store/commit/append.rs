@@ -1,4 +1,4 @@
-//! Appends the records of a large or replicated commit, which is step 2 of a [commit](super::commit).
+//! Appends the records of a large or replicated commit, which is step 2 of a [commit](mod@super::commit).
 //!
 //! The next step, PrepareCommit, must never survive a crash that loses one of the records. So this step ends only when
 //! every record batch is *settled*: it is durable, or has its place in the journal. A large batch that bypasses the

@@ -69,11 +69,11 @@ impl ChangedIds {
         visit: &mut dyn FnMut(EntryRef<'_>),
     ) -> Result<(), Mismatch> {
         let ids: Vec<_> = self.iter().collect();
-        let mut candidates = image.candidates_of_all(top.cpu(), &ids)?;
-        sort_by_location(&mut candidates);
-        // Each candidate is a location, and the index in `ids` of the id that led to it. A record is a candidate more
-        // than once if an id repeats, or if tags collide. So group the candidates by record, and read each record once.
-        let by_record = || candidates.chunk_by(|(one, _), (other, _)| one == other);
+        let mut matches = image.candidates_of_all(top.cpu(), &ids)?;
+        sort_by_location(&mut matches);
+        // Each match is a location, and the index in `ids` of the id that led to it. A record is a match more
+        // than once if an id repeats, or if tags collide. So group the matches by record, and read each record once.
+        let by_record = || matches.chunk_by(|(one, _), (other, _)| one == other);
         let location_of = |group: &[(IdLocation, usize)]| {
             let (location, _) = group[0];
             location
@@ -96,41 +96,40 @@ impl ChangedIds {
     }
 }
 
-/// Sorts candidates into log order.
-fn sort_by_location(candidates: &mut Vec<(IdLocation, usize)>) {
+/// Sorts matches into log order.
+fn sort_by_location(matches: &mut Vec<(IdLocation, usize)>) {
     const DIGIT_BITS: u32 = 10;
     /// A batch with a record has at least 64 bytes, so the sort can ignore this many low bits of its position.
     const LOW_BITS: u32 = 6;
     // A radix sort orders the batches three times as fast as comparisons do.
-    if candidates.len() >= 1 << DIGIT_BITS {
+    if matches.len() >= 1 << DIGIT_BITS {
         // Sort only by the digits up to the highest bit in which any two positions differ.
-        let (first, _) = candidates[0];
-        let different =
-            candidates.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first.batch));
+        let (first, _) = matches[0];
+        let different = matches.iter().fold(0, |bits, (location, _)| bits | (location.batch ^ first.batch));
         let significant_bits = u64::BITS - different.leading_zeros();
-        let mut sorted = candidates.clone();
+        let mut sorted = matches.clone();
         for shift in (LOW_BITS..significant_bits).step_by(DIGIT_BITS as usize) {
             let digit = |location: &IdLocation| (location.batch >> shift) as usize % (1 << DIGIT_BITS);
             let mut next = [0_usize; 1 << DIGIT_BITS];
             let mut total = 0;
-            candidates.iter().for_each(|(location, _)| next[digit(location)] += 1);
+            matches.iter().for_each(|(location, _)| next[digit(location)] += 1);
             // Turn the count of each digit into the index at which that digit starts.
             for place in &mut next {
                 let count = *place;
                 *place = total;
                 total += count;
             }
-            for &(location, number) in candidates.iter() {
+            for &(location, number) in matches.iter() {
                 let place = &mut next[digit(&location)];
                 sorted[*place] = (location, number);
                 *place += 1;
             }
-            std::mem::swap(candidates, &mut sorted);
+            std::mem::swap(matches, &mut sorted);
         }
     }
     // Finish by comparison, which also orders the records of one batch. This takes one pass if they are in order
     // already.
-    candidates.sort_unstable_by_key(|(location, _)| (location.batch, location.ordinal));
+    matches.sort_unstable_by_key(|(location, _)| (location.batch, location.ordinal));
 }
 
 /// Checks a record whose id, `found`, is not the one that was looked up. That is a harmless tag collision if `found`

@@ -8,8 +8,8 @@
 mod base;
 pub(in crate::replay) mod base_checkpoint;
 mod changed_ids;
-pub(super) mod checkpoint;
-pub(in crate::replay) mod id_offsets;
+pub(crate) mod checkpoint;
+pub(crate) mod id_offsets;
 mod stack;
 
 pub(in crate::replay) use base::{Resumed, resume};
