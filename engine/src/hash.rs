@@ -5,8 +5,8 @@
 //! derived from its [`Seed`].
 //!
 //! There are two hashes. Both start with the NH algorithm, which adds a key to each word of the input, multiplies the
-//! words in pairs and sums the products. The input is read in 64-byte *blocks*. A *CPU path* is the implementation for
-//! one instruction set.
+//! words in pairs and sums the products. The input is read in 64-byte *blocks*. Each [CPU path](crate::machine::cpu)
+//! has its own implementation.
 //!
 //! The *quick hash* is used where a collision is harmless: a map that also compares the ids only loses time, and
 //! statistics only merge two counts. It is [`Cpu::nh32`] over the id's blocks and its length, followed by a fixed
@@ -252,8 +252,9 @@ impl IdHasher {
         self.cpu.run(TwoDigests { hasher: self, bytes, len: id.len() })
     }
 
-    /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`].
-    pub(crate) fn hash_start(&self, bytes: &[u8], len: usize) -> u64 {
+    /// The quick hash of the first `len` bytes: [`hash_prefix`](Self::hash_prefix) for callers outside a [`Work`]. It
+    /// selects the CPU path itself, on each call.
+    pub(crate) fn dispatch_hash_prefix(&self, bytes: &[u8], len: usize) -> u64 {
         let (hash, _is_ascii) = self.cpu.run(HashPrefix { hasher: self, bytes, len });
         hash
     }
@@ -262,7 +263,7 @@ impl IdHasher {
     pub(crate) fn hash(&self, id: &[u8]) -> u64 {
         // A padded short id takes the fast path for a single block.
         let bytes = if id.len() < BLOCK { &padded_block(id) } else { id };
-        self.hash_start(bytes, id.len())
+        self.dispatch_hash_prefix(bytes, id.len())
     }
 }
 

@@ -1,12 +1,16 @@
 //! Log compaction: keeps the latest record of each key (Kafka's LogCleaner; KIP-58, KIP-354, KIP-534).
 //!
-//! [`LogCleaner`] runs compaction in the background. [`Cleaner`] runs one pass, in three steps:
+//! A log's *dirty range* is the part that no pass has compacted yet. [`LogCleaner`] runs compaction in the background.
+//! [`Cleaner`] runs one pass, in three steps:
 //!
 //! | Step | Work | Kafka |
 //! |---|---|---|
-//! | keys | maps the dirty range's keys and marks superseded records | `buildOffsetMap` |
+//! | key scan | maps the dirty range's keys and flags superseded records | `buildOffsetMap` |
 //! | sweep | filters every batch up to the end of that range | `cleanInto`, `filterTo` |
-//! | replace | swaps the new segments in | `replaceSegments` |
+//! | swap | puts the new segments in place | `replaceSegments` |
+//!
+//! The *sweep* reads a group of old segments and writes their retained records to new segments, and the *swap* replaces
+//! the group with those.
 //!
 //! # Rules
 //!
@@ -26,7 +30,7 @@
 //! A pass sees one partition. In a topic that a [`Store`](crate::Store) has grown, a tombstone may hide a value in another, so
 //! outside a store every tombstone of such a topic is kept.
 
-// Reading order for one pass: `cleaner`, then `dirty` with `key_map` and `marks` for the keys, `by_keys` or
+// Reading order for one pass: `cleaner`, then `dirty` with `key_map` and `record_flags` for the keys, `by_keys` or
 // `by_positions` with `filter` and `output` for the sweep, and `check` before the swap. For when a pass runs: `choice`,
 // then `log_cleaner` as in Kafka, or `store_cleaner` with `dead_data` for a store. Both run their passes through
 // `passes`.
@@ -45,9 +49,9 @@ mod grown_topic;
 mod key_map;
 mod live_sample;
 mod log_cleaner;
-mod marks;
 mod output;
 mod passes;
+mod record_flags;
 mod records;
 mod states;
 mod store_cleaner;

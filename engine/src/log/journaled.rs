@@ -1,14 +1,12 @@
 //! A log whose appends pass through a [`Journal`], and the appends of a store's own producers.
 //!
-//! The journal is one queue for the logs of a store. A *flush* of the journal writes and syncs the queued appends
-//! together, and then copies them to their segments. A large append may *bypass* the journal: it goes straight to its
-//! segment, which then needs a sync of its own.
+//! An append that [bypasses](crate::journal) the journal needs a sync of its own segment.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::append::{
-    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD, NO_TIMESTAMP,
+    AppendError, AppendInfo, Appended, CoordinatorRecord, DEFAULT_TRANSACTION_VERSION, NO_GUARD,
 };
 use super::core::{Core, Syncing};
 use super::log::Log;
@@ -23,7 +21,7 @@ use crate::producer_state::rules::ProducerAppendOrigin;
 use crate::producer_state::{ProducerRejection, VerificationGuard};
 use crate::segment::writer::{BatchFacts, Route, SegmentAppendError, SegmentWriter};
 use crate::threshold::Threshold;
-use crate::types::Offset;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// An append of at least this size may bypass the journal, which saves writing it twice.
 pub(crate) const BYPASS_BYTES_MIN: Threshold<usize> = Threshold::new(64 << 10, &[150, 600]);

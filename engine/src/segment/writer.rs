@@ -3,7 +3,7 @@
 //! An append has three steps: check that the batches and their index entries fit, write the batches, and index them. So
 //! an append that does not fit changes nothing.
 //!
-//! *Sealing* ends the appends to a segment: it completes the indexes, and trims the preallocated space from the files.
+//! Sealing completes the indexes, and trims the preallocated space from the files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -396,17 +396,18 @@ impl SegmentWriter {
     }
 
     /// Splits the last element of `facts`, so that an append indexes its batches correctly. That element must describe
-    /// a *run*: batches that each have `size` bytes and one offset, and that all have the same timestamp.
+    /// a marker group whose batches each have `size` bytes and one offset, and all have the same timestamp.
     ///
     /// An append treats each element as one batch. So each batch that is to get an index entry needs an element of its
     /// own, and so does the first batch, which may set the largest timestamp. The batches between those share an
-    /// element. For example, a run of 10 batches in which the sixth gets an entry is split into 1, 4, 1 and 4 batches.
-    pub(crate) fn split_run(&self, facts: &mut Vec<BatchFacts>, size: u32) {
-        let Some(run) = facts.pop() else { return };
+    /// element. For example, a group of 10 batches in which the sixth gets an entry is split into 1, 4, 1 and 4
+    /// batches.
+    pub(crate) fn split_marker_group(&self, facts: &mut Vec<BatchFacts>, size: u32) {
+        let Some(group) = facts.pop() else { return };
         let interval = u64::from(self.config.index_interval_bytes);
         let mut bytes_since_entry = self.bytes_since_entry;
-        let mut base_offset = run.base_offset;
-        let mut batches_left = run.size / size;
+        let mut base_offset = group.base_offset;
+        let mut batches_left = group.size / size;
         let mut is_first = true;
 
         while batches_left > 0 {
@@ -421,7 +422,7 @@ impl SegmentWriter {
                 _ => 1,
             };
             let last_offset = Offset(base_offset.0 + i64::from(count - 1));
-            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..run });
+            facts.push(BatchFacts { size: count * size, base_offset, last_offset, ..group });
 
             if bytes_since_entry > interval {
                 bytes_since_entry = 0;
@@ -600,7 +601,7 @@ pub(super) fn seal(segment: &Segment) -> Result<(), Error> {
     segment.release_transactions_to_file()
 }
 
-/// Appends the *closing entry* to the time index, even if the index is full. It has the segment's largest timestamp.
+/// Appends the time index's closing entry with the segment's largest timestamp, even if the index is full.
 pub(super) fn append_closing_entry(segment: &Segment) -> Result<(), Error> {
     let max = segment.max_timestamp_so_far()?;
     let entry = TimeIndexEntry { timestamp: max.timestamp, offset: max.offset };

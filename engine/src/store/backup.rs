@@ -4,8 +4,8 @@
 //!    a state that a crash could have left.
 //! 2. Copy the batches of those views. A view keeps its segments readable during retention and compaction.
 //! 3. Run crash recovery on the copy, which checks every CRC and builds the indexes and producer snapshots.
-//! 4. Write the copy's *journal*, the store's write-ahead log, as a clean shutdown would leave it. It records the logs'
-//!    sizes and the values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
+//! 4. Write the copy's [journal](crate::journal) as a clean shutdown would leave it. It records the logs' sizes and the
+//!    values that have no checksum elsewhere. Damage to the copy is then detected as in a closed store.
 //! 5. Replace the last producer snapshots with the store's producer state. Recovery built them from the copied batches,
 //!    so they lack what retention and compaction have removed.
 //! 6. Write the settings file. Until then it is a placeholder, which keeps stores from opening the copy.
@@ -35,15 +35,13 @@ use crate::log_dir::{LogManager, OpenOptions};
 use crate::producer_state::ProducerStateManager;
 use crate::segment::segment::Segment;
 use crate::segment::{SegmentFileKind, SegmentFileName, SegmentFileState};
-use crate::types::{Offset, ProducerId, TopicPartition};
+use crate::types::{NO_BROKER_EPOCH, Offset, ProducerId, TopicPartition};
 
 /// The most files of the copy that are open at once. It is low, because the store's own files may already take half of
 /// the process's descriptors.
 const OPEN_FILES_MAX: NonZero<usize> = NonZero::new(64).unwrap();
 /// The most bytes that are read from the file of producer ids, which holds one number.
 const PRODUCER_IDS_BYTES_MAX: usize = 4096;
-/// The broker epoch for the copy's clean shutdown marker. A store is not registered as a broker, so it has none.
-const NO_BROKER_EPOCH: i64 = -1;
 
 /// The store at the moment of the backup.
 struct BackupMoment {

@@ -1,11 +1,9 @@
-//! Builds a *layer*, the index of one range of a table's log, from the records that a scan finds. It drops those of
-//! aborted transactions.
+//! Builds a layer from the records that a scan finds. It drops those of aborted transactions.
 //!
 //! As for a consumer, the transaction indexes say which transactions were aborted, and a scan ends at the last stable
 //! offset. So each batch's outcome is known when it is read, and chunks can be applied in any order.
 //!
-//! The scan delivers each record as a *candidate*, which may be the latest of its key. A `Filler` puts the candidates
-//! into the hash table. An *address* is a byte position in the concatenated segments.
+//! A `Filler` puts the candidates into the hash table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,10 +110,10 @@ impl MapBuilder for LayerBuilder {
         found: &mut KeyCandidates,
         scanned: ScannedChunk<'_>,
     ) -> Result<(), Error> {
-        let packed_batches = found.batches.iter().filter(|batch| batch.is_packed).count();
+        let compressed_batches = found.batches.iter().filter(|batch| batch.is_compressed).count();
         let counts = self.prepare_candidates(found);
         self.counts.lock().add(&counts);
-        let chunk = CandidateChunk { window: scanned.window, packed_batches, is_alone: scanned.is_alone };
+        let chunk = CandidateChunk { window: scanned.window, compressed_batches, is_alone: scanned.is_alone };
         let keys =
             self.filler.apply(found, chunk, &partition.charge, &|keys| partition.expected_keys(keys))?;
         partition.keys.store(keys, Ordering::Relaxed);
@@ -176,21 +174,21 @@ impl LayerBuilder {
     /// the scan, and put its offset in `rank`.
     #[inline(always)]
     fn set_final_locations(&self, batch: &ScannedBatch, candidates: &mut [KeyCandidate]) {
-        if batch.is_packed {
-            // A *packed* record, in a compressed batch, cannot be read at an address. Its location is an *ordinal*,
-            // a number that stands for its offset, and its rank is the address of its batch.
+        if batch.is_compressed {
+            // A compressed record cannot be read at an address. Its location is its ordinal, and its rank is the
+            // address of its batch.
             let address = self.range.address + batch.address;
             let part = self.filler.segments().part_at(address);
             for candidate in candidates {
                 let ordinal = part.ordinal_of(Offset(candidate.rank as i64));
-                candidate.location = KeyLocation::packed(ordinal, candidate.location.is_tombstone());
+                candidate.location = KeyLocation::compressed(ordinal, candidate.location.is_tombstone());
                 candidate.rank = address;
             }
         } else if self.range.address > 0 {
             // Any other record keeps an address, but counted from the table's first segment.
             for candidate in candidates {
                 let address = self.range.address + candidate.location.number();
-                candidate.location = KeyLocation::plain(address, candidate.location.is_tombstone());
+                candidate.location = KeyLocation::in_place(address, candidate.location.is_tombstone());
             }
         }
     }

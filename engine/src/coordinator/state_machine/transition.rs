@@ -1,9 +1,7 @@
 //! State transitions: which are valid, and how one is prepared, checked and rolled back.
 //!
-//! A transition takes effect only when its record is acknowledged. Until then the id is *pending*, and a
-//! [`TransitMetadata`] holds the state that it will get.
+//! While an id is pending, a [`TransitMetadata`] holds the state that it will get.
 
-use super::state_machine::NO_TIMESTAMP;
 use super::{
     AppendFailure, CoordinatorError, IllegalTransition, PartitionSet, ProducerIdAndEpoch,
     TransactionStateMachine,
@@ -11,7 +9,7 @@ use super::{
 use crate::transaction_log::TransactionState::{
     self, CompleteAbort, CompleteCommit, Dead, Empty, Ongoing, PrepareAbort, PrepareCommit, PrepareEpochFence,
 };
-use crate::types::ProducerId;
+use crate::types::{NO_TIMESTAMP, ProducerId};
 
 /// The action that an operation requires.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,8 +5,7 @@
 //! [`commit`](crate::store::commit) module says why their order makes a commit atomic. Here, *batch* means the group of
 //! commits, and Kafka's batches are called *record batches*.
 //!
-//! Each step *queues* its appends in the store's *journal*, which makes appends durable in their order. A *shard* is
-//! the part of the coordinator that serves one partition of `__transaction_state`.
+//! Each step queues its appends in the journal.
 //!
 //! A *small* commit takes all five steps here. A *large* commit has taken step 1 alone and appended its own records,
 //! and joins a batch for steps 3 to 5. A commit may have *reads*: keys and offsets that must be unchanged when it
@@ -69,7 +68,7 @@ pub(crate) enum Submission {
     Check(Box<TransactionReads>),
 }
 
-/// A *verdict*: the result of a batch for one commit.
+/// The verdict on one commit.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum CommitVerdict {
     /// All steps are durable. The commit's `result` says whether it was committed or aborted.
@@ -353,7 +352,7 @@ impl<'a> CommitBatch<'a> {
     fn begin(&self, commit: NewCommit) -> Result<BegunCommit, Box<RefusedCommit>> {
         match self.begin_transaction(&commit) {
             Ok(transaction) => {
-                let batch_count = commit.writes.iter().map(|write| write.runs.len()).sum();
+                let batch_count = commit.writes.iter().map(|write| write.buffers.len()).sum();
                 Ok(BegunCommit {
                     transaction,
                     batch_count,
@@ -431,7 +430,7 @@ impl NewCommit {
     pub(crate) fn seal(&mut self) {
         for write in &mut self.writes {
             let mut sequence = 0;
-            for index in 0..write.runs.len() {
+            for index in 0..write.buffers.len() {
                 let batch = write.seal(index, self.producer, sequence);
                 sequence = increment_sequence(sequence, batch.count);
             }
@@ -487,9 +486,9 @@ fn writes_by_partition(commits: &[BegunCommit]) -> Vec<WriteIndex> {
 }
 
 /// Queues the record batches of one commit for one partition, and adds their offsets to `placed`.
-fn queue_write(Write { partition, runs, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
-    for run in runs {
-        let info = partition.queue_built(&mut run.bytes, now_ms)?;
+fn queue_write(Write { partition, buffers, .. }: &mut Write, placed: &mut Placed, now_ms: i64) -> Result<()> {
+    for buffer in buffers {
+        let info = partition.queue_built(&mut buffer.bytes, now_ms)?;
         placed.push((partition.clone(), info.first_offset.0..info.last_offset.0 + 1));
     }
     Ok(())

@@ -1,8 +1,7 @@
 //! Commit batching: which commits share a [`CommitBatch`], and which thread runs it.
 //!
 //! One batch runs at a time. A blocking commit that finds no batch running runs alone, on its own thread. All other
-//! commits wait here, and the store's `commit` thread runs them together as the next batch. Each commit gets a
-//! *verdict*, its result in that batch.
+//! commits wait here, and the store's `commit` thread runs them together as the next batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use super::reads::TransactionReads;
 use crate::machine::sync::Mutex;
 use crate::store::broker::requests::Requests;
 use crate::store::error::{Result, StoreError};
-use crate::store::producer::roll_call::RollCall;
+use crate::store::producer::liveness::LivenessChecks;
 use crate::store::task::{Sender, oneshot};
 use crate::threshold::Threshold;
 
@@ -39,10 +38,10 @@ pub(crate) enum ReadCheck {
 /// The queue through which all commits of a store pass.
 pub(crate) struct CommitQueue {
     pub(crate) requests: Requests,
-    /// The *claims* of commits: locks on topics, which keep conflicting commits from overlapping.
+    /// The claims that commits have on topics.
     pub(crate) admission: Arc<Admission>,
     /// Finds out which of the transactions that wait for an exclusive claim are still being polled.
-    pub(crate) roll_call: RollCall,
+    pub(crate) liveness: LivenessChecks,
     waiting: Mutex<WaitingCommits>,
     /// Held while a batch has transactions open in the logs.
     running: Mutex<()>,
@@ -60,7 +59,7 @@ impl CommitQueue {
         Self {
             requests,
             admission: Arc::default(),
-            roll_call: RollCall::default(),
+            liveness: LivenessChecks::default(),
             waiting: Mutex::default(),
             running: Mutex::default(),
         }

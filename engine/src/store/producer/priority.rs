@@ -4,7 +4,7 @@
 //!
 //! - The *turn*. The commits of one producer run one at a time, and the transaction takes the next place among them.
 //!   A `RunningCommit` is such a place, and a `Holder` is the state that the producer's clones share.
-//! - An exclusive *claim* on the topics, which makes the commits of other producers wait.
+//! - An exclusive [claim](crate::store::commit) on the topics, which makes the commits of other producers wait.
 //!
 //! The user's closure runs while the transaction has both, and the closure may itself commit or never return. So
 //! priority lasts only for a limited time, the *lease*. When the lease expires, the other commits continue, and the
@@ -14,15 +14,15 @@
 //! example because the task awaits one of the commits that now wait. A whole lease would then be wasted. So the future
 //! first gets an *offer*, a much shorter lease. The real lease starts only if the future is polled during the offer.
 //!
-//! When an offer expires, a *roll call* wakes all waiting futures, to find out which of them are still polled. Each
-//! future records its answers in its `Attendance`, and one that does not answer gets no offer.
+//! When an offer expires, a [liveness check](super::liveness) finds out which of the waiting futures are still polled.
+//! The others get no offer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::holder::Holder;
-use super::roll_call::Attendance;
+use super::liveness::LastAnswer;
 use super::running::RunningCommit;
 use crate::machine::sync::Mutex;
 use crate::store::commit::admission::{Access, Claim, Topics};
@@ -50,8 +50,8 @@ pub(super) enum PriorityOutcome {
     Acquired(Priority),
     /// The future was not polled before its offer expired.
     MissedOffer,
-    /// The future got no offer, because it did not answer a [roll call](super::roll_call).
-    MissedRollCall,
+    /// The future got no offer, because it did not answer a [liveness check](super::liveness).
+    MissedLivenessCheck,
 }
 
 /// The state that a caller shares with the background task that ends its lease on time. It also serves for an offer.
@@ -87,7 +87,7 @@ impl Priority {
         lease: Duration,
     ) -> Result<PriorityOutcome> {
         let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
-        let attendance = Arc::new(queue.roll_call.join());
+        let last_answer = Arc::new(queue.liveness.register());
         // The offer starts empty. The task below puts the turn into it, and then signals through `sender`.
         let offer = Self::with_turn(None);
         let (sender, receiver) = oneshot();
@@ -95,7 +95,7 @@ impl Priority {
             queue: Arc::clone(queue),
             scope: scope.clone(),
             offer: Arc::clone(&offer.0),
-            attendance: Arc::clone(&attendance),
+            last_answer: Arc::clone(&last_answer),
         };
 
         // Wait on the store's thread, so that nothing depends on the caller's future being polled.
@@ -112,16 +112,17 @@ impl Priority {
             let was_unused = request.offer.expire_after(offer_time, &request.queue).await;
             if was_unused {
                 tracing::trace!("an offer of priority has expired");
-                request.queue.roll_call.call();
+                request.queue.liveness.start_check();
             }
         });
 
-        // Wait for the offer, and answer roll calls during the wait. `keep_answering` never ends, so `unless` always
-        // returns the receiver's result. That is `None` if the task has dropped `sender` without making an offer.
-        let answering = queue.roll_call.keep_answering(&attendance);
+        // Wait for the offer, and answer liveness checks during the wait. `keep_answering` never ends, so `unless`
+        // always returns the receiver's result. That is `None` if the task has dropped `sender` without making an
+        // offer.
+        let answering = queue.liveness.keep_answering(&last_answer);
         let has_offer = unless(answering, receiver).await.flatten().is_some();
         if !has_offer {
-            return Ok(PriorityOutcome::MissedRollCall);
+            return Ok(PriorityOutcome::MissedLivenessCheck);
         }
         // Take the turn out of the offer, unless that has expired, and start the real lease with it.
         match offer.into_turn(holder) {
@@ -183,7 +184,7 @@ struct PriorityRequest {
     queue: Arc<CommitQueue>,
     scope: Scope,
     offer: Arc<PriorityLease>,
-    attendance: Arc<Attendance>,
+    last_answer: Arc<LastAnswer>,
 }
 
 impl PriorityRequest {
@@ -192,7 +193,7 @@ impl PriorityRequest {
         let claiming = exclude_others(&self.queue, &self.scope, CallMode::Async);
         // Stop waiting if the caller drops its future, which ends the offer.
         let claim = unless(self.offer.ended.wait(), claiming).await?;
-        if self.queue.roll_call.is_absent(&self.attendance) { None } else { Some(claim) }
+        if self.queue.liveness.has_missed_check(&self.last_answer) { None } else { Some(claim) }
     }
 }
 

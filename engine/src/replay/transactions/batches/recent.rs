@@ -1,5 +1,5 @@
-//! The last loop of the fast path. It turns the records of a *run* of adjacent batches into *candidates* for the index,
-//! and merges the candidates that have the same id.
+//! The last loop of the fast path. It turns the records of a run into candidates, and merges the candidates that have
+//! the same id.
 //!
 //! The records of a transaction are close together in the log, and only the last one matters. Merging their candidates
 //! while both ids are in the CPU cache costs about a third of an index update.
@@ -8,8 +8,8 @@
 //! cache, by the producer id, which needs no hash of the id. A hit is only a guess: two candidates are merged only if
 //! their ids are equal. If the cache misses a merge, the index makes it later.
 //!
-//! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. The records are
-//! read from the run's *view*, a byte array of fixed size. Each record also takes one step of prefetching the next run.
+//! An id is *short* if it fits one block of 64 bytes, the *head* of a candidate, and otherwise *long*. Each record also
+//! takes one step of prefetching the next run.
 
 use super::framing::Single;
 use super::layout::{PRODUCER_ID_AT, RunPrefetcher, RunView, bytes, is_in_view};
@@ -158,7 +158,7 @@ impl<'a> RunRecords<'a> {
     /// The record's position in the log and its state, as the index stores them.
     #[inline(always)]
     fn newest(self, single: &Single) -> NewestRecord {
-        NewestRecord::at(self.address, single.newest)
+        single.newest.at(self.address)
     }
 
     /// A record's slot in the cache, and its tag, shifted to its place above the index.
@@ -304,6 +304,7 @@ pub(crate) fn hash_text(cpu: impl Cpu, hasher: &IdHasher, bytes: &[u8], len: usi
 mod tests {
     use super::*;
     use crate::machine::cpu::{CpuKind, Work};
+    use crate::replay::transactions::index::RelativeRecord;
 
     struct Add<'a>(RunRecords<'a>, &'a mut CandidateList);
 
@@ -324,7 +325,7 @@ mod tests {
                 b"aaabb".iter().flat_map(|last| [vec![b'x'; len - 1], vec![*last]].concat()).collect();
             view.resize(size_of::<RunView>(), 0);
             let single = |(number, id_len): (usize, usize)| Single {
-                newest: NewestRecord::relative(number, 0),
+                newest: RelativeRecord::new(number, 0),
                 id_at: (number * len) as u16,
                 id_len: id_len as u16,
                 value_at: 0,

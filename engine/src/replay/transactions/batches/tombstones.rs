@@ -1,10 +1,10 @@
 //! The fast path for the batches that id expiry writes: many tombstones in one uncompressed batch.
 //!
-//! Each tombstone becomes a *candidate* for the index of ids, with an *address* of its own: a position in the log from
-//! which its key can be found. The records of other multi-record batches need an extra entry in a side table for that.
+//! Each tombstone gets an address of its own, from which its key can be found. The records of other multi-record
+//! batches need a [side entry](crate::replay::transactions::index) for that.
 //!
-//! Every length is checked against the batch. The id alone is read from the *window*, all the scanned bytes, so that 64
-//! bytes can be loaded for it. The bytes after its end are masked.
+//! Every length is checked against the batch. The id alone is read from the whole window, so that 64 bytes can be
+//! loaded for it. The bytes after its end are masked.
 //!
 //! ```text
 //! length │ attributes │ timestamp delta │ offset delta │ key length │ key │ value length −1 │ header count 0
@@ -17,7 +17,7 @@ use super::recent::hash_text;
 use crate::batch::{BatchFrame, Compression, HEADER_LEN, read_varint, read_varlong, short_varint};
 use crate::machine::cpu::{Cpu, Work, loops};
 use crate::machine::prefetch::prefetch_at;
-use crate::replay::transactions::index::{Mark, NewestRecord};
+use crate::replay::transactions::index::{NewestRecord, RecordKind};
 
 /// The bits that may be set in a zigzag-encoded length of at most two bytes: 14 bits, less the lowest, which is the
 /// sign.
@@ -78,8 +78,10 @@ impl ReadTombstones<'_> {
             }
 
             // The address is one batch header before the record, so that its key is found like that of a single record.
-            let newest =
-                NewestRecord::new(self.input.address + (at - HEADER_LEN) as u64, Mark::BatchedTombstone);
+            let newest = NewestRecord::new(
+                self.input.address + (at - HEADER_LEN) as u64,
+                RecordKind::BatchedTombstone,
+            );
             let id = self.input.window.get(key_at + ID_IN_KEY_AT..)?;
             let len = id_len(bytes, key_at, key_len)?;
             let hash = hash_text(cpu, self.input.hasher, id, len)?;

@@ -1,7 +1,7 @@
 //! Connects the index of transactional ids to the shared [upsert loop](crate::key_index::Upsert).
 //!
-//! The loop applies *candidates*: scanned records, each of which may be the newest of its id. Of two records of one id,
-//! the one that is later in the log wins. Comparing ids is left to the `IdComparison` that the index currently uses.
+//! Of two records of one id, the one that is later in the log wins. Comparing ids is left to the `IdComparison` that
+//! the index currently uses.
 //!
 //! This file also counts the ids by state as they change, so that a load needs no final pass over the table.
 
@@ -12,8 +12,8 @@ use super::side::Side;
 use crate::key_index::{Insertion, ProbedSlot, UpsertRules, Words};
 use crate::machine::cpu::Cpu;
 
-/// The change in the number of entries, for each [`Mark::code`](super::Mark::code). A code stands for a transaction's
-/// state, or for another kind of record such as a tombstone. A decrease wraps below zero.
+/// The change in the number of entries, for each [`RecordKind::code`](super::RecordKind::code). A code stands for a
+/// transaction's state, or for another kind of record such as a tombstone. A decrease wraps below zero.
 pub(super) type CountChanges = [usize; 16];
 
 /// The rules for one call of the upsert loop.
