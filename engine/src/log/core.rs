@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Debug};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -42,6 +43,16 @@ pub trait LogOwner: Debug + Send + Sync {
     /// # Errors
     /// Any error fails the truncation.
     fn lower_recovery_point(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error>;
+
+    /// Durably lowers the checkpointed high watermark to at most `offset`. Called before a truncation removes records.
+    /// The default does nothing.
+    ///
+    /// # Errors
+    /// Any error fails the truncation.
+    fn lower_high_watermark(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _ = (partition, offset);
+        Ok(())
+    }
 
     /// Lowers the cleaner checkpoint to at most `offset`, the base offset of the last remaining segment. Called
     /// during a truncation, before the next append.
@@ -103,6 +114,9 @@ pub(super) struct Core {
     pub(super) offsets: PublishedOffsets,
     /// Batches and index entries below this offset are durable.
     pub(super) recovery_point: AtomicI64,
+    /// The offsets that the last truncation has left without records, from the end of the remaining batches to the new
+    /// log end offset. While a truncation runs, and after it has failed, the range has no upper bound.
+    pub(super) truncated_gap: Mutex<Range<Offset>>,
     /// Batches below this offset are durable, and recovery will not truncate them.
     durable: AtomicI64,
     /// Whether the log is in a synced mode, in which records become visible only once they are durable.
@@ -236,6 +250,7 @@ impl Core {
             view: ArcSwap::from_pointee(view),
             offsets: PublishedOffsets::new(offsets),
             recovery_point: AtomicI64::new(recovery_point.0),
+            truncated_gap: Mutex::default(),
             durable: AtomicI64::new(durable.0),
             is_in_synced_mode: AtomicBool::new(false),
             syncs_each_append: AtomicBool::new(false),

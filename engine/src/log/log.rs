@@ -576,7 +576,7 @@ impl Log {
         end: Offset,
     ) -> Result<(), Error> {
         let storage = &*self.core.storage;
-        writer.producers.set_map_end_offset(end);
+        writer.producers.set_map_end_offset(self.snapshot_offset(end));
         let is_due = writer.producers.is_snapshot_due(writer.newest_snapshot);
         if is_due && !writer.has_recent_snapshot(last, self.log_start_offset())? {
             // The removal comes first, so that it shares the new snapshot's sync of the directory. It spares the newest

@@ -102,6 +102,7 @@ mod compat;
 pub mod config;
 pub(crate) mod core;
 mod directory_storage;
+mod end_evidence;
 pub mod epochs;
 mod facts;
 mod fetch;

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::core::{SegmentList, Syncing, TruncationKind};
+use super::end_evidence::data_end_after_truncation;
 use super::log::{Failure, Log, check_offset};
 use super::offsets::LogOffsets;
 use super::recovery::{
@@ -16,6 +17,7 @@ use super::recovery::{
 use super::state_files::{list_snapshots, remove_snapshot};
 use super::writer::{NO_JITTER, SEGMENT_DESCRIPTORS, Writer, jitter, segment_config};
 use crate::error::Error;
+use crate::io::storage::remove_if_there;
 use crate::segment::SegmentFileState;
 use crate::segment::segment::Segment;
 use crate::segment::writer::SegmentWriter;
@@ -29,7 +31,8 @@ impl Log {
     /// anything was removed. **A batch that contains `offset` is removed whole, with its records below `offset`.**
     ///
     /// The truncation is durable on return. If the log has no [`LogManager`](crate::log_dir::LogManager), the caller
-    /// must lower any recovery point that it has stored.
+    /// must lower any recovery point that it has stored. With one, a crash during the call leaves a log that
+    /// [`open_checked`](crate::log_dir::LogManager::open_checked) accepts, and that may need the truncation again.
     ///
     /// Bytes that readers already hold stay valid: the last remaining segment is copied if a snapshot, region or loaded
     /// map holds it, and otherwise truncated in place.
@@ -100,7 +103,8 @@ impl Log {
 
         // First lower the checkpoints and caches that could point beyond the new end.
         let new_start = self.log_start_offset().min(offset);
-        if would_end_below_start(&view.segments[last], new_start, offset)? {
+        let planned_end = data_end_after_truncation(&view.segments[last], offset)?;
+        if planned_end < new_start {
             // The log will be restarted below. Until then, only the start of its first segment is a safe log start.
             self.lower_log_start(view.segments[0].base_offset())?;
         } else if offset < self.log_start_offset() {
@@ -116,13 +120,19 @@ impl Log {
             writer.savepoints.before_truncation(&writer.producers, active, offset);
         }
 
-        // Then remove the records.
         let remaining = view.segments[..=last].to_vec();
-        if remaining.len() < view.segments.len() {
+        let removes_segments = remaining.len() < view.segments.len();
+        if removes_segments {
             self.keep_transactions_ended(writer, &view.segments, offset)?;
+        }
+        self.core.set_recovery_point(self.recovery_point().min(offset));
+        self.lower_end_evidence(writer, offset, planned_end)?;
+
+        // Then remove the records.
+        if removes_segments {
             self.delete_later_segments(writer, &view.segments, last, now_ms)?;
         }
-        self.lower_checkpoints(offset, remaining[last].base_offset())?;
+        self.lower_cleaner_offset(remaining[last].base_offset())?;
         // While anything still holds the last segment, its file must be copied instead of truncated in place.
         drop(view);
         let data_end = self.truncate_last_segment(writer, remaining, offset, new_start, now_ms)?;
@@ -135,6 +145,7 @@ impl Log {
         }
         self.core.sync_locked(syncing)?;
         self.core.record_truncated(syncing, offset, TruncationKind::Suffix);
+        *self.core.truncated_gap.lock() = data_end..offset;
 
         // Last, make the leader epochs and the producer state match the remaining records.
         let has_dropped_epoch = writer.epochs.truncate_from_end(offset);
@@ -147,7 +158,9 @@ impl Log {
         let extent = Extent { log_start: durable_start, end: offset, snapshot_max: high_watermark };
         rebuild_producers(&*self.core.storage, writer, &view.segments, extent, now_ms)?;
         writer.producers.on_log_start_raised(new_start);
-        writer.take_snapshot(&*self.core.storage)?;
+        if self.snapshot_offset(offset) == offset {
+            writer.take_snapshot(&*self.core.storage)?;
+        }
         self.store_high_watermark(writer, high_watermark);
         Ok(())
     }
@@ -265,13 +278,10 @@ impl Log {
         owner.map_or(Ok(()), |owner| owner.lower_log_start(&self.core.topic_partition, offset))
     }
 
-    /// Lowers the recovery point and cleaner checkpoint before a truncation.
-    fn lower_checkpoints(&self, offset: Offset, last_base: Offset) -> Result<(), Error> {
-        self.core.set_recovery_point(self.recovery_point().min(offset));
+    /// Lowers the cleaner checkpoint. This follows the deletion of segments, because it explains their offset gaps.
+    fn lower_cleaner_offset(&self, last_base: Offset) -> Result<(), Error> {
         let owner = self.core.owner.lock().clone();
-        let Some(owner) = owner else { return Ok(()) };
-        owner.lower_recovery_point(&self.core.topic_partition, offset)?;
-        owner.lower_cleaner_offset(&self.core.topic_partition, last_base)
+        owner.map_or(Ok(()), |owner| owner.lower_cleaner_offset(&self.core.topic_partition, last_base))
     }
 
     /// The number of truncations that removed whole segments since the log was opened. While it is unchanged, only
@@ -370,12 +380,11 @@ impl Log {
         let view = self.core.view.load_full();
         writer.truncations += 1;
         self.record_truncation(writer, WHOLE_LOG);
-        self.lower_checkpoints(offset, offset)?;
 
         // The newest segment is deleted first, so after a crash the log can end below its present start. The stored
         // start is therefore lowered to the first segment. That also lowers the recovery point, which is needed only
         // while the old segments are deleted, so it is restored at the end.
-        let recovery_point = self.recovery_point();
+        let recovery_point = self.recovery_point().min(offset);
         let first_base = view.segments.first().map_or(offset, |segment| segment.base_offset());
         self.lower_log_start(first_base.min(offset))?;
 
@@ -396,9 +405,20 @@ impl Log {
         // the log at 0. That is not possible if the new segment would overlap an old one.
         let overlaps_old = (first_base..self.log_end_offset()).contains(&offset)
             || view.segments.iter().any(|segment| segment.base_offset() == offset);
+        // If it overlaps, a crash can leave no segment at all.
+        let lowest_end = if overlaps_old { WHOLE_LOG } else { offset };
+        self.lower_end_evidence(writer, offset, lowest_end)?;
+        // If it follows the old records, a crash can leave a gap before it.
+        let follows_records = !overlaps_old && first_base < self.log_end_offset().min(offset);
+        let gap_marker = follows_records.then(|| self.explain_gaps_below(writer, offset)).transpose()?;
+
         let created_early = if overlaps_old { None } else { Some(create(&writer.directory)?) };
         let newest_first: Vec<_> = view.segments.iter().rev().cloned().collect();
         writer.delete_in_order(&self.core.storage, &newest_first, now_ms)?;
+        self.lower_cleaner_offset(offset)?;
+        if let Some(path) = gap_marker {
+            remove_if_there(&*self.core.storage, &path).map_err(Error::io("remove", path))?;
+        }
 
         writer.producers.truncate_fully_and_start_at(offset);
         for snapshot in list_snapshots(&*self.core.storage, &writer.directory)? {
@@ -434,22 +454,8 @@ impl Log {
         self.publish(writer, segments);
         self.store_high_watermark(writer, offset);
         self.core.set_recovery_point(recovery_point);
+        *self.core.truncated_gap.lock() = offset..offset;
         self.core.record_truncated(syncing, offset, TruncationKind::WholeLog);
         Ok(())
     }
-}
-
-/// Whether a truncation to `offset` would leave no record at or after `log_start - 1`, so that the data ends below the
-/// log start. `segment` is the last segment that remains.
-///
-/// This can happen because the batch that contains `offset` is removed whole. For example, with a batch for offsets 10
-/// to 19 and a log start of 15, a truncation to 17 leaves data that ends at 10.
-fn would_end_below_start(segment: &Segment, log_start: Offset, offset: Offset) -> Result<bool, Error> {
-    if segment.base_offset() >= log_start {
-        return Ok(false);
-    }
-    // The data reaches the log start only if the first batch that gets that far is kept.
-    let Some(batch) = segment.find(Offset(log_start.0 - 1))? else { return Ok(true) };
-    let is_removed = batch.last_offset >= offset;
-    Ok(is_removed)
 }

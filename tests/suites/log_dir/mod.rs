@@ -1,5 +1,6 @@
 //! Log directories: startup, shutdown, partition deletion, and markers across partitions.
 
+mod checked_open;
 mod deletion;
 mod end_transactions;
 mod live_reads;

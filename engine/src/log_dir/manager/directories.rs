@@ -1,14 +1,18 @@
 //! Creates and removes directories, also on file systems that cannot rename them or remove them while files are open.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::cold::ColdSort;
 use crate::error::Error;
 use crate::io::storage::{list_names, remove_if_there};
 use crate::io::{Entry, EntryKind, Storage};
+use crate::log::raise_marker;
 use crate::log_dir::files::directory_name::deleted_name;
+use crate::log_dir::files::layout::check_level;
 use crate::log_dir::files::layout::{has_log_files, is_partition_file};
+use crate::log_dir::view::{LogDir, PartitionDir};
 use crate::types::TopicPartition;
 
 /// Durably creates a directory in an existing one, unless it is there.
@@ -26,6 +30,46 @@ pub(crate) fn create_directory(storage: &dyn Storage, path: &Path) -> Result<(),
     match resolved.parent() {
         Some(parent) if is_new => storage.sync_directory(parent).map_err(Error::sync(parent)),
         _ => sync_parent(storage, &resolved),
+    }
+}
+
+/// Creates a log directory unless it exists, and returns its canonical path. Refuses the parent of a log directory.
+pub(super) fn create_log_directory(storage: &dyn Storage, path: &Path) -> Result<PathBuf, Error> {
+    create_directory(storage, path)?;
+    let path = storage.resolve(path).map_err(Error::io("open", path))?;
+    let entries = list_names(storage, &path).map_err(Error::io("list", &path))?;
+    check_level(storage, &path, &entries)?;
+    Ok(path)
+}
+
+impl LogDir {
+    /// Opens a log directory that a [`LogManager`](crate::log_dir::LogManager) is about to open. Unlike
+    /// [`open`](Self::open), it accepts an empty directory, and creates a missing one, whose parent must exist.
+    ///
+    /// # Errors
+    /// [`Error::Io`]; [`Error::NotALogDirectory`] for the parent of a log directory.
+    pub fn open_or_create(storage: Arc<dyn Storage>, path: &Path) -> Result<Self, Error> {
+        let root = create_log_directory(&*storage, path)?;
+        Self::open_root_for_writing(storage, &root)
+    }
+
+    /// If a log has lost a middle segment, marks its offset gaps as explained, so that no later check refuses it for
+    /// them. A corrupt log is left for recovery to report.
+    pub(crate) fn accept_gaps(&self, partition: &PartitionDir) -> Result<(), Error> {
+        let losses = match self.all_missing_records(partition) {
+            Ok(losses) if !losses.is_empty() => losses,
+            Err(error @ Error::Io { .. }) => return Err(error),
+            _ => return Ok(()),
+        };
+        let (log, _) = self.listing(partition)?;
+        let [first, .., last] = &log.segments[..] else { return Ok(()) };
+        let sealed = first.base_offset..last.base_offset;
+        if !losses.iter().any(|loss| sealed.contains(&loss.offsets.start)) {
+            return Ok(());
+        }
+
+        raise_marker(&**self.storage(), &partition.path, sealed.end)?;
+        self.storage().sync_directory(&partition.path).map_err(Error::sync(&partition.path))
     }
 }
 

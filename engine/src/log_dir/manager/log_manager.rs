@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::directories::create_directory;
+use super::directories::create_log_directory;
 use super::inactive::InactiveLog;
 use super::offset_checkpoints::{
     CheckpointFile, CheckpointedOffsets, Entries, OffsetCheckpoints, read_checkpoint,
@@ -29,8 +29,10 @@ use crate::log_dir::files::directory_name::{DirectoryName, DirectoryState};
 use crate::log_dir::files::layout::{
     CLEAN_SHUTDOWN, CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, RECOVERY_POINTS,
 };
-use crate::log_dir::files::{PartitionMetadata, Uuid, layout};
-use crate::log_dir::view::{LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink};
+use crate::log_dir::files::{PartitionMetadata, Uuid};
+use crate::log_dir::view::{
+    LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink, with_locked_view,
+};
 use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
 use crate::machine::fork::Process;
 use crate::machine::sync::{AtomicUsize, Mutex, ReentrantMutex, RwLock};
@@ -66,20 +68,24 @@ impl fmt::Debug for OpenOptions<'_> {
 /// does not affect the others.
 ///
 /// Open it with [`open_checked`](Self::open_checked) and [`LogDir::check_complete`], so that a log that has lost
-/// segments is refused:
+/// segments is refused. This also creates a new directory:
 ///
 /// ```
-/// # use std::{num::NonZero, sync::Arc};
-/// # use redrive::{io::FileSystem, log::LogConfig, log_dir::{LogDir, LogManager, OpenOptions}};
+/// use redrive::log_dir::{LogDir, LogManager, OpenOptions};
+/// use redrive::{Clock, SystemClock, TopicPartition, io::FileSystem, log::LogConfig};
+/// use std::{num::NonZero, sync::Arc};
+///
 /// # let dir = tempfile::tempdir()?;
-/// # redrive::Store::open(&dir)?.close()?;
-/// # let path = dir.path();
-/// # let threads = NonZero::<usize>::MIN;
-/// # let config = &|_: &_| LogConfig::default();
-/// let found = LogDir::open(Arc::new(FileSystem), path)?;
-/// let options = OpenOptions { threads, config, may_reset: false, now_ms: 0, progress: None };
+/// # let path = &dir.path().join("new");
+/// let now_ms = SystemClock.now_ms();
+/// let config = &|_: &TopicPartition| LogConfig::default();
+/// let options = OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms, progress: None };
+/// let found = LogDir::open_or_create(Arc::new(FileSystem), path)?;
 /// let (logs, _) = LogManager::open_checked(Arc::new(FileSystem), path, &options, &|log| found.check_complete(log))?;
-/// assert!(logs.failed().is_empty());
+/// assert!(logs.failed().is_empty()); // A refused partition does not fail the call.
+///
+/// let log = logs.create(&TopicPartition::new("orders", 0), None, LogConfig::default(), now_ms)?;
+/// logs.close(-1)?; // There is no broker epoch.
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
@@ -186,7 +192,8 @@ impl LogManager {
     /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
     /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
     ///
-    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments.
+    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments, as [above](Self). Call it on the thread
+    /// that runs `check`. It then uses the checkpoints that this call has read under the directory's lock.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -228,10 +235,7 @@ impl LogManager {
         opener: Opener,
         prepare: &mut dyn FnMut(&LogDir) -> Result<AcknowledgedEnds, Error>,
     ) -> Result<(Self, LogDirRecovery), Error> {
-        create_directory(&*storage, path)?;
-        let path = storage.resolve(path).map_err(Error::io("open", path))?;
-        let entries = list_names(&*storage, &path).map_err(Error::io("list", &path))?;
-        layout::check_level(&*storage, &path, &entries)?;
+        let path = create_log_directory(&*storage, path)?;
         let lock = lock_root(&*storage, &path)?;
 
         let read = |name| read_checkpoint(&*storage, &path.join(name));
@@ -320,10 +324,11 @@ impl LogManager {
             may_reset: options.may_reset,
             now_ms: options.now_ms,
         };
+        let locked = Arc::new(found.under_own_lock());
         let results = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             refuse_symlink(&**storage, path)?;
-            check(partition)?;
+            with_locked_view(&locked, || check(partition))?;
             let config = (options.config)(name);
             let opener = opener.keeping(acknowledged.get(name).copied());
             Log::open_as(opener, Arc::clone(storage), path, name.clone(), config, &state_of(name))
@@ -552,7 +557,8 @@ impl LogManager {
         // Any log that has queued a new log start offset in the journal.
         let mut log_with_new_fact = None;
         for (partition, log) in logs {
-            offsets.recovery_points.insert(partition.clone(), log.recovery_point());
+            let (recovery_point, high_watermark) = log.offsets_to_checkpoint();
+            offsets.recovery_points.insert(partition.clone(), recovery_point);
             let log_start = log.log_start_offset().min(log.recovery_point());
             // If the log needs no entry, the journal may keep an older log start offset. That is harmless, because the
             // first segment starts at or after that offset.
@@ -563,7 +569,7 @@ impl LogManager {
                 }
                 offsets.log_starts.insert(partition.clone(), start);
             }
-            offsets.high_watermarks.insert(partition.clone(), log.high_watermark());
+            offsets.high_watermarks.insert(partition.clone(), high_watermark);
         }
 
         // The journal must have the new offsets before the file does. There is one journal, so one sync is enough.

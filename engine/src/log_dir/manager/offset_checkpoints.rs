@@ -182,6 +182,18 @@ impl LogOwner for OffsetCheckpoints {
         self.update(RECOVERY_POINTS, &mut file)
     }
 
+    fn lower_high_watermark(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
+        let _writing = self.recovery_points.lock();
+        let mut entries = match read_checkpoint(&*self.storage, &self.path.join(HIGH_WATERMARKS)) {
+            // A malformed file claims no offset, and the next checkpoint replaces it.
+            Err(Error::Checkpoint { .. }) => return Ok(()),
+            read => read?,
+        };
+        let is_lowered = lower(&mut entries, partition, offset);
+        let may_be_unsynced = self.has_failed_write.load(Ordering::Acquire);
+        if is_lowered || may_be_unsynced { self.write(HIGH_WATERMARKS, &entries) } else { Ok(()) }
+    }
+
     fn lower_cleaner_offset(&self, partition: &TopicPartition, offset: Offset) -> Result<(), Error> {
         let mut file = self.cleaner_offsets.lock();
         file.is_outdated |= lower(&mut file.entries, partition, offset);

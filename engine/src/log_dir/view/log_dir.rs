@@ -174,7 +174,8 @@ pub struct LogDir {
 
 impl LogDir {
     /// Opens a log directory or a single partition directory (`topic-N`). For a partition, checkpoints are read from
-    /// its parent. They are optional. Symlinked partitions are followed.
+    /// its parent. They are optional. Symlinked partitions are followed. For a directory that may be new, use
+    /// [`open_or_create`](Self::open_or_create).
     ///
     /// Cost: a listing and up to five small files.
     ///
@@ -352,9 +353,16 @@ impl LogDir {
         }
     }
 
-    /// Reads the checkpoints again. The result lists no partitions.
+    /// Reads the checkpoints again. The result lists no partitions. It ignores a lock that was taken in between, which
+    /// may be the caller's own.
     pub(crate) fn reread(&self) -> Result<Self, Error> {
-        Self::with_root_files(Arc::clone(&self.storage), self.root.clone(), NO_LISTING)
+        let current = Self::with_root_files(Arc::clone(&self.storage), self.root.clone(), NO_LISTING)?;
+        Ok(Self { is_held: self.is_held && current.is_held, ..current })
+    }
+
+    /// This view for the holder of the directory's lock. No broker can be running, so nothing excuses a loss.
+    pub(crate) fn under_own_lock(&self) -> Self {
+        Self { is_held: false, ..self.clone() }
     }
 
     /// The same log directory and partitions, with its checkpoints read from another storage, such as an overlay with

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::log_dir::{Lengths, LogDir, PartitionDir};
+use super::own_lock::locked_view;
 use super::segments::{end_of, is_contiguous};
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
@@ -65,6 +66,11 @@ impl LogDir {
     /// # Errors
     /// As [`listing`](Self::listing).
     pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
+        if let Some(locked) = locked_view(partition) {
+            // The files cannot change under the manager's lock, so they need no second check.
+            return locked.find_missing(partition);
+        }
+
         let mut found = self.find_missing(partition);
         for pause_ms in RECHECK_PAUSES_MS {
             if found.as_ref().is_ok_and(Vec::is_empty) {
@@ -81,6 +87,9 @@ impl LogDir {
     }
 
     /// Fails if [`missing_records`](Self::missing_records) finds a loss.
+    ///
+    /// A middle segment that was lost with its indexes leaves only an offset gap. That is not reported where compaction
+    /// could have left it: beside a running broker, beside `.deleted` or `.swap` files, or in a compacted range.
     ///
     /// # Errors
     /// [`Error::MissingRecords`], or as [`listing`](Self::listing).
@@ -124,9 +133,24 @@ impl LogDir {
         evidence.check(&SegmentEnds::new(self, &log, &[]), unchecked_end, may_have_gaps).map(most_certain)
     }
 
+    /// As [`missing_records`](Self::missing_records), but no offset gap counts as evidence. It is for a caller that
+    /// holds the lock, and checks the size of the sealed segments itself.
+    pub(crate) fn missing_apart_from_gaps(
+        &self,
+        partition: &PartitionDir,
+    ) -> Result<Option<MissingRecords>, Error> {
+        let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
+        self.check_against(&Evidence { compacting_below: Offset(i64::MAX), ..evidence }).map(most_certain)
+    }
+
     fn find_missing(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         // Read first, so that concurrent appends cannot put the evidence ahead of the log.
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
+        self.check_against(&evidence)
+    }
+
+    fn check_against(&self, evidence: &Evidence<'_>) -> Result<Vec<MissingRecords>, Error> {
+        let partition = evidence.partition;
         let log = self.pin_with(partition, self.is_held(), Lengths::OfLogs)?.snapshot;
         let ends = SegmentEnds::new(self, &log, &[]);
         let end = ends.before(log.segments.len())?;

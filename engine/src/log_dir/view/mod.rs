@@ -2,7 +2,7 @@
 //!
 //! Start with `log_dir`, which lists partitions with the help of `segments`, `pinned_log` and `foreign_directories`.
 //! `log_copy` opens a log for reading, `completion` looks up its markers, `missing_segments` detects lost records, and
-//! `cluster` chooses among replicas.
+//! `cluster` chooses among replicas. `own_lock` keeps a manager from taking itself for a running broker.
 
 mod cluster;
 mod completion;
@@ -10,6 +10,7 @@ mod foreign_directories;
 mod log_copy;
 mod log_dir;
 mod missing_segments;
+mod own_lock;
 mod pinned_log;
 mod segments;
 
@@ -20,5 +21,6 @@ pub use log_copy::LogCopy;
 pub(crate) use log_dir::Lengths;
 pub use log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
 pub(crate) use log_dir::{lock_root, refuse_symlink};
+pub(super) use own_lock::with_locked_view;
 pub use pinned_log::PinnedLog;
 pub(super) use segments::end_of;

@@ -188,8 +188,6 @@ fn attempt(
     let mut file = ConfigFile::read(&*options.storage, path)?;
     let mut settings = parse_settings(&file, options)?;
 
-    // List the directory before locking it. With our own lock on it, it would look like a running broker's, which is
-    // checked less strictly.
     let unlocked = LogDir::open(Arc::clone(&options.storage), path).ok();
     reserve_descriptors_for(unlocked.as_ref().map_or(0, |dir| dir.partitions().len()), &settings);
 
@@ -202,8 +200,7 @@ fn attempt(
         if !file.is_stored(&**dir.storage(), dir.root())? {
             return Err(Error::HeldByBroker { path: path.to_owned() });
         }
-        let unlocked = unlocked.as_ref().unwrap_or(dir);
-        prepared = prepare(dir, unlocked, options, &settings, &file, phases)?;
+        prepared = prepare(dir, options, &settings, &file, phases)?;
         has_repaired_settings = !file.is_stored(&**dir.storage(), dir.root())?;
         if has_repaired_settings {
             // The error only stops this attempt, and no caller sees it.
@@ -364,10 +361,9 @@ struct Prepared {
 }
 
 /// Checks the directory, and fails if it must be refused. If it passes, completes its logs from the journal, and
-/// removes what interrupted topic changes have left. `unlocked` is `dir` as it was seen before it was locked.
+/// removes what interrupted topic changes have left.
 fn prepare(
     dir: &LogDir,
-    unlocked: &LogDir,
     options: &StoreOptions,
     settings: &Settings,
     file: &ConfigFile,
@@ -394,9 +390,9 @@ fn prepare(
     let repairs = plan.repair_reasons();
 
     // The checks see the small files as they will be after their repair.
-    let repaired = plan.repaired(unlocked)?;
-    let unlocked = repaired.as_ref().unwrap_or(unlocked);
-    let unused_from = match check_directory(unlocked, options, file, &interrupted, &mut plan, threads) {
+    let locked = dir.under_own_lock();
+    let repaired = plan.repaired(&locked)?.unwrap_or(locked);
+    let unused_from = match check_directory(&repaired, options, file, &interrupted, &mut plan, threads) {
         Ok(unused_from) => Some(unused_from),
         // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
@@ -449,7 +445,12 @@ fn check_directory(
 
     let partitions = interrupted.remaining(dir);
     let check_partition = |partition: &PartitionDir| {
-        match dir.missing_records(partition) {
+        let mut found = dir.missing_records(partition);
+        if matches!(found, Ok(Some(_))) && plan.lists(&partition.topic_partition) {
+            // The journal reveals a lost segment by its size. A gap that it does not mind was accepted earlier.
+            found = dir.missing_apart_from_gaps(partition);
+        }
+        match found {
             Ok(Some(missing)) if !missing.may_be_unflushed => Err(Error::MissingRecords(Box::new(missing))),
             // Recovery overwrites the evidence of a loss, so an error that may not recur must not skip this check.
             Err(error @ Error::Io { .. }) => Err(error),

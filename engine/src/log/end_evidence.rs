@@ -1,0 +1,102 @@
+//! Keeps a truncation from looking like a loss.
+//!
+//! The recovery point, the high watermark, the producer snapshots and the leader epochs all show how far a log has
+//! reached. [`LogDir::check_complete`](crate::log_dir::LogDir::check_complete) refuses a log whose batches end earlier.
+//! So a truncation lowers this evidence before it removes a record.
+
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use super::compaction_marker::marker_path;
+use super::log::Log;
+use super::state_files::{list_snapshots, remove_snapshot};
+use super::writer::Writer;
+use crate::error::Error;
+use crate::segment::segment::Segment;
+use crate::types::Offset;
+
+impl Log {
+    /// Durably lowers the evidence before a truncation to `offset`. `data_end` is the lowest offset at which the
+    /// batches can end after a crash. The caller must set `Core::truncated_gap` once the records are gone.
+    pub(super) fn lower_end_evidence(
+        &self,
+        writer: &mut Writer,
+        offset: Offset,
+        data_end: Offset,
+    ) -> Result<(), Error> {
+        // After a crash, recovery must rebuild the epochs and snapshots of the records that are still there. It does so
+        // only from the stored recovery point on, which a log without an owner cannot lower.
+        let owner = self.core.owner.lock().clone();
+        let Some(owner) = owner else { return Ok(()) };
+
+        // This keeps a concurrent checkpoint from storing the old offsets again.
+        *self.core.truncated_gap.lock() = data_end..Offset(i64::MAX);
+        owner.lower_recovery_point(self.topic_partition(), data_end)?;
+        owner.lower_high_watermark(self.topic_partition(), data_end)?;
+
+        let storage = &*self.core.storage;
+        let mut snapshots = list_snapshots(storage, &writer.directory)?;
+        snapshots.retain(|snapshot| *snapshot > data_end);
+        for snapshot in snapshots.iter().rev() {
+            remove_snapshot(storage, &writer.directory, *snapshot)?;
+        }
+        if !snapshots.is_empty() {
+            storage.sync(&writer.directory)?;
+        }
+
+        let has_dropped_epoch = writer.epochs.truncate_from_end(offset.min(data_end.next()));
+        if has_dropped_epoch || writer.are_epochs_dirty {
+            writer.write_epochs(storage)?;
+        }
+        Ok(())
+    }
+
+    /// Durably creates a [compaction marker](super::compaction_marker), so that no offset gap below `offset` counts as
+    /// a lost segment. Returns its path. A marker of the cleaner is left alone, because its pass may still be running.
+    pub(super) fn explain_gaps_below(&self, writer: &Writer, offset: Offset) -> Result<PathBuf, Error> {
+        let path = marker_path(&writer.directory, offset);
+        if let Err(error) = self.directory_storage().create_file(&path)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(Error::io("create", path)(error));
+        }
+        self.core.storage.sync(&writer.directory)?;
+        Ok(path)
+    }
+
+    /// The recovery point and the high watermark for the checkpoint files. Neither claims a truncated record.
+    pub(crate) fn offsets_to_checkpoint(&self) -> (Offset, Offset) {
+        // Read the gap first. Otherwise a truncation could finish in between, and its gap would miss the old offsets.
+        let gap = self.core.truncated_gap.lock().clone();
+        (before_gap(&gap, self.recovery_point()), before_gap(&gap, self.high_watermark()))
+    }
+
+    /// The offset for a producer snapshot of the state at `end`. One after the last batch would look like a loss.
+    pub(super) fn snapshot_offset(&self, end: Offset) -> Offset {
+        let has_owner = self.core.owner.lock().is_some();
+        if has_owner { before_gap(&self.core.truncated_gap.lock(), end) } else { end }
+    }
+}
+
+/// Moves an end offset that is in `gap`, or at its end, to the gap's start. The same records are below both.
+fn before_gap(gap: &Range<Offset>, end: Offset) -> Offset {
+    if end <= gap.end { end.min(gap.start) } else { end }
+}
+
+/// The offset at which the batches of `segment` will end after a truncation to `offset`. It is below `offset` if that
+/// is inside a batch or after an offset gap.
+pub(super) fn data_end_after_truncation(segment: &Segment, offset: Offset) -> Result<Offset, Error> {
+    // A binary search, whose first probe settles the usual case of a batch that ends just before `offset`.
+    let mut lowest = segment.base_offset();
+    let mut highest = offset;
+    let mut probe = Offset(offset.0 - 1);
+    while lowest < highest {
+        match segment.find(probe)? {
+            Some(kept) if kept.last_offset < offset => lowest = kept.last_offset.next(),
+            _ => highest = probe,
+        }
+        probe = Offset(lowest.0.midpoint(highest.0));
+    }
+    Ok(lowest)
+}

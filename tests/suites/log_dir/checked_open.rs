@@ -1,0 +1,269 @@
+//! The check for lost segments at an open: it refuses a log that has lost records, and no log that was only truncated.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use redrive::internals::{RecoverOptions, recover_store};
+use redrive::io::{FileSystem, Storage};
+use redrive::log::Log;
+use redrive::log_dir::{LogDir, LogManager, PartitionDir};
+use redrive::{Durability, Error, Offset, Store};
+use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
+use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range};
+use redrive_tests::scale::scaled;
+use tempfile::TempDir;
+
+use super::support::{LOG_DIR, config, create, open, partition};
+use crate::support::open_options;
+
+const NO_BROKER_EPOCH: i64 = -1;
+const RECORDS_PER_BATCH: i64 = 10;
+
+fn file_system() -> Arc<dyn Storage> {
+    Arc::new(FileSystem)
+}
+
+/// Writes a closed log of 80 records, in segments at 0, 20, 40 and 60. Batch number `n` has leader epoch `n`.
+fn write_log(storage: &Arc<dyn Storage>, path: &Path) {
+    let (manager, _) = open(storage, path).unwrap();
+    let log = create(&manager, 0);
+    for epoch in 0..8 {
+        if [2, 4, 6].contains(&epoch) {
+            log.roll(NOW).unwrap();
+        }
+        lead_at(&log, &range(0, RECORDS_PER_BATCH - 1), epoch, NOW).unwrap().unwrap();
+    }
+    log.update_high_watermark(Offset(80)).unwrap();
+    manager.close(NO_BROKER_EPOCH).unwrap();
+}
+
+fn remove_segment(storage: &dyn Storage, path: &Path, base_offset: i64) {
+    let segment = path.join("t-0").join(log_name(base_offset));
+    for extension in ["log", "index", "timeindex"] {
+        storage.remove_file(&segment.with_extension(extension)).unwrap();
+    }
+}
+
+/// A directory whose log lacks the offsets from 20 up to 40.
+fn without_middle_segment() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&file_system(), dir.path());
+    remove_segment(&FileSystem, dir.path(), 20);
+    dir
+}
+
+fn open_with_check(
+    storage: &Arc<dyn Storage>,
+    path: &Path,
+    check: &(dyn Fn(&PartitionDir) -> Result<(), Error> + Sync),
+) -> LogManager {
+    LogManager::open_checked(Arc::clone(storage), path, &open_options(1, NOW, &config), check).unwrap().0
+}
+
+/// Opens a directory as the documentation of `LogManager` shows.
+fn open_checked(storage: &Arc<dyn Storage>, path: &Path) -> LogManager {
+    let found = LogDir::open_or_create(Arc::clone(storage), path).unwrap();
+    open_with_check(storage, path, &|log| found.check_complete(log))
+}
+
+#[track_caller]
+fn assert_refused(manager: &LogManager, lost: std::ops::Range<i64>) {
+    let Some(Error::MissingRecords(missing)) = manager.failed().get(&partition(0)) else {
+        panic!("the loss was not reported: {:?}", manager.failed());
+    };
+    assert_eq!(missing.offsets, Offset(lost.start)..Offset(lost.end));
+    assert!(manager.log(&partition(0)).is_none());
+}
+
+#[test]
+fn a_missing_or_empty_directory_opens_with_the_check() {
+    let dir = tempfile::tempdir().unwrap();
+    // An empty directory with such a name could be taken for a partition.
+    std::fs::create_dir(dir.path().join("logs-1")).unwrap();
+
+    for name in ["missing", "logs-1"] {
+        let manager = open_checked(&file_system(), &dir.path().join(name));
+        assert!(manager.failed().is_empty());
+        assert_eq!(create(&manager, 0).log_end_offset(), Offset(0));
+    }
+}
+
+#[test]
+fn a_lost_middle_segment_is_refused_at_every_open() {
+    let dir = without_middle_segment();
+
+    let first = open_checked(&file_system(), dir.path());
+    assert_refused(&first, 20..40);
+    first.close(NO_BROKER_EPOCH).unwrap();
+
+    let after_close = open_checked(&file_system(), dir.path());
+    assert_refused(&after_close, 20..40);
+    drop(after_close);
+
+    let after_crash = open_checked(&file_system(), dir.path());
+    assert_refused(&after_crash, 20..40);
+}
+
+#[test]
+fn a_check_that_lists_the_directory_under_the_managers_lock_finds_a_lost_middle_segment() {
+    let dir = without_middle_segment();
+
+    let check = |log: &PartitionDir| LogDir::open(file_system(), dir.path())?.check_complete(log);
+
+    assert_refused(&open_with_check(&file_system(), dir.path(), &check), 20..40);
+}
+
+#[test]
+fn a_listing_from_before_the_previous_owner_closed_finds_a_lost_middle_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&file_system(), dir.path());
+    let previous = open_checked(&file_system(), dir.path());
+    let found = LogDir::open(file_system(), dir.path()).unwrap();
+    previous.close(NO_BROKER_EPOCH).unwrap();
+    remove_segment(&FileSystem, dir.path(), 20);
+
+    let manager = open_with_check(&file_system(), dir.path(), &|log| found.check_complete(log));
+
+    assert_refused(&manager, 20..40);
+}
+
+#[test]
+fn a_lock_that_is_taken_after_the_listing_hides_no_loss() {
+    let dir = without_middle_segment();
+    let found = LogDir::open(file_system(), dir.path()).unwrap();
+    let _lock = FileSystem.lock_file(&dir.path().join(".lock")).unwrap();
+
+    let losses = found.all_missing_records(&found.partitions()[0]).unwrap();
+
+    assert_eq!(losses.len(), 1);
+    assert_eq!(losses[0].offsets, Offset(20)..Offset(40));
+}
+
+#[test]
+fn a_store_refuses_a_lost_middle_segment_without_a_journal_until_the_loss_is_accepted_once() {
+    for options in [Store::options(), Store::options().durability(Durability::PageCache)] {
+        let dir = without_middle_segment();
+
+        let error = options.clone().open(&dir).map(drop).unwrap_err().to_string();
+        assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
+
+        options.clone().accept_data_loss().open(&dir).unwrap().close().unwrap();
+        // The compaction of any log writes this file, which makes a gap in an uncompacted log count as a loss.
+        std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
+        options.open(&dir).unwrap().close().unwrap();
+    }
+}
+
+#[test]
+fn a_salvage_without_a_journal_reports_a_lost_middle_segment() {
+    let dir = without_middle_segment();
+    let options = RecoverOptions { accepts_loss: true, ..RecoverOptions::default() };
+
+    let (_, report) = recover_store(&file_system(), dir.path(), &options).unwrap();
+
+    assert_eq!(report.logs[&partition(0)].lost_offsets.len(), 1);
+    Store::open(&dir).unwrap().close().unwrap();
+}
+
+/// Fails each storage operation of `truncate` in turn. The log must then pass the check, and have the records below
+/// `kept_below`. Every remaining batch must still have its leader epoch.
+fn sweep_truncation(kept_below: i64, truncate: impl Fn(&Log) -> Result<(), Error>) {
+    let path = Path::new(LOG_DIR);
+    let mut faults = 0;
+    Sweep::of(&[KILL, POWER_LOSS, IO_ERROR]).seeds(scaled(1, 8)).until_unreached(|case| {
+        let disk = disk_with(LOG_DIR, case.seed);
+        let storage: Arc<dyn Storage> = Arc::new(disk.clone());
+        write_log(&storage, path);
+        let manager = open_checked(&storage, path);
+
+        let fault = case.inject(&disk);
+        let result = truncate(&manager.log(&partition(0)).unwrap());
+        let is_reached = fault.is_reached();
+        assert!(is_reached || result.is_ok(), "{result:?}");
+        // If the disk still works, a periodic checkpoint must not bring the old offsets back.
+        let _ = manager.checkpoint();
+        drop(manager);
+        case.end(&disk);
+
+        // The second open sees what the recovery has left.
+        for _ in 0..2 {
+            let manager = open_checked(&storage, path);
+            assert!(manager.failed().is_empty(), "{:?}", manager.failed());
+            let log = manager.log(&partition(0)).unwrap();
+            let batches = bounds(&log);
+            let kept = batches.iter().filter(|(_, last)| *last < kept_below).count();
+            assert_eq!(kept as i64 * RECORDS_PER_BATCH, kept_below);
+            for (first, _) in batches {
+                let epoch = log.leader_epochs().epoch_for_offset(Offset(first));
+                assert_eq!(epoch, Some((first / RECORDS_PER_BATCH) as i32));
+            }
+            manager.close(NO_BROKER_EPOCH).unwrap();
+        }
+
+        faults += usize::from(is_reached);
+        is_reached
+    });
+    assert!(faults >= 30, "only {faults} faults");
+}
+
+#[test]
+fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_truncation() {
+    // In the active segment, in a sealed one, at a segment's start, and of every record.
+    for offset in [70, 30, 20, 0] {
+        sweep_truncation(offset, |log| log.truncate_to(Offset(offset), NOW).map(drop));
+    }
+}
+
+#[test]
+fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_truncation_inside_a_batch() {
+    sweep_truncation(30, |log| log.truncate_to(Offset(35), NOW).map(drop));
+}
+
+#[test]
+fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_full_truncation() {
+    // At the log's start, inside it, at its end, and after it.
+    for offset in [0, 30, 80, 200] {
+        sweep_truncation(0, |log| log.truncate_fully_and_start_at(Offset(offset), None, NOW));
+    }
+}
+
+#[test]
+fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_truncation_near_its_raised_start() {
+    // Below the first segment, and inside the batch that holds the log start offset.
+    for offset in [10, 27] {
+        sweep_truncation(0, |log| {
+            log.increment_log_start_offset(Offset(25))?;
+            log.delete_segments_below_start(NOW)?;
+            log.truncate_to(Offset(offset), NOW).map(drop)
+        });
+    }
+}
+
+#[test]
+fn a_log_that_is_closed_after_a_truncation_inside_a_batch_passes_the_check() {
+    let storage: Arc<dyn Storage> = Arc::new(disk_with(LOG_DIR, 0));
+    let path = Path::new(LOG_DIR);
+    write_log(&storage, path);
+
+    let manager = open_checked(&storage, path);
+    manager.log(&partition(0)).unwrap().truncate_to(Offset(35), NOW).unwrap();
+    manager.close(NO_BROKER_EPOCH).unwrap();
+
+    let manager = open_checked(&storage, path);
+    assert!(manager.failed().is_empty(), "{:?}", manager.failed());
+    assert_eq!(bounds(&manager.log(&partition(0)).unwrap()), [(0, 9), (10, 19), (20, 29)]);
+}
+
+#[test]
+fn a_segment_that_is_lost_after_a_truncation_and_a_crash_is_still_refused() {
+    let storage: Arc<dyn Storage> = Arc::new(disk_with(LOG_DIR, 0));
+    let path = Path::new(LOG_DIR);
+    write_log(&storage, path);
+
+    let manager = open_checked(&storage, path);
+    manager.log(&partition(0)).unwrap().truncate_to(Offset(50), NOW).unwrap();
+    drop(manager);
+    remove_segment(&*storage, path, 40);
+
+    assert_refused(&open_checked(&storage, path), 40..50);
+}
