@@ -105,6 +105,23 @@ fn a_lost_middle_segment_is_refused_at_every_open() {
 }
 
 #[test]
+fn files_that_retention_has_left_hide_no_lost_middle_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&file_system(), dir.path());
+    let manager = open_checked(&file_system(), dir.path());
+    let log = manager.log(&partition(0)).unwrap();
+    log.increment_log_start_offset(Offset(20)).unwrap();
+    log.delete_segments_below_start(NOW).unwrap();
+    drop(log);
+    manager.close(NO_BROKER_EPOCH).unwrap();
+    assert!(dir.path().join("t-0").join(log_name(0) + ".deleted").exists());
+
+    remove_segment(&FileSystem, dir.path(), 40);
+
+    assert_refused(&open_checked(&file_system(), dir.path()), 40..60);
+}
+
+#[test]
 fn a_check_that_lists_the_directory_under_the_managers_lock_finds_a_lost_middle_segment() {
     let dir = without_middle_segment();
 
@@ -193,9 +210,9 @@ fn sweep_truncation(kept_below: i64, truncate: impl Fn(&Log) -> Result<(), Error
             let batches = bounds(&log);
             let kept = batches.iter().filter(|(_, last)| *last < kept_below).count();
             assert_eq!(kept as i64 * RECORDS_PER_BATCH, kept_below);
-            for (first, _) in batches {
-                let epoch = log.leader_epochs().epoch_for_offset(Offset(first));
-                assert_eq!(epoch, Some((first / RECORDS_PER_BATCH) as i32));
+            for (_, last) in batches {
+                let epoch = log.leader_epochs().epoch_for_offset(Offset(last));
+                assert_eq!(epoch, Some((last / RECORDS_PER_BATCH) as i32));
             }
             manager.close(NO_BROKER_EPOCH).unwrap();
         }

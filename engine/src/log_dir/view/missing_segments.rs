@@ -89,7 +89,7 @@ impl LogDir {
     /// Fails if [`missing_records`](Self::missing_records) finds a loss.
     ///
     /// A middle segment that was lost with its indexes leaves only an offset gap. That is not reported where compaction
-    /// could have left it: beside a running broker, beside `.deleted` or `.swap` files, or in a compacted range.
+    /// could have left it: beside a running broker, beside the files of a recent pass, or in a compacted range.
     ///
     /// # Errors
     /// [`Error::MissingRecords`], or as [`listing`](Self::listing).
@@ -313,8 +313,18 @@ impl<'a> Evidence<'a> {
     fn orphan_index(&self, ends: &SegmentEnds<'_>) -> Result<Option<MissingRecords>, Error> {
         let log = ends.log;
         // A `.log` file counts even if it is named `.deleted` or `.swap`, because a segment's files are renamed one at
-        // a time, and the index may still have its old name.
-        let log_files = self.files.iter().filter(|name| name.kind == SegmentFileKind::Log);
+        // a time, and the index may still have its old name. But if a closed log has an index under both names, the
+        // `.deleted` files are an older version of the segment, which compaction has replaced.
+        let is_replaced = |log_file: &SegmentFileName| {
+            let old_index = SegmentFileName { kind: SegmentFileKind::TimeIndex, ..*log_file };
+            let new_index = SegmentFileName { state: SegmentFileState::Live, ..old_index };
+            log_file.state == SegmentFileState::Deleted
+                && log.recovery.clean_shutdown
+                && self.files.contains(&old_index)
+                && self.files.contains(&new_index)
+        };
+        let log_files =
+            self.files.iter().filter(|name| name.kind == SegmentFileKind::Log && !is_replaced(name));
         let base_offsets: BTreeSet<Offset> = log_files.map(|name| name.offset).cold_collect();
         let deleted_below = self.deleted_below(log);
 
@@ -463,14 +473,19 @@ impl<'a> Evidence<'a> {
     /// Finds a lost segment in the middle of the log, by checking for an offset gap before each segment, starting at
     /// segment number `first`. Only the dirty range counts, because compaction explains any gap below it.
     fn lost_middle(&self, ends: &SegmentEnds<'_>, first: usize) -> Result<Option<MissingRecords>, Error> {
-        // During a compaction pass, the cleaner checkpoint does not tell where the dirty range starts.
-        let may_be_compacting =
-            self.dir.is_held() || self.files.iter().any(|name| name.state != SegmentFileState::Live);
-        if may_be_compacting {
+        // During a compaction pass, the cleaner checkpoint does not tell where the dirty range starts. Deleted files
+        // before the first segment are from retention, and show no such pass.
+        let log = ends.log;
+        let first_base = log.segments.first().map(|segment| segment.base_offset);
+        let may_be_from_pass = |name: &SegmentFileName| match name.state {
+            SegmentFileState::Live => false,
+            SegmentFileState::Deleted => Some(name.offset) >= first_base,
+            _ => true,
+        };
+        if self.dir.is_held() || self.files.iter().any(may_be_from_pass) {
             return Ok(None);
         }
 
-        let log = ends.log;
         let first_dirty = self.dir.cleaner_offsets.get(&log.topic_partition).unwrap_or_default();
         let explained_below = first_dirty.max(self.compacting_below).max(log.log_start_offset());
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
