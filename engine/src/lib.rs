@@ -5,11 +5,33 @@
 //!
 //! | part | entry point |
 //! |---|---|
-//! | zero-copy segment store | [`log::Log`]; [`fetch`](log::Log::fetch) returns a [`Region`] of the mapped file |
+//! | zero-copy segment store | [`Log::fetch`](log::Log::fetch), which returns a [`Region`] of the mapped file |
 //! | background compaction | [`compaction::LogCleaner`] |
 //! | parallel replay of the coordinators' maps | [`replay()`] |
 //! | fast marker appends | [`Log::append_markers`](log::Log::append_markers) |
-//! | `read_committed` | [`Topic::read_committed`], or [`Fetch::records`] |
+//! | `read_committed` | [`Log::fetch`](log::Log::fetch) with [`Isolation::ReadCommitted`], then [`Fetch::records`] |
+//!
+//! All five work on the directory of one [`LogManager`](log_dir::LogManager), as [the program below](#use-all-five-parts) shows.
+//!
+//! # One call for each task
+//!
+//! Choose a column, and stay in it. The logs of a [`Store`] refuse the writes of the last column.
+//!
+//! | task | an application | a broker | bare logs |
+//! |---|---|---|---|
+//! | open a directory | [`Store::open`] | [`StoreOptions::keep_open_transactions`], then [`Store::broker`] | [`LogManager::open_checked`](log_dir::LogManager::open_checked) |
+//! | append | [`Transaction::send`] | [`Broker::produce`] | [`Log::append_as_leader`](log::Log::append_as_leader) |
+//! | add partitions to a transaction | automatic | [`Broker::add_partitions_to_txn`] | your [`coordinator`] |
+//! | end a transaction | [`Transaction::commit`] | [`Broker::end_transaction`] | your [`coordinator`] |
+//! | write markers | automatic | [`Broker::write_markers`], for another broker's coordinator | [`Log::append_markers`](log::Log::append_markers) |
+//! | read | [`Topic::read_committed`] | [`Broker::fetch`] | [`Log::fetch`](log::Log::fetch) |
+//! | compact | automatic | automatic | [`LogCleaner::start`](compaction::LogCleaner::start) |
+//! | load the coordinator's state | automatic | automatic | [`replay()`] |
+//! | name an offset | `i64` | `i64`, as in the request | [`Offset`] |
+//! | name an isolation level | always `read_committed` | `i8`, as in the request | [`Isolation`] |
+//! | handle an error | [`StoreError`], the default of [`Result`] | [`StoreError::error_code_for`] | [`Error`], or [`log::AppendError`] for a write |
+//!
+//! A call for several partitions or markers has a result for each, and its own `Ok` does not mean that all have succeeded.
 //!
 //! # Replay a log directory
 //!
@@ -67,6 +89,14 @@
 //!
 //! Two programs in the repository serve the other uses: `redrive profile` explains the load windows of Apache Kafka, and `bench` is the
 //! benchmark suite.
+//!
+//! # Use all five parts
+//!
+//! This is `examples/log.rs`. It needs the `tempfile` crate only for its default directory.
+//!
+//! ```no_run
+#![doc = include_str!("../examples/log.rs")]
+//! ```
 //!
 //! # Cargo features
 //!

@@ -25,6 +25,48 @@ use crate::types::TopicPartition;
 ///
 /// After each pass or idle check, the cleaner applies retention to compacted logs. The caller applies it to all other
 /// logs.
+///
+/// It compacts only logs whose [cleanup policy](crate::log::LogConfig::cleanup_policy) includes `compact`, and only their
+/// sealed segments below the last stable offset. An idle cleaner looks for work every
+/// [15 seconds](LogCleanerConfig::backoff_ms). A failed pass shows in the [`metrics`](Self::metrics).
+///
+/// ```
+/// use redrive::compaction::{LogCleaner, LogCleanerConfig};
+/// use redrive::log::{CleanupPolicy, LeaderRequest, LogConfig};
+/// use redrive::{Clock, Isolation, NewRecord, Offset, SystemClock, TopicPartition, batch::BatchBuilder};
+/// use std::{sync::Arc, time::Duration};
+///
+/// # use redrive::{io::FileSystem, log_dir::{LogManager, OpenOptions}};
+/// # let dir = tempfile::tempdir()?;
+/// # let now_ms = SystemClock.now_ms();
+/// # let threads = std::num::NonZero::<usize>::MIN;
+/// # let options = OpenOptions { threads, config: &|_| LogConfig::default(), may_reset: false, now_ms, progress: None };
+/// # let (manager, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options)?;
+/// let stock = TopicPartition::new("stock", 0);
+/// let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
+/// let log = manager.create(&stock, None, config, now_ms)?;
+/// for value in [b"12", b"11"] {
+///     let record = NewRecord { timestamp: now_ms, key: Some(b"apples"), value: Some(value), headers: &[] };
+///     let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
+///     log.append_as_leader(&mut batch, &LeaderRequest::new(0, now_ms))?.ok_or("no whole batch")?;
+/// }
+/// log.update_high_watermark(log.log_end_offset())?;
+/// log.roll(now_ms)?;
+///
+/// let manager = Arc::new(manager);
+/// let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], LogCleanerConfig::default(), || SystemClock.now_ms())?;
+/// while manager.cleaner_offset(&stock).is_none() {
+///     assert!(cleaner.metrics().uncleanable.is_empty());
+///     std::thread::sleep(Duration::from_millis(10));
+/// }
+/// let mut records = log.records(Offset(0), Isolation::ReadCommitted);
+/// assert_eq!(records.next()?.and_then(|record| record.value), Some(&b"11"[..]));
+///
+/// // `close` needs the manager itself, and `stop` drops the cleaner's reference to it.
+/// cleaner.stop();
+/// Arc::into_inner(manager).ok_or("the manager is still shared")?.close(-1)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct LogCleaner {
     shared: Arc<CleanerShared>,
 }
@@ -132,6 +174,7 @@ impl LogCleaner {
 
     /// Compacts the next eligible log on this thread, and returns its partition and result, or `None` if there is none.
     /// Do not reuse `cleaner` after [`Error::Panicked`].
+    #[must_use = "the pass may have failed"]
     pub fn clean_next(
         &self,
         cleaner: &mut Cleaner,

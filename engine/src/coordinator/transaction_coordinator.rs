@@ -143,6 +143,7 @@ impl fmt::Debug for TransactionCoordinator {
 
 /// The result of ListTransactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use = "the listing may be incomplete; check `missing`"]
 pub struct Listing {
     /// The matching transactions, sorted by id.
     pub transactions: Vec<ListedTransaction>,

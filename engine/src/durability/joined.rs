@@ -26,6 +26,7 @@ impl FromIterator<Ticket> for JoinedTicket {
 impl JoinedTicket {
     /// Returns the first failure as soon as there is one, success once all tickets are complete, and otherwise
     /// `None`.
+    #[must_use = "an append may have failed, or may not be durable yet"]
     pub fn status(&self) -> Option<Result<(), NotDurable>> {
         let mut is_done = true;
         for ticket in &self.tickets {

@@ -73,6 +73,7 @@ impl Ticket {
     }
 
     /// The result, or `None` while the ticket is pending. Cost: one atomic load once the append is durable.
+    #[must_use = "the append may have failed, or may not be durable yet"]
     pub fn status(&self) -> Option<Result<(), NotDurable>> {
         self.progress.as_ref().map_or(Some(Ok(())), |progress| progress.status(self.offset))
     }
@@ -88,6 +89,7 @@ impl Ticket {
     }
 
     /// Like [`wait`](Self::wait), but returns `None` after `timeout`.
+    #[must_use = "the append may have failed, or may not be durable yet"]
     pub fn wait_timeout(&self, timeout: Duration) -> Option<Result<(), NotDurable>> {
         self.wait_until(Instant::now().checked_add(timeout))
     }

@@ -32,6 +32,7 @@ const TIMEOUT_MS_MAX: i64 = 900_000;
 /// The result of checking coordinator state against the data partitions.
 #[derive(Debug, Default)]
 #[non_exhaustive]
+#[must_use = "inconsistencies are reported here, not as an error"]
 pub struct CrossCheck {
     /// Sorted by partition and offset, at most 20 of a kind per partition.
     pub findings: Vec<Inconsistency>,

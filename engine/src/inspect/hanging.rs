@@ -25,6 +25,7 @@ const TWO_PHASE_TIMEOUT_MS: i32 = i32::MAX;
 /// The result of [`Inspector::open_transactions`].
 #[derive(Debug, Default)]
 #[non_exhaustive]
+#[must_use = "a partition may have been refused; check `refused`"]
 pub struct OpenTransactions {
     /// Sorted by partition and first offset.
     pub transactions: Vec<Diagnosis>,

@@ -62,6 +62,74 @@ impl Log {
     /// Fetches from one segment, starting at the first batch that ends at or after `offset`. Stops at the high
     /// watermark, or at the last stable offset for `ReadCommitted`.
     ///
+    /// The bytes are a [`Region`] of the mapped segment, not a copy. **An append does not raise the high watermark,** so
+    /// a fetch is empty until you call [`update_high_watermark`](Self::update_high_watermark).
+    ///
+    /// ```
+    /// use redrive::{FetchLimits, Isolation, NewRecord, Offset, batch::BatchBuilder, log::LeaderRequest};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
+    /// # let name = redrive::TopicPartition::new("orders", 0);
+    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
+    /// # let leader_epoch = 0;
+    /// # let now_ms = 1_700_000_000_000;
+    /// let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
+    /// let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
+    /// log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
+    /// log.update_high_watermark(log.log_end_offset())?;
+    ///
+    /// let fetched = log.fetch(Offset(0), &FetchLimits::default(), Isolation::ReadUncommitted)?;
+    /// assert_eq!(fetched.bytes[..], batch[..]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// With [`Isolation::ReadCommitted`], the bytes still include aborted batches and markers, as in Kafka.
+    /// [`Fetch::records`] skips them. Continue at its `next_offset`, because a fetch can have no visible record:
+    ///
+    /// ```
+    /// use redrive::{FetchLimits, Isolation, Offset};
+    ///
+    /// # use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+    /// # use redrive::log::{LeaderRequest, MarkerRequest};
+    /// # use redrive::ProducerId;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
+    /// # let name = redrive::TopicPartition::new("orders", 0);
+    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
+    /// # let leader_epoch = 0;
+    /// # let now_ms = 1_700_000_000_000;
+    /// # let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
+    /// # let mut batch = BatchBuilder::new(Offset(0)).producer(ProducerId(7), 0, 0).transactional().push(&record)?.build()?;
+    /// # log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
+    /// # let end = EndTransactionMarker { committed: false, coordinator_epoch: 0 };
+    /// # let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 1, end };
+    /// # let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 2 }], leader_epoch, now_ms)?;
+    /// # for result in appended.results {
+    /// #     result?; // A rejected marker leaves its transaction open.
+    /// # }
+    /// # log.roll(now_ms)?;
+    /// # let mut batch = BatchBuilder::new(Offset(0)).push(&record)?.build()?;
+    /// # log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
+    /// # log.update_high_watermark(log.log_end_offset())?;
+    /// // The log has an aborted record, its marker, and a visible record in the next segment.
+    /// let mut visible = Vec::new();
+    /// let mut next = log.log_start_offset();
+    /// while next < log.last_stable_offset() {
+    ///     let fetched = log.fetch(next, &FetchLimits::default(), Isolation::ReadCommitted)?;
+    ///     if fetched.bytes.is_empty() {
+    ///         break; // Compaction has removed the rest.
+    ///     }
+    ///     let mut records = fetched.records();
+    ///     while let Some(record) = records.next()? {
+    ///         visible.push(record.offset);
+    ///     }
+    ///     next = records.next_offset();
+    /// }
+    /// assert_eq!(visible, [Offset(2)]);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
     /// Cost: that of [`read`](Self::read). `ReadCommitted` also searches the transaction indexes of this segment and
     /// later ones, until an entry shows that all fetched transactions were decided.
     ///

@@ -23,6 +23,7 @@ pub struct MarkerRequest {
 
 /// The result of appending markers.
 #[derive(Debug)]
+#[must_use = "a rejected marker leaves its transaction open; check `results`"]
 pub struct MarkersAppended {
     /// For each marker, in order, its offset or why it was rejected.
     pub results: Vec<Result<Offset, ProducerRejection>>,
@@ -70,6 +71,38 @@ impl Log {
     /// Appends the markers that pass validation (KIP-98, KIP-1228), as the leader. A marker that ends no transaction
     /// is still written, so a retry gets the same answer. Markers of different producers share a write, and those of
     /// one producer are written in order.
+    ///
+    /// **A rejected marker does not fail the call,** so check each of the [`results`](MarkersAppended::results). With
+    /// transaction version 2, a marker needs a higher producer epoch than the transaction's batches.
+    ///
+    /// ```
+    /// use redrive::batch::{BatchBuilder, EndTransactionMarker, NewRecord, TransactionMarker};
+    /// use redrive::log::{LeaderRequest, MarkerRequest};
+    /// use redrive::{Offset, ProducerId};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let storage = std::sync::Arc::new(redrive::io::FileSystem);
+    /// # let name = redrive::TopicPartition::new("orders", 0);
+    /// # let (log, _) = redrive::log::Log::open(storage, &dir.path().join("orders-0"), name, Default::default(), &Default::default())?;
+    /// # let leader_epoch = 0;
+    /// # let now_ms = 1_700_000_000_000;
+    /// let record = NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() };
+    /// let mut batch = BatchBuilder::new(Offset(0)).producer(ProducerId(7), 0, 0).transactional().push(&record)?.build()?;
+    /// log.append_as_leader(&mut batch, &LeaderRequest::new(leader_epoch, now_ms))?.ok_or("no whole batch")?;
+    ///
+    /// let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+    /// let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 1, end };
+    /// let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 2 }], leader_epoch, now_ms)?;
+    /// for result in appended.results {
+    ///     result?; // A rejected marker leaves its transaction open.
+    /// }
+    ///
+    /// // The transaction is decided once the high watermark has passed its marker.
+    /// log.sync()?;
+    /// log.update_high_watermark(log.log_end_offset())?;
+    /// assert_eq!(log.last_stable_offset(), Offset(2));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     ///
     /// Cost: a lookup and a 78-byte batch per marker, one write in total, and one more for the transaction index if
     /// any marker is an ABORT.

@@ -1,4 +1,5 @@
-//! The log of one partition: appends, reads, truncation, retention and recovery. Start with [`Log::open`].
+//! The log of one partition: appends, reads, truncation, retention and recovery. Get one from a
+//! [`LogManager`](crate::log_dir::LogManager), or open a single partition with [`Log::open`].
 //!
 //! # Write and read a transaction
 //!
@@ -9,7 +10,6 @@
 //! # use redrive::batch::*;
 //! # use redrive::testing::MemoryStorage;
 //! # use redrive::log::*;
-//! # use redrive::log_dir::*;
 //! # use redrive::producer_state::Isolation;
 //! # use redrive::types::*;
 //! # let storage = Arc::new(MemoryStorage::new());
@@ -18,19 +18,19 @@
 //! # let producer_id = ProducerId(4000);
 //! # let now_ms = 1_700_000_000_000;
 //! let partition = TopicPartition::new("orders", 0);
-//! let (log, _) = Log::open(storage, directory, partition.clone(), LogConfig::default(), &LogState::default())?;
+//! let (log, _) = Log::open(storage, directory, partition, LogConfig::default(), &LogState::default())?;
 //! let mut batch = BatchBuilder::new(Offset(0));
 //! batch.producer(producer_id, 0, 0).transactional();
 //! batch.push(&NewRecord { timestamp: now_ms, value: Some(b"12 apples"), ..NewRecord::default() })?;
-//! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?;
+//! log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, now_ms))?.ok_or("no whole batch")?;
 //!
 //! let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
 //! let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-//! let ended = EndedTransaction { marker, transaction_version: 0, partitions: vec![partition] };
-//! let led = LedLog { log: Arc::new(log), leader_epoch: 0 };
-//! end_transactions(&[ended], now_ms, |_| Ok(led.clone()), |_, _| {});
-//! led.log.update_high_watermark(led.log.log_end_offset())?;
-//! let mut committed = led.log.records(Offset(0), Isolation::ReadCommitted);
+//! for result in log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 0, now_ms)?.results {
+//!     result?; // A rejected marker leaves its transaction open.
+//! }
+//! log.update_high_watermark(log.log_end_offset())?;
+//! let mut committed = log.records(Offset(0), Isolation::ReadCommitted);
 //! assert_eq!(committed.next()?.unwrap().value, Some(&b"12 apples"[..]));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

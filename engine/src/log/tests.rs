@@ -307,7 +307,10 @@ fn the_savepoint_of_a_recovery_keeps_only_the_transactions_with_unreplicated_mar
         log.append_as_leader(&mut batch, &request).expect("an append");
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
         let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-        log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 2, 1000).expect("a marker");
+        let appended = log
+            .append_markers(&[MarkerRequest { marker, transaction_version: 0 }], 2, 1000)
+            .expect("a marker");
+        assert!(appended.results[0].is_ok());
     }
     drop(log);
 

@@ -85,6 +85,7 @@ pub struct WrittenMarker {
 
 /// The result for one transaction.
 #[derive(Debug)]
+#[must_use = "a rejected marker leaves its transaction open; check `partitions`"]
 pub struct EndedResult {
     /// For each of its partitions, in order, the offset of the marker or why there is none.
     pub partitions: Vec<Result<Offset, MarkerError>>,
@@ -101,6 +102,7 @@ pub struct EndedResult {
 ///
 /// All partitions are written before the first is synced. In page-cache mode, a power failure can lose the markers of a
 /// completed transaction. Kafka relies on replication for that case.
+#[must_use = "a rejected marker leaves its transaction open; check each result"]
 pub fn end_transactions(
     transactions: &[EndedTransaction],
     now_ms: i64,

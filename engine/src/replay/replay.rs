@@ -64,6 +64,27 @@ pub struct Replay {
 
 /// Opens a log directory (an entry of `log.dirs`) or a partition directory, to load its transaction state.
 ///
+/// ```
+/// # let log_dir = "../tests/fixtures/txn-state-50";
+/// let loaded = redrive::replay(log_dir)?.run()?;
+/// for partition in &loaded.partitions {
+///     match &partition.result {
+///         Ok((map, _)) => println!("{} has {} ids", partition.topic_partition, map.len()),
+///         // A refused partition does not fail `run`.
+///         Err(error) => eprintln!("{} was refused: {error}", partition.topic_partition),
+///     }
+/// }
+/// # assert!(loaded.is_complete());
+/// # Ok::<(), redrive::Error>(())
+/// ```
+///
+/// The directory must have a partition of `__transaction_state`, or [`Replay::run`] fails with [`Error::NoPartitions`]. In
+/// a new directory, [create](crate::log_dir::LogManager::create) one first. It may be empty.
+///
+/// The directory may be open, in this process too. The load then reads the files without mapping them, and sets
+/// [`Loaded::is_moving`]. It sees at least what was [synced](Log::sync). A map reads its entries from the segments, so
+/// finish with it before a [`LogCleaner`](crate::compaction::LogCleaner) [replaces them](Replay#concurrent-changes).
+///
 /// # Errors
 /// [`Error::Io`], [`Error::NotALogDirectory`].
 pub fn replay(path: impl AsRef<Path>) -> Result<Replay, Error> {

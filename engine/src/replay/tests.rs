@@ -322,7 +322,7 @@ fn a_cancelled_load_fails_and_an_observer_sees_every_partition() {
     }
     let replay = Replay::open(Arc::new(storage), [ROOT]).expect("a log directory");
     let mut count = Count(0, 0);
-    replay.run_with(&mut count, &Cancel::new()).expect("a load");
+    assert!(replay.run_with(&mut count, &Cancel::new()).expect("a load").is_complete());
     assert_eq!((count.0, count.1), (3, 6));
     let cancel = Cancel::new();
     cancel.cancel();

@@ -399,9 +399,11 @@ impl Produce {
         if self.is_open && cluster.has_bug(Bug::AsksForOpenTransaction) {
             let names = self.batches.iter().map(|(name, _)| name.clone()).collect();
             let verify_only = true;
-            node.broker
+            let codes = node
+                .broker
                 .verify_transaction(&VerificationRequest::new(id.clone(), self.producer, names, verify_only))
                 .await;
+            assert_eq!(codes.len(), self.batches.len());
             VERIFICATIONS.set(1);
         }
 

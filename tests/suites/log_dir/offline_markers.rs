@@ -227,7 +227,8 @@ fn fail_everywhere(ends_empty: bool, sabotage: Option<Sabotage>) -> (Tally, Vec<
     let [old, new] = [false, true].map(|is_added| {
         let storage = stopped(0, ends_empty);
         if is_added {
-            add(&storage, &[abort(7, 3)]).expect("a marker");
+            let added = add(&storage, &[abort(7, 3)]).expect("a marker");
+            assert!(added.results[0].is_ok());
         }
         start(&storage)
     });

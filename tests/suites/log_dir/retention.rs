@@ -59,7 +59,7 @@ fn retention_spares_the_transaction_log_under_the_default_policy() {
         let log = manager.create(&TopicPartition::new(topic, 0), None, config, NOW).unwrap();
         lead(&log, &range(0, 0));
         log.update_high_watermark(Offset(1)).unwrap();
-        manager.delete_old_segments(i64::MAX / 2);
+        assert!(manager.delete_old_segments(i64::MAX / 2).values().all(Result::is_ok));
         assert_eq!(log.log_start_offset(), Offset(start), "{topic}");
     }
 }

@@ -198,6 +198,7 @@ impl HeldRequest {
     }
 
     /// Returns the result without blocking, if it is available.
+    #[must_use = "the request may have been refused"]
     pub fn answer(&self, now_ms: i64) -> Option<Result<Arc<Shard>, CoordinatorError>> {
         match &self.0 {
             Held::Answered(answer) => Some(answer.clone()),

@@ -93,6 +93,7 @@ pub struct PartitionReport {
 
 /// Verification result for all directories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use = "damage is reported as findings, not as an error"]
 pub struct VerifyReport {
     /// Results sorted by topic, partition and path.
     pub partitions: Vec<PartitionReport>,

@@ -22,6 +22,7 @@ impl LogManager {
     ///
     /// Returns the partitions that had segments deleted or failed. One failure does not stop the others. No checkpoint
     /// is written, because startup derives the log start offset from the first segment.
+    #[must_use = "each partition can fail on its own; check each result"]
     pub fn delete_old_segments(
         &self,
         now_ms: i64,

@@ -38,6 +38,7 @@ pub struct StoppedLog {
 
 /// Markers that were added to a log.
 #[derive(Clone, Debug)]
+#[must_use = "a rejected marker leaves its transaction open; check `results`"]
 pub struct AddedMarkers {
     /// For each marker, in order, its offset or why it was refused.
     pub results: Vec<Result<Offset, ProducerRejection>>,

@@ -94,6 +94,7 @@ impl LogKind for OffsetsLog {
 /// The result of [`Replay::run_offsets`](crate::replay::Replay::run_offsets): an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
+#[must_use = "a partition may have been refused; check `is_complete`"]
 pub struct LoadedOffsets {
     /// The topic.
     pub topic: String,
@@ -121,6 +122,7 @@ pub struct LoadedOffsets {
 
 impl LoadedOffsets {
     /// The maps of the loaded partitions.
+    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     pub fn maps(&self) -> impl Iterator<Item = &OffsetMap> {
         self.partitions.iter().filter_map(OffsetsPartition::map)
     }

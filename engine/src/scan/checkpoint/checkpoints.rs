@@ -24,6 +24,7 @@ use crate::types::{Offset, TopicPartition};
 ///     partition.write_checkpoint(&checkpoints, &|_bytes| ControlFlow::Continue(()))?;
 /// }
 /// let loaded = redrive::replay(log_dir)?.checkpoints(checkpoints).run()?;
+/// assert!(loaded.is_complete());
 /// assert!(loaded.partitions[0].checkpoint().is_used);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

@@ -183,6 +183,7 @@ impl Broker {
 
     /// Handles WriteTxnMarkers. Once the high watermarks have passed the markers, it returns Kafka's error code for
     /// each partition of each transaction.
+    #[must_use = "a rejected marker leaves its transaction open; check each error code"]
     pub async fn write_markers(&self, transactions: &[EndedTransaction]) -> Vec<Vec<i16>> {
         write_markers(self.engine.catalog(), transactions).await
     }

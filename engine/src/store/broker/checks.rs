@@ -59,6 +59,7 @@ impl Broker {
     ///
     /// # Errors
     /// Those of [`add_partitions`](Self::add_partitions); [`StoreError::Protocol`].
+    #[must_use = "each partition can fail on its own; check each result"]
     pub async fn add_partitions_to_txn(
         &self,
         id: &[u8],

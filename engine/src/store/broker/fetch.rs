@@ -109,6 +109,7 @@ impl Broker {
     /// # Errors
     /// Those of [`leader_partition`](Self::leader_partition) and [`Partition::fetch`]; [`StoreError::Protocol`] for an
     /// unknown isolation level or `last_fetched_epoch`.
+    #[must_use = "each partition can fail on its own; check each result"]
     pub async fn fetch(
         &self,
         params: &FetchParams,

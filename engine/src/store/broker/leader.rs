@@ -26,6 +26,7 @@ impl Broker {
     /// # Errors
     /// Those of [`leader_partition`](Self::leader_partition); [`StoreError::InconsistentTopicId`];
     /// [`StoreError::Protocol`] for a negative offset or an impossible epoch; a storage error.
+    #[must_use = "each partition can fail on its own; check each result"]
     pub async fn fetch_for_follower(
         &self,
         requests: &[FollowerFetch],

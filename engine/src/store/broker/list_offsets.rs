@@ -71,6 +71,7 @@ impl Broker {
     /// Those of [`leader_partition`](Self::leader_partition) and
     /// [`Log::find_by_timestamp`](crate::log::Log::find_by_timestamp); [`StoreError::Protocol`] for a repeated
     /// partition, an unknown isolation level, or a negative timestamp that the version does not have.
+    #[must_use = "each partition can fail on its own; check each result"]
     pub fn list_offsets(
         &self,
         params: &ListOffsetsParams,

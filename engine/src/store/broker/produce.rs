@@ -88,6 +88,7 @@ impl Broker {
     /// Those of [`append`](Self::append); [`StoreError::UnknownPartition`]; [`StoreError::InvalidName`] for an
     /// [internal topic](Self::is_internal); [`StoreError::Protocol`] for invalid `acks`, an incomplete batch, zstd
     /// before version 7, and for every partition if a transactional batch comes without a transactional id.
+    #[must_use = "each partition can fail on its own; check each result"]
     pub async fn produce(
         &self,
         params: &ProduceParams<'_>,

@@ -56,6 +56,7 @@ impl Broker {
     /// error code for each partition, in order. Like a client's request, it is held during a load.
     ///
     /// The other broker has authorized its client, so this call does not. Accept it only from brokers.
+    #[must_use = "each partition can fail on its own; check each error code"]
     pub async fn verify_transaction(&self, request: &VerificationRequest) -> Vec<i16> {
         let requests = Requests { is_authorized: true, ..self.requests.clone() };
         let code = |result: Result<()>| match result {

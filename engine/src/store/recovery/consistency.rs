@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::io::Storage;
 pub(crate) use crate::journal::OWN_IDS_FROM;
 use crate::log::append::CoordinatorRecord;
-use crate::log::{Log, MarkerRequest};
+use crate::log::{AppendError, Log, MarkerRequest};
 use crate::log_dir::{LogDir, LogManager, PartitionDir};
 use crate::replay::Replay;
 use crate::store::error::Result;
@@ -109,7 +109,9 @@ pub(crate) fn repair(
             log.try_producer_state()?.snapshot_entries().map(|entry| entry.producer_id).max();
         highest_id = highest_id.max(highest_id_in_log);
         let markers = abort_markers(log, &stray_epochs, losses);
-        log.append_markers(&markers, leader_epoch(log), now_ms)?;
+        for result in log.append_markers(&markers, leader_epoch(log), now_ms)?.results {
+            result.map_err(AppendError::from)?;
+        }
         log.sync()?;
     }
 

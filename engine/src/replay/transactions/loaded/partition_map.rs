@@ -118,6 +118,7 @@ impl PartitionMap {
     /// use rayon::prelude::*;
     ///
     /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
+    /// assert!(loaded.is_complete());
     /// for map in loaded.maps() {
     ///     let decoded = map.par_iter()?.map(|entry| entry.map(|entry| entry.metadata()));
     ///     let all = decoded.collect::<Result<Vec<_>, _>>()?;
@@ -182,6 +183,7 @@ impl PartitionMap {
     /// ```
     /// # use redrive::transaction_log::TransactionState::Ongoing;
     /// # let loaded = redrive::replay("../tests/fixtures/txn-state-50")?.run()?;
+    /// assert!(loaded.is_complete());
     /// for map in loaded.maps() {
     ///     let open = map.select(&[Ongoing], |entry| entry.id().starts_with("acct-"))?;
     ///     open.range(0..10).for_each(|entry| println!("{}", entry.id()));

@@ -213,6 +213,7 @@ impl ReplayedPartition {
 /// The result of a load: an outcome for every requested partition.
 #[derive(Debug)]
 #[non_exhaustive]
+#[must_use = "a partition may have been refused; check `is_complete`"]
 pub struct Loaded {
     /// The topic.
     pub topic: String,
@@ -284,6 +285,7 @@ impl Loaded {
     }
 
     /// Entries in PrepareCommit and PrepareAbort of all loaded partitions, in no order across partitions.
+    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     ///
     /// Ends a partition after an error, as [`PartitionMap::iter`] does. If there are many entries, the call reads up to
     /// about 32 MiB of them ahead, on at most as many [`threads`](Self::threads) as the load had.
@@ -303,6 +305,7 @@ impl Loaded {
     }
 
     /// The maps of the loaded partitions.
+    /// **Refused partitions are left out without an error,** so check [`is_complete`](Self::is_complete) first.
     pub fn maps(&self) -> impl Iterator<Item = &PartitionMap> {
         self.partitions.iter().filter_map(|outcome| outcome.map())
     }
