@@ -9,6 +9,7 @@ mod corpus;
 mod crashes;
 mod crashes_random;
 mod harness;
+mod indexed_cleaner;
 mod interrupted_pass;
 mod log_selection;
 mod offset_map;

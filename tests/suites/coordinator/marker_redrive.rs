@@ -23,9 +23,13 @@ fn check_markers(state: TransactionState, committed: bool) {
     let fixture = ManagerFixture::new();
     fixture.write(0, state, &[0, 1]);
     let shard = fixture.load(0, 7);
+    assert_eq!(shard.leadership().epoch, 7);
+    assert!(shard.has_decided());
+
     let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
     assert_eq!((decided.marker.end.committed, decided.marker.end.coordinator_epoch), (committed, 7));
     assert_eq!(decided.partitions.iter().map(|(_, number)| number).collect::<Vec<_>>(), [0, 1]);
+    assert!(!shard.has_decided());
     assert_eq!(shard.take_decided(usize::MAX), []);
 }
 

@@ -5,6 +5,7 @@
 mod auxiliary_files;
 mod batch_codecs;
 mod batches;
+mod codes;
 mod corpus;
 mod naive_corpus;
 mod naive_logs;

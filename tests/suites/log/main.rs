@@ -22,6 +22,7 @@ mod leader_epochs;
 mod marker_batches;
 mod marker_fencing;
 mod offset_overflow;
+mod owner;
 mod producer_snapshots;
 mod random;
 mod read;

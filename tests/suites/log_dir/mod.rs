@@ -3,8 +3,10 @@
 mod checked_open;
 mod deletion;
 mod end_transactions;
+mod examples;
 mod live_reads;
 mod offline_markers;
+mod readers;
 mod reopen;
 mod retention;
 mod startup;
