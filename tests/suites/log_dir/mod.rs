@@ -1,9 +1,12 @@
 //! Log directories: startup, shutdown, partition deletion, and markers across partitions.
 
+mod checked_open;
 mod deletion;
 mod end_transactions;
+mod examples;
 mod live_reads;
 mod offline_markers;
+mod readers;
 mod reopen;
 mod retention;
 mod startup;
