@@ -1,7 +1,6 @@
 //! Background compaction of whole log directories (Kafka's LogCleaner and CleanerThread).
 //!
-//! A thread *claims* a log before it compacts it or applies retention, which keeps other threads away from that log. A
-//! `root` is a log directory.
+//! A thread [claims](super::passes) a log before it compacts it or applies retention. A `root` is a log directory.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! The coordinator's entry point and event loops.
 //!
-//! [`TransactionCoordinator`] routes each request to the *shard* that serves its id's partition. Its `serve` loop
-//! appends the shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
+//! [`TransactionCoordinator`] routes each request to the [`Shard`] of its id's partition. Its `serve` loop appends the
+//! shards' records and sends their markers. Its `work` loop loads partitions and runs the periodic tasks.
 //!
 //! A `Store` runs neither loop. It is the coordinator's *owner*: it gets callbacks, and runs the same work as jobs.
 

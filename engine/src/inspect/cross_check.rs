@@ -1,8 +1,8 @@
 //! Checks coordinator state against the data partitions.
 //!
 //! It finds hanging transactions, markers that no coordinator issued, transactions that were completed without a
-//! marker, and ids in the wrong partition of `__transaction_state`. The *watched* producers are the transactional
-//! producers of the data partitions, and a *scan* collects what one partition of the transaction log says about them.
+//! marker, and ids in the wrong partition of `__transaction_state`. It uses the evidence that a [scan](super::scan) has
+//! collected about the [watched](super::coordinators) producers.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::NonZero;

@@ -1,8 +1,7 @@
 //! Detection of hanging transactions (KIP-664).
 //!
 //! A transaction that is open in a data partition is *coordinated* if its coordinator still tracks it there, and so
-//! will write its marker. It is *hanging* if no coordinator will. The *verdict* says which, or that the inputs do not
-//! show it.
+//! will write its marker. It is *hanging* if no coordinator will.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,10 +1,8 @@
 //! State shared by a log's reader, writer and sync threads, and the code that syncs the log and records its failures.
 //!
 //! - A *sync* makes batches durable. A *flush* also syncs the indexes, and advances the recovery point.
-//! - An append returns a *ticket*, which completes once its batches are durable. The *syncer* runs syncs in the
-//!   background.
-//! - The log of a store may have a *journal*: a file that several logs share, so that one sync covers the appends to
-//!   all of them. A large append can bypass the journal, and is then synced in its own segment.
+//! - Tickets and the syncer are described in [`durability`](crate::durability).
+//! - The log of a store may have a [journal](crate::journal). An append that bypasses it is synced in its own segment.
 //! - After a failure, a log is *poisoned*: it rejects writes. If a sync has failed, its syncs stop as well.
 //! - In the *synced modes*, which are all durability modes but `PageCache`, readers see only durable records.
 //!

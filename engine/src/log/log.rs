@@ -1,8 +1,8 @@
 //! The writable log of one partition (Kafka's UnifiedLog and LocalLog): its state, settings, locking, syncing and
 //! closing. Appends, reads and the removal of data are in the other files of this directory.
 //!
-//! An append returns a *ticket*, which completes once its batches are durable. Syncs queue their *notifications* for
-//! waiting tickets, and `Core::notify` delivers them once no lock is held.
+//! Syncs queue their *notifications* for waiting [tickets](crate::durability::Ticket), and `Core::notify` delivers them
+//! once no lock is held.
 //!
 //! The log of a `Store` refuses the public methods that would change it without the store's knowledge. The store itself
 //! calls their variants that end in `_unguarded`.

@@ -1,6 +1,7 @@
 //! The leader's handling of the markers in a WriteTxnMarkers request.
 //!
-//! A request can have many markers. They are validated and written in *groups*, so that many markers share one write.
+//! A request can have many markers. They are validated and written in *marker groups*, so that many markers share one
+//! write.
 
 use super::append::AppendError;
 use super::log::Log;

@@ -1,9 +1,8 @@
-//! The second step of a *load*, which replays the partitions of a coordinator's log into maps. The first step has made
-//! a plan, with one job per partition. This step runs the scheduler on the plan's threads.
+//! The second step of a load. The first step has made a plan, with one job per partition. This step runs the scheduler
+//! on the plan's threads.
 //!
-//! A partition's *outcome* is its map, or the reason for refusing it. A worker *publishes* an outcome by sending it to
-//! the calling thread. That thread collects the outcomes and reports the progress, so the caller's observer never runs
-//! on a worker.
+//! A partition's *outcome* is its map, or the reason for refusing it. A worker sends each outcome to the calling
+//! thread. That thread collects the outcomes and reports the progress, so the caller's observer never runs on a worker.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};

@@ -2,9 +2,6 @@
 //! replica, and the part of the log that need not be scanned.
 //!
 //! The segments are listed once, with their sizes. The scan reads exactly that listing, even if the log keeps growing.
-//!
-//! A partition that cannot be loaded is *refused*: the caller gets an error for it, and the other partitions still
-//! load.
 
 use std::path::PathBuf;
 use std::sync::Arc;

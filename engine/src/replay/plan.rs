@@ -1,5 +1,5 @@
-//! The first step of a *load*, which replays the partitions of a coordinator's log into maps. This step decides which
-//! partitions to scan, in which order, and with which threads and I/O mode.
+//! The first step of a load. This step decides which partitions to scan, in which order, and with which threads and I/O
+//! mode.
 //!
 //! Each partition becomes a [`PartitionJob`] with its listed segments. Planning reads no batch, except to check a
 //! checkpoint or to find the durable end of a log.
@@ -98,8 +98,8 @@ impl<'a, K: LogKind> Plan<'a, K> {
     }
 }
 
-/// The configured number of threads, or fewer if there is not enough work for them. A thread scans one *chunk* of
-/// `chunk_bytes` at a time, so more threads than chunks would have nothing to do.
+/// The configured number of threads, or fewer if there is not enough work for them. A thread scans one
+/// [chunk](crate::scan) of `chunk_bytes` at a time, so more threads than chunks would have nothing to do.
 fn useful_threads(settings: &LoadSettings, bytes_to_scan: u64, partitions: usize) -> usize {
     let whole_chunks = usize::try_from(bytes_to_scan / settings.chunk_bytes as u64).unwrap_or(usize::MAX);
     // Each partition can end with a partial chunk.

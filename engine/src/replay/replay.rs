@@ -1,6 +1,4 @@
-//! [`Replay`], the builder that configures a *load* and runs it. A load scans the partitions of a coordinator's log,
-//! and builds for each a *map* of the newest record of every key. A map is *published* when it is handed to the caller.
-//! A partition that cannot be loaded is *refused*, and the others still load.
+//! [`Replay`], the builder that configures a load and runs it.
 //!
 //! Most of this file is setters. `Replay::load`, at its end, has the three steps of every load: plan, execute and
 //! report.
@@ -208,9 +206,9 @@ impl Replay {
         self.own().counts_live_bytes(false).counts_states(false)
     }
 
-    /// Lets the load of an [open log](Self::of_log) start from its *id offsets*, a file with the offset of each id's
-    /// newest record. It does so only if that saves scanning at least `saved_bytes`. The result is then
-    /// [provisional](ReplayedPartition::is_provisional).
+    /// Lets the load of an [open log](Self::of_log) start from its
+    /// [id offsets](crate::replay::transactions::resume::id_offsets). It does so only if that saves scanning at least
+    /// `saved_bytes`. The result is then [provisional](ReplayedPartition::is_provisional).
     pub(crate) fn id_offsets_if_saving(mut self, saved_bytes: Option<u64>) -> Self {
         self.settings.id_offsets_saving_min = saved_bytes;
         self

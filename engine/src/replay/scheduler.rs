@@ -1,11 +1,11 @@
-//! Distributes the partitions of a *load*, which replays each partition's log into a map, over its threads.
+//! Distributes the partitions of a load over its threads.
 //!
-//! Each partition is one *job*. It is scanned in *chunks*, ranges of its log that any thread can take. Each thread
-//! first claims whole partitions, one at a time, so that threads rarely share an index. When no partition is left to
-//! claim, the thread helps to scan those that are still loading.
+//! Each partition is one [job](super::job), whose [chunks](crate::scan) any thread can take. Each thread first claims
+//! whole partitions, one at a time, so that threads rarely share an index. When no partition is left to claim, the
+//! thread helps to scan those that are still loading.
 //!
-//! The thread that completes a partition's last chunk *publishes* the partition's *outcome*: it sends the map, or the
-//! reason for refusing the partition, to the thread that started the load.
+//! The thread that completes a partition's last chunk sends the partition's [outcome](super::execute) to the thread
+//! that started the load.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};

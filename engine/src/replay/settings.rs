@@ -31,7 +31,7 @@ pub enum Order {
     AsGiven,
 }
 
-/// When a partition's *live bytes*, the size of the newest record of every id, are counted.
+/// When a partition's [live bytes](super::transactions) are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LiveBytesCount {
     OnFirstUse,
@@ -68,8 +68,8 @@ pub(super) struct LoadSettings {
     pub(super) counts_states: bool,
     pub(super) progress_interval: Duration,
     pub(super) checkpoints: Checkpoints,
-    /// The *id offsets* are a file with the offset of each id's newest record. A load of an open log starts from that
-    /// file only if this saves scanning at least this many bytes. `None` ignores the file.
+    /// A load of an open log starts from the [id offsets](crate::replay::transactions::resume::id_offsets) only if this
+    /// saves scanning at least this many bytes. `None` ignores that file.
     pub(super) id_offsets_saving_min: Option<u64>,
     pub(super) durable_only: bool,
     /// End offsets by partition number.

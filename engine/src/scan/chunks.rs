@@ -1,9 +1,8 @@
 //! Divides a partition into chunks, and lets the threads that scan them take turns within each segment.
 //!
-//! A *chunk* is about 1 MiB of one segment. It starts at a position from the segment's offset index, which may be
-//! wrong. So threads scan their chunks in parallel, but confirm them in order: when it is a chunk's *turn*, its thread
-//! checks that the previous chunk ended exactly where this one started. The thread then *applies* the chunk's records
-//! to the partition's map.
+//! A chunk has about 1 MiB. It starts at a position from the segment's offset index, which may be wrong. So threads
+//! scan their chunks in parallel, but confirm them in order: when it is a chunk's *turn*, its thread checks that the
+//! previous chunk ended exactly where this one started. The thread then applies the chunk's candidates.
 //!
 //! While a long log has enough left for all other threads, a whole segment is one chunk. Its thread then needs neither
 //! the index nor a turn, and is the only one that maps the segment.

@@ -1,8 +1,6 @@
 //! Supplies the bytes of a segment to a scan, in any of the three I/O modes: mapped, direct or positioned reads.
 //!
-//! A worker claims a *chunk* of a segment, and scans it in one or more *steps*. Each step yields *candidates*, the
-//! records that the worker then applies to the partition's map. With positioned reads, a step may take several reads,
-//! called *pieces*.
+//! With positioned reads, one step of a chunk may take several reads, called *pieces*.
 
 use std::io::ErrorKind;
 use std::ops::Range;

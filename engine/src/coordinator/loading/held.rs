@@ -3,7 +3,7 @@
 //! A client that gets a retriable error backs off for 100 to 500 ms, however short the load. Holding its request adds
 //! only the load time to its latency.
 //!
-//! A held request is answered with an error, or with the *shard* that now serves its partition.
+//! A held request is answered with an error, or with its partition's new shard.
 //!
 //! A loom test also compiles this file, with its own versions of the imports from `super`.
 

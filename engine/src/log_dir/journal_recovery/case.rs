@@ -1,15 +1,11 @@
 //! What has happened to a directory since a store last wrote its journal, and what its logs must then contain.
 //!
-//! The *journal* is a store's write-ahead log for all its partitions. It is written in *frames*, one for each write.
 //! A store acknowledges a record only once the journal has either the record, or a log end offset after it. So a
 //! directory is safe to open if each log reaches the end that the journal has recorded, by itself or after the
 //! journal's bytes are added.
 //!
 //! The cases differ in whether another program may have changed the logs. The [witness file](crate::journal::WITNESS)
-//! tells that: it is named like a deleted segment, so any other program that opens its partition removes it. One case
-//! cannot be checked completely: see [`Findings::crashed_then_written`].
-//!
-//! A log's *sealed* segments are those before the active one. In a *swap*, compaction replaces some of them.
+//! tells that. One case cannot be checked completely: see [`Findings::crashed_then_written`].
 //!
 //! `docs/design/crash-recovery.md` lists the refusals for users.
 

@@ -1,8 +1,8 @@
 //! Lets a closed store accept a partition that `redrive compact` has rewritten, and that the user has swapped in.
 //!
-//! The store's journal has the total size of each log's *sealed* segments, which are those before the active one.
-//! Another size usually means that a segment is lost, or is from another moment. Compaction changes the size too, and
-//! normally shows itself by a new active segment. But if the active segment was empty, there is no new one.
+//! The store's journal has the total size of each log's sealed segments. Another size usually means that a segment is
+//! lost, or is from another moment. Compaction changes the size too, and normally shows itself by a new active segment.
+//! But if the active segment was empty, there is no new one.
 //!
 //! So a compacted copy gets two other signs:
 //!

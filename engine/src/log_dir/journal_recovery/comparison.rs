@@ -1,14 +1,13 @@
 //! Compares one log with what the journal says that it contains. It only reads.
 //!
-//! A store's *journal* is its write-ahead log, and is written in *frames*. For each log, the journal has:
+//! For each log, the journal has:
 //!
 //! - the log's *end*: a segment, a byte position in it, and an offset
-//! - the *tail*, or "the journal's bytes": a copy of the last bytes before that end
-//! - the total size of the *sealed* segments, which are those before the active one
+//! - "the journal's bytes", or `tail`: a copy of the last bytes before that end
+//! - the total size of the sealed segments
 //!
-//! A large append *bypasses* the journal and goes straight to the segment. The journal then marks the log as
-//! *open-ended*, which means that batches may follow the recorded end. A *swap* is the replacement of segments by their
-//! compacted versions.
+//! When an append bypasses the journal, the journal marks the log as *open-ended*, which means that batches may follow
+//! the recorded end.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

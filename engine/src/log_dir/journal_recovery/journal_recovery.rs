@@ -1,10 +1,6 @@
 //! Plans and applies the recovery of a directory from a store's journal. The plan is a reason to refuse the directory,
 //! or the bytes to add to its logs and the small files to repair.
 //!
-//! The *journal* is a store's write-ahead log. It also has *facts*: copies of the values in the checkpoints and other
-//! small files. The *witness file* is a sentinel that any other program removes when it opens the directory. So while
-//! that file exists, only the store has written to the logs, and the journal's facts are current.
-//!
 //! The witness file has three states. It is in place, or renamed while a store is opening, or removed. Recovery also
 //! removes it, if it accepts a loss or runs for a program that will not keep the journal.
 //!

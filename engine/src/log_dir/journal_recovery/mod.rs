@@ -1,6 +1,13 @@
 //! Compares a directory with a store's journal, and completes the logs from it. After a crash, the journal may have
 //! acknowledged records that the segments lack.
 //!
+//! The *witness file* is a sentinel that a store keeps in `__transaction_state`. It is named like a deleted segment, so
+//! any other program removes it when it opens that partition. While the file exists, only the store has written to the
+//! logs, so the journal and its facts are current.
+//!
+//! [`journal`](crate::journal) explains frames, facts and bypasses, [`segment`](crate::segment) explains sealed
+//! segments, and [`compaction`](crate::compaction) explains swaps.
+//!
 //! | file | job |
 //! |---|---|
 //! | `case` | tells what has happened to the directory, and decides whether it is refused |

@@ -1,5 +1,5 @@
-//! Finds and replaces damaged small files, which have no checksums of their own. A store's *journal*, its write-ahead
-//! log, has *facts* about them: copies or digests of their values. The journal is written in *frames*.
+//! Finds and replaces damaged small files, which have no checksums of their own. It checks them against the journal's
+//! facts.
 //!
 //! | file | with the journal's [facts](Facts) | without them, if it is malformed |
 //! |---|---|---|
@@ -15,9 +15,9 @@
 //! A partition that was created just before a crash is only in the settings file. Its entries in the four checkpoints
 //! are dropped if its segments do not reach them.
 //!
-//! The facts count only while the *witness file* exists. That is a sentinel in one partition, which any other program
-//! removes when it opens the partition. Even with the witness file, a program may have changed other partitions of a
-//! closed store. So the files of a partition are replaced only if it has the segments that the journal has recorded.
+//! The facts count only while the witness file exists. But that file is in only one partition, and a program may have
+//! changed other partitions of a closed store. So the files of a partition are replaced only if it has the segments
+//! that the journal has recorded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;

@@ -1,7 +1,6 @@
 //! The [witness file](WITNESS) during a store's open.
 //!
-//! The witness file is a sentinel that is named like a deleted segment, so any other program that opens its partition
-//! removes it. Its state tells the next open whether the store's *journal*, its write-ahead log, describes the logs:
+//! The file's state tells the next open whether the store's journal describes the logs:
 //!
 //! | file | meaning |
 //! |---|---|
@@ -13,10 +12,9 @@
 //! syncs can fail. So a store renames the file before recovery, and renames it back once its new journal has started.
 //! After a clean shutdown the logs need nothing from the journal, so the file is not renamed.
 //!
-//! The renamed file also has content. Recovery may complete an interrupted *swap*, in which compaction replaces
-//! segments. The log's *sealed* segments, those before the active one, then no longer have the total size that the
-//! journal has recorded, and the next open would take that for a lost segment. So the renamed file lists the new sizes,
-//! in the format of an offset checkpoint. It is empty if there are none.
+//! The renamed file also has content. Recovery may complete an interrupted swap. The log's sealed segments then no
+//! longer have the total size that the journal has recorded, and the next open would take that for a lost segment. So
+//! the renamed file lists the new sizes, in the format of an offset checkpoint. It is empty if there are none.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

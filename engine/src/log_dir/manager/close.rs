@@ -1,8 +1,7 @@
 //! Closes a log directory: first its logs, then the checkpoints, and last the clean-shutdown marker.
 //!
 //! The marker tells the next startup to skip crash recovery for every log in the directory. That includes the
-//! *inactive* logs, which are the `-future`, `-stray` and `-delete` directories. So the marker is written only if all
-//! logs are known to be intact.
+//! [inactive](super::inactive) logs. So the marker is written only if all logs are known to be intact.
 
 use std::path::Path;
 

@@ -127,9 +127,9 @@ pub(super) fn is_immovable(error: &Error) -> bool {
 
 /// Removes a partition under its own name. A mount point is only emptied.
 pub(super) fn remove_in_place(storage: &dyn Storage, path: &Path) -> Result<(), Error> {
-    // Remove the `.log` files durably before any other file. A store has put a *witness* file in the directory, and
-    // its recovery completes the deletion only if that file exists. If a crash left segments without the witness file,
-    // recovery would keep them.
+    // Remove the `.log` files durably before any other file. A store has put a witness file in the directory (see
+    // `journal_recovery`), and its recovery completes the deletion only if that file exists. If a crash left segments
+    // without the witness file, recovery would keep them.
     let mut entries = storage.list(path).map_err(Error::io("list", path))?;
     entries.cold_sort_by(|one, other| one.name.cmp(&other.name));
     for entry in entries {

@@ -1,9 +1,8 @@
 //! A writable log directory (one directory of Kafka's LogManager): opens, creates and reopens its logs, and writes its
 //! checkpoint files.
 //!
-//! The logs of a *store*, this crate's embedded database, also share a write-ahead *journal*. It keeps a copy of their
-//! log start and cleaner offsets, each called a *fact*. `Log::queue_fact` queues a fact for the journal, and
-//! `Log::sync_facts` makes it durable. For a log without a journal, both do nothing.
+//! A store's [journal](crate::journal) keeps the log start and cleaner offsets as facts. `Log::queue_fact` queues a
+//! fact for the journal, and `Log::sync_facts` makes it durable. For a log without a journal, both do nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -1,7 +1,7 @@
 //! A read-only view of a log directory: its partitions, its checkpoints, and the segments of each partition.
 //!
-//! The log directory is also called the *root*. It belongs to a Kafka broker or to a *store*, which is this crate's
-//! embedded database. It is *held* while one of them runs and has its lock.
+//! The log directory is also called the *root*. It belongs to a Kafka broker or to a [store](crate::Store). It is
+//! *held* while one of them runs and has its lock.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;

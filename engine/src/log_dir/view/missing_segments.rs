@@ -8,12 +8,12 @@
 //! | the first segments | a leader epoch that starts before the first segment, unless the partition may be tiered |
 //! | a middle segment | an offset gap between two segments that compaction cannot explain |
 //!
-//! A gap alone proves nothing: compaction leaves gaps, and followers replicate them. It counts only in the *dirty
-//! range*, which the cleaner has not compacted yet, and only with further evidence; see `Evidence::examine_gap`.
+//! A gap alone proves nothing: compaction leaves gaps, and followers replicate them. It counts only in the
+//! [dirty range](crate::compaction), and only with further evidence; see `Evidence::examine_gap`.
 //!
-//! A directory is *held* while a running broker or store has its lock, and its files may then change during a check. A
-//! segment is *torn* if it ends in bytes that are not a whole batch. `RecoveryPoint::as_broker` returns the recovery
-//! point as a broker reads it, which is 0 if the checkpoint is missing or unreadable.
+//! The files of a [held](super::log_dir) directory may change during a check. A segment is *torn* if it ends in bytes
+//! that are not a whole batch. `RecoveryPoint::as_broker` returns the recovery point as a broker reads it, which is 0
+//! if the checkpoint is missing or unreadable.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;

@@ -14,8 +14,8 @@ use crate::types::Offset;
 /// Kafka's minimum `segment.bytes`. A shorter file cannot be preallocated, so if its broker is stopped, zeros at its
 /// end come from a crash.
 const PREALLOCATED_BYTES_MIN: u64 = 1 << 20;
-/// The number of attempts, about 0.1 s in total, that wait for a running broker to finish an append, or a *swap*: the
-/// replacement of segments by their compacted versions.
+/// The number of attempts, about 0.1 s in total, that wait for a running broker to finish an append or a
+/// [swap](crate::compaction).
 const WAITING_ATTEMPTS: u32 = 8;
 
 /// A partition's segments at one moment, with access to exactly those files.

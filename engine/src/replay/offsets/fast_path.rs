@@ -1,9 +1,6 @@
 //! The fast path for the usual batches of `__consumer_offsets`: uncompressed batches of offset commits and their
 //! tombstones, and transaction markers.
 //!
-//! It reads a *chunk*, the range of a segment that one thread scans at a time. Each record becomes an *update*, a
-//! change to one key that is applied to the map of offsets later.
-//!
 //! # The simple loop
 //!
 //! It has the effect of this loop, which is what [`records`](super::records) runs:
@@ -19,8 +16,8 @@
 //! # Why the code differs
 //!
 //! The outer loop is unchanged. The inner one does not parse each record, but compares it with a [shape](super::shape):
-//! the layout of an earlier record. Its updates point into the *window*, the scanned bytes, instead of to copies. It
-//! reports no errors: it stops at the first batch that it does not accept, and takes back that batch's updates.
+//! the layout of an earlier record. Its updates point into the window instead of to copies. It reports no errors: it
+//! stops at the first batch that it does not accept, and takes back that batch's updates.
 //!
 //! # Why it cannot read past its chunk
 //!

@@ -1,7 +1,7 @@
 //! The coordinator's requests as futures.
 //!
 //! A request is held, and repeated, while its partition of `__transaction_state` loads or its transactional id is
-//! *busy* with an earlier change. A *shard* is the part of the coordinator that serves one such partition. In this
+//! *busy* with an earlier change. It then goes to the [shard](crate::coordinator::Shard) of that partition. In this
 //! file, `id` is a transactional id, and `state_partition` is the number of its partition of `__transaction_state`.
 
 use std::sync::Arc;

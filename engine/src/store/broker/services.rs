@@ -229,8 +229,7 @@ pub(crate) fn write_markers(
     let roles = context.check_process().is_ok().then(|| context.roles.read());
     let partitions =
         Vec::from_iter(by_partition.keys().map(|name| catalog.partition(&name.topic, name.partition)));
-    // A *marking* is a note in a partition. It warns readers that a transaction's markers may so far be visible in only
-    // some of its partitions.
+    // The markings warn readers that a transaction's markers may so far be visible in only some of its partitions.
     let markings =
         if context.orders_commits() { Marking::begin(partitions.iter().flatten()) } else { Vec::new() };
     let mut appends = Vec::with_capacity(partitions.len());

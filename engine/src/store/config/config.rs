@@ -30,7 +30,7 @@ const PARTITIONS_MAX: i32 = 100_000;
 const STATE_SEGMENT_BYTES: u32 = 100 << 20;
 /// The longest value of a property.
 const VALUE_BYTES_MAX: usize = 64;
-const UNKNOWN: &str = "unknown property; see docs/reference/configuration.md for the supported ones";
+const UNKNOWN: &str = "unknown property; see docs/reference/store.md for the supported ones";
 
 /// The settings of a topic. Defaults are Kafka's, except that `retention.ms` is unlimited, and that disk space is
 /// given back sooner; see `docs/reference/compaction.md`.

@@ -1,7 +1,7 @@
-//! Recovers the logs of a store's directory. An open, `redrive recover` and a salvage all go through [`open_root`].
+//! Recovers the logs of a store's directory. An open, `redrive recover` and a [salvage](crate::store::salvage) all go
+//! through [`open_root`].
 //!
-//! The *journal* is the store's write-ahead log. It shows how far each log must reach, and has copies of some small
-//! files. A *salvage* is a recovery that gives up damaged batches. The steps of `open_root` are:
+//! The steps of `open_root` are:
 //!
 //! 1. Lock the directory, and check it against the journal and the settings file (`prepare`).
 //! 2. Repair the small files, and complete the logs from the journal.

@@ -1,19 +1,15 @@
 //! `redrive recover` for a store's directory, and the steps of a salvage.
 //!
 //! Unless the user accepts a loss, the logs are only searched for damage. If there is none, the store's own recovery
-//! follows. If the user accepts a loss, a *salvage* first replaces the damaged parts. It has these steps:
+//! follows. If the user accepts a loss, a salvage first replaces the damaged parts. It has these steps:
 //!
 //! 1. The small files, such as settings and checkpoints, are repaired. Every log is read, and the new segments are
-//!    *staged*: written under temporary names. No log has changed yet.
+//!    staged. No log has changed yet.
 //! 2. The empty file `redrive-salvaging` is created. From here on no store opens, and another salvage starts at step 3.
 //! 3. The staged files are renamed. The journal and all derived files, such as indexes, are removed.
 //! 4. The store's own recovery rebuilds the indexes, makes the coordinator's log agree with the others, and writes a
 //!    new journal.
 //! 5. `redrive-salvaging` is removed.
-//!
-//! The *journal* is the store's write-ahead log. The *witness* is a file that a store keeps in `__transaction_state`,
-//! and that any other program deletes when it opens that log. While the witness exists, no other program has written
-//! to the logs, so the journal is up to date.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

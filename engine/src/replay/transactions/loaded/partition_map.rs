@@ -1,11 +1,9 @@
 //! [`PartitionMap`], the public queries on one loaded partition of `__transaction_state`.
 //!
-//! The map is a *stack* of layers, each of which indexes one range of the log. A full replay gives one layer. A load
-//! that continued from a checkpoint or an earlier load has several.
+//! A full replay gives a stack of one layer. A load that continued from a checkpoint or an earlier load has several.
 //!
-//! A state is *final* if the coordinator has nothing left to do in it, and a transaction in any other state is
-//! *unfinished*. Lookups and queries for unfinished transactions use the layers as they are. Other queries need one
-//! layer for the whole log. `Stack::whole` returns it, and replays the log if there is none.
+//! Lookups and queries for unfinished transactions use the layers as they are. Other queries need one layer for the
+//! whole log. `Stack::whole` returns it, and replays the log if there is none.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for
 //! all of them.
 //!
-//! In this file, to *decode* a partition means to count its live bytes. A map's *stack* has the layers of its index,
-//! each for a part of the log. `whole()` gives one layer for the whole log, and replays the log if necessary.
+//! In this file, to *decode* a partition means to count its live bytes. `Stack::whole` gives one layer for the whole
+//! log, and replays the log if necessary.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -43,8 +43,7 @@ pub struct ReplayedPartition {
     pub(in crate::replay) storage: Arc<dyn Storage>,
 }
 
-/// The *live bytes*, which are the total size of each id's newest record, and the time that counting them took. They
-/// are counted after the map was published.
+/// The live bytes, and the time that counting them took. They are counted after the map was published.
 #[derive(Debug)]
 pub(in crate::replay) struct Decoded {
     pub(in crate::replay) live_bytes: Result<u64, Error>,
