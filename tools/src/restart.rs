@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use redrive::internals::lift_memory_bound;
 
 use crate::exit::{LOCK_TIMEOUT, delete_unfinished, print_unlocked};
-use crate::failure::Status;
+use crate::failure::{Failure, Status};
 
 /// The environment variable that tells the new process to use one thread.
 const RESTARTED: &str = "REDRIVE_RESTARTED_ON_ONE_THREAD";
@@ -25,6 +25,7 @@ const RESTARTED: &str = "REDRIVE_RESTARTED_ON_ONE_THREAD";
 /// The new run, for as long as it is safe. It is built in advance, while there is memory.
 static NEW_RUN: Mutex<Option<Command>> = Mutex::new(None);
 static HAS_CHOSEN_SEVERAL_THREADS: AtomicBool = AtomicBool::new(false);
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// Allows a restart of this process, whose memory must already be bounded.
 pub(crate) fn allow() {
@@ -38,6 +39,12 @@ pub(crate) fn allow() {
 /// Rules out a restart from now on. If one has already begun, this blocks until the process is replaced.
 pub(crate) fn forbid() {
     *NEW_RUN.lock() = None;
+}
+
+/// Like [`forbid`], for a signal, of which a new process would not know. It also stops a restart that has begun.
+pub(crate) fn interrupt() {
+    IS_INTERRUPTED.store(true, Ordering::Relaxed);
+    forbid();
 }
 
 /// Returns the number of threads to use in place of `wanted`, which is one after a restart. So there is no second restart.
@@ -59,6 +66,9 @@ pub(crate) fn try_on_one_thread() {
 
     let _unfinished = delete_unfinished();
     print_unlocked("redrive: not enough memory for several threads; starting again on one\n");
+    if IS_INTERRUPTED.load(Ordering::Relaxed) {
+        signal_hook::low_level::exit(Failure::Interrupted.code().into());
+    }
     let error = command.exec();
 
     // The command cannot continue, because its files are deleted and its memory is no longer bounded.

@@ -18,6 +18,7 @@ use crate::input::paths::{Access, is_inside, resolve};
 use crate::output::console::{Console, Style};
 use crate::output::json::{ErrorJson, RefusedJson, path_text, write_line};
 use crate::output::text::{counted, size};
+use crate::process::memory;
 
 /// Write index checkpoints, so that later loads replay only new records
 ///
@@ -104,6 +105,7 @@ pub(crate) fn run(args: &CheckpointArgs, console: &mut Console) -> Result<Status
     let results: Vec<_> =
         load.pool()?.install(|| load.loaded.partitions.par_iter().filter_map(|one| write(one)).collect());
     load.check_interrupt()?;
+    memory::restart_if_cause_of(results.iter().filter_map(|(_, result)| result.as_ref().err()));
 
     let mut report = CheckpointReport {
         out: path_text(args.out.as_os_str()),

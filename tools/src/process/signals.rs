@@ -132,8 +132,7 @@ impl SignalState {
 }
 
 fn respond(signal: i32) {
-    // A new process would not know of the signal.
-    restart::forbid();
+    restart::interrupt();
 
     let status = Failure::Interrupted.code();
     let mut state = STATE.lock();

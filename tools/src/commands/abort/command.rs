@@ -4,6 +4,7 @@
 //! that the partition has no other replica, and that no coordinator will complete the transaction.
 
 use std::fs;
+use std::num::NonZero;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -31,6 +32,8 @@ use crate::input::values::LimitFlags;
 use crate::output::console::{Console, Style};
 use crate::output::shell::CommandLine;
 use crate::output::text::now_ms;
+use crate::parallel::threads_or_cores;
+use crate::process::memory::bound_bytes;
 use crate::process::signals::end_on_interrupt;
 use crate::progress::Bar;
 
@@ -338,7 +341,10 @@ impl AbortArgs {
         shows_progress: bool,
     ) -> Result<HangingEvidence, NotAborted> {
         let bar = Bar::new("abort", shows_progress);
+        // A command that writes to a log is never restarted, so under a memory bound it begins on one thread.
+        let threads = if bound_bytes().is_some() { NonZero::<usize>::MIN } else { threads_or_cores(None) };
         let inspector = Inspector::new(dirs.to_vec())
+            .threads(threads)
             .limits(flags.limit.limits())
             .progress(move |done, total| bar.partitions(done, total));
         let mut diagnoses = inspector.open_transactions(|other| other == name)?.transactions;

@@ -268,6 +268,7 @@ impl CompactionRun<'_> {
         if self.phases.cancel.is_cancelled() {
             return Err(Failure::Interrupted);
         }
+        memory::restart_if_cause_of(plans.iter().filter_map(|plan| plan.as_ref().err()));
         // Time the load after planning, so that the page cache is as warm as it will be for the copy.
         let before = self.load(self.dir.root())?;
 
