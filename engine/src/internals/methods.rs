@@ -14,7 +14,7 @@ use crate::io::crash::CrashStorage;
 use crate::log::config::ConfigError;
 use crate::log::{Log, LogConfig};
 use crate::producer_state::{ProducerRejection, ProducerStateEntry, ProducerStateManager, VerificationGuard};
-use crate::replay::Replay;
+use crate::replay::{Group, OffsetMap, Replay};
 use crate::store::StoreOptions;
 use crate::types::{Offset, ProducerId};
 
@@ -30,6 +30,13 @@ impl Replay {
 
     pub fn memory_budget_by_threads(self, budget: impl Fn(NonZero<usize>) -> Option<u64>) -> Self {
         self.budget_by_threads(budget)
+    }
+}
+
+#[doc(hidden)]
+impl OffsetMap {
+    pub fn selected_groups(&self, is_wanted: &dyn Fn(&str) -> bool) -> impl Iterator<Item = Group> + use<'_> {
+        self.groups_accepted_by(is_wanted)
     }
 }
 

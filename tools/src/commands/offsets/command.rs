@@ -260,9 +260,9 @@ fn print(
 /// Returns the named groups, or all if none is named, sorted by id.
 fn select_groups(loaded: &LoadedOffsets, named: &BTreeSet<&String>) -> Result<Vec<Selected>, Failure> {
     let threads = NonZero::new(loaded.threads).unwrap_or(NonZero::<usize>::MIN);
+    let is_wanted = |id: &str| named.is_empty() || named.contains(&id.to_owned());
     let by_partition = parallel_map(&loaded.partitions, threads, |outcome| {
-        let found = outcome.map().into_iter().flat_map(|map| map.groups());
-        let found = found.filter(|group| named.is_empty() || named.contains(&group.id));
+        let found = outcome.map().into_iter().flat_map(|map| map.selected_groups(&is_wanted));
         let found = found.filter(|group| {
             group.group_type.is_some() || !group.offsets.is_empty() || !group.pending.is_empty()
         });

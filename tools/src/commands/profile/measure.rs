@@ -222,7 +222,10 @@ impl Input<'_> {
                 let scanning = Instant::now();
                 let scans = self.scanner(cluster, &loader.cancel, &view).transactions(&load, &logs)?;
                 let content = LogContent::transactions(&load.loaded, &scans, scanning.elapsed());
-                self.owners.get_or_init(|| owners::find(&load.loaded));
+                // This decodes every open transaction on one thread, and only a profile of the offsets needs it.
+                if self.coordinators().contains(&Coordinator::Group) {
+                    self.owners.get_or_init(|| owners::find(&load.loaded));
+                }
                 Ok(finish(&view, logs, scans, KafkaLoader::Transaction, content))
             }
             Coordinator::Group => {
