@@ -215,3 +215,17 @@ fn every_known_key_is_named_by_a_test() {
         }
     }
 }
+
+/// The rustdoc can include only files of its own package, so the manual has a copy.
+#[test]
+fn the_manual_has_each_row_of_the_rustdocs_table_of_properties() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect("a page");
+    let rustdoc = read("engine/src/store/config/properties.md");
+    let manual = read("docs/reference/store.md");
+
+    let rows = Vec::from_iter(rustdoc.lines().filter(|line| line.starts_with("| `")));
+    assert!(rows.len() > 10, "the table was not found");
+    for row in rows {
+        assert!(manual.contains(row), "docs/reference/store.md lacks {row}");
+    }
+}
