@@ -1,9 +1,14 @@
-//! The meaning of compression levels, record types and request versions.
+//! The meaning of compression levels, record types, tags, request versions and errors.
 
 use redrive::batch::legacy::LegacyError;
-use redrive::batch::{BatchBuilder, Compression, CompressionError, HEADER_LEN, NewRecord, RecordsError};
+use redrive::batch::{
+    BatchBuilder, Compression, CompressionError, EndTransactionMarker, HEADER_LEN, NewRecord, RecordsError,
+    TransactionMarker,
+};
+use redrive::internals::MarkerBatches;
 use redrive::offsets_log::GroupType;
-use redrive::{Offset, TransactionVersion};
+use redrive::transaction_log::Value;
+use redrive::{CoordinatorError, Offset, ProducerId, TransactionVersion};
 
 #[test]
 fn a_higher_compression_level_gives_a_smaller_batch_with_the_same_records() {
@@ -57,4 +62,42 @@ fn transaction_version_2_starts_with_produce_12_and_txn_offset_commit_5() {
     assert_eq!(TransactionVersion::of_produce(12), TransactionVersion::V2);
     assert_eq!(TransactionVersion::of_txn_offset_commit(4), TransactionVersion::V0);
     assert_eq!(TransactionVersion::of_txn_offset_commit(5), TransactionVersion::V2);
+}
+
+#[test]
+fn records_that_are_compressed_at_the_default_level_decode_with_the_codecs_own_library() {
+    let mut compressed = Vec::new();
+    Compression::Zstd.compress(b"12 apples", &mut compressed).unwrap();
+
+    assert_eq!(zstd::decode_all(&compressed[..]).unwrap(), b"12 apples");
+}
+
+#[test]
+fn a_value_has_a_last_producer_epoch_only_with_tag_4() {
+    let last_epoch = |tagged_fields: &[u8]| {
+        let bytes = [&1_i16.to_be_bytes()[..], &[0; 32], tagged_fields].concat(); // Version 1, with all fields zero.
+        let Value::Known(fields) = Value::parse(&bytes).unwrap() else { panic!("an unknown version") };
+        fields.last_producer_epoch()
+    };
+
+    // The number of fields, and then each field's tag, length and bytes.
+    assert_eq!(last_epoch(&[0]), None);
+    assert_eq!(last_epoch(&[1, 4, 2, 0, 9]), Some(9));
+}
+
+#[test]
+fn marker_batches_are_empty_until_the_first_marker_gets_the_base_offset() {
+    let mut batches = MarkerBatches::new(Offset(5), 0);
+    assert!(batches.is_empty());
+
+    let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
+    let marker = TransactionMarker { producer_id: ProducerId(7), producer_epoch: 0, end };
+    assert_eq!(batches.push(&marker, 0), Offset(5));
+    assert!(!batches.is_empty());
+}
+
+#[test]
+fn a_coordinators_error_has_kafkas_name() {
+    assert_eq!(CoordinatorError::CoordinatorLoadInProgress.error_name(), "COORDINATOR_LOAD_IN_PROGRESS");
+    assert_eq!(CoordinatorError::NotCoordinator.error_name(), "NOT_COORDINATOR");
 }

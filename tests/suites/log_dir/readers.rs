@@ -134,6 +134,7 @@ fn a_segment_reader_seeks_to_a_batch_and_notices_a_later_truncation() {
         let path = dir.path(log_name(0));
         let mut reader =
             SegmentReader::open(&*dir.storage, &path, Offset(0), bytes.len() as u64, access).unwrap();
+        assert!(!reader.is_empty());
         assert_eq!(reader.mapped().as_deref(), matches!(access, Access::Mapped).then_some(&bytes[..]));
 
         reader.skip_to(first.len() as u64);
