@@ -415,9 +415,7 @@ impl JournalRecovery {
         self.repair_files()?;
         self.keeps_witness = false;
 
-        let locked = dir.under_own_lock();
         for partition in dir.partitions() {
-            locked.accept_gaps(partition)?;
             for name in [RECOVERY_CHECKPOINT, LEADER_EPOCHS] {
                 remove_durably(&*self.storage, &partition.path.join(name))?;
             }

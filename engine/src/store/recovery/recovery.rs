@@ -391,13 +391,15 @@ fn prepare(
 
     // The checks see the small files as they will be after their repair.
     let locked = dir.under_own_lock();
-    let repaired = plan.repaired(&locked)?.unwrap_or(locked);
-    let unused_from = match check_directory(&repaired, options, file, &interrupted, &mut plan, threads) {
+    let repaired = plan.repaired(&locked)?;
+    let repaired = repaired.as_ref().unwrap_or(&locked);
+    let unused_from = match check_directory(repaired, options, file, &interrupted, &mut plan, threads) {
         Ok(unused_from) => Some(unused_from),
         // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
         Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
         Err(error) if options.accepts_data_loss => {
             tracing::warn!(%error, "accepting data loss");
+            dir.partitions().iter().try_for_each(|partition| locked.accept_gaps(partition))?;
             plan.distrust_logs(dir)?;
             topics::create_missing(dir, file)?;
             None
