@@ -30,6 +30,8 @@ impl Log {
         let owner = self.core.owner.lock().clone();
         let Some(owner) = owner else { return Ok(()) };
 
+        // An earlier truncation may have left the batches short of the log end offset.
+        let data_end = before_gap(&self.core.truncated_gap.lock(), data_end.min(self.log_end_offset()));
         // This keeps a concurrent checkpoint from storing the old offsets again.
         *self.core.truncated_gap.lock() = data_end..Offset(i64::MAX);
         owner.lower_recovery_point(self.topic_partition(), data_end)?;
