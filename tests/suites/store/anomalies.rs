@@ -3,16 +3,19 @@
 use std::thread;
 
 use super::shop::{Shop, assert_conflict};
-use super::support::Outcome;
+use super::support::{ABORT, Outcome};
 
 #[test]
 fn no_dirty_write_mixes_the_values_of_two_transactions() -> Outcome {
     let shop = Shop::new()?;
-    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    let mut first = shop.begin()?;
+    let mut second = shop.begin()?;
+
     shop.put(&mut first, "x", "11")?;
     shop.put(&mut second, "x", "12")?;
     shop.put(&mut second, "y", "22")?;
     shop.put(&mut first, "y", "21")?;
+
     first.commit()?;
     assert_eq!(shop.values(), ["11", "21"]);
     second.commit()?;
@@ -22,6 +25,19 @@ fn no_dirty_write_mixes_the_values_of_two_transactions() -> Outcome {
 
 #[test]
 fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome {
+    #[derive(Clone, Copy, Debug)]
+    struct Case {
+        large_reads: bool,
+        other_reads: bool,
+        is_other_large: bool,
+    }
+    let cases = [
+        Case { large_reads: true, other_reads: false, is_other_large: false },
+        Case { large_reads: false, other_reads: true, is_other_large: false },
+        Case { large_reads: true, other_reads: true, is_other_large: true },
+        Case { large_reads: true, other_reads: false, is_other_large: true },
+    ];
+
     let shop = Shop::new()?;
     let write = |value: &str, reads: bool, is_large: bool| {
         let mut txn = shop.begin()?;
@@ -35,17 +51,17 @@ fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome 
         }
         Ok::<_, redrive::StoreError>(txn)
     };
-    for (large_reads, other_reads, is_other_large) in
-        [(true, false, false), (false, true, false), (true, true, true), (true, false, true)].repeat(4)
-    {
+
+    for case in cases.repeat(4) {
         // The store's thread would take turns between the two, at each of their batches.
-        let large = write("large", large_reads, true)?;
-        let other = write("other", other_reads, is_other_large)?;
+        let large = write("large", case.large_reads, true)?;
+        let other = write("other", case.other_reads, case.is_other_large)?;
         let large = large.commit_async();
         let other = other.commit_async();
         redrive::block_on(large).and(redrive::block_on(other))?;
+
         let [x, y] = shop.values();
-        assert_eq!(x, y, "{large_reads}, {other_reads}, {is_other_large}");
+        assert_eq!(x, y, "{case:?}");
     }
     Ok(())
 }
@@ -53,12 +69,15 @@ fn no_dirty_write_comes_between_the_records_of_a_large_transaction() -> Outcome 
 #[test]
 fn no_aborted_read_shows_the_value_of_a_transaction_that_aborts() -> Outcome {
     let shop = Shop::new()?;
-    let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
+    let mut writer = shop.begin()?;
+    let mut reader = shop.begin()?;
+
     shop.put(&mut writer, "x", "101")?;
     let client = shop.open_as_client("y", "201")?;
     assert_eq!([shop.get(&mut reader, "x")?, shop.get(&mut reader, "y")?], ["10", "20"]);
+
     writer.abort();
-    shop.end_as_client(client, false)?;
+    shop.end_as_client(client, ABORT)?;
     assert_eq!([shop.get(&mut reader, "x")?, shop.get(&mut reader, "y")?], ["10", "20"]);
     Ok(reader.commit()?)
 }
@@ -66,9 +85,12 @@ fn no_aborted_read_shows_the_value_of_a_transaction_that_aborts() -> Outcome {
 #[test]
 fn no_intermediate_read_shows_a_value_that_its_transaction_replaces() -> Outcome {
     let shop = Shop::new()?;
-    let (mut writer, mut reader) = (shop.begin()?, shop.begin()?);
+    let mut writer = shop.begin()?;
+    let mut reader = shop.begin()?;
+
     shop.put(&mut writer, "x", "101")?;
     assert_eq!(shop.get(&mut reader, "x")?, "10");
+
     shop.put(&mut writer, "x", "11")?;
     writer.commit()?;
     assert_eq!(shop.get(&mut reader, "x")?, "11");
@@ -79,10 +101,13 @@ fn no_intermediate_read_shows_a_value_that_its_transaction_replaces() -> Outcome
 #[test]
 fn no_circular_information_flow_lets_two_transactions_read_each_other() -> Outcome {
     let shop = Shop::new()?;
-    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    let mut first = shop.begin()?;
+    let mut second = shop.begin()?;
+
     shop.put(&mut first, "x", "11")?;
     shop.put(&mut second, "y", "22")?;
     assert_eq!([shop.get(&mut first, "y")?, shop.get(&mut second, "x")?], ["20", "10"]);
+
     first.commit()?;
     assert_conflict(second.commit(), "x");
     assert_eq!(shop.values(), ["11", "20"]);
@@ -92,8 +117,10 @@ fn no_circular_information_flow_lets_two_transactions_read_each_other() -> Outco
 #[test]
 fn no_lost_update_lets_two_increments_start_from_one_value() -> Outcome {
     let shop = Shop::new()?;
-    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    let mut first = shop.begin()?;
+    let mut second = shop.begin()?;
     assert_eq!([shop.add(&mut first, "x", 1)?, shop.add(&mut second, "x", 5)?], [11, 15]);
+
     first.commit()?;
     assert_conflict(second.commit(), "x");
     assert_eq!(shop.values(), ["11", "20"]);
@@ -104,9 +131,12 @@ fn no_lost_update_lets_two_increments_start_from_one_value() -> Outcome {
 fn no_lost_update_occurs_among_threads_that_retry_by_themselves() -> Outcome {
     let shop = Shop::new()?;
     let shared = shop.producer()?;
+
+    // Six threads add 30 each. Three of them share a producer, and every other one commits asynchronously.
     thread::scope(|scope| {
         for number in 0..6 {
-            let (shop, shared) = (&shop, &shared);
+            let shop = &shop;
+            let shared = &shared;
             scope.spawn(move || {
                 let producer = if number < 3 { shared.clone() } else { shop.producer().expect("a producer") };
                 let increment = || {
@@ -122,6 +152,7 @@ fn no_lost_update_occurs_among_threads_that_retry_by_themselves() -> Outcome {
             });
         }
     });
+
     assert_eq!(shop.values(), ["190", "20"]);
     Ok(())
 }
@@ -131,6 +162,7 @@ fn no_read_skew_passes_the_commit_of_a_transaction_that_only_reads() -> Outcome 
     let shop = Shop::new()?;
     let mut reader = shop.begin()?;
     assert_eq!(shop.get(&mut reader, "x")?, "10");
+
     shop.set(&[("x", "12"), ("y", "18")])?;
     assert_eq!(shop.get(&mut reader, "y")?, "18");
     assert_conflict(reader.commit(), "x");
@@ -140,12 +172,15 @@ fn no_read_skew_passes_the_commit_of_a_transaction_that_only_reads() -> Outcome 
 #[test]
 fn no_write_skew_lets_each_of_two_transactions_change_what_the_other_has_read() -> Outcome {
     let shop = Shop::new()?;
-    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    let mut first = shop.begin()?;
+    let mut second = shop.begin()?;
     for txn in [&mut first, &mut second] {
         assert_eq!([shop.get(txn, "x")?, shop.get(txn, "y")?], ["10", "20"]);
     }
+
     shop.put(&mut first, "x", "-20")?;
     shop.put(&mut second, "y", "-10")?;
+
     first.commit()?;
     assert_conflict(second.commit(), "x");
     assert_eq!(shop.values(), ["-20", "20"]);
@@ -156,11 +191,14 @@ fn no_write_skew_lets_each_of_two_transactions_change_what_the_other_has_read() 
 fn no_write_skew_spans_two_topics_or_keys_without_a_value() -> Outcome {
     let shop = Shop::new()?;
     let orders = shop.store.topic("orders", redrive::TopicConfig::partitions(1))?;
-    let (mut first, mut second) = (shop.begin()?, shop.begin()?);
+    let mut first = shop.begin()?;
+    let mut second = shop.begin()?;
+
     assert!(first.get(&orders.table()?, "order")?.is_none());
     shop.put(&mut first, "closed", "yes")?;
     assert_eq!(shop.get(&mut second, "closed")?, "");
     second.send(&orders, 0, "order", "1")?;
+
     first.commit()?;
     assert_conflict(second.commit(), "closed");
     Ok(())

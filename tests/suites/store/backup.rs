@@ -1,24 +1,27 @@
 //! Online backups.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use redrive::Durability;
 use redrive::batch::BatchFrame;
 use redrive::coordinator::TransactionVersion;
 use redrive::io::Storage;
 use redrive::producer_state::{ProducerEntry, ProducerSnapshot};
 use redrive::store::{Store, StoreError, TopicConfig};
 use redrive::testing::{CrashFault, CrashStorage};
-use redrive::{Durability, block_on};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
-use super::image::{capture, crash, is_segment, restore};
+use super::image::{capture, is_segment, kill, lose_power, restore};
+use super::layout::{IN_FIRST_RECORD, MARKER_BYTES};
 use super::support::{
-    DIR, Outcome, assert_verifies, batch, clock, commit, eager, eventually, init, on, values, with_orders,
+    DIR, Outcome, append_as_client, assert_verifies, batch, clock, commit, eager, eventually, init, on,
+    values, values_of, with_orders,
 };
 
 #[test]
@@ -26,10 +29,15 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
     let storage = CrashStorage::new(0);
     let store = on(&storage).open(DIR)?;
     let small = |count| TopicConfig::partitions(count).set("segment.bytes", 4000);
-    let (orders, latest) = (store.topic("orders", small(3))?, store.topic("latest", small(1).compacted())?);
-    let (acknowledged, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let orders = store.topic("orders", small(3))?;
+    let latest = store.topic("latest", small(1).compacted())?;
+
+    let acknowledged = AtomicUsize::new(0);
+    let is_done = AtomicBool::new(false);
     // Without this limit, a slow backup would let the logs grow, and so make the next one slower still.
     let commits_max = AtomicUsize::new(0);
+
+    // Each transaction writes one value, which starts with the producer's id, to all four partitions.
     let write = |id: &str| -> Result<(), StoreError> {
         let producer = store.producer(id)?;
         for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
@@ -38,14 +46,20 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
             {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            let (mut txn, value) = (producer.begin()?, format!("{id}{number:09}"));
-            (0..3).try_for_each(|partition| txn.send(&orders, partition, id, &value))?;
+
+            let mut txn = producer.begin()?;
+            let value = format!("{id}{number:09}");
+            for partition in 0..3 {
+                txn.send(&orders, partition, id, &value)?;
+            }
             txn.send(&latest, 0, id, &value)?;
             txn.commit()?;
             acknowledged.fetch_add(1, Ordering::SeqCst);
         }
         Ok(())
     };
+
+    // Each backup gives its path, and the number of commits that were acknowledged before it.
     let backups: Result<Vec<_>, StoreError> = std::thread::scope(|scope| {
         for id in ["a", "b", "c"] {
             scope.spawn(move || write(id).expect("commits"));
@@ -55,15 +69,18 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
             let start = acknowledged.load(Ordering::SeqCst);
             commits_max.store(start + 300, Ordering::SeqCst);
             eventually(|| acknowledged.load(Ordering::SeqCst) > start + 30);
-            let (path, before) = (format!("/backups/{number}"), acknowledged.load(Ordering::SeqCst));
+            let path = format!("/backups/{number}");
+            let before = acknowledged.load(Ordering::SeqCst);
             store.backup(&path).map(|()| (path, before))
         };
         let backups = (0..scaled(4, 12)).map(back_up).collect();
         is_done.store(true, Ordering::Relaxed);
         backups
     });
+
     store.close()?;
     storage.power_loss(1);
+
     for (path, acknowledged) in backups? {
         let copy = on(&storage).open(&path)?;
         let sorted = |name, partition| {
@@ -71,16 +88,22 @@ fn a_backup_during_commits_and_compaction_has_whole_transactions() -> Outcome {
             values.sort();
             values
         };
+
+        // The copy has every acknowledged commit, and the same commits in each partition.
         let all = sorted("orders", 0);
-        assert!(
-            all.len() >= acknowledged && sorted("orders", 1) == all && sorted("orders", 2) == all,
-            "{path}"
-        );
-        let copied = copy.get_topic("latest").ok_or("a topic")?;
-        assert_eq!((copied.id(), copied.config()), (latest.id(), latest.config()));
+        assert!(all.len() >= acknowledged, "{path}");
+        assert_eq!(sorted("orders", 1), all, "{path}");
+        assert_eq!(sorted("orders", 2), all, "{path}");
+
+        // The compacted topic has the last of those values for each producer.
+        let copied = copy.get_topic("latest").ok_or("no topic")?;
+        assert_eq!(copied.id(), latest.id());
+        assert_eq!(copied.config(), latest.config());
         copied.compact()?;
         let last = all.chunk_by(|a, b| a[..1] == b[..1]).filter_map(|run| run.last().cloned());
         assert_eq!(sorted("latest", 0), Vec::from_iter(last));
+
+        // The copy works as a store.
         commit(&copy.producer("a")?, &copied, "restored")?;
         copy.close()?;
         assert_verifies(&storage, &path)?;
@@ -95,19 +118,25 @@ fn a_backup_that_a_power_loss_interrupts_is_complete_or_refused() -> Outcome {
         let storage = CrashStorage::new(0);
         let (store, orders) = with_orders(on(&storage))?;
         let producer = store.producer("p")?;
-        ["deleted", "kept"].iter().try_for_each(|value| commit(&producer, &orders, value))?;
+        for value in ["deleted", "kept"] {
+            commit(&producer, &orders, value)?;
+        }
         orders.delete_records(0, 1)?;
+
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         let is_finished = store.backup("/backup").is_ok();
-        crash(&storage, &store, Some(at as u64));
+        lose_power(&storage, &store, at as u64);
+
         match on(&storage).open("/backup").map(|copy| copy.get_topic("orders")) {
             Ok(Some(copy)) => {
-                assert_eq!([values(&copy, 0).concat(), values(&copy, 1).concat()], ["kept", "deletedkept"])
+                assert_eq!(values(&copy, 0), ["kept"]);
+                assert_eq!(values(&copy, 1), ["deleted", "kept"]);
             }
             // Nothing was written yet.
             Ok(None) => assert!(at < 20 && !is_finished),
             Err(error) => {
-                assert!(!is_finished && error.to_string().contains("unfinished backup"), "{at}: {error}");
+                assert!(!is_finished, "{at}: {error}");
+                assert!(error.to_string().contains("unfinished backup"), "{at}: {error}");
                 refused += 1;
             }
         }
@@ -122,20 +151,26 @@ fn a_backup_that_a_power_loss_interrupts_is_complete_or_refused() -> Outcome {
 #[test]
 fn a_bad_target_or_a_corrupt_batch_fails_the_backup_but_not_the_store() -> Outcome {
     let dir = tempfile::tempdir()?;
-    let (data, backup) = (dir.path().join("data"), dir.path().join("backup"));
+    let data = dir.path().join("data");
+    let backup = dir.path().join("backup");
     let store = eager().open(&data)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 200))?;
     let producer = store.producer("p")?;
-    (0..3).try_for_each(|_| commit(&producer, &orders, "value"))?;
+    for _ in 0..3 {
+        commit(&producer, &orders, "value")?;
+    }
+
     for target in [dir.path(), &data, &data.join("new/backup")] {
         assert!(matches!(store.backup(target), Err(StoreError::InvalidConfig(_))), "{target:?}");
     }
     assert!(!data.join("new").exists());
+
     store.sync()?;
     let segment = data.join("orders-0/00000000000000000000.log");
     let mut bytes = fs::read(&segment)?;
-    bytes[70] ^= 1;
-    std::os::unix::fs::FileExt::write_all_at(&fs::File::options().write(true).open(segment)?, &bytes, 0)?;
+    bytes[IN_FIRST_RECORD] ^= 1;
+    fs::File::options().write(true).open(segment)?.write_all_at(&bytes, 0)?;
+
     assert!(store.backup(&backup).is_err_and(|error| error.to_string().contains("orders-0")));
     assert!(eager().open(&backup).is_err());
     Ok(commit(&producer, &orders, "value")?)
@@ -147,6 +182,7 @@ fn a_backup_that_has_lost_a_segment_or_the_end_of_one_is_refused() -> Outcome {
     let store = on(&storage).set("log.cleaner.threads", 0).open("/source")?;
     let small = TopicConfig::partitions(1).set("segment.bytes", 400);
     let producer = store.producer("p")?;
+
     for (name, config) in
         [("plain", small.clone()), ("trimmed", small.clone()), ("latest", small.compacted())]
     {
@@ -157,24 +193,28 @@ fn a_backup_that_has_lost_a_segment_or_the_end_of_one_is_refused() -> Outcome {
             txn.commit()?;
         }
     }
-    store.get_topic("trimmed").ok_or("a topic")?.delete_records(0, 1)?;
-    store.get_topic("latest").ok_or("a topic")?.compact()?;
+
+    store.get_topic("trimmed").ok_or("no topic")?.delete_records(0, 1)?;
+    store.get_topic("latest").ok_or("no topic")?.compact()?;
+
     store.backup(DIR)?;
     let image = capture(&storage);
+
     let mut accepted = Vec::new();
     for (segment, bytes) in image.iter().filter(|(path, bytes)| is_segment(path) && !bytes.is_empty()) {
         let mut lost = image.clone();
         lost.retain(|path, _| path.with_extension("log") != *segment);
         let mut shortened = image.clone();
-        shortened.insert(segment.clone(), bytes[..bytes.len() - 78].to_vec());
+        shortened.insert(segment.clone(), bytes[..bytes.len() - MARKER_BYTES].to_vec());
         for (damage, image) in [("lost", lost), ("shortened", shortened)] {
             if on(&restore(&image)).read_only().open(DIR).is_ok() {
                 accepted.push(format!("{} {damage}", segment.display()));
             }
         }
     }
+
     assert_eq!(accepted, [""; 0]);
-    assert_eq!(values(&on(&restore(&image)).open(DIR)?.get_topic("plain").ok_or("a topic")?, 0).len(), 8);
+    assert_eq!(values_of(&on(&restore(&image)).open(DIR)?, "plain", 0)?.len(), 8);
     Ok(())
 }
 
@@ -185,19 +225,19 @@ fn a_backup_from_the_middle_of_a_compaction_pass_verifies_and_opens() -> Outcome
     let backups = Arc::new(Mutex::new(Vec::new()));
     let source = Arc::clone(&running);
     let paths = Arc::clone(&backups);
+    // The hook takes a backup at each write of the cleaner.
     let back_up = move |call, path: &Path| {
         if call == "write_at" && path.starts_with(DIR) && path.to_string_lossy().ends_with(".log.cleaned") {
             let mut paths = paths.lock().expect("no panic");
             let target = format!("/backups/{}", paths.len());
-            source
-                .lock()
-                .expect("no panic")
-                .iter()
-                .for_each(|store| store.backup(&target).expect("a backup"));
+            if let Some(store) = &*source.lock().expect("no panic") {
+                store.backup(&target).expect("a backup");
+            }
             paths.push(target);
         }
         Ok(())
     };
+
     let store = hooked(&storage, back_up).set("log.cleaner.threads", 0).open(DIR)?;
     // Each segment has 20 records, and loses the last 8.
     let latest =
@@ -205,16 +245,18 @@ fn a_backup_from_the_middle_of_a_compaction_pass_verifies_and_opens() -> Outcome
     for number in 0..80 {
         latest.append(0, format!("{:04}", if number % 20 < 12 { number } else { 9999 }), "v")?;
     }
+
     *running.lock().expect("no panic") = Some(store.clone());
     latest.compact()?;
     running.lock().expect("no panic").take();
+
     let backups = backups.lock().expect("no panic");
     assert!(backups.len() >= 4, "{backups:?}");
     for path in backups.iter() {
         assert_verifies(&storage, path)?;
-        let copied = on(&storage).open(path)?.get_topic("latest").ok_or("a topic")?;
+        let copied = on(&storage).open(path)?.get_topic("latest").ok_or("no topic")?;
         copied.compact()?;
-        assert_eq!(values(&copied, 0).len(), 49, "{path}");
+        assert_eq!(values(&copied, 0).len(), 4 * 12 + 1, "{path}");
     }
     Ok(())
 }
@@ -224,10 +266,14 @@ fn a_new_volume_is_a_valid_target_despite_its_lost_and_found() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&storage))?;
     commit(&store.producer("p")?, &orders, "kept")?;
-    ["/volume", "/volume/lost+found"].iter().try_for_each(|path| storage.create_dir(Path::new(path)))?;
+
+    for path in ["/volume", "/volume/lost+found"] {
+        storage.create_dir(Path::new(path))?;
+    }
     store.backup("/volume")?;
+
     assert_verifies(&storage, "/volume")?;
-    assert_eq!(values(&on(&storage).open("/volume")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
+    assert_eq!(values_of(&on(&storage).open("/volume")?, "orders", 1)?, ["kept"]);
     Ok(())
 }
 
@@ -239,16 +285,21 @@ fn a_topic_that_is_deleted_during_a_backup_is_whole_in_the_copy() -> Outcome {
     let delete = move |call, path: &Path| {
         if call == "create_dir" && path == Path::new("/backup/orders-0") {
             let store = source.lock().expect("no panic").take();
-            store.into_iter().for_each(|store| store.delete_topic("orders").expect("deleted"));
+            if let Some(store) = store {
+                store.delete_topic("orders").expect("deleted");
+            }
         }
         Ok(())
     };
+
     let (store, orders) = with_orders(hooked(&storage, delete))?;
     commit(&store.producer("p")?, &orders, "kept")?;
+
     *running.lock().expect("no panic") = Some(store.clone());
     store.backup("/backup")?;
+
     assert!(store.get_topic("orders").is_none());
-    assert_eq!(values(&on(&storage).open("/backup")?.get_topic("orders").ok_or("a topic")?, 1), ["kept"]);
+    assert_eq!(values_of(&on(&storage).open("/backup")?, "orders", 1)?, ["kept"]);
     Ok(())
 }
 
@@ -264,6 +315,7 @@ fn a_failed_sync_of_the_journal_in_a_backup_stops_the_store() -> Outcome {
         }
         Ok(())
     };
+
     let store = hooked(&storage, fail_sync).durability(Durability::PageCache).open(DIR)?;
     is_failing.store(true, Ordering::SeqCst);
     assert!(store.backup("/backup").is_err());
@@ -277,17 +329,22 @@ fn with_emptied_marker(storage: &CrashStorage) -> Outcome<Store> {
     let store = on(storage).clock(clock.clone()).set("log.cleaner.threads", 0).open(DIR)?;
     let orders =
         store.topic("orders", TopicConfig::partitions(1).compacted().set("delete.retention.ms", 1))?;
+
     let producer = store.producer("writer")?;
     for key in ["kept", "replaced"] {
         let mut txn = producer.begin()?;
         txn.send(&orders, 0, key, "old")?;
         txn.commit()?;
     }
+
+    // The cleaner removes the second transaction's record, and in a later pass the record of its marker.
     for _ in 0..4 {
         orders.append(0, "replaced", "new")?;
         orders.compact()?;
         clock.advance(10);
     }
+
+    // Check that the log has the intended shape.
     let image = capture(storage);
     let mut rest = &image[Path::new("orders-0/00000000000000000000.log")][..];
     while let Ok((frame, after)) = BatchFrame::parse(rest) {
@@ -308,7 +365,8 @@ fn the_epoch_of_an_emptied_marker_survives_a_backup_a_kill_and_the_loss_of_snaps
     let storage = CrashStorage::new(0);
     let store = with_emptied_marker(&storage)?;
     store.backup("/backup")?;
-    crash(&storage, &store, None);
+    kill(&storage, &store);
+
     let mut image = capture(&storage);
     image.retain(|path, _| path.extension().is_none_or(|extension| extension != "snapshot"));
     let without_snapshots = restore(&image);
@@ -328,11 +386,13 @@ fn the_epoch_of_an_emptied_marker_survives_a_backup_a_kill_and_the_loss_of_snaps
 fn verify_accepts_a_snapshot_that_lacks_the_epoch_of_an_emptied_marker_as_kafkas_can() -> Outcome {
     let storage = CrashStorage::new(0);
     with_emptied_marker(&storage)?.close()?;
+
     let mut image = capture(&storage);
     let file = image.get_mut(Path::new("orders-0/00000000000000000008.snapshot")).ok_or("no snapshot")?;
     let mut snapshot = ProducerSnapshot::parse(file)?;
     snapshot.entries[0].producer_epoch = 1;
     *file = snapshot.encode()?;
+
     assert_verifies(&restore(&image), DIR)
 }
 
@@ -345,6 +405,7 @@ fn a_backup_knows_a_producer_whose_batches_were_deleted() -> Outcome {
     orders.append(0, "key", "new")?;
     orders.delete_records(0, 2)?;
     eventually(|| !capture(&storage).contains_key(Path::new("orders-0/00000000000000000000.log")));
+
     store.backup("/backup")?;
     assert_verifies(&storage, "/backup")?;
 
@@ -359,14 +420,17 @@ fn a_backup_verifies_if_the_batches_of_an_open_transaction_were_deleted() -> Out
     let storage = CrashStorage::new(0);
     let store = on(&storage).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 120))?;
+
     let broker = store.broker();
     let partition = orders.partition(0)?;
     let mut open = batch(init(&broker, b"client")?, "key", "open");
-    block_on(block_on(broker.append(&partition, &mut open, Some((b"client", TransactionVersion::V2))))?)?;
+    append_as_client(&broker, &partition, &mut open, b"client", TransactionVersion::V2)?;
+
     for _ in 0..3 {
         orders.append(0, "key", "new")?;
     }
     orders.delete_records(0, 1)?;
+
     store.backup("/backup")?;
     assert_verifies(&storage, "/backup")
 }

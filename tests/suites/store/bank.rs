@@ -1,5 +1,7 @@
 //! A bank on a `Store`, and its audit. A transfer writes two balances to different partitions of a compacted topic,
-//! and its number to a journal. The audit recomputes every balance from the journal.
+//! and its number to the topic `journal`. The audit recomputes every balance from that topic.
+//!
+//! A *teller* is a producer with accounts of its own. The number of a transfer determines its accounts and its amount.
 
 use std::sync::Arc;
 
@@ -7,7 +9,7 @@ use redrive::coordinator::TransactionVersion::V2;
 use redrive::store::{Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
 use redrive::testing::ManualClock;
 
-use super::support::{STATE, batch, eventually, init, text};
+use super::support::{ABORT, STATE, batch, eventually, init, text};
 
 pub(super) const TELLERS: usize = 3;
 const ACCOUNTS: usize = 3;
@@ -27,7 +29,8 @@ pub(super) struct Bank {
 
 /// Applies a transfer and returns its two accounts.
 fn apply(balances: &mut [i64; ACCOUNTS], number: usize) -> [usize; 2] {
-    let (from, to) = (number % ACCOUNTS, (number + 1 + number / 5 % 2) % ACCOUNTS);
+    let from = number % ACCOUNTS;
+    let to = (number + 1 + number / 5 % 2) % ACCOUNTS;
     let amount = 1 + number as i64 * 37 % 101;
     balances[from] -= amount;
     balances[to] += amount;
@@ -36,7 +39,9 @@ fn apply(balances: &mut [i64; ACCOUNTS], number: usize) -> [usize; 2] {
 
 fn balances_after(count: usize) -> [i64; ACCOUNTS] {
     let mut balances = OPENING;
-    (0..count).for_each(|number| _ = apply(&mut balances, number));
+    for number in 0..count {
+        apply(&mut balances, number);
+    }
     balances
 }
 
@@ -46,6 +51,7 @@ impl Bank {
         dir: &str,
         clock: &Arc<ManualClock>,
     ) -> Result<Self, StoreError> {
+        // These small limits make background work frequent, even in a short run.
         let store = options
             .clock(clock.clone())
             .set("transaction.state.log.num.partitions", 2)
@@ -57,6 +63,7 @@ impl Bank {
             .set("redrive.journal.file.bytes", 8192)
             .set("redrive.hold.max.ms", 60_000)
             .open(dir)?;
+
         let compacted = |count, bytes| {
             let config = TopicConfig::partitions(count).compacted().set("segment.bytes", bytes);
             config.set("delete.retention.ms", 20).set("file.delete.delay.ms", 0)
@@ -77,15 +84,22 @@ impl Bank {
         let producers = (0..TELLERS).map(|teller| self.store.producer(&format!("teller-{teller}")));
         let producers = producers.collect::<Result<Vec<_>, _>>()?;
         let broker = self.store.broker();
+
         for round in 0..rounds {
             let start = |teller| self.transfer(&producers[teller], teller, from[teller] + round);
             let commits: Vec<_> = (0..TELLERS).map(start).collect();
             let mut result = if round % 3 == 0 { self.forge(from[0] + round) } else { Ok(()) };
+
+            // Even after an error, each commit that succeeds must be reported.
             for (teller, commit) in commits.into_iter().enumerate() {
-                result = result
-                    .and(commit.and_then(block_on).map(|()| acknowledge(teller, from[teller] + round + 1)));
+                let committed = commit.and_then(block_on);
+                if committed.is_ok() {
+                    acknowledge(teller, from[teller] + round + 1);
+                }
+                result = result.and(committed);
             }
             result?;
+
             self.clock.advance(20);
             broker.coordinator().run_maintenance();
             broker.coordinator().maintain_standby();
@@ -99,34 +113,40 @@ impl Bank {
         teller: usize,
         number: usize,
     ) -> Result<impl Future<Output = Result<(), StoreError>>, StoreError> {
-        let (mut balances, mut txn) = (balances_after(number), producer.begin()?);
+        let mut balances = balances_after(number);
+        let mut txn = producer.begin()?;
         for account in apply(&mut balances, number) {
             txn.send(&self.accounts, account as i32, teller.to_string(), balances[account].to_string())?;
             if self.splits_transfers {
                 std::mem::replace(&mut txn, producer.begin()?).commit()?;
             }
         }
+
         txn.send(&self.journal, 0, teller.to_string(), number.to_string())?;
         Ok(txn.commit_async())
     }
 
     /// Writes a false balance and aborts, under an id that is then left to expire.
     fn forge(&self, number: usize) -> Result<(), StoreError> {
-        let (broker, id) = (self.store.broker(), format!("forger-{number}").into_bytes());
-        let (producer, partition) = (init(&broker, &id)?, self.accounts.partition(0)?);
+        let broker = self.store.broker();
+        let id = format!("forger-{number}").into_bytes();
+        let producer = init(&broker, &id)?;
+        let partition = self.accounts.partition(0)?;
         block_on(async {
             broker.append(&partition, &mut batch(producer, "0", "1000000"), Some((&id, V2))).await?.await?;
-            broker.end_transaction(&id, producer, false, V2).await.map(drop)
+            broker.end_transaction(&id, producer, ABORT, V2).await.map(drop)
         })
     }
 
     /// Waits until both topics have been compacted and the first forger's id has expired.
     pub(super) fn await_cleanup(&self, has_crashed: impl Fn() -> bool) {
-        let (broker, state) = (self.store.broker(), self.store.get_topic(STATE).expect("the topic"));
+        let broker = self.store.broker();
+        let state = self.store.get_topic(STATE).expect("the topic");
         let is_compacted = |topic: &Topic| {
             let first = |partition| topic.read_committed(partition, ..).ok()?.next()?.ok();
             (0..2).filter_map(first).any(|record| record.offset() > 2)
         };
+
         eventually(|| {
             self.clock.advance(1);
             broker.coordinator().run_maintenance();
@@ -137,23 +157,28 @@ impl Bank {
 
     /// Checks a store that was just opened, and returns the transfers that it has.
     pub(super) fn audit(&self, acknowledged: Counts) -> Result<Counts, String> {
-        let (mut counts, mut balances) = (Counts::default(), [OPENING; TELLERS]);
+        let mut counts = Counts::default();
         for (teller, number) in read(&self.journal, 0)? {
             if number != counts[teller] as i64 {
                 return Err(format!("journal: teller {teller} has {number} after {counts:?}"));
             }
             counts[teller] += 1;
         }
-        if (0..TELLERS)
-            .any(|teller| !(acknowledged[teller]..=acknowledged[teller] + 1).contains(&counts[teller]))
-        {
+
+        // Each teller may have one more commit than was acknowledged.
+        let is_possible =
+            |teller: usize| (acknowledged[teller]..=acknowledged[teller] + 1).contains(&counts[teller]);
+        if !(0..TELLERS).all(is_possible) {
             return Err(format!("lost commit: found {counts:?}, acknowledged {acknowledged:?}"));
         }
+
         for partition in self.store.broker().partitions() {
             if !partition.log().ongoing_transactions().is_empty() {
                 return Err(format!("hanging transaction in {partition:?}"));
             }
         }
+
+        let mut balances = [OPENING; TELLERS];
         for account in 0..ACCOUNTS as i32 {
             for (teller, balance) in read(&self.accounts, account)? {
                 balances[teller][account as usize] = balance;
@@ -169,6 +194,7 @@ impl Bank {
     }
 }
 
+/// The teller and the value of each committed record.
 fn read(topic: &Topic, partition: i32) -> Result<Vec<(usize, i64)>, String> {
     let records = topic.read_committed(partition, ..).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let records = records.map_err(|error| error.to_string())?;

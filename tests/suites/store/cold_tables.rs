@@ -37,14 +37,18 @@ fn filled() -> Outcome<TempDir> {
     let producer = store.producer("writer")?;
     for first in (0..KEYS).step_by(1000) {
         let mut txn = producer.begin()?;
-        (first..first + 1000).try_for_each(|key| txn.send(&stock, 0, key.to_be_bytes(), value(key)))?;
+        for key in first..first + 1000 {
+            txn.send(&stock, 0, key.to_be_bytes(), value(key))?;
+        }
         txn.commit()?;
     }
+
     stock.table()?.checkpoint()?;
     store.close()?;
     Ok(directory)
 }
 
+/// Drops the files of `stock-0` from the page cache.
 fn evict(directory: &Path) -> Outcome {
     for entry in fs::read_dir(directory.join("stock-0"))? {
         let file = File::open(entry?.path())?;
@@ -79,6 +83,7 @@ fn a_cold_lookup_reads_a_few_pages_of_a_large_batch_also_in_a_read_only_store() 
             assert_eq!(record.offset() as u64, key + key / 1000, "each commit has a marker");
             for_headers.push(read_bytes()? - after_get);
         }
+
         // A page or two each of the index and the log, and their checksums. A few calls may also page in the test's own code.
         for (mut reads, pages_max) in [(for_gets, 6), (for_headers, 4)] {
             reads.sort_unstable();
@@ -95,6 +100,7 @@ fn a_cold_iteration_keeps_its_read_ahead_between_lookups_in_the_same_segment() -
     let directory = filled()?;
     let (_store, table) = open(StoreOptions::default(), directory.path())?;
     evict(directory.path())?;
+
     let waits = || getrusage(UsageWho::RUSAGE_THREAD).map(|usage| usage.major_page_faults());
     let before = waits()?;
     for (key, record) in (0..).zip(table.iter()?) {
@@ -103,6 +109,7 @@ fn a_cold_iteration_keeps_its_read_ahead_between_lookups_in_the_same_segment() -
             table.get((KEYS - 1 - key).to_be_bytes())?.ok_or("no value")?;
         }
     }
+
     let waits = waits()? - before;
     assert!(waits < 1000, "{waits} waits for the 5,000 pages of the log");
     Ok(())
@@ -115,10 +122,12 @@ fn a_cold_checkpoint_after_a_few_updates_reads_only_their_older_keys_from_the_lo
     let directory = filled()?;
     let (store, table) = open(StoreOptions::default(), directory.path())?;
     let stock = store.get_topic("stock").ok_or("no topic")?;
+
     for key in (0..KEYS).step_by(1000) {
         stock.append(0, key.to_be_bytes(), "new")?;
     }
     assert_eq!(table.get(0_u64.to_be_bytes())?.as_deref(), Some(&b"new"[..]));
+
     evict(directory.path())?;
     let before = read_bytes()?;
     table.checkpoint()?;
@@ -143,6 +152,7 @@ fn a_cold_open_reads_only_a_few_pages_around_a_recovery_checkpoint() -> Outcome 
     }
     store.close()?;
     drop((stock, store));
+
     evict(directory.path())?;
     let before = read_bytes()?;
     // Only this thread's reads are counted.
@@ -171,6 +181,7 @@ fn the_first_reads_of_a_large_segment_do_not_load_its_offset_index() -> Outcome 
         let storage = with_hooks(Arc::new(FileSystem), IndexReads(Arc::clone(&read)));
         let store = Store::options().storage(storage).set("log.cleaner.threads", 0).open(&directory)?;
         let stock = store.get_topic("stock").ok_or("no topic")?;
+
         let read_from = |key: u64| -> Outcome<usize> {
             let before = read.load(Ordering::SeqCst);
             // Each commit of 1,000 keys has a marker.
@@ -179,13 +190,17 @@ fn the_first_reads_of_a_large_segment_do_not_load_its_offset_index() -> Outcome 
             assert_eq!(record.value(), Some(&value(key)[..]));
             Ok(read.load(Ordering::SeqCst) - before)
         };
+
         for key in [0, 9_999, 12_345] {
             let bytes = read_from(key)?;
             assert!(bytes <= 16 * 8, "{bytes} bytes of 2,500 entries for key {key}; sealed: {is_sealed}");
         }
+
         let many: Outcome<usize> = (0..KEYS).step_by(777).map(read_from).sum();
         assert!(many? > 10_000, "many reads load the index");
         assert_eq!(read_from(5_000)?, 0);
+
+        // The second round reads the same segment as a sealed one.
         stock.partition(0)?.log().roll(0)?;
         store.close()?;
     }
@@ -200,14 +215,17 @@ fn a_directory_that_was_copied_gives_the_same_answers_and_gets_its_own_checkpoin
     assert!(Command::new("cp").arg("-a").arg(original.path()).arg(&copy).status()?.success());
     let checkpoint = || fs::read(copy.join("stock-0/redrive-table-checkpoint"));
     let copied = checkpoint()?;
+
     for _ in 0..2 {
         let (store, table) = open(StoreOptions::default(), &copy)?;
         for key in 0..KEYS {
             assert_eq!(table.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
         }
-        assert_eq!((table.len()?, table.stats()?.scanned_bytes), (KEYS as usize, 0));
+        assert_eq!(table.len()?, KEYS as usize);
+        assert_eq!(table.stats()?.scanned_bytes, 0);
         store.close()?;
     }
+
     // It names the new files, so that a load need not compare all their bytes. That takes birth times.
     assert_eq!(checkpoint()? != copied, fs::metadata(&copy)?.created().is_ok());
     Ok(())
@@ -220,11 +238,13 @@ fn a_snapshot_of_a_damaged_checkpoint_needs_no_file_that_a_later_store_has_repla
     let mut bytes = fs::read(&checkpoint)?;
     bytes[100_000] ^= 1;
     fs::write(&checkpoint, bytes)?;
+
     let options = StoreOptions::default().set("redrive.max.open.files", 1);
     let (store, table) = open(options, directory.path())?;
     let snapshot = table.snapshot(0)?;
     store.topic("other", TopicConfig::partitions(4))?.append(0, "key", "value")?;
     store.close()?;
+
     fs::remove_dir_all(directory.path().join("stock-0"))?;
     for key in 0..KEYS {
         assert_eq!(snapshot.get(key.to_be_bytes())?.as_deref(), Some(&value(key)[..]));
@@ -239,10 +259,12 @@ fn a_kept_value_shows_its_replaced_segment_in_the_pinned_bytes_until_it_is_dropp
     let config = TopicConfig::partitions(1).compacted().set("file.delete.delay.ms", 0);
     let stock = store.topic("stock", config)?;
     let table = stock.table()?;
+
     stock.append(0, "small", "1")?;
     for _ in 0..3 {
         stock.append(0, "large", vec![7; 100_000])?;
     }
+
     let segment_bytes = stock.partition(0)?.log().size();
     let kept = table.get("small")?.ok_or("no value")?;
     assert_eq!(store.metrics().pinned_bytes, 0);
@@ -253,6 +275,7 @@ fn a_kept_value_shows_its_replaced_segment_in_the_pinned_bytes_until_it_is_dropp
     eventually(|| store.metrics().pinned_bytes == segment_bytes);
     assert!(store.metrics().to_string().contains(&format!("\ntxnlog_pinned_bytes {segment_bytes}\n")));
     assert_eq!(*kept, *b"1");
+
     drop(kept);
     eventually(|| store.metrics().pinned_bytes == 0);
     Ok(())

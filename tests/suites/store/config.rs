@@ -13,6 +13,7 @@ use redrive::testing::CrashStorage;
 use redrive_tests::corpus;
 use redrive_tests::scale::is_deep;
 
+use super::layout::WITNESS;
 use super::support::{
     DAY_MS, DIR, Outcome, STATE, clock, commit, eager, eventually, on, values, with_orders,
 };
@@ -34,6 +35,7 @@ fn version_1_is_written_and_read_back() -> Outcome {
     let dir = tempfile::tempdir()?;
     create(dir.path())?;
     assert_eq!(fs::read_to_string(dir.path().join(FILE))?, FIXTURE);
+
     for damaged in [
         "",
         &FIXTURE.replace("version=1", "version=2"),
@@ -48,15 +50,20 @@ fn version_1_is_written_and_read_back() -> Outcome {
             "{damaged}"
         );
     }
+
     fs::write(dir.path().join(FILE), FIXTURE)?;
     let store = Store::open(&dir)?;
-    let orders = store.topic_by_id("AAECAwQFBgcICQoLDA0ODw".parse()?).ok_or("a topic")?;
+    let orders = store.topic_by_id("AAECAwQFBgcICQoLDA0ODw".parse()?).ok_or("no topic")?;
+
+    // The stored properties apply to an old partition, and to the one that the first round adds.
     for last in [1, 2] {
         let log = orders.partition(last)?.log().clone();
-        assert_eq!((log.config().cleanup_policy, log.config().segment_bytes), (CleanupPolicy::COMPACT, 4096));
+        assert_eq!(log.config().cleanup_policy, CleanupPolicy::COMPACT);
+        assert_eq!(log.config().segment_bytes, 4096);
         assert!(log.durability().is_synced());
         store.topic("orders", TopicConfig::partitions(3))?;
     }
+
     let too_large = commit(&store.producer("p")?, &orders, &"x".repeat(1000));
     assert!(matches!(too_large, Err(StoreError::TooLarge { limit: 1000, .. })));
     assert_eq!(values(&orders, 1), ["kept"]);
@@ -67,10 +74,12 @@ fn version_1_is_written_and_read_back() -> Outcome {
 fn a_recreated_topic_loses_its_policy_and_a_lost_segment_is_refused() -> Outcome {
     let dir = tempfile::tempdir()?;
     create(dir.path())?;
+
     fs::write(dir.path().join(FILE), FIXTURE.replace("id=AAEC", "id=BBEC"))?;
     // The program that recreates a topic also deletes the witness file.
-    fs::remove_file(dir.path().join("__transaction_state-0/09223372036854775807.index.deleted"))?;
+    fs::remove_file(dir.path().join(WITNESS))?;
     assert!(!Store::open(&dir)?.broker().partition("orders", 0)?.log().config().cleanup_policy.compact);
+
     fs::write(dir.path().join("orders-1/00000000000000000000.log"), "")?;
     for _ in 0..2 {
         assert!(
@@ -84,7 +93,9 @@ fn a_recreated_topic_loses_its_policy_and_a_lost_segment_is_refused() -> Outcome
 fn bad_settings_are_refused_and_not_stored() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&storage))?;
-    let (two, before) = (|| TopicConfig::partitions(2), orders.config());
+
+    let two = || TopicConfig::partitions(2);
+    let before = orders.config();
     let counts = [-1, 0, 1, i32::MAX].map(TopicConfig::partitions);
     let properties = [
         ("retention", "1"),
@@ -92,19 +103,20 @@ fn bad_settings_are_refused_and_not_stored() -> Outcome {
         ("segment.bytes", "big"),
         ("cleanup.policy", "compact\n"),
     ];
-    for config in counts
-        .into_iter()
-        .chain(properties.map(|(name, value)| two().set(name, value)))
-        .chain([two().id(Uuid([9; 16]))])
-    {
+    let mut invalid = Vec::from(counts);
+    invalid.extend(properties.map(|(name, value)| two().set(name, value)));
+    invalid.push(two().id(Uuid([9; 16])));
+    for config in invalid {
         assert!(
             matches!(store.topic("orders", config.clone()), Err(StoreError::InvalidConfig(_))),
             "{config:?}"
         );
     }
+
     for config in [two(), TopicConfig::partitions(1).set("cleanup.policy", "delete")] {
         assert!(matches!(store.topic(STATE, config), Err(StoreError::InvalidConfig(_))));
     }
+
     store.close()?;
     for options in [
         on(&storage).set("transaction.state.log.num.partitions", 2),
@@ -115,7 +127,9 @@ fn bad_settings_are_refused_and_not_stored() -> Outcome {
     ] {
         assert!(matches!(options.open(DIR), Err(StoreError::InvalidConfig(_))));
     }
-    assert_eq!(with_orders(on(&storage))?.1.config(), before);
+
+    let (_store, reopened) = with_orders(on(&storage))?;
+    assert_eq!(reopened.config(), before);
     Ok(())
 }
 
@@ -125,28 +139,33 @@ fn a_deleted_topic_can_be_created_again() -> Outcome {
     let (store, old) = with_orders(on(&storage))?;
     let producer = store.producer("p")?;
     commit(&producer, &old, "old")?;
+
     store.delete_topic("orders")?;
     let new = store.create_topic("orders", TopicConfig::partitions(1))?;
     assert!(matches!(commit(&producer, &old, "stale"), Err(StoreError::UnknownPartition(_))));
     commit(&producer, &new, "new")?;
+
     store.close()?;
     assert_ne!(old.id(), new.id());
-    assert_eq!(values(&with_orders(on(&storage))?.1, 0), ["new"]);
+    let (_store, reopened) = with_orders(on(&storage))?;
+    assert_eq!(values(&reopened, 0), ["new"]);
     Ok(())
 }
 
 #[test]
 fn a_released_directory_keeps_everything_until_a_policy_is_set() -> Outcome {
     for name in ["clean", "sync-failed"] {
-        let (clock, dir) = (clock(), corpus::fixtures().join("released-5575be3").join(name));
+        let clock = clock();
+        let dir = corpus::fixtures().join("released-5575be3").join(name);
         let store =
             eager().clock(clock.clone()).storage(Arc::new(Overlay::new(Arc::new(FileSystem)))).open(dir)?;
-        let (orders, state) =
-            (store.get_topic("orders").ok_or("a topic")?, store.get_topic(STATE).ok_or("a topic")?);
+        let orders = store.get_topic("orders").ok_or("no topic")?;
+        let state = store.get_topic(STATE).ok_or("no topic")?;
         let tick = || {
             clock.advance(30 * DAY_MS);
             store.broker().coordinator().run_maintenance();
         };
+
         // This topic shows that retention has run.
         let canary = store.topic("canary", TopicConfig::partitions(1).set("retention.ms", 1))?;
         commit(&store.producer("p")?, &canary, "expires")?;
@@ -154,7 +173,10 @@ fn a_released_directory_keeps_everything_until_a_policy_is_set() -> Outcome {
             tick();
             values(&canary, 0).is_empty()
         });
-        assert_eq!((values(&orders, 0).len(), state.read_committed(0, ..62)?.count()), (16, 62));
+
+        // The fixture's 16 orders, its 62 records of the coordinator and its id are all still there.
+        assert_eq!(values(&orders, 0).len(), 16);
+        assert_eq!(state.read_committed(0, ..62)?.count(), 62);
         block_on(store.broker().describe_transaction(b"billing-0"))?;
 
         store.topic("orders", TopicConfig::partitions(1).set("retention.ms", DAY_MS))?;
@@ -175,6 +197,8 @@ fn a_brokers_directory_opens_with_every_id_and_no_pending_decision() -> Outcome 
     for case in corpus::cases().into_iter().filter(|case| is_deep() || quick.contains(&&*case.name)) {
         let options = Store::options().storage(Arc::new(Overlay::new(Arc::new(FileSystem))));
         let store = options.open(&case.data_dirs[0]).map_err(|error| format!("{}: {error}", case.name))?;
+
+        // The open ends every transaction but the two-phase ones, which have no timeout.
         let mut two_phase = 0;
         for entry in case.map().unwrap_or_default() {
             let found = block_on(store.broker().describe_transaction(entry.id.as_bytes()));
@@ -182,13 +206,11 @@ fn a_brokers_directory_opens_with_every_id_and_no_pending_decision() -> Outcome 
             two_phase +=
                 u64::from(found.transaction_timeout_ms() == i32::MAX && found.state().name() == "Ongoing");
         }
+
         let metrics = store.metrics();
-        assert_eq!(
-            (metrics.ongoing, metrics.prepare_commit, metrics.prepare_abort),
-            (two_phase, 0, 0),
-            "{}",
-            case.name
-        );
+        assert_eq!(metrics.ongoing, two_phase, "{}", case.name);
+        assert_eq!(metrics.prepare_commit, 0, "{}", case.name);
+        assert_eq!(metrics.prepare_abort, 0, "{}", case.name);
         assert_eq!(two_phase > 0, case.name == "txn-state-2pc");
         store.close()?;
     }

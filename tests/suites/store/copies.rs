@@ -53,9 +53,11 @@ fn a_store_copied_with_cp_gives_the_same_ids_producers_and_offsets() -> Outcome 
     let original = parent.path().join("original");
     let store = open(&original)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
+
     for number in 0..IDS {
         commit(&store.producer(format!("id-{number}").as_str())?, &orders, "value")?;
     }
+
     let entry = |n: i32| (TopicPartition::new("input", n), OffsetCommit::new(7 * i64::from(n), START_MS));
     let committed = Vec::from_iter((0..OFFSETS).map(entry));
     block_on(store.broker().commit_offsets("group", &committed, None))?;
@@ -70,10 +72,12 @@ fn a_store_copied_with_cp_gives_the_same_ids_producers_and_offsets() -> Outcome 
     ] {
         assert!(copy.join(checkpoint).exists(), "{checkpoint}");
     }
+
     let expected = answers(&original)?;
     assert_eq!(expected.producers.len(), IDS);
     let fetched = committed.into_iter().map(|(name, offset)| (name, FetchedOffset::Committed(offset)));
     assert_eq!(expected.offsets, Vec::from_iter(fetched));
+
     // The second open finds the checkpoints that the copy has written itself.
     for _ in 0..2 {
         assert_eq!(answers(&copy)?, expected);

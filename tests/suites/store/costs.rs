@@ -18,7 +18,9 @@ fn a_read_only_store_loads_its_positions_once() -> Outcome {
     let store = on(&disk).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
     let mut txn = store.producer("p")?.begin()?;
-    (0..20).try_for_each(|reader| txn.set_position(&reader.to_string(), &orders, 0, reader))?;
+    for reader in 0..20 {
+        txn.set_position(&reader.to_string(), &orders, 0, reader)?;
+    }
     txn.commit()?;
     store.close()?;
 
@@ -28,9 +30,11 @@ fn a_read_only_store_loads_its_positions_once() -> Outcome {
         counted.fetch_add(path.to_string_lossy().contains("__consumer_offsets").into(), Ordering::SeqCst);
         Ok(())
     };
+
     let store = hooked(&disk, count).read_only().open(DIR)?;
-    let orders = store.get_topic("orders").ok_or("a topic")?;
+    let orders = store.get_topic("orders").ok_or("no topic")?;
     assert_eq!(store.position("0", &orders, 0)?, Some(0));
+
     let after_first = calls.load(Ordering::SeqCst);
     for reader in 1..20 {
         assert_eq!(store.position(&reader.to_string(), &orders, 0)?, Some(reader));
@@ -39,6 +43,7 @@ fn a_read_only_store_loads_its_positions_once() -> Outcome {
     Ok(())
 }
 
+/// A waker that does nothing.
 struct Task;
 
 impl Wake for Task {
@@ -54,10 +59,12 @@ fn a_wait_on_many_partitions_polls_only_the_one_that_changed() -> Outcome {
     let mut wait = pin!(store.wait_any_async(&positions));
     let mut poll = |task: &Arc<Task>| wait.as_mut().poll(&mut Context::from_waker(&Arc::clone(task).into()));
     assert!(poll(&Arc::new(Task)).is_pending());
+
     orders.append(7, "key", "below the position")?;
     let task = Arc::new(Task);
     assert!(poll(&task).is_pending());
     assert!(Arc::strong_count(&task) <= 2, "{} references", Arc::strong_count(&task));
+
     orders.append(7, "key", "at the position")?;
     assert!(matches!(poll(&task), Poll::Ready(Ok(ready)) if ready == [7]));
     Ok(())

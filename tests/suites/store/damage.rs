@@ -1,5 +1,6 @@
 //! Bytes without a checksum decide neither what a store shows nor what it deletes.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -10,9 +11,14 @@ use redrive::testing::{CrashStorage, Operation};
 use redrive::{Store, StoreOptions, TopicConfig, TransactionVersion, block_on};
 use redrive_tests::corpus::fixtures;
 
-use super::image::{Image, capture, crash, restore, restore_into, without_journal};
-use super::journal::{open_manager, quiet};
-use super::support::{DIR, Outcome, assert_verifies, batch, commit, init, text, values};
+use super::image::{Ending, Image, capture, kill, lose_power, restore, restore_into, without_journal};
+use super::journal::open_manager;
+use super::layout::{LEADER_EPOCH_AT, MARKER_BYTES, PRODUCER_ID_AT, WITNESS};
+use super::protocol::NO_BROKER_EPOCH;
+use super::support::{
+    ABORT, DIR, Outcome, START_MS, append_as_client, assert_verifies, batch, commit, init, quiet, text,
+    values, values_of,
+};
 
 const LOG_STARTS: &str = "log-start-offset-checkpoint";
 const CLEANER_OFFSETS: &str = "cleaner-offset-checkpoint";
@@ -26,13 +32,10 @@ const SEALED: &str = "events-0/00000000000000000000.log";
 const ACTIVE: &str = "events-0/00000000000000000008.log";
 const SEALED_ABORTS: &str = "events-0/00000000000000000000.txnindex";
 const ACTIVE_ABORTS: &str = "events-0/00000000000000000008.txnindex";
-const MARKER_BYTES: usize = 78;
-
-#[derive(Clone, Copy, Debug)]
-enum Ending {
-    Closed,
-    Killed,
-}
+/// Some characters of the id in the file [`TOPIC_ID`].
+const ID_CHARACTERS: Range<usize> = 24..34;
+/// The size of an entry of a transaction index.
+const ABORT_ENTRY_BYTES: usize = 34;
 
 fn options(storage: &CrashStorage) -> StoreOptions {
     quiet(storage).set("log.cleaner.threads", 0)
@@ -47,21 +50,28 @@ fn directory(ending: Ending) -> Outcome<Image> {
     let events = store.topic("events", config)?;
     let partition = events.partition(0)?;
     let producer = store.producer("p")?;
+
     let abort = || -> Outcome {
         let broker = store.broker();
         let doomed = init(&broker, b"doomed")?;
-        let transaction = Some((&b"doomed"[..], TransactionVersion::V2));
-        block_on(block_on(broker.append(&partition, &mut batch(doomed, "key", "aborted"), transaction))?)?;
-        block_on(broker.end_transaction(b"doomed", doomed, false, TransactionVersion::V2))?;
+        append_as_client(
+            &broker,
+            &partition,
+            &mut batch(doomed, "key", "aborted"),
+            b"doomed",
+            TransactionVersion::V2,
+        )?;
+        block_on(broker.end_transaction(b"doomed", doomed, ABORT, TransactionVersion::V2))?;
         // This waits for the marker.
         init(&broker, b"doomed")?;
         Ok(())
     };
+
     commit(&producer, &events, "deleted")?;
     commit(&producer, &events, "a")?;
     abort()?;
     commit(&producer, &events, "b")?;
-    partition.log().roll(super::support::START_MS)?;
+    partition.log().roll(START_MS)?;
     commit(&producer, &events, "c")?;
     abort()?;
     partition.log().checkpoint_recovery(0)?;
@@ -72,14 +82,13 @@ fn directory(ending: Ending) -> Outcome<Image> {
     prices.compact()?;
     prices.append(0, "other", "dirty")?;
     store.topic("prices", TopicConfig::partitions(2))?;
+
     let mut txn = producer.begin()?;
     txn.set_position("reader", &events, 0, 3)?;
     txn.commit()?;
     events.delete_records(0, 2)?;
-    match ending {
-        Ending::Closed => store.close()?,
-        Ending::Killed => crash(&storage, &store, None),
-    }
+
+    ending.apply(&storage, &store)?;
     let mut image = capture(&storage);
     image.remove(Path::new("redrive-reserve"));
     Ok(image)
@@ -103,35 +112,38 @@ fn content(storage: &CrashStorage, name: &str) -> Option<Vec<u8>> {
     storage.content(Path::new(DIR).join(name))
 }
 
+/// Opens a copy of [`directory`], and checks that it has all its records and its position.
 fn open_whole(storage: &CrashStorage, case: &str) -> Outcome<Store> {
     let store = options(storage).open(DIR).map_err(|error| format!("{case}: {error}"))?;
-    let events = store.get_topic("events").ok_or("a topic")?;
+    let events = store.get_topic("events").ok_or("no topic")?;
     assert_eq!(values(&events, 0), ["a", "b", "c"], "{case}");
     assert_eq!(store.position("reader", &events, 0)?, Some(3), "{case}");
     Ok(store)
 }
 
-/// The directory without a file, with an empty one, and with a flipped bit in each of the file's last 34 bytes.
+/// The directory without a file, with an empty one, and with a flipped bit in each of the file's last bytes.
 fn faults(image: &Image, name: &str) -> Vec<(String, Image)> {
     let mut without = image.clone();
     let len = without.remove(Path::new(name)).expect(name).len();
     let mut faults =
         vec![(format!("no {name}"), without), (format!("empty {name}"), changed(image, name, Vec::clear))];
-    for position in len.saturating_sub(34)..len {
-        faults
-            .push((format!("byte {position} of {name}"), changed(image, name, |bytes| bytes[position] ^= 1)));
+    for position in len.saturating_sub(ABORT_ENTRY_BYTES)..len {
+        let flipped = changed(image, name, |bytes| bytes[position] ^= 1);
+        faults.push((format!("byte {position} of {name}"), flipped));
     }
     faults
 }
 
 #[test]
 fn a_damaged_small_file_is_restored() -> Outcome {
+    // Each file, with a line that it must have again.
     let files = [
         (LOG_STARTS, "\nevents 0 2"),
         (CLEANER_OFFSETS, "\nprices 0 2"),
         (EPOCHS, "\n0 2"),
         (ADDITION, "\nprices 0 3"),
     ];
+
     for ending in [Ending::Closed, Ending::Killed] {
         let image = directory(ending)?;
         for (name, line) in files {
@@ -170,8 +182,9 @@ fn the_id_of_a_topic_that_was_created_just_before_a_crash_is_restored_from_the_s
     let storage = CrashStorage::new(0);
     let store = options(&storage).open(DIR)?;
     store.topic("events", TopicConfig::partitions(1).compacted())?;
-    crash(&storage, &store, None);
+    kill(&storage, &store);
     let image = capture(&storage);
+
     let mut without = image.clone();
     without.remove(Path::new(TOPIC_ID));
     for (case, damaged) in [
@@ -181,12 +194,13 @@ fn the_id_of_a_topic_that_was_created_just_before_a_crash_is_restored_from_the_s
     ] {
         let storage = restore(&damaged);
         let store = options(&storage).open(DIR)?;
-        let events = store.get_topic("events").ok_or("a topic")?.partition(0)?;
+        let events = store.get_topic("events").ok_or("no topic")?.partition(0)?;
         assert!(events.log().config().cleanup_policy.compact, "{case}");
         assert_eq!(content(&storage, TOPIC_ID).as_ref(), image.get(Path::new(TOPIC_ID)), "{case}");
     }
+
     // The settings are not checked either, so they replace no well-formed id.
-    let other_id = changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'));
+    let other_id = changed(&image, TOPIC_ID, |bytes| bytes[ID_CHARACTERS].fill(b'A'));
     let storage = restore(&other_id);
     let _store = options(&storage).open(DIR)?;
     assert_eq!(content(&storage, TOPIC_ID).as_ref(), other_id.get(Path::new(TOPIC_ID)));
@@ -199,8 +213,9 @@ fn the_offsets_of_an_addition_just_before_a_crash_are_restored() -> Outcome {
     let store = options(&storage).open(DIR)?;
     store.topic("prices", TopicConfig::partitions(1).compacted())?.append(0, "key", "value")?;
     store.topic("prices", TopicConfig::partitions(2))?;
-    crash(&storage, &store, None);
+    kill(&storage, &store);
     let image = capture(&storage);
+
     for (case, damaged) in faults(&image, ADDITION) {
         let storage = restore(&damaged);
         let _store = options(&storage).open(DIR)?;
@@ -226,21 +241,25 @@ fn a_checkpoint_entry_of_a_deleted_topic_is_not_applied_to_one_created_just_befo
     let storage = CrashStorage::new(0);
     let store = options(&storage).open(DIR)?;
     store.topic("events", TopicConfig::partitions(1).compacted())?;
-    crash(&storage, &store, None);
+    kill(&storage, &store);
     let image = capture(&storage);
+
     // A topic that was adopted from an old broker has no id.
     let settings = text(Some(&image[Path::new(SETTINGS)]));
     let id = settings.lines().skip_while(|line| *line != "[events]").find(|line| line.starts_with("id="));
-    let without_id = replaced(&image, SETTINGS, &format!("{}\n", id.ok_or("an id")?), "");
+    let without_id = replaced(&image, SETTINGS, &format!("{}\n", id.ok_or("no id")?), "");
+
     let names = [RECOVERY_POINTS, HIGH_WATERMARKS, LOG_STARTS, CLEANER_OFFSETS];
     for (image, name) in [&image, &without_id].into_iter().flat_map(|image| names.map(|name| (image, name))) {
         let mut older = image.clone();
         older.insert(name.into(), b"0\n1\nevents 0 5\n".to_vec());
         let storage = restore(&older);
         let store = options(&storage).open(DIR).map_err(|error| format!("{name}: {error}"))?;
+
         let checkpoint = text(content(&storage, name).as_deref());
         assert!(!checkpoint.contains("events 0 5"), "{name}: {checkpoint}");
-        let events = store.get_topic("events").ok_or("a topic")?;
+
+        let events = store.get_topic("events").ok_or("no topic")?;
         assert_eq!(events.partition(0)?.offsets().log_end_offset.0, 0, "{name}");
         events.append(0, "key", "first")?;
         assert_eq!(values(&events, 0), ["first"], "{name}");
@@ -253,9 +272,11 @@ fn a_log_that_the_journal_does_not_list_keeps_only_a_cleaner_offset_that_its_seg
     let storage = CrashStorage::new(0);
     let store = options(&storage).open(DIR)?;
     store.topic("events", TopicConfig::partitions(1).compacted())?;
-    crash(&storage, &store, None);
+    kill(&storage, &store);
+
     let mut image = capture(&storage);
     image.insert(SEALED.into(), ten_appends(false)?[Path::new(SEALED)].clone());
+
     for (entry, is_kept) in [("events 0 10", true), ("events 0 11", false)] {
         image.insert(CLEANER_OFFSETS.into(), format!("0\n1\n{entry}\n").into_bytes());
         let storage = restore(&image);
@@ -274,16 +295,17 @@ fn ten_appends(has_checkpoint: bool) -> Outcome<Image> {
     for number in 0..10 {
         events.append(0, "k", number.to_string())?;
     }
+
     if has_checkpoint {
         events.partition(0)?.log().checkpoint_recovery(0)?;
     }
-    crash(&storage, &store, None);
+    kill(&storage, &store);
     Ok(capture(&storage))
 }
 
 fn assert_has_ten_values(image: &Image, case: &str) -> Outcome {
     let store = options(&restore(image)).open(DIR).map_err(|error| format!("{case}: {error}"))?;
-    assert_eq!(values(&store.get_topic("events").ok_or("a topic")?, 0).concat(), "0123456789", "{case}");
+    assert_eq!(values_of(&store, "events", 0)?.concat(), "0123456789", "{case}");
     Ok(())
 }
 
@@ -311,6 +333,7 @@ fn malformed_checkpoints_are_rebuilt_without_a_journal_and_with_replicas() -> Ou
     for name in [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, EPOCHS, SEALED_ABORTS] {
         let damaged = changed(&image, name, |bytes| bytes[0] = b'x');
         open_whole(&restore(&damaged), name)?;
+
         let storage = restore(&damaged);
         options(&storage).replicated().open(DIR)?.close()?;
         assert_eq!(text(content(&storage, EPOCHS).as_deref()), "0\n1\n0 2\n", "{name}");
@@ -326,9 +349,11 @@ fn malformed_log_starts_without_a_journal_are_refused_with_a_remedy_that_works()
     let error = options(&storage).open(DIR).err().ok_or("the directory opened")?;
     assert!(error.to_string().contains("remove it and then repeat any delete_records"), "{error}");
     assert!(capture(&storage) == image);
+
+    // The remedy works, and so does accepting the loss.
     storage.remove_file(&Path::new(DIR).join(LOG_STARTS))?;
     for options in [options(&storage), options(&restore(&image)).accept_data_loss()] {
-        let events = options.open(DIR)?.get_topic("events").ok_or("a topic")?;
+        let events = options.open(DIR)?.get_topic("events").ok_or("no topic")?;
         events.delete_records(0, 2)?;
         assert_eq!(values(&events, 0), ["a", "b", "c"]);
     }
@@ -343,14 +368,15 @@ fn verify_reports_a_wrong_value_and_a_log_manager_restores_it() -> Outcome {
             (LOG_STARTS, replaced(&image, LOG_STARTS, "events 0 2", "events 0 6")),
             (CLEANER_OFFSETS, replaced(&image, CLEANER_OFFSETS, "prices 0 2", "prices 0 3")),
             (ADDITION, replaced(&image, ADDITION, "prices 0 3", "prices 0 1")),
-            (TOPIC_ID, changed(&image, TOPIC_ID, |bytes| bytes[24..34].fill(b'A'))),
+            (TOPIC_ID, changed(&image, TOPIC_ID, |bytes| bytes[ID_CHARACTERS].fill(b'A'))),
         ] {
             let storage = restore(&damaged);
             assert!(
                 assert_verifies(&storage, DIR).is_err_and(|error| error.to_string().contains(name)),
                 "{name}"
             );
-            open_manager(&storage)?.close(-1)?;
+
+            open_manager(&storage)?.close(NO_BROKER_EPOCH)?;
             assert_eq!(content(&storage, name).as_ref(), image.get(Path::new(name)), "{name}");
             assert_verifies(&storage, DIR)?;
         }
@@ -361,8 +387,8 @@ fn verify_reports_a_wrong_value_and_a_log_manager_restores_it() -> Outcome {
 #[test]
 fn a_log_start_that_another_program_has_raised_is_kept() -> Outcome {
     let mut image = replaced(&directory(Ending::Closed)?, LOG_STARTS, "events 0 2", "events 0 6");
-    image.remove(Path::new("__transaction_state-0/09223372036854775807.index.deleted")).ok_or("a witness")?;
-    let events = options(&restore(&image)).open(DIR)?.get_topic("events").ok_or("a topic")?;
+    image.remove(Path::new(WITNESS)).ok_or("no witness")?;
+    let events = options(&restore(&image)).open(DIR)?.get_topic("events").ok_or("no topic")?;
     assert_eq!(values(&events, 0), ["b", "c"]);
     Ok(())
 }
@@ -380,13 +406,13 @@ fn a_deletion_in_the_journals_damaged_last_frame_is_kept() -> Outcome {
 fn a_flipped_base_offset_or_length_never_makes_open_change_a_segment() -> Outcome {
     let image = directory(Ending::Closed)?;
     let last_batch = image[Path::new(SEALED)].len() - MARKER_BYTES;
-    for position in last_batch..last_batch + 12 {
+    for position in last_batch..last_batch + LEADER_EPOCH_AT {
         let damaged = changed(&image, SEALED, |bytes| bytes[position] ^= 8);
         let storage = restore(&damaged);
         // The second attempt finds no clean shutdown marker.
         for _ in 0..2 {
             let read = || -> Outcome<Vec<_>> {
-                let events = options(&storage).open(DIR)?.get_topic("events").ok_or("a topic")?;
+                let events = options(&storage).open(DIR)?.get_topic("events").ok_or("no topic")?;
                 Ok(events.read_committed(0, ..)?.collect::<Result<_, _>>()?)
             };
             assert!(read().ok().is_none_or(|records| records.len() == 3), "byte {position}");
@@ -400,12 +426,13 @@ fn a_flipped_base_offset_or_length_never_makes_open_change_a_segment() -> Outcom
 fn a_flipped_producer_id_after_the_last_snapshot_is_refused() -> Outcome {
     let storage = restore(&directory(Ending::Closed)?);
     let store = options(&storage).open(DIR)?;
-    let events = store.get_topic("events").ok_or("a topic")?;
-    let position = content(&storage, ACTIVE).ok_or("a segment")?.len();
+    let events = store.get_topic("events").ok_or("no topic")?;
+    let position = content(&storage, ACTIVE).ok_or("no segment")?.len();
     // The marker gets the last entry of the offset index.
     commit(&store.producer("p")?, &events, &"d".repeat(5000))?;
     store.close()?;
-    let damaged = changed(&capture(&storage), ACTIVE, |bytes| bytes[position + 49] ^= 1);
+
+    let damaged = changed(&capture(&storage), ACTIVE, |bytes| bytes[position + PRODUCER_ID_AT + 6] ^= 1);
     let error = options(&restore(&damaged)).open(DIR).err().ok_or("the directory opened")?;
     assert!(error.to_string().contains(&format!("intact only up to byte {position}")), "{error}");
     Ok(())
@@ -416,15 +443,18 @@ fn a_changed_retention_in_the_settings_file_is_refused_with_a_remedy_that_works(
     for ending in [Ending::Closed, Ending::Killed] {
         let image = replaced(&directory(ending)?, SETTINGS, "bytes=100000", "bytes=000000");
         let storage = restore(&image);
+
         let error = options(&storage).open(DIR).err().ok_or("the directory opened")?;
         assert!(error.to_string().contains("retention of [events]"), "{error}");
         assert!(options(&storage).accept_data_loss().open(DIR).is_err());
         assert!(open_manager(&storage).is_err());
         assert!(assert_verifies(&storage, DIR).is_err_and(|error| error.to_string().contains("[events]")));
         assert!(capture(&storage) == image);
+
+        // The remedy is to remove the topic's section.
         let settings = text(Some(&image[Path::new(SETTINGS)]));
         let section =
-            settings.split("\n\n").find(|section| section.starts_with("[events]")).ok_or("a section")?;
+            settings.split("\n\n").find(|section| section.starts_with("[events]")).ok_or("no section")?;
         open_whole(&restore(&replaced(&image, SETTINGS, section, "")), "without the section")?;
     }
     Ok(())
@@ -440,11 +470,9 @@ fn a_damaged_or_missing_expiration_time_is_restored_before_it_expires_anything()
             .set("transactional.id.expiration.ms", 2_000_000_000)
             .set("producer.id.expiration.ms", 1_900_000_000);
         let store = patient.open(DIR)?;
-        match ending {
-            Ending::Closed => store.close()?,
-            Ending::Killed => crash(&storage, &store, None),
-        }
+        ending.apply(&storage, &store)?;
         let image = capture(&storage);
+
         let mut without_file = image.clone();
         without_file.remove(Path::new(SETTINGS));
         for (case, damaged) in [
@@ -457,20 +485,24 @@ fn a_damaged_or_missing_expiration_time_is_restored_before_it_expires_anything()
                 let settings = text(content(storage, SETTINGS).as_deref());
                 settings.contains(IDS) && settings.contains(PRODUCERS)
             };
+
+            // `verify` reports the damage, and a `LogManager` repairs it.
             let storage = restore(&damaged);
             let verify = Verify::open(Arc::new(storage.clone()), [DIR])?;
             let report = verify.run(&AtomicBool::new(false), &mut |_| {})?;
             let findings = format!("{:?}", Vec::from_iter(report.all_findings()));
             assert!(findings.contains(IDS.trim_end()), "{case}: {findings}");
-            open_manager(&storage)?.close(-1)?;
+            open_manager(&storage)?.close(NO_BROKER_EPOCH)?;
             assert!(is_restored(&storage), "{case}");
 
+            // A store repairs it too.
             let storage = restore(&damaged);
             let store = options(&storage).open(DIR)?;
-            let events = store.get_topic("events").ok_or("a topic")?.partition(0)?;
+            let events = store.get_topic("events").ok_or("no topic")?.partition(0)?;
             assert_eq!(events.log().config().producer_id_expiration_ms, 1_900_000_000, "{case}");
             assert!(is_restored(&storage), "{case}");
         }
+
         let invalid = restore(&replaced(&image, SETTINGS, "=2000000000", "=0000000000"));
         let error = options(&invalid).open(DIR).err().ok_or("an invalid time was accepted")?;
         assert!(error.to_string().contains("transactional.id.expiration.ms"), "{error}");
@@ -486,11 +518,13 @@ fn a_copy_that_was_never_synced_survives_a_power_loss_after_its_first_commit() -
             let storage = CrashStorage::new(seed);
             storage.keep_birth_times();
             restore_into(&storage, &image);
+
             let store = options(&storage).open(DIR)?;
-            commit(&store.producer("p")?, &store.get_topic("prices").ok_or("a topic")?, "restored")?;
-            crash(&storage, &store, Some(seed));
+            commit(&store.producer("p")?, &store.get_topic("prices").ok_or("no topic")?, "restored")?;
+            lose_power(&storage, &store, seed);
+
             let store = open_whole(&storage, "after the power loss")?;
-            assert_eq!(values(&store.get_topic("prices").ok_or("a topic")?, 1), ["restored"]);
+            assert_eq!(values_of(&store, "prices", 1)?, ["restored"]);
 
             // Only the first open pays for it.
             store.close()?;
@@ -510,7 +544,7 @@ fn the_facts_of_journal_version_3_are_read() -> Outcome {
         let path = fixtures().join("journal-v3").join(name).canonicalize()?;
         let storage = Arc::new(Overlay::new(Arc::new(FileSystem)));
         let store = Store::options().storage(storage.clone()).open(&path)?;
-        let events = store.get_topic("events").ok_or("a topic")?;
+        let events = store.get_topic("events").ok_or("no topic")?;
         assert_eq!(values(&events, 0), ["a", "b", "c"], "{name}");
         assert_eq!(store.position("reader", &events, 0)?, Some(3), "{name}");
         for (file, line) in [(CLEANER_OFFSETS, "prices 0 2\n"), (EPOCHS, "0 2\n"), (ADDITION, "prices 0 3\n")]

@@ -40,12 +40,15 @@ fn a_transaction_from_before_a_deletion_sets_no_position_in_the_later_topic() ->
         let store = in_memory().open(DIR)?;
         let old = store.topic("orders", TopicConfig::partitions(2).id(Uuid([1; 16])))?;
         let output = store.topic("output", TopicConfig::partitions(1))?;
+
         let mut late = with_position(&store, "old", &old, 9)?;
         late.set_position("reader", &output, 0, 5)?;
         late.send(&output, 0, "key", "value")?;
+
         store.delete_topic("orders")?;
         store.topic("orders", TopicConfig::partitions(2).id(Uuid([id; 16])))?;
         let new = recreate(&store)?;
+
         late.commit()?;
         assert_eq!(store.position("reader", &new, 0)?, Some(1));
         assert_eq!(store.position("reader", &output, 0)?, Some(5));
@@ -66,20 +69,25 @@ fn a_commit_in_flight_during_a_deletion_leaves_no_position() -> Outcome {
             drop(held.lock());
         }
     };
+
     let (store, old) = with_orders(in_memory().on_append(stall_commits))?;
     let first = with_position(&store, "first", &old, 8)?;
     let second = with_position(&store, "second", &old, 9)?;
+
+    // One commit is stalled and another is queued when the deletion starts.
     thread::scope(|scope| -> Outcome {
         let closed = gate.lock();
         let first = first.commit_async();
         eventually(|| is_stalled.load(Ordering::SeqCst));
         let second = second.commit_async();
         let deletion = spawn_until_blocked(scope, || store.delete_topic("orders"));
+
         drop(closed);
         block_on(first)?;
         block_on(second)?;
         Ok(deletion.join().expect("no panic")?)
     })?;
+
     assert_eq!(block_on(store.broker().fetch_offsets("reader", None, true))?, []);
     Ok(())
 }
@@ -88,6 +96,7 @@ fn a_commit_in_flight_during_a_deletion_leaves_no_position() -> Outcome {
 fn a_slow_deletion_spares_the_positions_of_the_later_topic() -> Outcome {
     let disk = CrashStorage::new(0);
     recreate(&on(&disk).open(DIR)?)?;
+
     let gate = Arc::new(Mutex::new(()));
     let held = Arc::clone(&gate);
     let stall_load = move |call, path: &Path| {
@@ -97,8 +106,11 @@ fn a_slow_deletion_spares_the_positions_of_the_later_topic() -> Outcome {
         }
         Ok(())
     };
+
     let closed = gate.lock();
     let store = hooked(&disk, stall_load).open(DIR)?;
+
+    // The deletion waits for the load of the positions, while the topic is created again.
     let new = thread::scope(|scope| {
         scope.spawn(|| store.delete_topic("orders").expect("deleted"));
         eventually(|| store.get_topic("orders").is_none());
@@ -106,6 +118,7 @@ fn a_slow_deletion_spares_the_positions_of_the_later_topic() -> Outcome {
         drop(closed);
         creation.join().expect("no panic")
     })?;
+
     assert_eq!(store.position("reader", &new, 0)?, Some(1));
     Ok(())
 }
@@ -118,18 +131,21 @@ fn waits_that_start_before_or_during_a_deletion_end_with_it() -> Outcome {
     let pause_once = move |call, path: &Path| {
         if call == "rename" && path.ends_with("orders-1") {
             once.call_once(|| {
+                // The first wait tells the test that the deletion has begun, and the second lets it continue.
                 reached.wait();
                 reached.wait();
             });
         }
         Ok(())
     };
+
     let (store, orders) = with_orders(hooked(&CrashStorage::new(0), pause_once))?;
     let context = &mut Context::from_waker(Waker::noop());
     let partition = orders.partition(0)?;
     let mut before = pin!(orders.wait_async(0, 0));
     let mut during = pin!(orders.wait_async(0, 0));
     assert!(before.as_mut().poll(context).is_pending());
+
     let early = thread::scope(|scope| {
         scope.spawn(|| store.delete_topic("orders").expect("deleted"));
         barrier.wait();
@@ -137,6 +153,7 @@ fn waits_that_start_before_or_during_a_deletion_end_with_it() -> Outcome {
         barrier.wait();
         early
     });
+
     let during = if early.is_ready() { early } else { during.poll(context) };
     let after =
         pin!(partition.wait_for(redrive::Offset(0), redrive::producer_state::Isolation::ReadCommitted));
@@ -152,8 +169,10 @@ fn records_for_a_deleted_topic_fail_their_commit_and_leave_the_producer_usable()
     let producer = store.producer("p")?;
     let mut late = producer.begin()?;
     late.send(&old, 0, "key", "late")?;
+
     store.delete_topic("orders")?;
     let new = store.topic("orders", TopicConfig::partitions(2))?;
+
     assert!(matches!(late.commit(), Err(StoreError::UnknownPartition(_))));
     commit(&producer, &new, "new")?;
     assert_eq!(values(&new, 0), ["new"]);

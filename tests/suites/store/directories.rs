@@ -11,20 +11,15 @@ use redrive::internals::{SalvageReport, mark_compacted_copy, salvage};
 use redrive::io::Storage;
 use redrive::log_dir::LogDir;
 use redrive::testing::CrashStorage;
-use redrive::{Offset, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
+use redrive::{Offset, Store, StoreError, Topic, TopicConfig, block_on};
 use redrive_tests::scale::{scaled, scratch_dir};
 
-use super::hooked::hooked;
-use super::image::{Image, capture, crash, is_segment, restore};
+use super::hooked::{fail_if, hooked};
+use super::image::{Image, capture, is_segment, kill, lose_power, restore};
+use super::layout::WITNESS;
 use super::support::{
-    DIR, Outcome, START_MS, assert_verifies, clock, commit, eventually, on, values, with_orders,
+    DIR, Outcome, START_MS, assert_verifies, clock, commit, eventually, quiet, values_of, with_orders,
 };
-
-const WITNESS: &str = "__transaction_state-0/09223372036854775807.index.deleted";
-
-fn quiet(disk: &CrashStorage) -> StoreOptions {
-    on(disk).clock(clock())
-}
 
 fn topic(store: &Store, name: &str) -> Outcome<Topic> {
     Ok(store.get_topic(name).ok_or("no topic")?)
@@ -68,6 +63,7 @@ fn a_copy_that_began_before_a_commit_does_not_open_with_half_of_it() -> Outcome 
         let after = after_run(&before, |store| {
             Ok(commit(&store.producer(id)?, &topic(store, "orders")?, "second")?)
         })?;
+
         for newer in [&["__transaction_state-0", "orders-0"][..], &["orders-0"], &["__transaction_state-0"]] {
             let mut copy = before.clone();
             newer.iter().for_each(|directory| take_from(&mut copy, &after, directory));
@@ -86,6 +82,7 @@ fn before_and_after_deletion() -> Outcome<(Image, Image)> {
     for number in 0..10 {
         events.append(0, "key", number.to_string())?;
     }
+
     store.backup(DIR)?;
     let backup = capture(&disk);
     let trimmed = after_run(&backup, |store| Ok(topic(store, "events")?.delete_records(0, 5).map(drop)?))?;
@@ -105,7 +102,7 @@ fn a_topic_that_is_copied_in_by_hand_is_refused_until_it_has_its_log_start_offse
         );
 
         image.insert("log-start-offset-checkpoint".into(), b"0\n1\nevents 0 5\n".to_vec());
-        assert_eq!(values(&topic(&quiet(&restore(&image)).open(DIR)?, "events")?, 0).concat(), "56789");
+        assert_eq!(values_of(&quiet(&restore(&image)).open(DIR)?, "events", 0)?.concat(), "56789");
     }
     Ok(())
 }
@@ -113,8 +110,9 @@ fn a_topic_that_is_copied_in_by_hand_is_refused_until_it_has_its_log_start_offse
 #[test]
 fn a_topic_without_deleted_records_can_be_copied_in_by_hand() -> Outcome {
     let mut image = closed()?;
-    take_from(&mut image, &before_and_after_deletion()?.0, "events-0");
-    assert_eq!(values(&topic(&quiet(&restore(&image)).open(DIR)?, "events")?, 0).concat(), "0123456789");
+    let (source, _) = before_and_after_deletion()?;
+    take_from(&mut image, &source, "events-0");
+    assert_eq!(values_of(&quiet(&restore(&image)).open(DIR)?, "events", 0)?.concat(), "0123456789");
     Ok(())
 }
 
@@ -126,7 +124,7 @@ fn a_backup_that_is_copied_over_its_store_is_refused_and_loses_no_record_again()
     assert!(error.contains("one copy of the store was written over another"), "{error}");
 
     let store = quiet(&restore(&image)).accept_data_loss().open(DIR)?;
-    assert_eq!(values(&topic(&store, "events")?, 0).concat(), "0123456789");
+    assert_eq!(values_of(&store, "events", 0)?.concat(), "0123456789");
     Ok(())
 }
 
@@ -167,13 +165,14 @@ fn a_store_whose_directory_is_replaced_stops_and_leaves_the_new_one_alone() -> O
         if is_moved { fs::rename(&path, &aside) } else { fs::remove_dir_all(&path) }?;
         fs::rename(&backup, &path)?;
         let restored = files(&path)?;
+
         let error = old.close().err().ok_or("the close succeeded")?;
         assert!(error.to_string().contains("directory was removed or replaced"), "{error}");
         assert!(files(&path)? == restored, "the old store has written to the new directory");
 
-        assert_eq!(values(&topic(&Store::open(&path)?, "orders")?, 0), ["backed up"]);
+        assert_eq!(values_of(&Store::open(&path)?, "orders", 0)?, ["backed up"]);
         if is_moved {
-            assert_eq!(values(&topic(&Store::open(&aside)?, "orders")?, 0), ["backed up", "later"]);
+            assert_eq!(values_of(&Store::open(&aside)?, "orders", 0)?, ["backed up", "later"]);
         }
     }
     Ok(())
@@ -185,6 +184,7 @@ fn a_store_that_only_appends_notices_that_its_directory_is_gone() -> Outcome {
     let path = parent.path().join("data");
     let store = Store::open(&path)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
+
     fs::rename(&path, parent.path().join("aside"))?;
     eventually(|| orders.append(0, "key", "value").is_err());
     assert!(block_on(store.failed()).to_string().contains("directory was removed or replaced"));
@@ -224,6 +224,7 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
         let orders = old.topic("orders", TopicConfig::partitions(1))?;
         orders.append(0, "key", "backed up")?;
         old.backup(&backup)?;
+
         for _ in 0..syncs {
             orders.append(0, "key", "later")?;
             old.sync()?;
@@ -233,11 +234,12 @@ fn a_store_whose_volume_is_emptied_leaves_a_restored_backup_alone() -> Outcome {
         empty(&volume)?;
         move_visible_entries(&backup, &volume)?;
         let restored = files(&volume)?;
+
         let error = old.close().err().ok_or("the close succeeded")?;
         assert!(error.to_string().contains("its files were deleted"), "{error}");
         assert!(files(&volume)? == restored, "the old store has written to the backup");
 
-        assert_eq!(values(&topic(&Store::open(&volume)?, "orders")?, 0), ["backed up"]);
+        assert_eq!(values_of(&Store::open(&volume)?, "orders", 0)?, ["backed up"]);
     }
     Ok(())
 }
@@ -279,14 +281,16 @@ fn a_directory_that_is_only_named_like_a_partition_is_left_alone() -> Outcome {
     let store = quiet(&disk).open(DIR)?;
     let names = Vec::from_iter(store.topics().iter().map(|topic| topic.name().to_owned()));
     assert_eq!(names, ["__transaction_state", "orders"]);
-    crash(&disk, &store, None);
+
+    kill(&disk, &store);
     quiet(&disk).open(DIR)?.close()?;
     assert_eq!([disk.list(&empty)?.len(), disk.list(&full)?.len()], [0, 1]);
     assert_verifies(&disk, DIR)?;
 
-    crash(&disk, &quiet(&disk).open(DIR)?, None);
+    // The removal of such a directory is no loss, even after a crash.
+    kill(&disk, &quiet(&disk).open(DIR)?);
     disk.remove_dir(&empty)?;
-    assert_eq!(values(&topic(&quiet(&disk).open(DIR)?, "orders")?, 1), ["first"]);
+    assert_eq!(values_of(&quiet(&disk).open(DIR)?, "orders", 1)?, ["first"]);
     Ok(())
 }
 
@@ -299,10 +303,7 @@ fn an_unreadable_directory_a_dangling_link_and_a_lone_topic_id_are_no_partitions
     fs::create_dir(dir.path().join("lone-0"))?;
     fs::write(dir.path().join("lone-0/partition.metadata"), "version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAAAg")?;
 
-    let is_private = |_, path: &Path| match path.ends_with("exports-2026") {
-        true => Err(ErrorKind::PermissionDenied.into()),
-        false => Ok(()),
-    };
+    let is_private = |_, path: &Path| fail_if(path.ends_with("exports-2026"), ErrorKind::PermissionDenied);
     let storage = redrive_tests::harness::hooked::hooked(Arc::new(redrive::io::FileSystem), is_private);
     let store = Store::options().storage(storage).open(&dir)?;
     assert_eq!(store.topics().len(), 1, "only __transaction_state");
@@ -325,6 +326,7 @@ fn a_topic_does_not_take_over_a_directory_with_other_files() -> Outcome {
     let mut image = closed()?;
     image.insert("exports-1/report.csv".into(), b"mine".to_vec());
     let store = quiet(&restore(&image)).open(DIR)?;
+
     let refused = store.topic("exports", TopicConfig::partitions(2));
     assert!(
         matches!(&refused, Err(StoreError::InvalidConfig(text)) if text.contains("exports-1")),
@@ -339,12 +341,13 @@ fn a_copy_opens_beside_a_running_program() -> Outcome {
     let [original, copy] = ["original", "copy"].map(|name| parent.path().join(name));
     Store::open(&original)?.close()?;
     assert!(Command::new("cp").arg("-r").arg(&original).arg(&copy).status()?.success());
+
     // A program that is running cannot be opened for writing.
     fs::write(copy.join("program"), "")?;
-    let is_busy = |call, path: &Path| match call == "open_writable" && path.ends_with("program") {
-        true => Err(ErrorKind::ExecutableFileBusy.into()),
-        false => Ok(()),
+    let is_busy = |call, path: &Path| {
+        fail_if(call == "open_writable" && path.ends_with("program"), ErrorKind::ExecutableFileBusy)
     };
+
     let storage = redrive_tests::harness::hooked::hooked(Arc::new(redrive::io::FileSystem), is_busy);
     Ok(Store::options().storage(storage).open(&copy)?.close()?)
 }
@@ -354,14 +357,14 @@ fn a_read_only_store_is_backed_up_without_a_change() -> Outcome {
     let disk = CrashStorage::new(0);
     let (store, orders) = with_orders(quiet(&disk))?;
     commit(&store.producer("p")?, &orders, "first")?;
-    crash(&disk, &store, Some(1));
+    lose_power(&disk, &store, 1);
     let image = capture(&disk);
 
     quiet(&disk).read_only().open(DIR)?.backup("/backup")?;
     assert!(capture(&disk) == image);
     assert_verifies(&disk, "/backup")?;
     let copy = quiet(&disk).open("/backup")?;
-    assert_eq!(values(&topic(&copy, "orders")?, 1), ["first"]);
+    assert_eq!(values_of(&copy, "orders", 1)?, ["first"]);
     assert_eq!(copy.properties()?.get("log.cleaner.threads"), None);
     Ok(())
 }
@@ -375,14 +378,13 @@ fn a_store_whose_disk_fills_up_at_any_write_is_backed_up_with_whole_commits_and_
         let count = AtomicUsize::new(0);
         let fill = move |call, path: &Path| {
             let needs_space = call == "write_at" && path.starts_with(DIR) && has_begun.load(Ordering::SeqCst);
-            match needs_space && count.fetch_add(1, Ordering::SeqCst) >= writes {
-                true => Err(ErrorKind::StorageFull.into()),
-                false => Ok(()),
-            }
+            fail_if(needs_space && count.fetch_add(1, Ordering::SeqCst) >= writes, ErrorKind::StorageFull)
         };
+
         let (store, orders) = with_orders(hooked(&disk, fill).clock(clock()))?;
         let producer = store.producer("p")?;
         commit(&producer, &orders, "first")?;
+
         is_filling.store(true, Ordering::SeqCst);
         let is_committed = commit(&producer, &orders, "second").is_ok();
         let is_created = store.topic("added", TopicConfig::partitions(3)).is_ok();
@@ -390,12 +392,14 @@ fn a_store_whose_disk_fills_up_at_any_write_is_backed_up_with_whole_commits_and_
         store.backup("/backup").map_err(|error| format!("after {writes} writes: {error}"))?;
         assert_verifies(&disk, "/backup")?;
         let copy = quiet(&disk).open("/backup")?;
-        let copied = values(&topic(&copy, "orders")?, 0);
-        assert_eq!(copied, values(&topic(&copy, "orders")?, 1), "after {writes} writes");
+
+        let copied = values_of(&copy, "orders", 0)?;
+        assert_eq!(copied, values_of(&copy, "orders", 1)?, "after {writes} writes");
         assert!(
             copied == ["first", "second"] || copied == ["first"] && !is_committed,
             "{writes}: {copied:?}"
         );
+
         let added = copy.get_topic("added").map(|added| added.partition_count());
         assert!(added == Some(3) || added.is_none() && !is_created, "{writes}: {added:?}");
         if is_created {
@@ -420,7 +424,7 @@ fn a_partition_that_a_broker_has_set_aside_is_named_and_not_given_up() -> Outcom
     assert!(error.contains("__transaction_state-0.0123456789abcdef0123456789abcdef-stray"), "{error}");
     assert!(!error.contains("accept"), "{error}");
     assert!(quiet(&restore(&image)).accept_data_loss().open(DIR).is_err());
-    assert_eq!(values(&topic(&quiet(&restore(&whole)).open(DIR)?, "orders")?, 0), ["first"]);
+    assert_eq!(values_of(&quiet(&restore(&whole)).open(DIR)?, "orders", 0)?, ["first"]);
     Ok(())
 }
 
@@ -432,6 +436,7 @@ fn a_salvage_reports_the_stray_producer_that_it_gives_up_and_a_second_changes_no
     // No batch is damaged, but the coordinator's log lacks the producer's last epoch.
     let mut mixed = before;
     take_from(&mut mixed, &after, "orders-0");
+
     let disk = restore(&mixed);
     let storage: Arc<dyn Storage> = Arc::new(disk.clone());
     assert!(salvage(&storage, Path::new(DIR))?.has_loss());
@@ -439,7 +444,7 @@ fn a_salvage_reports_the_stray_producer_that_it_gives_up_and_a_second_changes_no
     let salvaged = capture(&disk);
     assert_eq!(salvage(&storage, Path::new(DIR))?, SalvageReport::default());
     assert!(capture(&disk) == salvaged, "the second salvage has changed a file");
-    assert_eq!(values(&topic(&quiet(&disk).open(DIR)?, "orders")?, 0), ["first", "second"]);
+    assert_eq!(values_of(&quiet(&disk).open(DIR)?, "orders", 0)?, ["first", "second"]);
     Ok(())
 }
 
@@ -457,10 +462,12 @@ fn a_compacted_copy_of_many_segments_swaps_in_unless_it_lacks_one() -> Outcome {
     store.close()?;
     let original = capture(&disk);
 
+    // The store refuses a partition that was compacted in a copy, until that copy is marked.
     let copy = restore(&original);
     let store = options(&copy).open(DIR)?;
     topic(&store, "orders")?.compact()?;
     store.close()?;
+
     let swapped_in = |copy: &CrashStorage| {
         let mut image = original.clone();
         take_from(&mut image, &capture(copy), "orders-0");
@@ -475,10 +482,11 @@ fn a_compacted_copy_of_many_segments_swaps_in_unless_it_lacks_one() -> Outcome {
     assert_eq!(whole.keys().filter(|path| path.starts_with("orders-0") && is_segment(path)).count(), 5);
     let disk = restore(&whole);
     let store = options(&disk).open(DIR)?;
-    assert_eq!(values(&topic(&store, "orders")?, 0), ["a", "b", "c", "d", "x"]);
+    assert_eq!(values_of(&store, "orders", 0)?, ["a", "b", "c", "d", "x"]);
     store.close()?;
     assert_verifies(&disk, DIR)?;
 
+    // The mark does not excuse a lost segment.
     for lost_base in [0, 2, 6] {
         let mut damaged = whole.clone();
         let stem = format!("orders-0/{lost_base:020}");

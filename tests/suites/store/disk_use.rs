@@ -1,4 +1,7 @@
 //! Disk use follows the live data, unless properties say otherwise.
+//!
+//! A record is *dead* once a later one has its key. A few small compacted topics may keep 16 MiB of dead data
+//! together, and each has a *share* of that.
 
 use std::ops::Range;
 use std::path::Path;
@@ -12,6 +15,7 @@ use redrive::testing::CrashStorage;
 use redrive_tests::scale::scratch_dir;
 
 use super::hooked::hooked;
+use super::layout::MARKER_BYTES;
 use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, clock, commit, eventually, on, values};
 
 const MB: u64 = 1_000_000;
@@ -66,8 +70,10 @@ fn updates_are_compacted_and_freed_by_default_while_a_reader_keeps_its_snapshot(
     let topic = store.topic("t", compacted())?;
     write(&store, &topic, 0..10, Some(3))?;
     let snapshot = topic.read_committed(0, ..)?;
+
     update_often(&store, &topic)?;
     eventually(|| log_bytes(&disk, "t") < 2 * MB);
+
     assert_eq!(values(&topic, 0), vec!["v".repeat(100_000); 10]);
     assert_eq!(snapshot.flatten().filter(|record| record.value() == Some(b"vvv")).count(), 10);
     store.close()?;
@@ -80,7 +86,9 @@ const SHRINKING_SHARES: [(&str, u32); 4] = [("a", 15), ("b", 7), ("c", 5), ("d",
 /// Leaves one live byte.
 fn write_dead_data(store: &Store, name: &str, megabytes: u32) -> Outcome {
     let topic = store.topic(name, compacted())?;
-    (0..2 * megabytes).try_for_each(|_| write(store, &topic, 0..1, Some(500_000)))?;
+    for _ in 0..2 * megabytes {
+        write(store, &topic, 0..1, Some(500_000))?;
+    }
     write(store, &topic, 0..1, Some(1))
 }
 
@@ -94,6 +102,7 @@ fn short_runs_that_each_write_one_of_four_topics_leave_at_most_16_mib() -> Outco
             write_dead_data(&store, name, *megabytes)?;
             store.close()?;
         }
+
         let sizes = SHRINKING_SHARES.map(|(name, _)| log_bytes(&disk, name));
         assert!(sizes.iter().sum::<u64>() <= 16 << 20, "{sizes:?}");
     }
@@ -104,9 +113,11 @@ fn short_runs_that_each_write_one_of_four_topics_leave_at_most_16_mib() -> Outco
 fn an_idle_topic_is_compacted_once_other_topics_have_reduced_its_share() -> Outcome {
     let disk = CrashStorage::new(0);
     write_dead_data(&on(&disk).open(DIR)?, "a", 10)?;
+
     let store = on(&disk).open(DIR)?;
     wait_for_cleaner(&store);
     assert!(log_bytes(&disk, "a") > 10 * MB);
+
     write_dead_data(&store, "b", 2)?;
     eventually(|| log_bytes(&disk, "a") < MB);
     Ok(())
@@ -117,6 +128,7 @@ fn new_keys_cause_no_pass_and_a_few_tombstones_for_large_values_do() -> Outcome 
     let disk = CrashStorage::new(0);
     let store = on(&disk).open(DIR)?;
     let topic = store.topic("t", compacted())?;
+
     write(&store, &topic, 0..36, Some(500_000))?;
     write(&store, &topic, 100..20_100, Some(10))?;
     wait_for_cleaner(&store);
@@ -134,10 +146,12 @@ fn a_log_is_compacted_only_once_more_of_it_is_dead_than_live() -> Outcome {
     let store = Store::options().set("log.cleaner.backoff.ms", 2).open(&dir)?;
     let topic = store.topic("t", compacted())?;
     let log = Arc::clone(topic.partition(0)?.log());
+
     write(&store, &topic, 0..24_000, Some(1000))?;
     write(&store, &topic, 0..17_000, Some(1000))?;
     wait_for_cleaner(&store);
     assert!(log.size() > 41 * MB);
+
     write(&store, &topic, 0..16_000, Some(1000))?;
     eventually(|| log.size() < 25 * MB);
     Ok(())
@@ -153,13 +167,12 @@ fn a_stored_property_for_rolling_compacting_or_retention_keeps_kafkas_schedule()
         ("retention.ms", "86400000"),
     ] {
         let disk = CrashStorage::new(0);
-        on(&disk).open(DIR)?.topic(
-            "t",
-            compacted()
-                .set("cleanup.policy", "compact,delete")
-                .set("index.interval.bytes", 1 << 20)
-                .set(property, value),
-        )?;
+        let config = compacted()
+            .set("cleanup.policy", "compact,delete")
+            .set("index.interval.bytes", 1 << 20)
+            .set(property, value);
+        on(&disk).open(DIR)?.topic("t", config)?;
+
         let store = on(&disk).open(DIR)?;
         update_often(&store, &store.get_topic("t").ok_or("no topic")?)?;
         wait_for_cleaner(&store);
@@ -176,6 +189,7 @@ fn the_backlog_grows_without_a_cleaner_and_ends_with_a_pass() -> Outcome {
         write(&store, &topic, 0..20, Some(100_000))?;
         assert_eq!(store.metrics().cleaner_backlog_bytes / MB, megabytes);
     }
+
     topic.compact()?;
     assert!(store.metrics().to_string().contains("\ntxnlog_cleaner_backlog_bytes 0\n"));
     Ok(())
@@ -186,15 +200,21 @@ fn the_internal_topics_are_compacted_long_before_their_segments_are_full() -> Ou
     let disk = CrashStorage::new(0);
     let store = defaults(&disk).set("log.cleaner.backoff.ms", 2).open(DIR)?;
     let topic = store.topic("t", compacted())?;
+
+    // Long names make the records of both internal topics large.
     let producer = store.producer(&"p".repeat(30_000))?;
-    (0..200).try_for_each(|_| commit(&producer, &topic, "v"))?;
+    for _ in 0..200 {
+        commit(&producer, &topic, "v")?;
+    }
     eventually(|| log_bytes(&disk, STATE) < 2 * MB);
 
     let producer = store.producer("p")?;
     let readers = ["a", "b", "c", "d", "e"].map(|letter| letter.repeat(30_000));
     for next in 1..=60 {
         let mut txn = producer.begin()?;
-        readers.iter().try_for_each(|reader| txn.set_position(reader, &topic, 0, next))?;
+        for reader in &readers {
+            txn.set_position(reader, &topic, 0, next)?;
+        }
         txn.commit()?;
     }
     eventually(|| log_bytes(&disk, "__consumer_offsets") < 2 * MB);
@@ -207,14 +227,17 @@ fn an_explicit_delete_delay_keeps_replaced_segments_that_long() -> Outcome {
     let disk = CrashStorage::new(0);
     let clock = clock();
     let store = defaults(&disk).clock(clock.clone()).open(DIR)?;
+
     for (name, config) in [("a", compacted().set("file.delete.delay.ms", 60_000)), ("b", compacted())] {
         let topic = store.topic(name, config)?;
         topic.append(0, "key", "old")?;
         topic.append(0, "key", "new")?;
         topic.compact()?;
     }
+
     eventually(|| sizes(&disk, "b", ".deleted").is_empty());
     assert_eq!(sizes(&disk, "a", ".log.deleted").len(), 1);
+
     clock.advance(60_000);
     eventually(|| sizes(&disk, "a", ".deleted").is_empty());
     Ok(())
@@ -222,6 +245,7 @@ fn an_explicit_delete_delay_keeps_replaced_segments_that_long() -> Outcome {
 
 #[test]
 fn markers_go_with_their_records_unless_a_property_or_a_replica_needs_them() -> Outcome {
+    const RECORD_BATCH_BYTES: u64 = 72;
     let explicit = compacted().set("delete.retention.ms", 86_400_000);
     let embedded: fn(StoreOptions) -> StoreOptions = |options| options;
     for (config, reopen, markers) in [
@@ -234,13 +258,15 @@ fn markers_go_with_their_records_unless_a_property_or_a_replica_needs_them() -> 
         let store = on(&disk).set("log.cleaner.threads", 0).open(DIR)?;
         let topic = store.topic("t", config)?;
         let producer = store.producer("p")?;
-        (0..50).try_for_each(|_| commit(&producer, &topic, "v"))?;
+        for _ in 0..50 {
+            commit(&producer, &topic, "v")?;
+        }
         store.close()?;
 
         let store = reopen(on(&disk)).open(DIR)?;
         let topic = store.get_topic("t").ok_or("no topic")?;
         topic.compact()?;
-        assert_eq!(topic.partition(0)?.log().size(), 72 + 78 * markers);
+        assert_eq!(topic.partition(0)?.log().size(), RECORD_BATCH_BYTES + MARKER_BYTES as u64 * markers);
         assert_eq!(values(&topic, 0), ["v"]);
         store.close()?;
         assert_verifies(&disk, DIR)?;
@@ -253,7 +279,10 @@ fn appends_finish_while_replaced_and_expired_segments_are_renamed_and_removed() 
     let disk = CrashStorage::new(0);
     let target = Arc::new(Mutex::new(None::<Topic>));
     let appends = Arc::new(AtomicUsize::new(0));
-    let (hook_target, hook_appends) = (Arc::clone(&target), Arc::clone(&appends));
+    let hook_target = Arc::clone(&target);
+    let hook_appends = Arc::clone(&appends);
+
+    // Each rename or removal of the first segment waits for an append by another thread.
     let options = hooked(&disk, move |call, path| {
         let is_first_segment = path.to_string_lossy().contains("t-0/00000000000000000000.log");
         let topic = hook_target.lock().expect("no panic").clone();
@@ -268,16 +297,19 @@ fn appends_finish_while_replaced_and_expired_segments_are_renamed_and_removed() 
         }
         Ok(())
     });
+
     let store = options.set("log.cleaner.threads", 0).open(DIR)?;
     let topic = store.topic("t", compacted().set("file.delete.delay.ms", 600_000))?;
     topic.append(0, "key", "old")?;
     topic.append(0, "key", "new")?;
+
     *target.lock().expect("no panic") = Some(topic.clone());
     topic.compact()?;
     store.remove_deleted()?;
     topic.delete_records(0, 2)?;
     topic.partition(0)?.log().delete_old_segments(START_MS)?;
     *target.lock().expect("no panic") = None;
+
     assert_eq!(appends.load(Ordering::Relaxed), 6);
     assert_eq!(values(&topic, 0), ["v"; 6]);
     Ok(())
@@ -287,7 +319,9 @@ fn appends_finish_while_replaced_and_expired_segments_are_renamed_and_removed() 
 fn the_checkpoint_of_a_transaction_log_that_became_small_is_removed() -> Outcome {
     let disk = CrashStorage::new(0);
     let store = on(&disk).set("redrive.checkpoint.min.bytes", 2000).open(DIR)?;
-    (0..50).try_for_each(|_| store.producer("p").map(drop))?;
+    for _ in 0..50 {
+        store.producer("p")?;
+    }
     store.close()?;
     assert_eq!(sizes(&disk, STATE, "redrive-checkpoint").len(), 1);
 

@@ -12,35 +12,116 @@ use redrive::{
 use redrive_tests::harness::log::places;
 use redrive_tests::scale::scratch_dir;
 
-use super::support::{Outcome, START_MS, STATE, eventually, in_memory, init, with_orders};
+use super::protocol::{
+    CONCURRENT_TRANSACTIONS, COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, FETCH,
+    GROUP_ID_NOT_FOUND, ILLEGAL_GENERATION, INVALID_TXN_STATE, KAFKA_STORAGE_ERROR, NOT_COORDINATOR,
+    NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, OFFSET_COMMIT, PRODUCE, PRODUCE_V9, PRODUCE_V11,
+    TRANSACTION_ABORTABLE, TXN_OFFSET_COMMIT,
+};
+use super::support::{COMMIT, LOG_END, Outcome, START_MS, STATE, eventually, in_memory, init, with_orders};
+
+/// The error code that one version of a request gets.
+struct Answer {
+    version: i16,
+    gets: i16,
+}
 
 /// The rules that a single healthy Kafka broker cannot show. The server's tests compare the others with Kafka.
 #[test]
 fn a_code_that_a_client_does_not_expect_is_replaced() {
-    const PRODUCE: i16 = 0;
-    const FETCH: i16 = 1;
-    const OFFSET_COMMIT: i16 = 8;
-    const TXN_OFFSET_COMMIT: i16 = 28;
-    for (case, api_key, code, versions, expected) in [
-        ("Produce during a load", PRODUCE, 14, [3, 12], [19, 19]),
-        ("Produce without a coordinator", PRODUCE, 15, [3, 12], [19, 19]),
-        ("Produce on a deposed coordinator", PRODUCE, 16, [3, 12], [6, 6]),
-        ("Produce while the id is busy", PRODUCE, 51, [11, 12], [19, 51]),
-        ("Produce on a failed disk", PRODUCE, 56, [3, 4], [6, 56]),
-        ("Fetch on a failed disk", FETCH, 56, [5, 6], [6, 56]),
-        ("OffsetCommit on a failed disk", OFFSET_COMMIT, 56, [2, 9], [16, 16]),
-        ("TxnOffsetCommit during a load", TXN_OFFSET_COMMIT, 14, [1, 2], [15, 14]),
-        ("TxnOffsetCommit while the id is busy", TXN_OFFSET_COMMIT, 51, [0, 5], [15, 15]),
-        ("TxnOffsetCommit for an unknown group", TXN_OFFSET_COMMIT, 69, [5, 6], [22, 69]),
-    ] {
-        assert_eq!(versions.map(|version| error_code_for(code, api_key, version)), expected, "{case}");
-    }
-    let abortable = CoordinatorError::TransactionAbortable;
-    assert_eq!([9, 11].map(|version| abortable.error_code_for(PRODUCE, version)), [48, 120]);
-    assert_eq!(
-        [9, 11].map(|version| StoreError::from(abortable).error_code_for(PRODUCE, version)),
-        [48, 120]
+    // Each case has the code that the store gives, and then the code that each of two request versions gets.
+    let check = |case: &str, api_key, code, answers: [Answer; 2]| {
+        for Answer { version, gets } in answers {
+            assert_eq!(error_code_for(code, api_key, version), gets, "{case}, version {version}");
+        }
+    };
+
+    check(
+        "Produce during a load",
+        PRODUCE,
+        COORDINATOR_LOAD_IN_PROGRESS,
+        [Answer { version: 3, gets: NOT_ENOUGH_REPLICAS }, Answer { version: 12, gets: NOT_ENOUGH_REPLICAS }],
     );
+    check(
+        "Produce without a coordinator",
+        PRODUCE,
+        COORDINATOR_NOT_AVAILABLE,
+        [Answer { version: 3, gets: NOT_ENOUGH_REPLICAS }, Answer { version: 12, gets: NOT_ENOUGH_REPLICAS }],
+    );
+    check(
+        "Produce on a deposed coordinator",
+        PRODUCE,
+        NOT_COORDINATOR,
+        [
+            Answer { version: 3, gets: NOT_LEADER_OR_FOLLOWER },
+            Answer { version: 12, gets: NOT_LEADER_OR_FOLLOWER },
+        ],
+    );
+    check(
+        "Produce while the id is busy",
+        PRODUCE,
+        CONCURRENT_TRANSACTIONS,
+        [
+            Answer { version: 11, gets: NOT_ENOUGH_REPLICAS },
+            Answer { version: 12, gets: CONCURRENT_TRANSACTIONS },
+        ],
+    );
+
+    check(
+        "Produce on a failed disk",
+        PRODUCE,
+        KAFKA_STORAGE_ERROR,
+        [
+            Answer { version: 3, gets: NOT_LEADER_OR_FOLLOWER },
+            Answer { version: 4, gets: KAFKA_STORAGE_ERROR },
+        ],
+    );
+    check(
+        "Fetch on a failed disk",
+        FETCH,
+        KAFKA_STORAGE_ERROR,
+        [
+            Answer { version: 5, gets: NOT_LEADER_OR_FOLLOWER },
+            Answer { version: 6, gets: KAFKA_STORAGE_ERROR },
+        ],
+    );
+    check(
+        "OffsetCommit on a failed disk",
+        OFFSET_COMMIT,
+        KAFKA_STORAGE_ERROR,
+        [Answer { version: 2, gets: NOT_COORDINATOR }, Answer { version: 9, gets: NOT_COORDINATOR }],
+    );
+
+    check(
+        "TxnOffsetCommit during a load",
+        TXN_OFFSET_COMMIT,
+        COORDINATOR_LOAD_IN_PROGRESS,
+        [
+            Answer { version: 1, gets: COORDINATOR_NOT_AVAILABLE },
+            Answer { version: 2, gets: COORDINATOR_LOAD_IN_PROGRESS },
+        ],
+    );
+    check(
+        "TxnOffsetCommit while the id is busy",
+        TXN_OFFSET_COMMIT,
+        CONCURRENT_TRANSACTIONS,
+        [
+            Answer { version: 0, gets: COORDINATOR_NOT_AVAILABLE },
+            Answer { version: 5, gets: COORDINATOR_NOT_AVAILABLE },
+        ],
+    );
+    check(
+        "TxnOffsetCommit for an unknown group",
+        TXN_OFFSET_COMMIT,
+        GROUP_ID_NOT_FOUND,
+        [Answer { version: 5, gets: ILLEGAL_GENERATION }, Answer { version: 6, gets: GROUP_ID_NOT_FOUND }],
+    );
+
+    let abortable = CoordinatorError::TransactionAbortable;
+    for (version, expected) in [(PRODUCE_V9, INVALID_TXN_STATE), (PRODUCE_V11, TRANSACTION_ABORTABLE)] {
+        assert_eq!(abortable.error_code_for(PRODUCE, version), expected);
+        assert_eq!(StoreError::from(abortable).error_code_for(PRODUCE, version), expected);
+    }
 }
 
 #[test]
@@ -48,9 +129,11 @@ fn errors_become_io_errors_of_a_fitting_kind_that_keep_the_original() -> Outcome
     fn kind<T>(result: Result<T, impl Into<io::Error>>) -> Option<ErrorKind> {
         result.err().map(|error| error.into().kind())
     }
+
     let dir = scratch_dir()?;
     let store = Store::open(&dir)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
+
     assert_eq!(kind(Store::open(&dir)), Some(ErrorKind::ResourceBusy));
     assert_eq!(kind(store.create_topic("orders", orders.config())), Some(ErrorKind::AlreadyExists));
     assert_eq!(kind(store.topic("a/b", orders.config())), Some(ErrorKind::InvalidInput));
@@ -81,13 +164,14 @@ fn lead(store: &Store) -> Outcome {
 fn a_producer_of_a_store_whose_high_watermarks_stand_still_learns_that() -> Outcome {
     let (store, _) = with_orders(in_memory().replicated().set("request.timeout.ms", 100))?;
     lead(&store)?;
+
     let error = store.producer("billing").expect_err("nothing is replicated");
     assert_eq!(
         error.to_string(),
         "the transactional id waits for the high watermark of __transaction_state-0, which stays at 0 while the log ends \
          at 1; replicate the records and call Partition::set_high_watermark"
     );
-    assert_eq!(error.error_code(), 51);
+    assert_eq!(error.error_code(), CONCURRENT_TRANSACTIONS);
     Ok(())
 }
 
@@ -98,6 +182,7 @@ fn a_request_that_waits_for_an_unreplicated_marker_names_the_markers_partition()
     let broker = store.broker();
     let state = broker.partition(STATE, 0)?;
     let is_done = AtomicBool::new(false);
+
     let requests = || {
         let version = TransactionVersion::V0;
         let mut producer = None;
@@ -106,13 +191,16 @@ fn a_request_that_waits_for_an_unreplicated_marker_names_the_markers_partition()
             producer.is_some()
         });
         let producer = producer.expect("a producer");
+
         block_on(broker.add_partitions(
             b"billing",
             producer,
             &PartitionSet::from_iter([("orders", 1)]),
             version,
         ))?;
-        block_on(broker.end_transaction(b"billing", producer, true, version))?;
+        block_on(broker.end_transaction(b"billing", producer, COMMIT, version))?;
+
+        // The marker is written but never replicated, so the id stays busy.
         let marked = broker.partition("orders", 1)?;
         eventually(|| marked.offsets().log_end_offset == Offset(1));
         init(&broker, b"billing")
@@ -121,14 +209,13 @@ fn a_request_that_waits_for_an_unreplicated_marker_names_the_markers_partition()
     // Only the coordinator's partition is replicated.
     let result = std::thread::scope(|scope| {
         scope.spawn(|| {
-            eventually(|| {
-                state.set_high_watermark(Offset(i64::MAX)).is_err() || is_done.load(Ordering::Relaxed)
-            })
+            eventually(|| state.set_high_watermark(LOG_END).is_err() || is_done.load(Ordering::Relaxed))
         });
         let result = requests();
         is_done.store(true, Ordering::Relaxed);
         result
     });
+
     let Err(StoreError::NotReplicated { partition, high_watermark: 0, end: 1 }) = result else {
         panic!("{result:?}")
     };

@@ -12,8 +12,8 @@ use redrive::testing::CrashStorage;
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
-use super::image::{Image, capture, crash, restore};
-use super::support::{DIR, Outcome, batch, eventually, init, on, text, values};
+use super::image::{Ending, Image, capture, restore};
+use super::support::{DIR, Outcome, append_as_client, batch, eventually, init, on, text, values};
 
 const IDS: u32 = 8;
 /// The files that only a failure or its repair leaves.
@@ -29,6 +29,7 @@ const AFTER_FAILURES: &[StoreFile] = &[
 struct History {
     /// Every file that was created, renamed or removed.
     paths: BTreeSet<PathBuf>,
+    /// The files after each of three runs in a row. The first supplies the outdated version of a file.
     earlier: Image,
     closed: Image,
     killed: Image,
@@ -54,6 +55,7 @@ fn history() -> Outcome<History> {
     });
     let options =
         options.set("redrive.checkpoint.min.bytes", 100).set("log.flush.offset.checkpoint.interval.ms", 1);
+
     let store = options.clone().open(DIR)?;
     store.topic("deleted", TopicConfig::partitions(1))?;
     store.delete_topic("deleted")?;
@@ -61,40 +63,42 @@ fn history() -> Outcome<History> {
         "events",
         TopicConfig::partitions(1).set("segment.bytes", 2000).set("index.interval.bytes", 200),
     )?;
+
     let table = store.topic("table", TopicConfig::partitions(1).compacted())?;
     write(&store, 0..20)?;
     table.compact()?;
     store.topic("table", TopicConfig::partitions(2))?;
+
     store.get_topic("events").ok_or("no topic")?.delete_records(0, 3)?;
     store.backup("/data/backup")?;
     store.close()?;
 
-    let earlier = run(&disk, &options, 20..40, false)?;
-    let closed = run(&disk, &options, 40..60, false)?;
-    let killed = run(&disk, &options, 60..80, true)?;
+    let earlier = run(&disk, &options, 20..40, Ending::Closed)?;
+    let closed = run(&disk, &options, 40..60, Ending::Closed)?;
+    let killed = run(&disk, &options, 60..80, Ending::Killed)?;
     let mut paths = paths.lock().expect("no panic").clone();
     paths.extend([&earlier, &closed, &killed].into_iter().flat_map(Image::keys).cloned());
     Ok(History { paths, earlier, closed, killed })
 }
 
-fn run(disk: &CrashStorage, options: &StoreOptions, rounds: Range<u32>, is_killed: bool) -> Outcome<Image> {
+/// Opens the store, writes some rounds, and returns the files that are left after `ending`.
+fn run(disk: &CrashStorage, options: &StoreOptions, rounds: Range<u32>, ending: Ending) -> Outcome<Image> {
     let store = options.clone().open(DIR)?;
     // The cleaner keeps an estimate only for a log of more than a megabyte.
     let large = store.topic("large", TopicConfig::partitions(1).compacted())?;
     for number in large.offsets(0)?.end..15 {
         large.append(0, number.to_string(), vec![7; 100_000])?;
     }
+
     write(&store, rounds)?;
     let id_offsets = Some(StoreFile::Checkpoint(Checkpoint::IdOffsets));
     eventually(|| capture(disk).keys().any(|path| kind_of(path) == id_offsets));
-    if is_killed {
-        crash(disk, &store, None);
-    } else {
-        store.close()?;
-    }
+
+    ending.apply(disk, &store)?;
     Ok(capture(disk))
 }
 
+/// Commits one transaction and aborts another in each round.
 fn write(store: &Store, rounds: Range<u32>) -> Outcome {
     let events = store.get_topic("events").ok_or("no topic")?;
     let table = store.get_topic("table").ok_or("no topic")?;
@@ -110,25 +114,29 @@ fn write(store: &Store, rounds: Range<u32>) -> Outcome {
 
         // The next initialization aborts this transaction.
         let mut aborted = batch(init(&broker, b"aborts")?, &key, "aborted");
-        block_on(block_on(broker.append(&events.partition(0)?, &mut aborted, Some((b"aborts", V2))))?)?;
+        append_as_client(&broker, &events.partition(0)?, &mut aborted, b"aborts", V2)?;
     }
     init(&broker, b"aborts")?;
     Ok(table.table()?.checkpoint()?)
 }
 
+/// Opens a copy of the files, and reads its records, tables, transactional ids and positions.
 fn answers(image: &Image) -> Outcome<Vec<String>> {
     let store = on(&restore(image)).open(DIR)?;
     let events = store.get_topic("events").ok_or("no topic")?;
     let mut answers = values(&events, 0);
+
     let table = store.get_topic("table").ok_or("no topic")?.table()?;
     for key in 0..13 {
         answers.push(text(table.get(format!("key-{key}"))?.as_deref()));
     }
+
     for id in (0..IDS).map(|number| format!("id-{number}")) {
         let found = block_on(store.broker().describe_transaction(id.as_bytes()))?;
         let position = store.position(&id, &events, 0)?;
         answers.push(format!("{:?} {:?} {position:?}", found.producer(), found.state()));
     }
+
     answers.push(store.get_topic("large").ok_or("no topic")?.table()?.len()?.to_string());
     store.close()?;
     Ok(answers)
@@ -141,6 +149,7 @@ fn a_store_writes_all_listed_files_and_no_others() {
         kinds.insert(kind_of(path).unwrap_or_else(|| panic!("add {} to StoreFile", path.display())));
     }
     assert_eq!(kinds, StoreFile::ALL.iter().copied().collect());
+
     for name in ["redrive-new-cache", "redrive-new-cache.tmp", "00000000000000000000.bloom", "notes.log"] {
         assert_eq!(StoreFile::of(name), None, "{name}");
     }
@@ -168,10 +177,14 @@ fn damage_to_a_replaceable_file_changes_no_answer() -> Outcome {
         |kind: &StoreFile| matches!(kind.facts().after_damage, AfterDamage::Rebuilt | AfterDamage::Restored);
     let kinds = BTreeSet::from_iter(StoreFile::ALL.iter().copied().filter(is_replaceable));
     let mut damaged_kinds = BTreeSet::new();
+
     for (ending, image) in [("closed", &HISTORY.closed), ("killed", &HISTORY.killed)] {
+        // The expected answers come from the logs, without any checkpoint.
         let mut replayed = image.clone();
         replayed.retain(|path, _| !matches!(kind_of(path), Some(StoreFile::Checkpoint(_))));
         let expected = answers(&replayed)?;
+
+        // Damage the largest file of each kind, preferably one of `events`.
         for &kind in &kinds {
             let files = image.iter().filter(|(path, _)| kind_of(path) == Some(kind));
             let Some((path, bytes)) =
@@ -180,6 +193,7 @@ fn damage_to_a_replaceable_file_changes_no_answer() -> Outcome {
                 continue;
             };
             damaged_kinds.insert(kind);
+
             for (fault, version) in damaged_versions(path, bytes) {
                 let case = format!("{ending}: {} {fault}", path.display());
                 let mut damaged = image.clone();

@@ -16,15 +16,17 @@ use redrive::{Isolation, Offset};
 use redrive_tests::scale::scaled;
 
 use super::image::{Image, capture, is_segment, restore};
-use super::support::{DIR, Outcome, client_transaction, on};
+use super::layout::{HEADER_BYTES, LAST_OFFSET_DELTA_AT, LEADER_EPOCH_AT, LENGTH_AT};
+use super::support::{ABORT, DIR, Outcome, client_transaction, on};
 
 const PARTITION: &str = "events-0";
-const HEADER_BITS: usize = 61 * 8;
+const HEADER_BITS: usize = HEADER_BYTES * 8;
 const BASE_OFFSET_BITS: usize = 64;
 
 /// The result of each way to read, or `None` for an error.
 type Answers = BTreeMap<String, Option<String>>;
 
+/// The place of a batch in its segment, and its offsets.
 struct Header {
     path: PathBuf,
     position: usize,
@@ -39,12 +41,12 @@ fn headers(image: &Image) -> Vec<Header> {
             let field = |at: usize, len: usize| {
                 bytes[position + at..][..len].iter().fold(0, |value, byte| value << 8 | i64::from(*byte))
             };
-            headers.push(Header {
-                path: path.clone(),
-                position,
-                offsets: field(0, 8)..=field(0, 8) + field(23, 4),
-            });
-            position += 12 + field(8, 4) as usize;
+            let base_offset = field(0, 8);
+            let last_offset = base_offset + field(LAST_OFFSET_DELTA_AT, 4);
+            let length = field(LENGTH_AT, 4) as usize;
+
+            headers.push(Header { path: path.clone(), position, offsets: base_offset..=last_offset });
+            position += LEADER_EPOCH_AT + length;
         }
     }
     headers
@@ -55,6 +57,7 @@ fn moves_within_gap(headers: &[Header], number: usize, bit: usize, end: i64) -> 
     if bit >= BASE_OFFSET_BITS {
         return false;
     }
+
     let offsets = &headers[number].offsets;
     let base = offsets.start() ^ 1 << (BASE_OFFSET_BITS - 1 - bit);
     let lowest = headers[..number].last().map_or(0, |before| before.offsets.end() + 1);
@@ -62,6 +65,7 @@ fn moves_within_gap(headers: &[Header], number: usize, bit: usize, end: i64) -> 
     base >= lowest && base + (offsets.end() - offsets.start()) < next
 }
 
+/// Notes the result of `read` as the answer to `question`.
 fn ask<T: std::fmt::Debug>(
     answers: &mut Answers,
     question: impl ToString,
@@ -79,12 +83,14 @@ fn ask_each(answers: &mut Answers, question: &str, read: impl FnOnce(&mut Vec<St
     }
 }
 
+/// Reads the partition in every way that a bare `Log` offers. A log that is refused gives no answers.
 fn read_log(image: &Image, state: &LogState) -> Answers {
     let mut answers = Answers::new();
     let storage = MemoryStorage::new();
     for (path, bytes) in image.iter().filter(|(path, _)| path.starts_with(PARTITION)) {
         storage.write(Path::new(DIR).join(path), bytes.clone());
     }
+
     let directory = Path::new(DIR).join(PARTITION);
     let partition = TopicPartition::new("events", 0);
     let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
@@ -95,6 +101,7 @@ fn read_log(image: &Image, state: &LogState) -> Answers {
     if recovery.segments.iter().any(|segment| segment.cut.is_some()) {
         return answers;
     }
+
     for start in state.log_start_offset.unwrap_or_default().0..state.recovery_point.0 {
         ask_each(&mut answers, &format!("records from {start}"), |found| {
             let mut records = log.records(Offset(start), Isolation::ReadCommitted);
@@ -108,6 +115,7 @@ fn read_log(image: &Image, state: &LogState) -> Answers {
             Ok(found.map(|found| found.offset))
         });
     }
+
     for bytes_max in [1, 1000] {
         ask_each(&mut answers, &format!("fetches of {bytes_max} bytes"), |found| {
             let mut next = log.log_start_offset();
@@ -117,12 +125,14 @@ fn read_log(image: &Image, state: &LogState) -> Answers {
                 while let Some(record) = records.next()? {
                     found.push(format!("{} {:?}", record.offset, record.key));
                 }
-                if std::mem::replace(&mut next, records.next_offset()) == next {
+                if records.next_offset() == next {
                     return Ok(());
                 }
+                next = records.next_offset();
             }
         });
     }
+
     ask(&mut answers, "largest timestamp", || {
         Ok(log.find_max_timestamp(&log.limits())?.map(|found| found.offset))
     });
@@ -143,11 +153,13 @@ fn note(found: &mut Vec<String>, records: impl Iterator<Item = Result<Record, St
     Ok(())
 }
 
+/// Reads the partition in every way that a `Store` offers. A store that is refused gives no answers.
 fn read_store(image: &Image, state: &LogState) -> Answers {
     let mut answers = Answers::new();
     let storage = restore(image);
     let Ok(store) = on(&storage).open(DIR) else { return answers };
     let events = store.get_topic("events").expect("the topic");
+
     for start in 0..state.recovery_point.0 {
         ask_each(&mut answers, &format!("from {start}"), |found| {
             note(found, events.read_committed(0, start..)?)
@@ -157,22 +169,26 @@ fn read_store(image: &Image, state: &LogState) -> Answers {
         });
         ask(&mut answers, format!("time {start}"), || Ok(events.offset_for_time(0, start)?));
     }
+
     ask_each(&mut answers, "table", |found| note(found, events.table()?.iter()?));
     ask(&mut answers, "get", || Ok(events.table()?.record("a")?));
     ask(&mut answers, "conflict", || {
         let mut txn = store.producer("checker")?.begin()?;
         txn.expect_no_records_from(&events, 0, state.recovery_point.0 - 2)?;
-        Ok(txn
-            .commit()
-            .map(|()| false)
-            .or_else(|error| if error.is_conflict() { Ok(true) } else { Err(error) })?)
+        match txn.commit() {
+            Ok(()) => Ok(false),
+            Err(error) if error.is_conflict() => Ok(true),
+            Err(error) => Err(error.into()),
+        }
     });
+
     // Once the backup has succeeded, a failure to read it is a wrong answer.
     ask(&mut answers, "backup", || {
         store.backup("/data/backup")?;
         let copy = on(&storage).open("/data/backup").expect("the backup opens");
         Ok(Vec::from_iter(copy.get_topic("events").expect("the topic").read_committed(0, ..)?))
     });
+
     if events.compact().is_ok() {
         ask_each(&mut answers, "compacted table", |found| note(found, events.table()?.iter()?));
     }
@@ -188,6 +204,7 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
     fill(&store, &events)?;
     let offsets = events.offsets(0)?;
     store.close()?;
+
     let state = LogState {
         clean_shutdown: true,
         recovery_point: Offset(offsets.end),
@@ -205,7 +222,9 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
         // A store is slower to open, so by default it takes a share of the flips, which differs between the batches.
         let stride = if is_store { scaled(23, 1) } else { 1 };
         let expected = read(&image, &state);
-        assert!(expected.len() > 10 && expected.values().all(Option::is_some), "{expected:?}");
+        assert!(expected.len() > 10, "{expected:?}");
+        assert!(expected.values().all(Option::is_some), "{expected:?}");
+
         let mut opened = 0;
         for flip in (0..headers.len() * HEADER_BITS).step_by(stride) {
             let number = flip / HEADER_BITS;
@@ -213,20 +232,24 @@ fn sweep(config: TopicConfig, fill: impl FnOnce(&Store, &Topic) -> Outcome) -> O
             if moves_within_gap(&headers, number, bit, offsets.end) {
                 continue;
             }
+
             let Header { path, position, .. } = &headers[number];
             let toggle = |image: &mut Image| {
                 image.get_mut(path).expect("a segment")[position + bit / 8] ^= 0x80 >> (bit % 8)
             };
             toggle(&mut image);
-            let mut answers = read(&image, &state).into_iter();
-            opened += usize::from(answers.len() > 0);
-            if let Some(answer) =
-                answers.find(|(question, answer)| answer.is_some() && expected.get(question) != Some(answer))
-            {
+            let answers = read(&image, &state);
+            toggle(&mut image);
+
+            opened += usize::from(!answers.is_empty());
+            let first_wrong = answers
+                .iter()
+                .find(|&(question, answer)| answer.is_some() && expected.get(question) != Some(answer));
+            if let Some(answer) = first_wrong {
                 wrong.push(format!("bit {bit} of batch {number}: {answer:?}"));
             }
-            toggle(&mut image);
         }
+
         // A store checks the end of each log when it opens, which may be all of a small one.
         assert!(
             is_store || opened > headers.len() * HEADER_BITS / 2,
@@ -270,7 +293,7 @@ fn a_flip_in_a_plain_log_gives_the_right_answer_or_an_error() -> Outcome {
 fn a_flip_in_a_transactional_log_gives_the_right_answer_or_an_error() -> Outcome {
     sweep(TopicConfig::partitions(1), |store, events| {
         commit_keys(store, events, "abc")?;
-        client_transaction(store, events, &[vec!["a".into()]], "aborted", false)?;
+        client_transaction(store, events, &[vec!["a".into()]], "aborted", ABORT)?;
         commit_keys(store, events, "de")
     })
 }
@@ -288,7 +311,9 @@ fn a_flip_in_a_compacted_log_gives_the_right_answer_or_an_error() -> Outcome {
 #[test]
 fn a_flip_in_a_trimmed_log_gives_the_right_answer_or_an_error() -> Outcome {
     sweep(TopicConfig::partitions(1), |store, events| {
-        ["bcd", "efa", "g"].iter().try_for_each(|keys| commit_keys(store, events, keys))?;
+        for keys in ["bcd", "efa", "g"] {
+            commit_keys(store, events, keys)?;
+        }
         assert_eq!(events.delete_records(0, 5)?, 5);
         Ok(())
     })

@@ -3,7 +3,6 @@
 use std::future::{pending, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Waker};
 
 use redrive::batch::BatchBuilder;
 use redrive::io::Storage;
@@ -14,13 +13,17 @@ use redrive::{
     Offset, Partition, ReadUpTo, Store, StoreError, StoreOptions, Topic, TopicConfig, Uuid, block_on,
 };
 
+use super::protocol::{
+    FENCED_LEADER_EPOCH, INCONSISTENT_TOPIC_ID, LEADER_NOT_AVAILABLE, OFFSET_NOT_AVAILABLE,
+};
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, STATE, assert_verifies, clock, eventually, in_memory, init, on, values,
-    with_orders,
+    DAY_MS, DIR, LOG_END, Outcome, START_MS, STATE, assert_verifies, clock, eventually, in_memory, init, on,
+    poll_once, values, with_orders,
 };
 
 const FETCH_BYTES: u32 = 1 << 20;
 
+/// A store with one replica of `orders-0`.
 struct Replica {
     storage: CrashStorage,
     clock: Arc<ManualClock>,
@@ -61,23 +64,24 @@ impl Replica {
                 headers: &[],
             })?;
         }
+
         drop(self.partition.append(&mut batch.build()?, None)?);
         Ok(self.partition.log().sync()?)
     }
 
+    /// Appends a batch, and raises the high watermark over it.
     fn commit(&self, words: &str) -> Outcome {
         self.append(words)?;
-        Ok(self.partition.set_high_watermark(Offset(i64::MAX))?)
+        Ok(self.partition.set_high_watermark(LOG_END)?)
     }
 
     /// Returns the response, and whether the request counts as progress.
     fn answer(&self, request: &FollowerFetch) -> Result<(FetchedPartition, bool), StoreError> {
         let mut counts = false;
         let requests = [request.clone()];
+        let broker = self.store.broker();
         let mut results =
-            block_on(
-                self.store.broker().fetch_for_follower(&requests, FETCH_BYTES, ready(()), |_| counts = true),
-            );
+            block_on(broker.fetch_for_follower(&requests, FETCH_BYTES, ready(()), |_| counts = true));
         Ok((results.remove(0)?, counts))
     }
 
@@ -85,6 +89,7 @@ impl Replica {
     fn follow(&self, leader: &Self) -> Outcome<Vec<i64>> {
         self.partition.become_follower()?;
         let epoch = leader.partition.leader_epoch().ok_or("no leader")?;
+
         let mut counted = Vec::new();
         for _ in 0..100 {
             let request = self.partition.next_fetch(epoch)?;
@@ -117,13 +122,14 @@ fn on_append_comes_again_and_a_long_poll_ends_once_the_bytes_can_be_read() -> Ou
     let mut fetch = pin!(broker.fetch_for_follower(&requests, FETCH_BYTES, pending(), |_| {}));
     let mut batch = BatchBuilder::new(Offset(0)).push(&NewRecord::default())?.build()?;
     drop(partition.append(&mut batch, None)?);
-    assert!(fetch.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(poll_once(fetch.as_mut()).is_pending());
 
     // The caller of `sync` may hold a lock that the callback takes.
     let held = calls.lock().expect("a lock");
     assert_eq!(*held, 1);
     partition.log().sync()?;
     drop(held);
+
     assert_eq!(*block_on(fetch).remove(0)?.records, batch);
     eventually(|| *calls.lock().expect("a lock") == 2);
     Ok(())
@@ -135,6 +141,8 @@ fn a_follower_that_has_diverged_in_two_epochs_counts_only_after_its_truncation()
     a.partition.become_leader(0)?;
     a.commit("shared")?;
     b.follow(&a)?;
+
+    // The two lead in turns, and neither fetches from the other.
     for (leader, epoch, words) in [(&a, 1, "a1"), (&b, 2, "b2 b2"), (&a, 3, "a3 a3"), (&b, 4, "b4")] {
         leader.partition.become_leader(epoch)?;
         leader.append(words)?;
@@ -152,6 +160,7 @@ fn a_late_response_of_an_earlier_leader_truncates_nothing() -> Outcome {
     follower.partition.become_leader(0)?;
     follower.append("kept")?;
     follower.partition.become_follower()?;
+
     empty.partition.become_leader(1)?;
     let request = follower.partition.next_fetch(1)?;
     let (late, _) = empty.answer(&request)?;
@@ -160,7 +169,10 @@ fn a_late_response_of_an_earlier_leader_truncates_nothing() -> Outcome {
     follower.partition.next_fetch(2)?;
     follower.partition.apply_fetch(&request, &late)?;
     assert_eq!(follower.partition.offsets().log_end_offset, Offset(1));
-    assert_eq!(follower.partition.next_fetch(1).map_err(|error| error.error_code()), Err(74));
+    assert_eq!(
+        follower.partition.next_fetch(1).map_err(|error| error.error_code()),
+        Err(FENCED_LEADER_EPOCH)
+    );
     assert!(matches!(follower.partition.become_leader(1), Err(StoreError::InvalidConfig(_))));
     Ok(())
 }
@@ -190,11 +202,14 @@ fn a_divergence_that_compaction_has_hidden_from_the_leader_is_truncated() -> Out
 fn a_follower_that_has_missed_a_tombstone_copies_the_log_again() -> Outcome {
     let [leader, follower] = replicas();
     leader.partition.become_leader(0)?;
+
     // A timestamp in the future must not make the follower look current.
     leader.clock.advance(9 * DAY_MS);
     leader.commit("deleted kept")?;
     leader.clock.advance(-9 * DAY_MS);
     follower.follow(&leader)?;
+
+    // Two passes remove the tombstone before the follower fetches again.
     leader.commit("-deleted")?;
     for _ in 0..2 {
         leader.commit("later")?;
@@ -212,9 +227,10 @@ fn a_follower_that_has_missed_a_tombstone_copies_the_log_again() -> Outcome {
 fn a_follower_with_another_topic_id_is_refused_with_the_remedy() -> Outcome {
     let [leader] = replicas();
     leader.partition.become_leader(0)?;
+
     let follower = Replica::open(leader.topic.config(), &leader.clock)?;
     let error = leader.answer(&follower.partition.next_fetch(0)?).expect_err("a refusal");
-    assert_eq!(error.error_code(), 103);
+    assert_eq!(error.error_code(), INCONSISTENT_TOPIC_ID);
     assert!(error.to_string().contains("TopicConfig::id"), "{error}");
     Ok(())
 }
@@ -235,6 +251,7 @@ fn a_reset_inside_a_batch_keeps_its_records_deleted_through_a_power_loss() -> Ou
 
     for follower in [fetching, copying] {
         assert_eq!(follower.words(), "d e");
+
         follower.storage.set_fault(follower.storage.operations(), redrive::testing::CrashFault::Stop);
         let _ = follower.store.close();
         follower.storage.power_loss(0);
@@ -248,6 +265,14 @@ fn a_reset_inside_a_batch_keeps_its_records_deleted_through_a_power_loss() -> Ou
 fn a_new_leader_lists_no_end_until_its_high_watermark_has_reached_its_epoch() -> Outcome {
     const LATEST: i64 = -1;
     const EARLIEST: i64 = -2;
+    const CONSUMER: i32 = -1;
+    const READ_UNCOMMITTED: i8 = 0;
+    const NO_LEADER_EPOCH: i32 = -1;
+    // Clients know OFFSET_NOT_AVAILABLE from version 5 on.
+    const LIST_OFFSETS_V4: i16 = 4;
+    const LIST_OFFSETS_V5: i16 = 5;
+
+    // Epoch 1 starts at offset 2, while the high watermark is 1.
     let [replica] = replicas();
     replica.partition.become_leader(0)?;
     replica.commit("a")?;
@@ -255,19 +280,37 @@ fn a_new_leader_lists_no_end_until_its_high_watermark_has_reached_its_epoch() ->
     replica.append("b")?;
     replica.partition.become_leader(1)?;
     replica.append("c")?;
+
     let list = |version, timestamp| {
-        let params = ListOffsetsParams { version, replica_id: -1, isolation_level: 0 };
-        let wanted =
-            ListOffsetsPartition { topic: "orders", partition: 0, current_leader_epoch: -1, timestamp };
+        let params = ListOffsetsParams { version, replica_id: CONSUMER, isolation_level: READ_UNCOMMITTED };
+        let wanted = ListOffsetsPartition {
+            topic: "orders",
+            partition: 0,
+            current_leader_epoch: NO_LEADER_EPOCH,
+            timestamp,
+        };
         let found = replica.store.broker().list_offsets(&params, &[wanted]).remove(0);
         found.map(|found| found.map(|found| found.offset.0)).map_err(|error| error.error_code())
     };
 
-    let times = [LATEST, EARLIEST, START_MS, START_MS + 1, START_MS + 2];
-    assert_eq!(times.map(|time| list(5, time)), [Err(78), Ok(Some(0)), Ok(Some(0)), Err(78), Err(78)]);
-    assert_eq!(list(4, LATEST), Err(5));
+    for time in [EARLIEST, START_MS] {
+        assert_eq!(list(LIST_OFFSETS_V5, time), Ok(Some(0)), "time {time}");
+    }
+    for time in [LATEST, START_MS + 1, START_MS + 2] {
+        assert_eq!(list(LIST_OFFSETS_V5, time), Err(OFFSET_NOT_AVAILABLE), "time {time}");
+    }
+    assert_eq!(list(LIST_OFFSETS_V4, LATEST), Err(LEADER_NOT_AVAILABLE));
+
     replica.partition.set_high_watermark(Offset(2))?;
-    assert_eq!(times.map(|time| list(5, time)), [Some(2), Some(0), Some(0), Some(1), None].map(Ok));
+    for (time, offset) in [
+        (LATEST, Some(2)),
+        (EARLIEST, Some(0)),
+        (START_MS, Some(0)),
+        (START_MS + 1, Some(1)),
+        (START_MS + 2, None),
+    ] {
+        assert_eq!(list(LIST_OFFSETS_V5, time), Ok(offset), "time {time}");
+    }
     Ok(())
 }
 
@@ -276,6 +319,7 @@ fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segmen
     let source = in_memory().open(DIR)?;
     init(&source.broker(), b"id")?;
     let record = source.broker().partition(STATE, 0)?.log().read(Offset(0), 1, ReadUpTo::LogEnd, true)?.bytes;
+    // Ten copies of that batch with consecutive base offsets, which the CRC does not cover.
     let ten_from = |first: i64| {
         let at = |offset: i64| [&offset.to_be_bytes(), &record[size_of::<i64>()..]].concat();
         Vec::from_iter((first..first + 10).flat_map(at))
@@ -289,10 +333,12 @@ fn a_follower_that_rolls_at_its_leaders_gap_is_complete_unless_it_loses_a_segmen
             store.broker().partition(STATE, 0)?.append_as_follower(&ten_from(first))?;
         }
         store.close()?;
+
         let checkpoint = format!("{DIR}/cleaner-offset-checkpoint");
         if storage.content(&checkpoint).is_none() {
             storage.create_file(checkpoint.as_ref())?.write_at(0, b"0\n0\n")?;
         }
+
         let replay = || Replay::open(Arc::new(storage.clone()), [DIR])?.run();
         assert!(replay()?.is_complete());
         assert_verifies(&storage, DIR)?;
@@ -313,6 +359,7 @@ fn two_runs_from_one_backup_issue_different_producer_ids() -> Outcome {
         let next_id = |store: &Store| {
             block_on(store.broker().init_producer_id(None, &redrive::InitProducerIdRequest::new(1)))
         };
+
         let store = options.clone().open(DIR)?;
         next_id(&store)?;
         store.backup("/backup")?;

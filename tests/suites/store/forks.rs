@@ -1,4 +1,6 @@
 //! A child process that has inherited an open store or log through `fork`.
+//!
+//! Each test starts with `ran_in_child`, which runs it again in a process of its own, away from the other tests' threads.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +22,7 @@ use redrive::{TopicPartition, TransactionFilter, block_on};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 
-use super::support::{Outcome, commit, init, values};
+use super::support::{Outcome, commit, init, values_of};
 
 /// Gives a copy of `inherited` to `work` in a child process, and returns the original once the child has succeeded.
 fn in_forked_child<T>(inherited: T, work: impl FnOnce(T) -> Outcome) -> Outcome<T> {
@@ -30,6 +32,7 @@ fn in_forked_child<T>(inherited: T, work: impl FnOnce(T) -> Outcome) -> Outcome<
         let result = catch_unwind(AssertUnwindSafe(|| work(inherited).expect("the child succeeds")));
         std::process::exit(result.is_err().into());
     };
+
     let child = Pid::from_raw(child);
     assert_eq!(waitpid(child, None)?, WaitStatus::Exited(child, 0));
     Ok(inherited)
@@ -59,6 +62,7 @@ fn a_childs_calls_fail_and_leave_the_parents_files_and_lock() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let store = Store::open(&directory)?;
     let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
@@ -102,11 +106,13 @@ fn a_childs_calls_fail_and_leave_the_parents_files_and_lock() -> Outcome {
 
     assert_eq!(lengths(directory.path())?, before);
     assert!(matches!(Store::open(&directory), Err(StoreError::Locked(_))));
+
     pending.commit()?;
     store.close()?;
     drop(stock);
+
     let store = Store::open(&directory)?;
-    assert_eq!(values(&store.get_topic("stock").ok_or("a topic")?, 0), ["before", "pending"]);
+    assert_eq!(values_of(&store, "stock", 0)?, ["before", "pending"]);
     Ok(())
 }
 
@@ -115,9 +121,11 @@ fn a_child_does_not_wait_for_the_locks_of_a_busy_parent() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let store = Store::open(&directory)?;
     let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
+
     let is_done = AtomicBool::new(false);
     let keep_busy = || {
         while !is_done.load(Ordering::SeqCst) {
@@ -127,6 +135,7 @@ fn a_child_does_not_wait_for_the_locks_of_a_busy_parent() -> Outcome {
         }
         Ok::<_, StoreError>(())
     };
+
     let fork_repeatedly = || -> Outcome {
         for _ in 0..20 {
             in_forked_child((store.producer("p")?, stock.table()?), |(producer, table)| {
@@ -140,6 +149,7 @@ fn a_child_does_not_wait_for_the_locks_of_a_busy_parent() -> Outcome {
         }
         Ok(())
     };
+
     std::thread::scope(|scope| {
         let busy = scope.spawn(keep_busy);
         let forked = catch_unwind(AssertUnwindSafe(fork_repeatedly));
@@ -155,6 +165,7 @@ fn a_child_drops_a_file_while_its_parent_renames_another() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let renaming = Arc::new(Barrier::new(2));
     let in_hook = Arc::clone(&renaming);
@@ -166,10 +177,12 @@ fn a_child_drops_a_file_while_its_parent_renames_another() -> Outcome {
         }
         Ok(())
     });
-    let cache = FileCache::new(storage, NonZero::new(8).ok_or("a limit")?);
+
+    let cache = FileCache::new(storage, NonZero::new(8).ok_or("no limit")?);
     let inherited = cache.create_file(&directory.path().join("inherited"))?;
     let [from, to] = ["from", "to"].map(|name| directory.path().join(name));
     fs::write(&from, "")?;
+
     std::thread::scope(|scope| {
         scope.spawn(|| cache.rename(&from, &to).expect("a rename"));
         renaming.wait();
@@ -189,15 +202,18 @@ fn a_child_reads_an_inherited_read_only_store_and_a_later_one_opens_its_own() ->
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let store = Store::open(directory.path().join("inherited"))?;
     store.topic("stock", TopicConfig::partitions(1))?.append(0, "key", "parent")?;
     store.close()?;
+
     let store = Store::options().read_only().open(directory.path().join("inherited"))?;
     let store = in_forked_child(store, |inherited| {
-        assert_eq!(values(&inherited.get_topic("stock").ok_or("a topic")?, 0), ["parent"]);
+        assert_eq!(values_of(&inherited, "stock", 0)?, ["parent"]);
         Ok(inherited.close()?)
     })?;
+
     // A child may start threads only if the parent had none at the fork.
     store.close()?;
     in_forked_child((), |()| {
@@ -213,17 +229,20 @@ fn a_child_cannot_change_or_unlock_an_inherited_log_manager() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let config = &|_: &_| LogConfig::default();
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
     let open = || LogManager::open(Arc::new(FileSystem), directory.path(), &options);
+
     let (logs, _) = open()?;
     let partition = TopicPartition::new("orders", 0);
     logs.create(&partition, None, LogConfig::default(), 0)?;
     let before = lengths(directory.path())?;
+
     let _logs = in_forked_child(logs, |logs| {
-        let log = logs.log(&partition).ok_or("a log")?;
+        let log = logs.log(&partition).ok_or("no log")?;
         let refusals =
             [log.roll(0).err(), log.close().err(), logs.delete(&partition, 0).err(), logs.close(1).err()];
         for refusal in refusals {
@@ -231,6 +250,7 @@ fn a_child_cannot_change_or_unlock_an_inherited_log_manager() -> Outcome {
         }
         Ok(())
     })?;
+
     assert_eq!(lengths(directory.path())?, before);
     assert!(matches!(open(), Err(redrive::Error::HeldByBroker { .. })));
     Ok(())

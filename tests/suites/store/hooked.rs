@@ -1,4 +1,7 @@
 //! A simulated disk that calls a test's function before each call, to count, delay or fail it.
+//!
+//! Many hooks delay a call with a *gate*: a mutex that the hook locks and unlocks at once. The call then waits for as
+//! long as the test holds that mutex.
 
 use std::io;
 use std::path::Path;
@@ -16,4 +19,9 @@ pub(super) fn hooked(
     hook: impl Fn(&'static str, &Path) -> io::Result<()> + Send + Sync + 'static,
 ) -> StoreOptions {
     eager().storage(hooked::hooked(Arc::new(disk.clone()), hook))
+}
+
+/// The result of a hook that fails only some calls.
+pub(super) fn fail_if(fails: bool, error: impl Into<io::Error>) -> io::Result<()> {
+    if fails { Err(error.into()) } else { Ok(()) }
 }

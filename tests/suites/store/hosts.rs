@@ -59,12 +59,14 @@ fn use_everything(directory: &Path) -> Outcome {
         assert_eq!(queue.append(0, "key", "first")?, 0);
         assert_eq!(block_on(queue.append_async(0, "key", "second"))?, 1);
         assert!(queue.wait(0, 1, Duration::MAX)?);
+
         let mut txn = store.producer("reader")?.begin()?;
         txn.set_position("reader", &queue, 0, 2)?;
         block_on(txn.commit_async())?;
         assert_eq!(store.position("reader", &queue, 0)?, Some(2));
         assert_eq!(queue.delete_records(0, 1)?, 1);
         assert_eq!(queue.read_committed(0, ..)?.count(), 1);
+
         store.broker().list_transactions(&TransactionFilter::default())?;
         store.metrics();
         store.sync()?;
@@ -72,6 +74,7 @@ fn use_everything(directory: &Path) -> Outcome {
         store.delete_topic("queue")?;
         store.close()?;
     }
+
     assert_eq!(redrive::replay(&path)?.threads(TWO).run()?.maps().count(), 1);
     let report = Verify::open(Arc::new(FileSystem), [&path])?.run(&AtomicBool::new(false), &mut |_| {})?;
     assert_eq!(report.errors(), 0);
@@ -102,6 +105,7 @@ fn rayon_tasks_read_one_table_after_a_large_commit() -> Outcome {
     let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
     let table = stock.table_with(on_two_threads())?;
     let pool = ThreadPoolBuilder::new().num_threads(4).build()?;
+
     commit_keys(&store, &stock, 1)?;
     let values = (0..KEYS).into_par_iter().map(|key| table.get(key.to_string()));
     assert_eq!(pool.install(|| values.filter(|value| matches!(value, Ok(Some(_)))).count()), KEYS);
@@ -118,6 +122,7 @@ fn calls_leave_no_thread_and_never_start_the_global_rayon_pool() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let threads = || fs::read_dir("/proc/self/task").expect("procfs").count();
     let before = threads();
     use_everything_in_a_new_directory();
@@ -132,9 +137,11 @@ fn every_parallel_step_runs_on_the_calling_thread_if_no_thread_can_start() -> Ou
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("store");
     let store = Store::open(&path)?;
+
     refuse_new_threads();
     let stock = store.topic("stock", TopicConfig::partitions(2).compacted())?;
     let table = stock.table_with(on_two_threads())?;
@@ -142,6 +149,7 @@ fn every_parallel_step_runs_on_the_calling_thread_if_no_thread_can_start() -> Ou
         commit_keys(&store, &stock, byte)?;
         assert_eq!(table.get("7")?.as_deref(), Some(&[byte; 4000][..]));
     }
+
     stock.compact()?;
     table.checkpoint()?;
     assert_eq!(stock.table_with(on_two_threads().checkpoints(false))?.len()?, KEYS);
@@ -165,6 +173,7 @@ fn tokio_tasks_await_the_futures_of_one_store() -> Outcome {
     let store = in_memory().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1))?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build()?;
+
     let mut tasks = Vec::new();
     for number in 0..16 {
         let store = store.clone();
@@ -179,6 +188,7 @@ fn tokio_tasks_await_the_futures_of_one_store() -> Outcome {
             store.position_async(&name, &orders, 0).await
         }));
     }
+
     for (number, task) in (0..).zip(tasks) {
         assert_eq!(runtime.block_on(task)??, Some(number));
     }
@@ -197,6 +207,7 @@ fn scoped_threads_share_the_handles_of_one_store() -> Outcome {
         txn.commit()?;
         table.get(key)
     };
+
     thread::scope(|scope| {
         for key in ["a", "b", "c", "d"] {
             scope.spawn(move || assert_eq!(write_and_read(key).unwrap().as_deref(), Some(key.as_bytes())));
@@ -229,6 +240,7 @@ fn every_io_mode_runs_under_the_system_call_filter_of_a_service() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = closed_store()?;
     let load = |io| as_system_service(|| redrive::replay(directory.path())?.io(io).run());
     assert_eq!(load(IoChoice::Pread)?.io, IoUsed::Pread);
@@ -244,24 +256,27 @@ fn under_a_system_call_filter_a_load_tells_warm_from_cold_or_says_mixed() -> Out
     if ran_in_child() {
         return Ok(());
     }
+
     let directory = closed_store()?;
     let load = || as_system_service(|| redrive::replay(directory.path())?.run());
     let segment = File::open(directory.path().join("__transaction_state-0/00000000000000000000.log"))?;
-    let warm = load()?.cache;
-    let mut found = [warm, Cache::Warm];
+    assert_eq!(load()?.cache, Cache::Warm);
+
+    let mut after_eviction = Cache::Warm;
     // The probe itself starts to read the page, and finds it if its thread is delayed for that long.
     for _ in 0..50 {
         posix_fadvise(&segment, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-        found[1] = load()?.cache;
-        if found[1] != Cache::Warm {
+        after_eviction = load()?.cache;
+        if after_eviction != Cache::Warm {
             break;
         }
     }
+
     // Some other file systems, such as overlayfs, refuse reads that may not wait.
     let is_ext4 = fstatfs(&segment)?.filesystem_type() == EXT4_SUPER_MAGIC;
     assert!(
-        found == [Cache::Warm, Cache::Cold] || !is_ext4 && found == [Cache::Warm, Cache::Mixed],
-        "{found:?}"
+        after_eviction == Cache::Cold || !is_ext4 && after_eviction == Cache::Mixed,
+        "{after_eviction:?}"
     );
     Ok(())
 }
@@ -271,6 +286,7 @@ fn under_a_system_call_filter_a_log_in_the_page_cache_is_mapped() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     // The temporary directory is on overlayfs in a container, and the scratch directory is on tmpfs elsewhere. Both
     // refuse reads that may not wait.
     for directory in [tempfile::tempdir()?, scratch_dir()?] {
@@ -283,7 +299,8 @@ fn under_a_system_call_filter_a_log_in_the_page_cache_is_mapped() -> Outcome {
 
         let loaded = as_system_service(|| load(IoChoice::Auto))?;
         assert!(loaded.get("writer")?.is_some());
-        assert_eq!((loaded.cache, loaded.io), (Cache::Warm, IoUsed::Mmap), "{directory:?}");
+        assert_eq!(loaded.cache, Cache::Warm, "{directory:?}");
+        assert_eq!(loaded.io, IoUsed::Mmap, "{directory:?}");
     }
     Ok(())
 }
@@ -306,10 +323,12 @@ fn a_store_whose_lock_file_was_removed_still_excludes_others() -> Outcome {
     let directory = tempfile::tempdir()?;
     let store = Store::open(&directory)?;
     fs::remove_file(directory.path().join(".lock"))?;
+
     assert!(LogDir::open(Arc::new(FileSystem), directory.path())?.is_held());
     for _ in 0..2 {
         assert!(matches!(Store::open(&directory), Err(StoreError::Locked(_))));
     }
+
     store.close()?;
     Ok(Store::open(&directory)?.close()?)
 }

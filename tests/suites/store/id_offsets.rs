@@ -1,4 +1,8 @@
 //! After a crash, the id offsets leave only a short tail of `__transaction_state` to replay.
+//!
+//! The *id offsets* are a file with the offset of each transactional id's newest record. A background job extends it
+//! in *steps* as the log grows. A restarted store answers from that file at first, and replaces this first index once it
+//! has replayed the whole log.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -18,6 +22,7 @@ use redrive_tests::harness::log::{cleanable_from, with_map_for};
 
 use super::hooked::hooked;
 use super::image::{Image, capture, restore, without_journal};
+use super::layout::BASE_OFFSET_LOW_BYTE;
 use super::support::{DAY_MS, DIR, Outcome, STATE, eventually, init, on};
 
 const FILE: &str = "__transaction_state-0/redrive-id-offsets";
@@ -26,6 +31,7 @@ const EXPIRATION_INTERVAL: &str = "transaction.remove.expired.transaction.cleanu
 /// The growth of the log between two steps.
 const STEP_BYTES: u64 = 800;
 
+/// The producer and the state of each id, or `None` for an unknown id.
 type States = BTreeMap<String, Option<(ProducerIdAndEpoch, TransactionState)>>;
 
 fn small_steps(options: StoreOptions) -> StoreOptions {
@@ -40,6 +46,7 @@ fn name(number: u32) -> String {
     format!("id-{number}")
 }
 
+/// Writes one record for each of these ids.
 fn use_ids(store: &Store, numbers: Range<u32>) -> Outcome {
     for number in numbers {
         init(&store.broker(), name(number).as_bytes())?;
@@ -92,11 +99,13 @@ impl Restarted {
             eventually(|| !holds.load(Ordering::SeqCst) || !replaces_index());
             Ok(())
         });
+
         // Expiration reads every id.
         let options = options.set(EXPIRATION_INTERVAL, DAY_MS);
         let opened = small_steps(options).open(DIR).inspect_err(|_| is_held.store(false, Ordering::SeqCst));
         let restarted = Self { store: opened?, disk, is_held };
-        // It waits for the load.
+
+        // The lookup of an unused id waits for the load.
         states(&restarted.store, u32::MAX - 1..u32::MAX);
         Ok(restarted)
     }
@@ -154,6 +163,7 @@ fn a_restart_finds_every_id_and_open_transaction_without_reading_the_whole_log()
     let broker = store.broker();
     let open = init(&broker, name(0).as_bytes())?;
     block_on(broker.add_partitions(name(0).as_bytes(), open, &PartitionSet::from_iter([("t", 0)]), V2))?;
+
     use_ids_in_steps(&store, &disk, 1..600)?;
     let image = use_ids_in_steps(&store, &disk, 300..400)?;
     let expected = states(&store, 0..700);
@@ -182,9 +192,11 @@ fn a_close_ends_a_throttled_step() -> Outcome {
         begins.fetch_or(thread::current().name() == Some("redrive-runs"), Ordering::SeqCst);
         Ok(())
     });
+
     let store = small_steps(options).set("redrive.checkpoint.io.max.bytes.per.second", 1).open(DIR)?;
     use_ids(&store, 0..1200)?;
     eventually(|| has_begun.load(Ordering::SeqCst));
+
     store.close()?;
     assert_eq!(disk.content(Path::new(DIR).join(FILE)), None);
     Ok(())
@@ -196,21 +208,25 @@ fn compaction_does_not_outdate_the_id_offsets() -> Outcome {
     let store = small_steps(on(&disk)).open(DIR)?;
     use_ids_in_steps(&store, &disk, 0..300)?;
     use_ids_in_steps(&store, &disk, 0..200)?;
+
     let partition = store.broker().partition(STATE, 0)?;
     let log = partition.log();
     log.roll(0)?;
     let before = use_ids_in_steps(&store, &disk, 300..340)?;
+
     let size = log.size();
     Cleaner::new(&with_map_for(1000))?
         .clean(log, cleanable_from(log, 0), 0, &|_| ControlFlow::Continue(()))?;
     assert!(log.size() < size * 2 / 3);
+
     // The files of a kill just after that pass.
     let mut image = killed(&disk);
     image.insert(PathBuf::from(FILE), before[Path::new(FILE)].clone());
 
     let restarted = Restarted::open(&image)?;
     assert_eq!(states(&restarted.store, 0..400), states(&store, 0..400));
-    assert!(restarted.has_short_tail() && !restarted.is_verified());
+    assert!(restarted.has_short_tail());
+    assert!(!restarted.is_verified());
     Ok(())
 }
 
@@ -221,12 +237,14 @@ fn damage_to_any_part_of_the_file_changes_no_answer() -> Outcome {
     use_ids_in_steps(&store, &disk, 0..80)?;
     let image = use_ids_in_steps(&store, &disk, 70..90)?;
     let expected = states(&store, 0..100);
+
     for at in (0..image[Path::new(FILE)].len()).step_by(37) {
         let mut image = image.clone();
         let file = image.get_mut(Path::new(FILE)).ok_or("no file")?;
-        match at % 3 {
-            0 => file.truncate(at),
-            _ => file[at] ^= 1,
+        if at % 3 == 0 {
+            file.truncate(at);
+        } else {
+            file[at] ^= 1;
         }
         assert_eq!(states(&Restarted::open(&image)?.store, 0..100), expected, "at byte {at}");
     }
@@ -240,11 +258,13 @@ fn an_older_record_with_the_offset_of_the_newest_is_not_served() -> Outcome {
     use_ids(&store, 0..1)?;
     use_ids(&store, 0..60)?;
     store.broker().partition(STATE, 0)?.log().roll(0)?;
+
     let mut image = without_journal(use_ids_in_steps(&store, &disk, 60..100)?);
     // With a journal or its own producer ids, the store would check all of this small log first.
     image.remove(Path::new("redrive-producer-ids"));
     // The first two batches are of the same id.
-    image.get_mut(Path::new(FIRST_SEGMENT)).ok_or("no segment")?[7] = 1;
+    image.get_mut(Path::new(FIRST_SEGMENT)).ok_or("no segment")?[BASE_OFFSET_LOW_BYTE] = 1;
+
     let restarted = Restarted::open(&image)?;
     assert!(restarted.has_short_tail());
     assert_eq!(states(&restarted.store, 0..1)[&name(0)], None, "a full replay refuses this log");
@@ -263,16 +283,20 @@ fn expired_ids_stay_deleted_and_do_not_keep_the_file() -> Outcome {
     let options = on(&disk).clock(clock.clone()).set(EXPIRATION_INTERVAL, 5);
     let store = small_steps(options).open(DIR)?;
     use_ids_in_steps(&store, &disk, 0..300)?;
+
     clock.advance(8 * DAY_MS);
     eventually(|| store.metrics().ids == 0);
+
     let image = use_ids_in_steps(&store, &disk, 290..310)?;
     let expected = states(&store, 0..320);
     assert_eq!(expected.values().flatten().count(), 20);
+
     let restarted = Restarted::open(&image)?;
     assert_eq!(states(&restarted.store, 0..320), expected);
     assert!(!restarted.is_verified(), "a tombstone was taken for a mismatch");
     drop(restarted);
 
+    // Two passes remove the tombstones, and the log is then too small to need the file.
     let topic = store.get_topic(STATE).ok_or("no topic")?;
     topic.compact()?;
     clock.advance(2 * DAY_MS);
@@ -294,6 +318,7 @@ fn the_fixture_of_version_1_is_read() -> Outcome {
     image.insert(FILE.into(), fs::read(fixture.join(FILE))?);
     let restarted = Restarted::open(&image)?;
     assert_eq!(states(&restarted.store, 0..80), expected);
-    assert!(restarted.has_short_tail() && !restarted.is_verified());
+    assert!(restarted.has_short_tail());
+    assert!(!restarted.is_verified());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A directory's files in memory, to copy, damage and compare.
+//! Crashes of a store, and the files that it leaves, as an [`Image`] to copy, damage and compare.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,13 +7,16 @@ use redrive::Store;
 use redrive::io::{EntryKind, Storage};
 use redrive::testing::{CrashFault, CrashStorage};
 
-use super::support::DIR;
+use super::layout::WITNESS_NAME;
+use super::support::{DIR, Outcome};
 
 /// Contents by path below the store's directory.
 pub(super) type Image = BTreeMap<PathBuf, Vec<u8>>;
 
+/// Copies the files below [`DIR`].
 pub(super) fn capture(storage: &CrashStorage) -> Image {
-    let (mut image, mut directories) = (Image::new(), vec![PathBuf::new()]);
+    let mut image = Image::new();
+    let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
         for entry in storage.list(&Path::new(DIR).join(&directory)).unwrap_or_default() {
             let path = directory.join(entry.name);
@@ -37,20 +40,49 @@ pub(super) fn restore_into(storage: &CrashStorage, image: &Image) {
     for (path, bytes) in image {
         let path = Path::new(DIR).join(path);
         let parents = Vec::from_iter(path.ancestors().skip(1));
-        parents.iter().rev().for_each(|parent| _ = storage.create_dir(parent));
+        for parent in parents.iter().rev() {
+            // The directory may exist already.
+            let _ = storage.create_dir(parent);
+        }
         storage.create_file(&path).and_then(|file| file.write_at(0, bytes)).expect("a file");
     }
 }
 
-/// Kills a store. With a seed, the power fails too.
-pub(super) fn crash(storage: &CrashStorage, store: &Store, power_loss: Option<u64>) {
+/// The way in which a run of a store ends.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Ending {
+    Closed,
+    Killed,
+}
+
+impl Ending {
+    pub(super) fn apply(self, storage: &CrashStorage, store: &Store) -> Outcome {
+        match self {
+            Self::Closed => store.close()?,
+            Self::Killed => kill(storage, store),
+        }
+        Ok(())
+    }
+}
+
+/// Ends a store as SIGKILL does: its writes survive, even without a sync.
+pub(super) fn kill(storage: &CrashStorage, store: &Store) {
+    stop_without_writing(storage, store);
+    storage.kill();
+    storage.clear_fault();
+}
+
+/// Ends a store as a power loss does. The seed selects the unsynced changes that survive.
+pub(super) fn lose_power(storage: &CrashStorage, store: &Store, seed: u64) {
+    stop_without_writing(storage, store);
+    storage.power_loss(seed);
+    storage.clear_fault();
+}
+
+/// Ends the store's threads. The fault keeps the shutdown from reaching the disk.
+fn stop_without_writing(storage: &CrashStorage, store: &Store) {
     storage.set_fault(storage.operations(), CrashFault::Stop);
     drop(store.close());
-    match power_loss {
-        Some(seed) => storage.power_loss(seed),
-        None => storage.kill(),
-    }
-    storage.clear_fault();
 }
 
 pub(super) fn is_journal(path: &Path) -> bool {
@@ -63,6 +95,6 @@ pub(super) fn is_segment(path: &Path) -> bool {
 
 /// The files as a release without a journal leaves them.
 pub(super) fn without_journal(mut image: Image) -> Image {
-    image.retain(|path, _| !is_journal(path) && !path.ends_with("09223372036854775807.index.deleted"));
+    image.retain(|path, _| !is_journal(path) && !path.ends_with(WITNESS_NAME));
     image
 }

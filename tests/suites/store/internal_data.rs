@@ -9,7 +9,7 @@ use redrive::store::{FetchedOffset, Store, StoreError, Topic, TopicConfig, block
 use redrive::testing::CrashStorage;
 use redrive::types::{Offset, ProducerId, TopicPartition};
 
-use super::image::crash;
+use super::image::lose_power;
 use super::support::{DIR, Outcome, STATE, commit, in_memory, on, values, with_orders};
 
 fn commit_position(store: &Store, orders: &Topic, next: i64) -> Result<(), StoreError> {
@@ -30,14 +30,18 @@ fn a_topic_cannot_take_the_names_of_the_journal() -> Outcome {
     let (store, orders) = with_orders(on(&disk))?;
     let refused = store.topic("redrive-journal", TopicConfig::partitions(4));
     assert!(matches!(refused, Err(StoreError::InvalidName { .. })), "{refused:?}");
+
+    // The partitions of these topics get a suffix, so they collide with no file of the store.
     for name in
         ["redrive-journal-0", "redrive-reserve", "redrive-store.conf", "redrive-topic-change", ".lock"]
     {
         store.topic(name, TopicConfig::partitions(1))?;
     }
+
     commit(&store.producer("p")?, &orders, "kept")?;
-    crash(&disk, &store, Some(1));
-    assert_eq!(values(&with_orders(on(&disk))?.1, 0), ["kept"]);
+    lose_power(&disk, &store, 1);
+    let (_store, reopened) = with_orders(on(&disk))?;
+    assert_eq!(values(&reopened, 0), ["kept"]);
     Ok(())
 }
 
@@ -49,13 +53,14 @@ fn a_directory_that_has_a_topic_with_the_name_of_the_journal_opens() -> Outcome 
     let store = on(&disk).replicated().open(DIR)?;
     store.topic("redrive-journal", TopicConfig::partitions(3))?;
     store.close()?;
+
     for count in 1..=3 {
         let store = on(&disk).open(DIR)?;
         let topic = store.topic("redrive-journal", TopicConfig::partitions(3))?;
         commit(&store.producer("p")?, &topic, "x")?;
         store.sync()?;
         assert_eq!(values(&topic, 2).len(), count);
-        crash(&disk, &store, Some(1));
+        lose_power(&disk, &store, 1);
     }
     Ok(())
 }
@@ -66,8 +71,10 @@ fn a_file_with_the_name_of_a_new_partition_fails_only_the_creation() -> Outcome 
     let store = on(&disk).open(DIR)?;
     let file = Path::new(DIR).join("notes-1");
     disk.create_file(&file)?.write_at(0, b"kept")?;
+
     assert!(store.topic("notes", TopicConfig::partitions(2)).is_err());
     drop(store.close());
+
     assert!(on(&disk).open(DIR)?.get_topic("notes").is_none());
     assert_eq!(disk.content(file), Some(b"kept".to_vec()));
     Ok(())
@@ -78,19 +85,22 @@ fn a_record_that_is_sent_to_the_topic_of_positions_leaves_them_readable() -> Out
     let disk = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&disk))?;
     commit_position(&store, &orders, 1)?;
-    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("a topic")?;
+    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?;
+
     let mut txn = store.producer("other")?.begin()?;
     // These are none of Kafka's keys.
     for key in [&b"k"[..], b"", b"order-1"] {
         txn.send(&offsets, 0, key, "value")?;
     }
     txn.commit()?;
+
     assert_eq!(store.position("reader", &orders, 0)?, Some(1));
     commit_position(&store, &orders, 2)?;
     store.close()?;
+
     for options in [on(&disk).read_only(), on(&disk)] {
         let store = options.open(DIR)?;
-        assert_eq!(store.position("reader", &store.get_topic("orders").ok_or("a topic")?, 0)?, Some(2));
+        assert_eq!(store.position("reader", &store.get_topic("orders").ok_or("no topic")?, 0)?, Some(2));
     }
     Ok(())
 }
@@ -99,14 +109,16 @@ fn a_record_that_is_sent_to_the_topic_of_positions_leaves_them_readable() -> Out
 fn a_malformed_offset_or_group_is_rejected_on_every_write_path() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
     commit_position(&store, &orders, 1)?;
-    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("a topic")?;
+    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?;
     let partition = offsets.partition(0)?;
+
     // An offset, half of one, a classic group, and the metadata of a consumer group.
     for key in [position_key()?, vec![0; 8], b"\0\x02\0\x01g".to_vec(), b"\0\x03\0\x01g".to_vec()] {
         let record = NewRecord { timestamp: 1, key: Some(&key), value: Some(b"v"), headers: &[] };
         let mut batch = BatchBuilder::new(Offset(0));
         batch.push(&record)?;
         let batch = batch.build()?;
+
         for written in [
             store.producer("other")?.begin()?.send_record(&offsets, 0, &record),
             partition.append(&mut batch.clone(), None).map(drop),
@@ -115,6 +127,7 @@ fn a_malformed_offset_or_group_is_rejected_on_every_write_path() -> Outcome {
             assert!(matches!(written, Err(StoreError::InvalidName { .. })), "{key:?}: {written:?}");
         }
     }
+
     assert_eq!(store.position("reader", &orders, 0)?, Some(1));
     Ok(())
 }
@@ -138,6 +151,7 @@ fn idempotent_position() -> Outcome<Vec<u8>> {
 fn an_offset_that_would_be_pending_for_ever_is_rejected() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
     commit_position(&store, &orders, 1)?;
+
     let appended =
         store.broker().partition(CONSUMER_OFFSETS_TOPIC, 0)?.append(&mut idempotent_position()?, None);
     assert!(matches!(appended, Err(StoreError::InvalidName { .. })), "{appended:?}");
@@ -150,6 +164,7 @@ fn following_and_loading_agree_on_an_offset_with_a_producer_id_but_no_transactio
     let partition = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1))?.partition(0)?;
     partition.append_as_follower(&idempotent_position()?)?;
     let broker = store.broker();
+
     // The first load ends before the record, and the second after it.
     for epoch in [1, 2] {
         partition.become_leader(epoch)?;
@@ -159,6 +174,7 @@ fn following_and_loading_agree_on_an_offset_with_a_producer_id_but_no_transactio
             block_on(broker.fetch_offsets("reader", Some(&[TopicPartition::new("orders", 0)]), true))?;
         assert_eq!(fetched[0].1, FetchedOffset::Unstable, "epoch {epoch}");
     }
+
     // No marker will come, so there is nothing to wait for.
     assert_eq!(store.position("reader", &orders, 0)?, None);
     Ok(())
@@ -169,8 +185,10 @@ fn the_topic_of_positions_cannot_grow_under_an_open_transaction() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
     let mut txn = store.producer("p")?.begin()?;
     txn.set_position("reader", &orders, 0, 7)?;
+
     let grown = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::partitions(50));
     txn.commit()?;
+
     assert_eq!(store.position("reader", &orders, 0)?, Some(7));
     assert!(matches!(grown, Err(StoreError::InvalidConfig(_))));
     Ok(())

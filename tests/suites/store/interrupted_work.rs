@@ -1,4 +1,6 @@
 //! A crash, a close or an error in the middle of a deletion of records, a compaction pass or an open.
+//!
+//! A *swap* is the end of a compaction pass: a `.log.swap` file replaces the segments that were compacted.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,8 +14,9 @@ use redrive::{Store, StoreOptions, Topic, TopicConfig, block_on};
 use redrive_tests::scale::scaled;
 
 use super::hooked::hooked;
-use super::image::{Image, capture, crash, restore};
-use super::support::{DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, on, values, with_orders};
+use super::image::{Ending, Image, capture, kill, lose_power, restore};
+use super::layout::WITNESS_NAME;
+use super::support::{DAY_MS, DIR, Outcome, STATE, clock, commit, eventually, on, values_of, with_orders};
 
 const EMFILE: i32 = 24;
 
@@ -24,10 +27,13 @@ fn records_that_survive_their_interrupted_deletion_keep_their_leader_epoch() -> 
         let storage = CrashStorage::new(at);
         let (store, orders) = with_orders(on(&storage))?;
         let producer = store.producer("writer")?;
-        ["a", "b", "c"].iter().try_for_each(|value| commit(&producer, &orders, value))?;
+        for value in ["a", "b", "c"] {
+            commit(&producer, &orders, value)?;
+        }
+
         storage.set_fault(storage.operations() + at as usize, CrashFault::Stop);
         let is_deleted = orders.delete_records(0, 4).is_ok();
-        crash(&storage, &store, Some(at));
+        lose_power(&storage, &store, at);
 
         let store = on(&storage).open(DIR)?;
         let partition = store.broker().partition("orders", 0)?;
@@ -47,22 +53,17 @@ fn a_segment_that_is_lost_after_a_crash_in_a_compaction_swap_is_refused() -> Out
     let mut swaps = 0;
     for at in 0.. {
         let storage = CrashStorage::new(0);
-        let options = |storage| on(storage).set("log.cleaner.threads", 0);
-        let store = options(&storage).open(DIR)?;
-        let orders =
-            store.topic("orders", TopicConfig::partitions(1).compacted().set("segment.bytes", 200))?;
-        for key in ["a", "a", "b", "c", "d", "e", "f"] {
-            orders.append(0, key, key)?;
-        }
+        let (store, orders) = with_small_segments(&storage)?;
+
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         let is_compacted = orders.compact().is_ok();
-        crash(&storage, &store, None);
+        kill(&storage, &store);
 
         let mut image = capture(&storage);
         if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
             let whole = restore(&image);
             let store = on(&whole).open(DIR)?;
-            let mut kept = values(&store.get_topic("orders").ok_or("no topic")?, 0);
+            let mut kept = values_of(&store, "orders", 0)?;
             // Recovery may undo the swap.
             kept.dedup();
             assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "operation {at}");
@@ -95,9 +96,14 @@ fn a_close_during_a_compaction_waits_for_it_and_marks_a_clean_shutdown() -> Outc
         }
         Ok(())
     };
+
     let store = hooked(&storage, pause_in_pass).set("log.cleaner.threads", 0).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).compacted())?;
-    ["a", "b"].iter().try_for_each(|value| orders.append(0, "key", value).map(drop))?;
+    for value in ["a", "b"] {
+        orders.append(0, "key", value)?;
+    }
+
+    // The pass is paused until the close has begun, which `failed` reports.
     std::thread::scope(|scope| {
         scope.spawn(|| drop(orders.compact()));
         reached.recv().expect("a pass");
@@ -106,6 +112,7 @@ fn a_close_during_a_compaction_waits_for_it_and_marks_a_clean_shutdown() -> Outc
         drop(resume);
         closing.join().expect("no panic")
     })?;
+
     assert!(storage.content(Path::new(DIR).join(".kafka_cleanshutdown")).is_some());
     Ok(())
 }
@@ -123,6 +130,7 @@ fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Out
         }
         Ok(())
     };
+
     let clock = clock();
     let store = hooked(&storage, fail_epochs).clock(clock.clone()).open(DIR)?;
     let config = TopicConfig::partitions(1).set("retention.ms", DAY_MS).set("file.delete.delay.ms", 0);
@@ -136,7 +144,7 @@ fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Out
         |path: &PathBuf| path.to_string_lossy().starts_with("orders-0/00000000000000000000.");
     eventually(|| !capture(&storage).keys().any(is_first_segment));
     assert_eq!(failures_left.load(Ordering::SeqCst), 0);
-    crash(&storage, &store, None);
+    kill(&storage, &store);
 
     let store = on(&storage).open(DIR)?;
     assert_eq!(store.get_topic("orders").ok_or("no topic")?.offsets(0)?, 1..1);
@@ -147,18 +155,21 @@ fn retention_that_ran_out_of_file_descriptors_leaves_a_store_that_opens() -> Out
 fn an_error_in_looking_for_the_witness_file_fails_the_open() -> Outcome {
     let storage = CrashStorage::new(0);
     with_orders(on(&storage))?.0.close()?;
+
     let fail_witness = |call, path: &Path| {
-        if call == "open" && path.ends_with("09223372036854775807.index.deleted") {
+        if call == "open" && path.ends_with(WITNESS_NAME) {
             return Err(io::Error::other("a failed lookup"));
         }
         Ok(())
     };
+
     let error = hooked(&storage, fail_witness).open(DIR).expect_err("the checks cannot be chosen");
     assert!(error.to_string().contains("a failed lookup"), "{error}");
     on(&storage).open(DIR)?;
     Ok(())
 }
 
+/// The path that the [witness file](WITNESS_NAME) has while a store opens.
 const OPENING_WITNESS: &str = "__transaction_state-0/09223372036854775806.index.deleted";
 
 fn without_cleaner(storage: &CrashStorage) -> StoreOptions {
@@ -194,6 +205,7 @@ fn open_until_journal(image: &Image) -> Image {
         }
         Ok(())
     };
+
     let error = hooked(&storage, fail_journal).open(DIR).expect_err("the journal cannot start");
     assert!(error.to_string().contains("no new journal"), "{error}");
     capture(&storage)
@@ -204,10 +216,11 @@ fn without_third_segment(mut image: Image) -> Image {
     image
 }
 
+/// Checks that the files open with all records, and that they are refused without their third segment.
 fn assert_opens_only_whole(image: Image, context: &str) -> Outcome {
     let storage = restore(&image);
     let store = without_cleaner(&storage).open(DIR).map_err(|error| format!("{context}: {error}"))?;
-    let mut kept = values(&store.get_topic("orders").ok_or("no topic")?, 0);
+    let mut kept = values_of(&store, "orders", 0)?;
     // Recovery may undo a swap.
     kept.dedup();
     assert_eq!(kept, ["a", "b", "c", "d", "e", "f"], "{context}");
@@ -220,21 +233,19 @@ fn assert_opens_only_whole(image: Image, context: &str) -> Outcome {
 
 #[test]
 fn a_compacted_segment_that_is_lost_after_an_interrupted_open_is_refused() -> Outcome {
-    for is_closed in [false, true] {
+    for ending in [Ending::Closed, Ending::Killed] {
         let storage = CrashStorage::new(0);
         let (store, orders) = with_small_segments(&storage)?;
         orders.compact()?;
-        match is_closed {
-            true => store.close()?,
-            false => crash(&storage, &store, None),
-        }
+        ending.apply(&storage, &store)?;
         let image = capture(&storage);
+
         let mut at = 0;
         while let Some(left) = interrupt_open(&image, at, CrashFault::Stop) {
-            assert_opens_only_whole(left, &format!("closed {is_closed}, killed at operation {at}"))?;
+            assert_opens_only_whole(left, &format!("{ending:?}, killed at operation {at}"))?;
             // An open tolerates some errors.
             if let Some(left) = interrupt_open(&image, at, CrashFault::Io) {
-                assert_opens_only_whole(left, &format!("closed {is_closed}, EIO at operation {at}"))?;
+                assert_opens_only_whole(left, &format!("{ending:?}, EIO at operation {at}"))?;
             }
             at += scaled(7, 1);
         }
@@ -249,11 +260,13 @@ fn a_swap_that_an_interrupted_open_has_completed_is_not_taken_for_a_loss() -> Ou
     for at in 0.. {
         let storage = CrashStorage::new(0);
         let (store, orders) = with_small_segments(&storage)?;
+
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         if orders.compact().is_ok() {
             break;
         }
-        crash(&storage, &store, None);
+        kill(&storage, &store);
+
         let image = capture(&storage);
         if image.contains_key(Path::new("orders-0/00000000000000000000.log.swap")) {
             // The second open no longer sees the swap.
@@ -262,6 +275,7 @@ fn a_swap_that_an_interrupted_open_has_completed_is_not_taken_for_a_loss() -> Ou
             assert_opens_only_whole(left, &format!("operation {at}"))?;
         }
     }
+
     // Six batches of 70 bytes are left. This is also the fixture of the file's format.
     assert!(witnesses.contains(&b"0\n1\norders 0 420\n".to_vec()), "{witnesses:?}");
     Ok(())
@@ -273,14 +287,16 @@ fn another_program_may_compact_a_log_after_an_interrupted_open() -> Outcome {
     let (store, orders) = with_small_segments(&storage)?;
     orders.compact()?;
     store.close()?;
+
     // As if its cleaner had removed all records of that segment.
     let storage = restore(&without_third_segment(open_until_journal(&capture(&storage))));
+    // The other program opens the transaction log, which deletes the witness file.
     let state = TopicPartition::new(STATE, 0);
     let path = Path::new(DIR).join(state.to_string());
     let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     Log::open(Arc::new(storage.clone()), &path, state, config, &LogState::default())?.0.close()?;
 
     let store = without_cleaner(&storage).open(DIR)?;
-    assert_eq!(values(&store.get_topic("orders").ok_or("no topic")?, 0), ["a", "b", "c", "f"]);
+    assert_eq!(values_of(&store, "orders", 0)?, ["a", "b", "c", "f"]);
     Ok(())
 }

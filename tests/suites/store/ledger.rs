@@ -12,6 +12,7 @@ use redrive_tests::scale::scaled;
 
 use super::support::{Outcome, eager, text};
 
+/// The environment variable that makes a test the child process, and carries its arguments.
 const CHILD: &str = "REDRIVE_LEDGER";
 const TASKS: u64 = 16;
 const ACCOUNTS: usize = 6;
@@ -47,8 +48,10 @@ impl Ledger {
         let mut random = Rng::new(seed);
         for number in 0_u64.. {
             let name = format!("transfer-{seed}-{number}");
-            let [from, to] = [(); 2].map(|()| random.below(ACCOUNTS as u64) as usize);
+            let from = random.below(ACCOUNTS as u64) as usize;
+            let to = random.below(ACCOUNTS as u64) as usize;
             let amount = 1 + random.below(60) as i64;
+
             // The error is `None` if the account would be overdrawn.
             let transfer = producer.transact_async(|txn| {
                 if self.add(txn, from, -amount)? < 0 {
@@ -74,11 +77,14 @@ impl Ledger {
             let record = record?;
             let fields =
                 text(record.value()).split(' ').map(str::parse).collect::<Result<Vec<usize>, _>>()?;
-            balances[fields[0]] -= fields[2] as i64;
-            assert!(balances[fields[0]] >= 0, "{record:?} overdraws its account");
-            balances[fields[1]] += fields[2] as i64;
+            let [from, to, amount] = fields[..] else { panic!("{record:?} is no transfer") };
+
+            balances[from] -= amount as i64;
+            assert!(balances[from] >= 0, "{record:?} overdraws its account");
+            balances[to] += amount as i64;
             assert!(names.insert(text(record.key())), "{record:?} is repeated");
         }
+
         let snapshot = self.balances.snapshot_all()?;
         for (account, expected) in balances.into_iter().enumerate() {
             assert_eq!(
@@ -100,8 +106,9 @@ fn sixteen_tokio_tasks_without_a_lock_keep_every_balance_through_sigkills() -> O
     if let Ok(setup) = std::env::var(CHILD) {
         return run_until_killed(&setup);
     }
+
     let temporary = tempfile::tempdir()?;
-    let directory = temporary.path().to_str().ok_or("a UTF-8 path")?;
+    let directory = temporary.path().to_str().ok_or("no UTF-8 path")?;
     let mut acknowledged = BTreeSet::new();
     let kills = scaled(4, 100);
     for run in 0..kills {
@@ -110,13 +117,16 @@ fn sixteen_tokio_tasks_without_a_lock_keep_every_balance_through_sigkills() -> O
             .env(CHILD, serde_json::to_string(&(directory, run))?)
             .stdout(Stdio::piped())
             .spawn()?;
-        let lines = BufReader::new(child.stdout.take().ok_or("a pipe")?).lines().map_while(Result::ok);
+        let lines = BufReader::new(child.stdout.take().ok_or("no pipe")?).lines().map_while(Result::ok);
         let mut names = lines.filter(|line| line.starts_with("transfer-"));
+
         acknowledged.extend(names.by_ref().take(150));
+        // The prime factor varies the moment of the kill.
         std::thread::sleep(Duration::from_micros(run * 7919 % 20_000));
         child.kill()?;
-        assert_eq!(child.wait()?.signal(), Some(9), "child {run} ended by itself");
+        assert_eq!(child.wait()?.signal(), Some(nix::libc::SIGKILL), "child {run} ended by itself");
         acknowledged.extend(names);
+
         // Every other child has to recover the directory itself.
         if run % 2 == 1 {
             let committed = Ledger::open(directory)?.audit()?;

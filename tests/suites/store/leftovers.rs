@@ -12,7 +12,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scratch_dir;
 
-use super::support::{Outcome, eventually, values};
+use super::support::{Outcome, eventually, values_of};
 
 /// Creates `leftover`, and opens the store so that it holds that file. By default a store does so only with gigabytes of
 /// free disk space, so this tries other thresholds if necessary.
@@ -41,6 +41,7 @@ fn the_space_of_a_large_deleted_segment_is_freed_while_the_store_runs() -> Outco
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = scratch_dir()?;
     let store = Store::open(&dir)?;
     store.topic("orders", TopicConfig::partitions(1))?.append(0, "key", "kept")?;
@@ -49,11 +50,12 @@ fn the_space_of_a_large_deleted_segment_is_freed_while_the_store_runs() -> Outco
     let leftover = dir.path().canonicalize()?.join("orders-0/00000000000000000000.log.deleted");
     let store = open_holding(dir.path(), &leftover)?;
     assert!(!leftover.exists());
+
     eventually(|| {
         let descriptors = fs::read_dir("/proc/self/fd").expect("procfs").flatten();
         let mut files = descriptors.filter_map(|descriptor| descriptor.path().read_link().ok());
         !files.any(|file| file.to_string_lossy().starts_with(&*leftover.to_string_lossy()))
     });
-    assert_eq!(values(&store.get_topic("orders").ok_or("no topic")?, 0), ["kept"]);
+    assert_eq!(values_of(&store, "orders", 0)?, ["kept"]);
     Ok(())
 }

@@ -80,31 +80,34 @@ fn on_a_full_disk_the_store_reopens_and_deleting_a_topic_frees_space() -> Outcom
     for reopens in [0, 1, 5] {
         let disk = Disk::new(24 << 20);
         let mut store = disk.open_store()?;
-        let (big, kept) = (TopicConfig::partitions(4), TopicConfig::partitions(12));
-        let (big, kept) = (store.topic("big", big)?, store.topic("kept", kept)?);
-        let (producer, value) = (store.producer("p")?, "x".repeat(200_000));
+        let big = store.topic("big", TopicConfig::partitions(4))?;
+        let kept = store.topic("kept", TopicConfig::partitions(12))?;
+        let producer = store.producer("p")?;
+        let value = "x".repeat(200_000);
         commit(&producer, &kept, "kept")?;
+
         let error = (0..100).find_map(|_| commit(&producer, &big, &value).err());
         assert!(matches!(error, Some(StoreError::DiskFull(_))), "{error:?}");
+
         // The first store's handles stay alive, and keep its files open.
         for round in 0..reopens {
             let _ = store.close();
             disk.fill(&format!("other-{round}"))?;
             store = disk.open_store()?;
             // A supervisor restarts a program that fails like this.
-            let again = store.get_topic("big").ok_or("a topic")?;
+            let again = store.get_topic("big").ok_or("no topic")?;
             let written = store.producer("p").and_then(|producer| commit(&producer, &again, &value));
             assert!(round == 0 || matches!(written, Err(StoreError::DiskFull(_))), "{written:?}");
         }
+
         store.delete_topic("big")?;
         let _ = store.close();
+
         let store = disk.open_store()?;
-        let kept = store.get_topic("kept").ok_or("a topic")?;
+        let kept = store.get_topic("kept").ok_or("no topic")?;
         commit(&store.producer("p")?, &kept, &value)?;
-        assert_eq!(
-            (store.get_topic("big").is_none(), values(&kept, 11)),
-            (true, vec!["kept".to_owned(), value])
-        );
+        assert!(store.get_topic("big").is_none());
+        assert_eq!(values(&kept, 11), vec!["kept".to_owned(), value]);
         store.close()?;
     }
     Ok(())
@@ -118,17 +121,20 @@ fn a_store_that_opens_on_a_full_disk_writes_again_after_deleting_a_topic() -> Ou
     commit(&store.producer("p")?, &big, &"x".repeat(900_000))?;
     store.close()?;
     drop((store, big));
+
     // A torn tail, in a segment that is larger than the reserve.
     let segment = disk.files.open_writable(&Path::new(DIR).join("big-0/00000000000000000000.log"))?;
     segment.write_at(segment.written(), &[0; 30])?;
     drop(segment);
     disk.files.remove_file(&Path::new(DIR).join(".kafka_cleanshutdown"))?;
     disk.fill("other")?;
+
     let store = disk.open_store()?;
     let log = Arc::downgrade(store.broker().partition("big", 0)?.log());
     store.delete_topic("big")?;
     // An open file would keep its blocks.
     eventually(|| log.strong_count() == 0);
+
     let small = store.topic("small", TopicConfig::partitions(1))?;
     commit(&store.producer("p")?, &small, &"x".repeat(900_000))?;
     Ok(store.close()?)
@@ -140,8 +146,10 @@ fn a_creation_on_a_full_disk_leaves_the_reserve_to_a_deletion() -> Outcome {
     let store = disk.open_store()?;
     let big = store.topic("big", TopicConfig::partitions(1))?;
     commit(&store.producer("p")?, &big, &"x".repeat(900_000))?;
+
     disk.fill("other")?;
     assert!(matches!(store.topic("new", TopicConfig::partitions(100)), Err(StoreError::DiskFull(_))));
+
     store.delete_topic("big")?;
     let _ = store.close();
     assert_eq!(disk.open_store()?.topics().len(), 1);
@@ -153,13 +161,18 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
     let disk = Disk::new(1 << 30);
     let store = disk.open_store()?;
     let orders = store.topic("orders", TopicConfig::partitions(2))?;
+
     std::thread::scope(|scope| {
         let slow = scope.spawn(|| store.topic("slow", TopicConfig::partitions(3)));
+        // The creation is paused between the two waits. A failed assertion there would leave it paused for ever.
         disk.slow_creation.wait();
         let committed = store.producer("p").and_then(|producer| commit(&producer, &orders, "during"));
-        let seen = (values(&orders, 1), store.get_topic("slow").is_some());
+        let values_during = values(&orders, 1);
+        let was_visible = store.get_topic("slow").is_some();
         disk.slow_creation.wait();
-        assert_eq!(seen, (vec!["during".to_owned()], false));
+
+        assert_eq!(values_during, ["during"]);
+        assert!(!was_visible);
         assert_eq!(slow.join().expect("no panic")?.partition_count(), 3);
         Ok(committed?)
     })
@@ -167,6 +180,7 @@ fn commits_continue_while_a_topic_is_created() -> Outcome {
 
 #[test]
 fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outcome {
+    // The test runs itself again under the limit.
     if std::env::var_os(CHILD).is_none() {
         let name = "limits::many_partitions_and_large_files_are_read_in_4_gib_of_address_space";
         let output = Command::new("sh")
@@ -178,17 +192,21 @@ fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outco
         assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
         return Ok(());
     }
+
     let dir = tempfile::tempdir()?;
     let store = Store::open(dir.path().join("store"))?;
     let orders = store.topic("orders", TopicConfig::partitions(40))?;
     commit(&store.producer("p")?, &orders, "value")?;
+
     let mut held = Vec::new();
     for partition in 0..40 {
         held.extend(orders.read_committed(partition, ..)?.collect::<Result<Vec<_>, _>>()?);
     }
     assert_eq!(held.iter().filter(|record| record.value() == Some(b"value")).count(), 40);
 
-    let (cache, mut files) = (FileCache::new(Arc::new(FileSystem), FileCache::default_limit()), Vec::new());
+    // These files would take 8 GiB if all stayed mapped.
+    let cache = FileCache::new(Arc::new(FileSystem), FileCache::default_limit());
+    let mut files = Vec::new();
     let _unread = cache.create_file(&dir.path().join("unread"))?;
     for number in 0..8 {
         let file = cache.create_file(&dir.path().join(format!("sparse-{number}")))?;
@@ -198,6 +216,7 @@ fn many_partitions_and_large_files_are_read_in_4_gib_of_address_space() -> Outco
         }
         files.push(file);
     }
+
     // The last file, and the one that was never mapped.
     assert_eq!(cache.open_files(), 2);
     Ok(())

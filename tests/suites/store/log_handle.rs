@@ -13,11 +13,11 @@ use redrive::log_dir::{LedLog, end_transactions};
 use redrive::testing::CrashStorage;
 use redrive::{Durability, EndedTransaction, Offset, ProducerId, Store, Topic, TopicConfig};
 
-use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, commit, on, values};
+use super::support::{DIR, Outcome, START_MS, STATE, assert_verifies, commit, on, values_of};
 
 type Write = fn(&Arc<Log>) -> Outcome;
 
-const ABORT: TransactionMarker = TransactionMarker {
+const ABORT_MARKER: TransactionMarker = TransactionMarker {
     producer_id: ProducerId(7),
     producer_epoch: 0,
     end: EndTransactionMarker { committed: false, coordinator_epoch: 0 },
@@ -43,22 +43,28 @@ fn values_after_a_restart(disk: &CrashStorage, store: Store, topic: &Topic) -> O
     commit(&store.producer("billing")?, topic, "c")?;
     store.close()?;
     assert_verifies(disk, DIR)?;
-    Ok(values(&on(disk).set("log.cleaner.threads", 0).open(DIR)?.get_topic("orders").ok_or("no topic")?, 0))
+
+    let reopened = on(disk).set("log.cleaner.threads", 0).open(DIR)?;
+    values_of(&reopened, "orders", 0)
 }
 
 #[test]
 fn a_write_that_would_bypass_the_store_changes_nothing_and_names_the_right_call() -> Outcome {
     let end_transaction: Write = |log| {
         let partitions = vec![log.topic_partition().clone()];
-        let ended = EndedTransaction { marker: ABORT, transaction_version: 0, partitions };
+        let ended = EndedTransaction { marker: ABORT_MARKER, transaction_version: 0, partitions };
         let lead = |_: &_| Ok(LedLog { log: Arc::clone(log), leader_epoch: 0 });
-        Ok(end_transactions(&[ended], START_MS, lead, |_, _| {}).remove(0).partitions.remove(0).map(drop)?)
+        let mut ended = end_transactions(&[ended], START_MS, lead, |_, _| {}).remove(0);
+        ended.partitions.remove(0)?;
+        Ok(())
     };
     let compact: Write = |log| {
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(0) };
         let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
         Ok(cleaner.clean(log, range, START_MS, &|_| ControlFlow::Continue(())).map(drop)?)
     };
+
+    // Each write comes with the call that its error must name.
     let writes: [(&str, Write); 15] = [
         ("Topic::compact", compact),
         ("Broker::coordinator", |log| Ok(Election::new(Arc::clone(log), 9, NonZero::<u32>::MIN).map(drop)?)),
@@ -71,9 +77,9 @@ fn a_write_that_would_bypass_the_store_changes_nothing_and_names_the_right_call(
             Ok(log.append_as_follower(&batch_at(Offset(4))?, 0, START_MS).map(drop)?)
         }),
         ("Broker::write_markers", |log| {
-            Ok(log
-                .append_markers(&[MarkerRequest { marker: ABORT, transaction_version: 0 }], 0, START_MS)
-                .map(drop)?)
+            let markers = [MarkerRequest { marker: ABORT_MARKER, transaction_version: 0 }];
+            let appended = log.append_markers(&markers, 0, START_MS)?;
+            panic!("the whole call must fail, but its results are {:?}", appended.results)
         }),
         ("Broker::write_markers", end_transaction),
         ("Partition::become_leader", |log| Ok(log.assign_leader_epoch(5).map(drop)?)),
@@ -84,16 +90,16 @@ fn a_write_that_would_bypass_the_store_changes_nothing_and_names_the_right_call(
         ("Store::delete_topic", |log| Ok(log.rename_directory(Path::new("/data/elsewhere"))?)),
         ("Store::close", |log| Ok(log.close()?)),
     ];
+
     let disk = CrashStorage::new(0);
     let (store, topic) = filled(&disk, TopicConfig::partitions(1))?;
     let partition = topic.partition(0)?;
     let before = partition.offsets();
+
     for (replacement, write) in writes {
         let message = write(partition.log()).expect_err(replacement).to_string();
-        assert!(
-            message.starts_with("orders-0 belongs to a Store") && message.contains(replacement),
-            "{message}"
-        );
+        assert!(message.starts_with("orders-0 belongs to a Store"), "{message}");
+        assert!(message.contains(replacement), "{message}");
         assert_eq!(partition.offsets(), before, "{message}");
     }
 
@@ -124,7 +130,9 @@ fn the_other_writes_work_with_the_store() -> Outcome {
         log.set_limits(log.limits());
         Ok(())
     };
+
     let all = &["a", "b", "c"][..];
+    // Each write comes with the values that are left after it and one more commit.
     let writes: [(&str, Write, &[&str]); 10] = [
         ("a roll", |log| Ok(log.roll(START_MS).map(drop)?), all),
         ("a sync", |log| Ok(log.sync()?), all),
@@ -141,6 +149,7 @@ fn the_other_writes_work_with_the_store() -> Outcome {
         ("freeing a prefix", free_prefix, &["c"]),
         ("a compaction pass", compact, &["b", "c"]),
     ];
+
     for (case, write, expected) in writes {
         let disk = CrashStorage::new(0);
         let (store, topic) = filled(&disk, TopicConfig::partitions(1).compacted())?;

@@ -1,54 +1,76 @@
-//! `Store`: both API levels, stored configuration, and a bank under power loss and SIGKILL.
+//! Tests of `Store`, through the calls of an application and those of a broker.
+//!
+//! Read [`support`] first: it opens the stores, mostly on a simulated disk (`CrashStorage`). Each other file has one
+//! subject. The glossary in `docs/reference/README.md` explains the store's own terms, such as the journal.
 
-mod anomalies;
-mod api;
-mod backup;
+// Helpers without tests.
 mod bank;
-mod broker;
-mod cold_tables;
-mod config;
-mod conflicts;
-mod copies;
-mod costs;
-mod crashes;
-mod damage;
-mod deleted_topics;
-mod directories;
-mod disk_use;
-mod errors;
-mod files;
-mod flipped_headers;
-mod followers;
-mod forks;
 mod hooked;
-mod hosts;
-mod id_offsets;
 mod image;
+mod layout;
+mod protocol;
+mod shop;
+mod support;
+
+// An application's topics, producers and readers.
+mod api;
+mod config;
+mod deleted_topics;
+mod errors;
 mod internal_data;
-mod interrupted_work;
-mod journal;
-mod ledger;
-mod leftovers;
-mod limits;
-mod log_handle;
-mod offsets;
 mod positions;
 mod producers;
 mod races;
 mod read_paths;
 mod readers;
+mod topics;
+
+// Tables, and transactions that read them.
+mod anomalies;
+mod cold_tables;
+mod conflicts;
 mod recent_records;
-mod salvage;
-mod services;
-mod shop;
-mod short_lives;
-mod support;
-mod syncs;
 mod table_upkeep;
 mod tables;
-mod topic_changes;
-mod topics;
 mod transact;
-mod upkeep;
-mod verifications;
 mod whole_tables;
+
+// A broker's requests, and replication.
+mod broker;
+mod followers;
+mod log_handle;
+mod offsets;
+mod services;
+mod verifications;
+
+// Crashes and recovery.
+mod crashes;
+mod id_offsets;
+mod interrupted_work;
+mod journal;
+mod journal_versions;
+mod ledger;
+mod topic_changes;
+
+// Copied and damaged directories.
+mod backup;
+mod copies;
+mod damage;
+mod directories;
+mod files;
+mod flipped_headers;
+mod journal_damage;
+mod salvage;
+
+// Background work, and the use of the disk.
+mod costs;
+mod disk_use;
+mod leftovers;
+mod short_lives;
+mod syncs;
+mod upkeep;
+
+// The process and the machine around a store.
+mod forks;
+mod hosts;
+mod limits;

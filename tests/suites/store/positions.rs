@@ -8,7 +8,6 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
 use std::process::{Command, Stdio};
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use redrive::coordinator::TransactionVersion;
@@ -18,11 +17,15 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::TopicPartition;
 use redrive_tests::scale::scaled;
 
-use super::image::crash;
-use super::support::{DAY_MS, DIR, Outcome, clock, eager, in_memory, init, on, values, with_orders};
+use super::image::lose_power;
+use super::support::{
+    COMMIT, DAY_MS, DIR, Outcome, clock, eager, in_memory, init, on, poll_once, values, with_orders,
+};
 
+/// The environment variable that makes a test the child process, and names its directory.
 const CHILD: &str = "REDRIVE_EXACTLY_ONCE";
 
+/// Commits a reader's position in partition 1.
 fn commit_position(producer: &Producer, reader: &str, topic: &Topic, next: i64) -> Result<(), StoreError> {
     let mut txn = producer.begin()?;
     txn.set_position(reader, topic, 1, next)?;
@@ -32,17 +35,24 @@ fn commit_position(producer: &Producer, reader: &str, topic: &Topic, next: i64) 
 #[test]
 fn only_a_committed_transaction_moves_a_position() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
-    assert_eq!((store.position("a", &orders, 1)?, store.topics().len()), (None, 2));
+    assert_eq!(store.position("a", &orders, 1)?, None);
+    assert_eq!(store.topics().len(), 2);
+
     let old = store.producer("p")?;
     commit_position(&old, "a", &orders, 7)?;
     commit_position(&old, "b", &orders, 8)?;
+
+    // Neither a dropped transaction nor a fenced producer moves it.
     old.begin()?.set_position("a", &orders, 1, 9)?;
     let mut txn = store.producer("p")?.begin()?;
     assert!(commit_position(&old, "a", &orders, 10).is_err_and(|error| error.is_fenced()));
     let positions =
         || [("a", 0), ("a", 1), ("b", 1)].map(|(name, at)| store.position(name, &orders, at).expect("read"));
     assert_eq!(positions(), [None, Some(7), Some(8)]);
-    [11, 3].iter().try_for_each(|next| txn.set_position("a", &orders, 1, *next))?;
+
+    // A transaction's last position counts, even if it is lower.
+    txn.set_position("a", &orders, 1, 11)?;
+    txn.set_position("a", &orders, 1, 3)?;
     txn.commit()?;
     assert_eq!(positions(), [None, Some(3), Some(8)]);
     Ok(())
@@ -50,14 +60,18 @@ fn only_a_committed_transaction_moves_a_position() -> Outcome {
 
 #[test]
 fn bad_positions_are_refused_and_leave_the_transaction_usable() -> Outcome {
-    let ((store, orders), (_other, foreign)) = (with_orders(in_memory())?, with_orders(in_memory())?);
-    let (mut txn, longest) = (store.producer("p")?.begin()?, "r".repeat(32_767));
+    let (store, orders) = with_orders(in_memory())?;
+    let (_other, foreign) = with_orders(in_memory())?;
+    let mut txn = store.producer("p")?.begin()?;
+    let longest = "r".repeat(32_767);
+
     for (reader, topic) in [("", &orders), (&format!("{longest}r"), &orders), ("a", &foreign)] {
         assert!(matches!(txn.set_position(reader, topic, 0, 1), Err(StoreError::InvalidName { .. })));
         assert!(matches!(store.position(reader, topic, 0), Err(StoreError::InvalidName { .. })));
     }
     assert!(matches!(txn.set_position("a", &orders, 2, 1), Err(StoreError::UnknownPartition(_))));
     assert!(matches!(txn.set_position("a", &orders, 0, -1), Err(StoreError::InvalidConfig(_))));
+
     txn.set_position(&longest, &orders, 0, 1)?;
     txn.commit()?;
     assert_eq!(store.position(&longest, &orders, 0)?, Some(1));
@@ -72,10 +86,12 @@ fn the_topic_of_positions_is_compacted_and_refuses_changes_that_would_lose_them(
     let producer = store.producer("p")?;
     commit_position(&producer, "a", &orders, 1)?;
     offsets.compact()?;
+
     for config in [TopicConfig::partitions(2), TopicConfig::partitions(1).set("cleanup.policy", "delete")] {
         assert!(matches!(store.topic(CONSUMER_OFFSETS_TOPIC, config), Err(StoreError::InvalidConfig(_))));
     }
     assert!(matches!(offsets.append(0, "k", "v"), Err(StoreError::InvalidName { .. })));
+
     // `send` is released, and programs that keep their own offsets there depend on it.
     producer.begin()?.send(&offsets, 0, "k", "v")?;
     assert_eq!(store.position("a", &orders, 1)?, Some(1));
@@ -84,20 +100,27 @@ fn the_topic_of_positions_is_compacted_and_refuses_changes_that_would_lose_them(
 
 #[test]
 fn positions_survive_compaction_idleness_reopening_and_a_backup() -> Outcome {
-    let (storage, clock) = (CrashStorage::new(0), clock());
+    let storage = CrashStorage::new(0);
+    let clock = clock();
     let (store, orders) = with_orders(on(&storage).clock(clock.clone()))?;
     let producer = store.producer("p")?;
-    (1..=20).try_for_each(|next| commit_position(&producer, "a", &orders, next))?;
+    for next in 1..=20 {
+        commit_position(&producer, "a", &orders, next)?;
+    }
+
     clock.advance(400 * DAY_MS);
-    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("a topic")?;
+    let offsets = store.get_topic(CONSUMER_OFFSETS_TOPIC).ok_or("no topic")?;
     offsets.compact()?;
-    assert_eq!((values(&offsets, 0).len(), store.position("a", &orders, 1)?), (1, Some(20)));
+    assert_eq!(values(&offsets, 0).len(), 1);
+    assert_eq!(store.position("a", &orders, 1)?, Some(20));
+
     store.backup("/backup")?;
     store.close()?;
     assert!(matches!(store.position("a", &orders, 1), Err(StoreError::Closed)));
+
     for (options, path) in [(on(&storage), DIR), (on(&storage).read_only(), "/backup")] {
         let store = options.clock(clock.clone()).open(path)?;
-        assert_eq!(store.position("a", &store.get_topic("orders").ok_or("a topic")?, 1)?, Some(20));
+        assert_eq!(store.position("a", &store.get_topic("orders").ok_or("no topic")?, 1)?, Some(20));
     }
     Ok(())
 }
@@ -109,8 +132,10 @@ fn a_recreated_topic_has_no_positions() -> Outcome {
     commit_position(&producer, "a", &old, 5)?;
     let mut late = producer.begin()?;
     late.set_position("a", &old, 1, 6)?;
+
     store.delete_topic("orders")?;
     assert_eq!(block_on(store.broker().fetch_offsets("a", None, true))?, []);
+
     late.commit()?;
     assert_eq!(store.position("a", &store.topic("orders", TopicConfig::partitions(2))?, 1)?, None);
     Ok(())
@@ -119,7 +144,8 @@ fn a_recreated_topic_has_no_positions() -> Outcome {
 #[test]
 fn a_position_waits_only_for_the_open_transaction_that_has_set_it() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
-    let (broker, version) = (store.broker(), TransactionVersion::V2);
+    let broker = store.broker();
+    let version = TransactionVersion::V2;
     let begin = |id: &[u8], partition| -> Outcome<_> {
         let producer = init(&broker, id)?;
         let transaction = block_on(broker.verify_offsets(id, producer, "a", version))?;
@@ -127,14 +153,18 @@ fn a_position_waits_only_for_the_open_transaction_that_has_set_it() -> Outcome {
         block_on(broker.commit_offsets("a", &offsets, Some(transaction)))?;
         Ok(producer)
     };
-    let (first, _stays_open) = (begin(b"first", 0)?, begin(b"second", 1)?);
+
+    let first = begin(b"first", 0)?;
+    let _stays_open = begin(b"second", 1)?;
     let mut position = pin!(store.position_async("a", &orders, 0));
-    assert!(position.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    block_on(broker.end_transaction(b"first", first, true, version))?;
+    assert!(poll_once(position.as_mut()).is_pending());
+
+    block_on(broker.end_transaction(b"first", first, COMMIT, version))?;
     assert_eq!(block_on(position)?, Some(5));
     Ok(())
 }
 
+/// Writes the example's input.
 fn add_words(store: &Store, count: usize) -> Outcome {
     let words = store.topic("words", TopicConfig::partitions(2))?;
     let producer = store.producer("source")?;
@@ -152,7 +182,7 @@ fn add_words(store: &Store, count: usize) -> Outcome {
 /// Lets the example finish, and checks its output.
 fn assert_each_once(store: &Store, count: usize) -> Outcome {
     example::process(store)?;
-    let output = store.get_topic("capitals").ok_or("a topic")?;
+    let output = store.get_topic("capitals").ok_or("no topic")?;
     let mut found = [values(&output, 0), values(&output, 1)].concat();
     found.sort();
     assert_eq!(found.len(), count);
@@ -166,14 +196,14 @@ fn the_example_repeats_and_loses_nothing_after_a_power_loss_at_any_operation() -
         let storage = CrashStorage::new(at as u64);
         let store = on(&storage).open(DIR)?;
         add_words(&store, 70)?;
+
         storage.set_fault(storage.operations() + at, CrashFault::Stop);
         let is_finished = example::process(&store).is_ok();
-        crash(&storage, &store, Some(at as u64));
-        on(&storage)
-            .open(DIR)
-            .map_err(Into::into)
-            .and_then(|store| assert_each_once(&store, 70))
-            .map_err(|error| format!("operation {at}: {error}"))?;
+        lose_power(&storage, &store, at as u64);
+
+        let restart = || assert_each_once(&on(&storage).open(DIR)?, 70);
+        restart().map_err(|error| format!("operation {at}: {error}"))?;
+
         if is_finished {
             assert!(at > 40, "only {at} operations");
             break;
@@ -187,10 +217,13 @@ fn the_example_repeats_and_loses_nothing_through_sigkills() -> Outcome {
     if let Some(dir) = std::env::var_os(CHILD) {
         return Ok(example::process(&eager().open(dir)?)?);
     }
-    let (dir, kills) = (tempfile::tempdir()?, scaled(4, 100));
+
+    let dir = tempfile::tempdir()?;
+    let kills = scaled(4, 100);
     // Far more than the children get through, so that each is killed while it works.
     let count = 15_000 + 500 * kills;
     add_words(&eager().open(&dir)?, count)?;
+
     for run in 0..kills {
         let name = "positions::the_example_repeats_and_loses_nothing_through_sigkills";
         let mut child = Command::new(std::env::current_exe()?)
@@ -198,13 +231,17 @@ fn the_example_repeats_and_loses_nothing_through_sigkills() -> Outcome {
             .env(CHILD, dir.path())
             .stdout(Stdio::piped())
             .spawn()?;
-        let mut lines = BufReader::new(child.stdout.take().ok_or("a pipe")?).lines().map_while(Result::ok);
+        let mut lines = BufReader::new(child.stdout.take().ok_or("no pipe")?).lines().map_while(Result::ok);
+
         // Every fourth child is killed without waiting for a commit, often during recovery.
-        let (commits, pause_us) = if run % 4 == 2 { (0, 20_000) } else { (1 + run * 7 % 20, 1_000) };
+        let is_killed_early = run % 4 == 2;
+        let commits = if is_killed_early { 0 } else { 1 + run * 7 % 20 };
+        let pause_us = if is_killed_early { 20_000 } else { 1_000 };
         assert_eq!(lines.by_ref().filter(|line| line.contains("processed")).take(commits).count(), commits);
         std::thread::sleep(Duration::from_micros(run as u64 * 7919 % pause_us));
         child.kill()?;
-        assert_eq!(child.wait()?.signal(), Some(9), "child {run} ended by itself");
+        assert_eq!(child.wait()?.signal(), Some(nix::libc::SIGKILL), "child {run} ended by itself");
     }
+
     assert_each_once(&eager().open(&dir)?, count)
 }

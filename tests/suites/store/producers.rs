@@ -8,10 +8,11 @@ use redrive::transaction_log::TransactionState;
 use redrive::{Clock, CoordinatorError, Durability, Offset, ReadUpTo, StoreError, TopicConfig, block_on};
 
 use super::support::{
-    DAY_MS, DIR, Outcome, START_MS, clock, commit, eventually, in_memory, init, values, with_clock_jumps,
-    with_orders,
+    DAY_MS, DIR, LOG_END, Outcome, START_MS, clock, commit, eventually, in_memory, init, values,
+    with_clock_jumps, with_orders,
 };
 
+/// Bytes that no codec can compress.
 fn noise(len: usize, mut state: u64) -> Vec<u8> {
     let byte = |_| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -24,13 +25,17 @@ fn noise(len: usize, mut state: u64) -> Vec<u8> {
 fn a_replaced_producer_stays_fenced_after_its_id_expires() -> Outcome {
     let clock = clock();
     let (store, orders) = with_orders(with_clock_jumps(in_memory(), &clock))?;
-    let (old, new, before_client) = (store.producer("p")?, store.producer("p")?, store.producer("q")?);
+    let old = store.producer("p")?;
+    let new = store.producer("p")?;
+    let before_client = store.producer("q")?;
     init(&store.broker(), b"q")?;
+
     eventually(|| {
         clock.advance(8 * DAY_MS);
         store.broker().coordinator().run_maintenance();
         [b"p", b"q"].iter().all(|id| block_on(store.broker().describe_transaction(*id)).is_err())
     });
+
     for replaced in [&old, &before_client] {
         assert!(commit(replaced, &orders, "old").is_err_and(|error| error.is_fenced()));
     }
@@ -64,8 +69,12 @@ fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() ->
     let clock = clock();
     let (store, orders) =
         with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
-    let (partitions, holds_data) = (store.broker().partitions(), AtomicBool::new(true));
-    partitions.iter().try_for_each(|partition| partition.become_leader(1))?;
+    let partitions = store.broker().partitions();
+    let [_, orders_1, state] = &partitions[..] else { panic!("{partitions:?}") };
+    for partition in &partitions {
+        partition.become_leader(1)?;
+    }
+
     std::thread::scope(|scope| {
         let committing = scope.spawn(|| {
             let producer = store.producer("p")?;
@@ -76,30 +85,31 @@ fn a_replicated_commit_that_times_out_is_aborted_and_its_producer_continues() ->
             );
             commit(&producer, &orders, "kept")
         });
+
+        // `orders` is not replicated until the ABORT marker has followed the first commit's record.
         eventually(|| {
-            match partitions[1].offsets().log_end_offset.0 {
-                0 => {}
-                1 => {
-                    if store
-                        .broker()
-                        .coordinator()
-                        .describe("", b"p")
-                        .is_ok_and(|id| id.pending_state().is_none())
-                    {
-                        clock.advance(61_000);
-                    }
-                    store.broker().coordinator().run_maintenance();
+            let broker = store.broker();
+            let end = orders_1.offsets().log_end_offset;
+            let has_only_record = end == Offset(1);
+            let has_marker = end > Offset(1);
+
+            if has_only_record {
+                if broker.coordinator().describe("", b"p").is_ok_and(|id| id.pending_state().is_none()) {
+                    // This exceeds the transaction's timeout.
+                    clock.advance(61_000);
                 }
-                _ => holds_data.store(false, Ordering::Relaxed),
+                broker.coordinator().run_maintenance();
             }
-            let first = if holds_data.load(Ordering::Relaxed) { 2 } else { 0 };
-            partitions[first..]
-                .iter()
-                .for_each(|partition| _ = partition.set_high_watermark(Offset(i64::MAX)));
+
+            let replicated = if has_marker { &partitions[..] } else { std::slice::from_ref(state) };
+            for partition in replicated {
+                let _ = partition.set_high_watermark(LOG_END);
+            }
             committing.is_finished()
         });
         committing.join().expect("no panic")
     })?;
+
     assert_eq!(values(&orders, 0), ["kept"]);
     Ok(())
 }
@@ -112,14 +122,18 @@ fn commits_are_visible_on_return_beside_large_ones_and_retention() -> Outcome {
     let is_visible = |partition, offset| {
         orders.partition(partition).is_ok_and(|found| found.offsets().last_stable_offset.0 > offset)
     };
+
     std::thread::scope(|scope| {
         let run = |id: &'static str, records, size, rounds| {
             let producer = store.producer(id).expect("a producer");
             scope.spawn(move || {
                 for _ in 0..rounds {
                     let mut txn = producer.begin()?;
-                    (0..records).try_for_each(|number| txn.send(orders, number % 2, "key", vec![0; size]))?;
+                    for number in 0..records {
+                        txn.send(orders, number % 2, "key", vec![0; size])?;
+                    }
                     let offsets = txn.commit_with_offsets()?;
+
                     assert!((0..2).all(|partition| {
                         offsets.get(orders, partition).all(|offset| is_visible(partition, offset))
                     }));
@@ -128,6 +142,7 @@ fn commits_are_visible_on_return_beside_large_ones_and_retention() -> Outcome {
                 Ok(())
             })
         };
+
         let threads = [run("large", 12, 66_000, 6), run("larger", 20, 66_000, 4), run("small", 2, 10, 60)];
         threads
             .into_iter()
@@ -139,17 +154,24 @@ fn commits_are_visible_on_return_beside_large_ones_and_retention() -> Outcome {
 #[test]
 fn a_new_producer_sees_the_last_transaction_of_its_id() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
-    let (other, mut committed) = (store.producer("other")?, 0);
+    let other = store.producer("other")?;
+    let mut committed = 0;
     for _ in 0..10 {
-        let (mut large, mut small) = (other.begin()?, store.producer("p")?.begin()?);
-        (0..5).try_for_each(|_| large.send(&orders, 0, "key", [b'x'; 70_000]))?;
+        let mut large = other.begin()?;
+        let mut small = store.producer("p")?.begin()?;
+        for _ in 0..5 {
+            large.send(&orders, 0, "key", [b'x'; 70_000])?;
+        }
         small.send(&orders, 0, "key", "small")?;
-        let commits = (large.commit_async(), small.commit_async());
+
+        // The large commit hides the small one for a while. The new producer either fences the small one or sees it.
+        let large = large.commit_async();
+        let small = small.commit_async();
         store.producer("p")?;
         let seen = values(&orders, 0).iter().filter(|value| *value == "small").count();
-        committed += usize::from(block_on(commits.1).is_ok());
+        committed += usize::from(block_on(small).is_ok());
         assert_eq!(seen, committed);
-        block_on(commits.0)?;
+        block_on(large)?;
     }
     Ok(())
 }
@@ -159,9 +181,13 @@ fn a_commit_returns_the_offsets_that_readers_see() -> Outcome {
     let store = in_memory().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(3).set("max.message.bytes", 200))?;
     assert_eq!([orders.append(0, "key", "plain")?, orders.append_record(0, &NewRecord::default())?], [0, 1]);
+
     let mut txn = store.producer("p")?.begin()?;
-    (0..20).try_for_each(|number| txn.send(&orders, number % 2, "key", "value"))?;
+    for number in 0..20 {
+        txn.send(&orders, number % 2, "key", "value")?;
+    }
     let offsets = block_on(txn.commit_with_offsets_async())?;
+
     for (partition, skipped) in [(0, 2), (1, 0), (2, 0)] {
         let read =
             orders.read_committed(partition, ..)?.flatten().skip(skipped).map(|record| record.offset());
@@ -177,14 +203,19 @@ fn the_largest_incompressible_record_that_send_accepts_is_committed_with_any_cod
     let store = in_memory().clock(clock.clone()).open(DIR)?;
     for (number, codec) in (0..).zip(["uncompressed", "gzip", "snappy", "lz4", "zstd"]) {
         let config = TopicConfig::partitions(1).set("compression.type", codec).set("max.message.bytes", 5000);
-        let (topic, mut txn) = (store.topic(codec, config)?, store.producer("p")?.begin()?);
+        let topic = store.topic(codec, config)?;
+        let mut txn = store.producer("p")?.begin()?;
+
         let value = noise(5000, number);
-        let len = (0..5000).rfind(|len| txn.send(&topic, 0, "", &value[..*len]).is_ok()).ok_or("a length")?;
+        let len =
+            (0..5000).rfind(|len| txn.send(&topic, 0, "", &value[..*len]).is_ok()).ok_or("no length")?;
         txn.send(&topic, 0, "", [0; 4000])?;
+
         // Neither a later setting nor a step of the clock takes the acceptance back.
         store.topic(codec, TopicConfig::partitions(1).set("max.message.bytes", 100))?;
         clock.advance(-DAY_MS);
         txn.commit()?;
+
         let records = topic.read_committed(0, ..)?.collect::<Result<Vec<_>, _>>()?;
         assert_eq!([records[0].value(), records[1].value()], [Some(&value[..len]), Some(&[0; 4000][..])]);
         let stored = topic.partition(0)?.log().size();
@@ -197,32 +228,41 @@ fn the_largest_incompressible_record_that_send_accepts_is_committed_with_any_cod
 fn batches_have_the_bytes_that_the_builder_gives_them() -> Outcome {
     let (store, orders) = with_orders(in_memory().clock(clock()))?;
     let mut txn = store.producer("p")?.begin()?;
-    let mut expected = vec![(0, BatchBuilder::new(Offset(0)))];
+
+    // The expected batches, each with the number of its first record. The records vary the length of every field.
+    let mut expected = Vec::new();
+    let mut first = 0;
+    let mut batch = BatchBuilder::new(Offset(0));
     for number in 0..200 {
-        let (bytes, time) =
-            (noise(number * number % 300, number as u64), (number as i64).pow(5) * 7 % START_MS);
+        let bytes = noise(number * number % 300, number as u64);
+        let time = (number as i64).pow(5) * 7 % START_MS;
         let headers = [(&bytes[..number % 3 * bytes.len() / 2], (number % 2 == 0).then_some(&bytes[..])); 3];
-        let (key, value) = ((number % 5 > 0).then_some(&bytes[..]), (number % 7 > 0).then_some(&bytes[..]));
+        let key = (number % 5 > 0).then_some(&bytes[..]);
+        let value = (number % 7 > 0).then_some(&bytes[..]);
         let record = NewRecord {
             timestamp: if number == 0 { 1 << 20 } else { 1 + time },
             key,
             value,
             headers: &headers[..number % 4],
         };
+
         txn.send_record(&orders, 0, &record)?;
-        if number > 0 && expected.last_mut().ok_or("a batch")?.1.build()?.len() >= 8 << 10 {
-            expected.push((number as i32, BatchBuilder::new(Offset(number as i64))));
+        // A transaction starts a new batch after 8 KiB.
+        if number > 0 && batch.build()?.len() >= 8 << 10 {
+            expected.push((first, batch));
+            first = number as i32;
+            batch = BatchBuilder::new(Offset(number as i64));
         }
-        expected.last_mut().ok_or("a batch")?.1.push(&record)?;
+        batch.push(&record)?;
     }
+    expected.push((first, batch));
     txn.commit()?;
+
     assert!(expected.len() > 2);
     for (first, mut batch) in expected {
         let read = orders.partition(0)?.log().read(Offset(first.into()), 1, ReadUpTo::LogEnd, true)?;
-        batch
-            .producer(BatchFrame::parse(&read.bytes)?.0.producer_id(), 0, first)
-            .transactional()
-            .leader_epoch(0);
+        let (frame, _) = BatchFrame::parse(&read.bytes)?;
+        batch.producer(frame.producer_id(), 0, first).transactional().leader_epoch(0);
         assert!(read.bytes[..] == batch.build()?, "offset {first}");
     }
     Ok(())
@@ -246,31 +286,35 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
             START_MS + self.step_ms.load(Ordering::SeqCst)
         }
     }
+
     let clock = Arc::new(Stopping::default());
     let (store, orders) =
         with_orders(in_memory().replicated().durability(Durability::PageCache).clock(clock.clone()))?;
     let partitions = store.broker().partitions();
-    partitions.iter().try_for_each(|partition| partition.become_leader(1))?;
-    let replicate =
-        || partitions.iter().for_each(|partition| _ = partition.set_high_watermark(Offset(i64::MAX)));
+    for partition in &partitions {
+        partition.become_leader(1)?;
+    }
+    let replicate = || partitions.iter().for_each(|partition| _ = partition.set_high_watermark(LOG_END));
     let describe = || store.broker().coordinator().describe("", b"p").ok();
 
     let result = std::thread::scope(|scope| -> Outcome<_> {
         let thread = std::thread::Builder::new().name("committing".to_owned());
         let committing = thread.spawn_scoped(scope, || commit(&store.producer("p")?, &orders, "once"))?;
+
         // Replicate everything before the decision, but not the decision.
         eventually(|| {
             let ends = Vec::from_iter(partitions.iter().map(|partition| partition.offsets().log_end_offset));
             let is_deciding =
                 describe().and_then(|id| id.pending_state()) == Some(TransactionState::PrepareCommit);
             if !is_deciding {
-                partitions
-                    .iter()
-                    .zip(ends)
-                    .for_each(|(partition, end)| _ = partition.set_high_watermark(end));
+                for (partition, end) in partitions.iter().zip(ends) {
+                    let _ = partition.set_high_watermark(end);
+                }
             }
             is_deciding
         });
+
+        // The decision times out, and the committing thread stops before it can try again.
         clock.stops.store(true, Ordering::SeqCst);
         eventually(|| {
             // The request's deadline may be set only now, so one step would not be sure to pass it.
@@ -279,7 +323,7 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
             clock.has_stopped.load(Ordering::SeqCst)
         });
 
-        // It takes the id at once, but returns only after the commit.
+        // The newer producer takes the id at once, but returns only after the commit.
         let newer = scope.spawn(|| store.producer("p"));
         eventually(|| {
             replicate();
@@ -292,6 +336,7 @@ fn a_commit_that_times_out_and_then_finds_a_newer_producer_is_not_reported_as_un
         });
         Ok(committing.join().expect("no panic"))
     })?;
+
     assert_eq!(values(&orders, 1), ["once"]);
     assert!(
         matches!(result, Err(StoreError::Coordinator(CoordinatorError::CoordinatorNotAvailable))),

@@ -9,12 +9,14 @@ use std::thread;
 use redrive::transaction_log::TransactionState;
 use redrive::{Store, StoreError, Topic, TopicConfig, TopicPartition, block_on};
 
-use super::support::{Outcome, commit, eventually, in_memory, spawn_until_blocked, values, with_orders};
+use super::support::{
+    LARGE_COMMIT_BYTES, Outcome, commit, eventually, in_memory, spawn_until_blocked, values, with_orders,
+};
 
 /// Commits enough to partition 0 that the calling thread appends the records itself.
 fn commit_large(store: &Store, topic: &Topic) -> Result<(), StoreError> {
     let mut txn = store.producer("large")?.begin()?;
-    txn.send(topic, 0, "key", vec![b'x'; 300_000])?;
+    txn.send(topic, 0, "key", vec![b'x'; LARGE_COMMIT_BYTES])?;
     txn.commit()
 }
 
@@ -30,8 +32,10 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
                 drop(held.lock());
             }
         };
+
         let (store, orders) = with_orders(in_memory().on_append(stall_once))?;
         let state = || store.broker().coordinator().describe("", b"p").map(|id| id.state());
+
         thread::scope(|scope| -> Outcome {
             // The open large transaction hides the small one.
             let closed = gate.lock();
@@ -48,6 +52,7 @@ fn a_new_producer_sees_the_last_commit_of_its_id_after_a_rival_or_cancelled_requ
                 assert!(rival.as_mut().poll(&mut context).is_pending());
                 state() == Ok(TransactionState::Empty)
             });
+
             // The coordinator answers in order, so the rival has its answer once a later request has one.
             store.producer("later")?;
             assert!(rival.as_mut().poll(&mut context).is_pending());
@@ -72,6 +77,7 @@ fn a_panic_in_a_large_commit_stops_the_store_instead_of_hiding_later_commits() -
     };
     let (store, orders) = with_orders(in_memory().on_append(panic_once))?;
     let producer = store.producer("p")?;
+
     assert!(catch_unwind(AssertUnwindSafe(|| commit_large(&store, &orders))).is_err());
     let later = commit(&producer, &orders, "later");
     assert!(matches!(later, Err(StoreError::Background { task: "commit", .. })), "{later:?}");
@@ -86,6 +92,7 @@ fn while_unwinding<T>(work: impl Fn() -> T) -> T {
             self.0();
         }
     }
+
     let mut result = None;
     let unwound = catch_unwind(AssertUnwindSafe(|| {
         let _guard = OnDrop(|| result = Some(work()));
@@ -110,6 +117,7 @@ fn a_table_loads_during_an_unrelated_panic() -> Outcome {
     let (store, _) = with_orders(in_memory())?;
     let stock = store.topic("stock", TopicConfig::partitions(1).compacted())?;
     stock.append(0, "apples", "12")?;
+
     let apples = while_unwinding(|| stock.table()?.get("apples"))?;
     assert_eq!(apples.as_deref(), Some(&b"12"[..]));
     Ok(())
@@ -123,8 +131,10 @@ fn reads_answer_closed_after_a_failed_store_is_closed() -> Outcome {
     stock.append(0, "apples", "12")?;
     let table = stock.table()?;
     let producer = store.producer("p")?;
+
     assert!(catch_unwind(AssertUnwindSafe(|| commit(&producer, &orders, "value"))).is_err());
     assert!(store.close().is_err());
+
     let apples = table.get("apples");
     assert!(matches!(apples, Err(StoreError::Closed)), "{apples:?}");
     assert!(matches!(stock.read_committed(0, ..), Err(StoreError::Closed)));

@@ -1,7 +1,6 @@
 //! The iterator over committed records, offsets beyond the end of a log, and appends that are awaited.
 
 use std::pin::pin;
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use redrive::batch::{BatchBuilder, NewRecord};
@@ -9,9 +8,12 @@ use redrive::store::{Record, StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::{Isolation, Offset};
 
-use super::image::crash;
+use super::image::lose_power;
+use super::layout::{ATTRIBUTES_AT, CRC_AT};
+use super::protocol::OFFSET_OUT_OF_RANGE;
 use super::support::{
-    DIR, Outcome, STATE, commit, eventually, in_memory, on, spawn_until_blocked, text, values, with_orders,
+    DIR, Outcome, STATE, commit, eventually, in_memory, on, poll_once, spawn_until_blocked, text, values,
+    with_orders,
 };
 
 #[test]
@@ -19,6 +21,8 @@ fn every_range_of_a_long_batch_yields_its_records_with_all_fields() -> Outcome {
     for codec in ["producer", "lz4"] {
         let store = in_memory().open(DIR)?;
         let orders = store.topic("orders", TopicConfig::partitions(1).set("compression.type", codec))?;
+
+        // Keys, values and headers are null, empty or the record's number.
         let mut txn = store.producer("p")?.begin()?;
         for number in 0..300 {
             let digits = number.to_string();
@@ -33,20 +37,25 @@ fn every_range_of_a_long_batch_yields_its_records_with_all_fields() -> Outcome {
             txn.send_record(&orders, 0, &record)?;
         }
         txn.commit()?;
+
         for range in [0..300, 0..128, 1..129, 127..257, 299..300, 5..5] {
             let mut records = orders.read_committed(0, range.clone())?;
             for offset in range.clone() {
                 assert_eq!(records.next_offset(), offset);
-                let record = records.next().ok_or("a record")??;
+                let record = records.next().ok_or("no record")??;
                 let number = offset as usize;
                 let digits = number.to_string();
                 let field = [None, Some(&b""[..]), Some(digits.as_bytes())];
                 let headers = [(&b"a"[..], field[number % 3]), (b"", None)];
-                assert_eq!((record.offset(), record.timestamp()), (offset, 1000 + offset));
-                assert_eq!((record.key(), record.value()), (field[number % 3], field[number / 3 % 3]));
+
+                assert_eq!(record.offset(), offset);
+                assert_eq!(record.timestamp(), 1000 + offset);
+                assert_eq!(record.key(), field[number % 3]);
+                assert_eq!(record.value(), field[number / 3 % 3]);
                 assert_eq!(Vec::from_iter(record.headers()), headers[..number % 5 % 3]);
             }
-            assert_eq!((records.next().is_none(), records.next_offset()), (true, range.end));
+            assert!(records.next().is_none());
+            assert_eq!(records.next_offset(), range.end);
         }
     }
     Ok(())
@@ -59,13 +68,13 @@ fn a_malformed_record_ends_the_iterator_after_the_records_before_it() -> Outcome
     for value in [b"a", b"b", b"c"] {
         batch.push(&NewRecord { timestamp: 1, value: Some(value), ..NewRecord::default() })?;
     }
-    let mut batch = batch.build()?;
-    // The leader epoch.
-    batch[12..16].fill(0);
+    let mut batch = batch.leader_epoch(0).build()?;
+
     // The last record claims one header, under a valid CRC.
-    *batch.last_mut().ok_or("a byte")? = 2;
-    let crc = crc32c::crc32c(&batch[21..]);
-    batch[17..21].copy_from_slice(&crc.to_be_bytes());
+    *batch.last_mut().ok_or("no byte")? = 2;
+    let crc = crc32c::crc32c(&batch[ATTRIBUTES_AT..]);
+    batch[CRC_AT..ATTRIBUTES_AT].copy_from_slice(&crc.to_be_bytes());
+
     let partition = orders.partition(0)?;
     partition.append_as_follower(&batch)?;
     partition.log().sync()?;
@@ -83,10 +92,14 @@ fn a_malformed_record_ends_the_iterator_after_the_records_before_it() -> Outcome
 fn a_reader_of_a_recreated_topic_learns_that_it_is_beyond_the_end() -> Outcome {
     let (store, old) = with_orders(in_memory())?;
     let producer = store.producer("p")?;
-    (0..3).try_for_each(|_| commit(&producer, &old, "old"))?;
+    for _ in 0..3 {
+        commit(&producer, &old, "old")?;
+    }
+
     store.delete_topic("orders")?;
     let new = store.topic("orders", TopicConfig::partitions(2))?;
     commit(&producer, &new, "new")?;
+
     let beyond = |offset| new.read_committed(0, offset..).expect("a partition").beyond_end();
     assert_eq!([0, 2, 3, 6].map(beyond), [None, None, Some(2), Some(2)]);
     assert!(!new.wait(0, 6, Duration::from_millis(1))?, "a wait for a later offset stays allowed");
@@ -97,6 +110,7 @@ fn a_reader_of_a_recreated_topic_learns_that_it_is_beyond_the_end() -> Outcome {
 fn strict_offsets_fail_every_read_and_wait_beyond_the_end() -> Outcome {
     let (store, orders) = with_orders(in_memory().strict_offsets())?;
     commit(&store.producer("p")?, &orders, "new")?;
+
     let long = Duration::from_secs(60);
     // The first position is ready, and must not hide the second.
     let positions = [(&orders, 1, 0), (&orders, 0, 3)];
@@ -109,8 +123,9 @@ fn strict_offsets_fail_every_read_and_wait_beyond_the_end() -> Outcome {
         block_on(orders.partition(0)?.wait_for(Offset(3), Isolation::ReadUncommitted)),
     ] {
         assert!(matches!(result, Err(StoreError::OffsetBeyondEnd { offset: 3, end: 2, .. })), "{result:?}");
-        assert_eq!(result.map_err(|error| error.error_code()), Err(1));
+        assert_eq!(result.map_err(|error| error.error_code()), Err(OFFSET_OUT_OF_RANGE));
     }
+
     assert_eq!(orders.read_committed(0, 2..)?.count(), 0);
     assert!(!orders.wait(0, 2, Duration::from_millis(1))?, "the end itself is valid");
     Ok(())
@@ -121,6 +136,7 @@ fn a_truncation_ends_a_strict_wait_that_it_leaves_beyond_the_end() -> Outcome {
     let (_store, orders) = with_orders(in_memory().replicated().strict_offsets())?;
     let partition = orders.partition(0)?;
     partition.reset(Offset(5))?;
+
     std::thread::scope(|scope| {
         let wait = spawn_until_blocked(scope, || orders.wait(0, 5, Duration::MAX));
         partition.reset(Offset(2))?;
@@ -135,13 +151,17 @@ fn awaited_appends_keep_their_call_order_and_survive_a_power_loss() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&storage))?;
     let appends = Vec::from_iter((0..200).map(|number| orders.append_async(0, "key", format!("{number}"))));
+
+    // The futures are awaited in reverse.
     for (number, append) in (0..200).zip(appends).collect::<Vec<_>>().into_iter().rev() {
         assert_eq!(block_on(append)?, number);
-        let record = orders.read_committed(0, number..)?.next().ok_or("a visible record")??;
+        let record = orders.read_committed(0, number..)?.next().ok_or("no visible record")??;
         assert_eq!(text(record.value()), format!("{number}"));
     }
-    crash(&storage, &store, Some(1));
-    assert_eq!(values(&with_orders(on(&storage))?.1, 0).len(), 200);
+
+    lose_power(&storage, &store, 1);
+    let (_store, reopened) = with_orders(on(&storage))?;
+    assert_eq!(values(&reopened, 0).len(), 200);
     Ok(())
 }
 
@@ -150,9 +170,11 @@ fn an_append_whose_future_is_dropped_is_finished_by_a_close() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&storage))?;
     (0..50).for_each(|_| drop(orders.append_async(0, "key", "value")));
+
     store.close()?;
     assert!(matches!(block_on(orders.append_async(0, "key", "late")), Err(StoreError::Closed)));
-    assert_eq!(values(&with_orders(on(&storage))?.1, 0), ["value"; 50]);
+    let (_store, reopened) = with_orders(on(&storage))?;
+    assert_eq!(values(&reopened, 0), ["value"; 50]);
     Ok(())
 }
 
@@ -160,11 +182,13 @@ fn an_append_whose_future_is_dropped_is_finished_by_a_close() -> Outcome {
 fn an_awaited_append_is_pending_until_it_is_replicated() -> Outcome {
     let (_store, orders) = with_orders(in_memory().replicated())?;
     assert!(matches!(block_on(orders.append_async(0, "key", "value")), Err(StoreError::NotLeader(_))));
+
     let partition = orders.partition(0)?;
     partition.become_leader(1)?;
     let mut append = pin!(orders.append_async(0, "key", "value"));
     eventually(|| partition.offsets().log_end_offset == Offset(1));
-    assert!(append.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(poll_once(append.as_mut()).is_pending());
+
     partition.set_high_watermark(Offset(1))?;
     assert_eq!(block_on(append)?, 0);
     Ok(())
@@ -174,7 +198,8 @@ fn an_awaited_append_is_pending_until_it_is_replicated() -> Outcome {
 fn an_awaited_append_that_is_refused_writes_nothing() -> Outcome {
     let store = in_memory().open(DIR)?;
     let users = store.topic("users", TopicConfig::partitions(1).compacted())?;
-    let state = store.get_topic(STATE).ok_or("a topic")?;
+    let state = store.get_topic(STATE).ok_or("no topic")?;
+
     let keyless = users.append_record_async(0, &NewRecord::default());
     assert!(matches!(block_on(keyless), Err(StoreError::Rejected(_))));
     assert!(matches!(block_on(users.append_async(1, "k", "v")), Err(StoreError::UnknownPartition(_))));
@@ -183,6 +208,7 @@ fn an_awaited_append_that_is_refused_writes_nothing() -> Outcome {
         Err(StoreError::TooLarge { .. })
     ));
     assert!(matches!(block_on(state.append_async(0, "k", "v")), Err(StoreError::InvalidName { .. })));
+
     assert_eq!(users.offsets(0)?, 0..0);
     Ok(store.close()?)
 }

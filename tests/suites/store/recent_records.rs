@@ -1,4 +1,4 @@
-//! Lookups of the records that a table has not added to a layer yet.
+//! Lookups of a table's newest records, which its background job has not indexed yet.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -8,12 +8,14 @@ use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::{Error, Store, StoreError, Topic, block_on};
 use redrive_tests::logs::Rng;
 
-use super::support::{Outcome, batch_of_keys, eventually, in_memory, init};
+use super::support::{
+    ABORT, COMMIT, Outcome, append_as_client, batch_of_keys, eventually, in_memory, init, pick_weighted,
+};
 use super::tables::{get, one_partition, with_stock, write};
 
 /// Has a broker's client write a key, calls `while_open`, and then aborts its transaction.
 fn write_and_abort(store: &Store, stock: &Topic, key: &str, while_open: impl FnOnce() -> Outcome) -> Outcome {
-    write_as_client(store, stock, &[key], false, while_open)
+    write_as_client(store, stock, &[key], ABORT, while_open)
 }
 
 fn write_as_client(
@@ -32,15 +34,34 @@ fn write_as_client(
         producer.is_some()
     });
     let producer = producer.ok_or("no producer")?;
+
     block_on(broker.add_partitions(b"client", producer, &PartitionSet::from_iter([("stock", 0)]), version))?;
     let partition = stock.partition(0)?;
     let mut batch = batch_of_keys(producer, keys, "from the client");
-    block_on(block_on(broker.append(&partition, &mut batch, Some((b"client", version))))?)?;
+    append_as_client(&broker, &partition, &mut batch, b"client", version)?;
     while_open()?;
+
     block_on(broker.end_transaction(b"client", producer, is_committed, version))?;
     eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
     Ok(())
 }
+
+#[derive(Clone, Copy)]
+enum Operation {
+    Abort,
+    GetBeforeAbort,
+    Delete,
+    Append,
+    Commit,
+}
+
+const OPERATION_WEIGHTS: [(Operation, u64); 5] = [
+    (Operation::Abort, 1),
+    (Operation::GetBeforeAbort, 1),
+    (Operation::Delete, 18),
+    (Operation::Append, 20),
+    (Operation::Commit, 60),
+];
 
 #[test]
 fn gets_between_random_commits_appends_and_aborts_give_the_values_of_a_map() -> Outcome {
@@ -48,28 +69,30 @@ fn gets_between_random_commits_appends_and_aborts_give_the_values_of_a_map() -> 
     let table = stock.table()?;
     let mut random = Rng::new(3);
     let mut model = BTreeMap::<String, String>::new();
+
     for step in 0..1500 {
         let key = format!("key-{}", random.below(40));
         let value = format!("{step:01000}");
-        match random.below(100) {
-            0 => write_and_abort(&store, &stock, &key, || Ok(()))?,
-            1 => write_and_abort(&store, &stock, &key, || {
+        match pick_weighted(&mut random, &OPERATION_WEIGHTS) {
+            Operation::Abort => write_and_abort(&store, &stock, &key, || Ok(()))?,
+            Operation::GetBeforeAbort => write_and_abort(&store, &stock, &key, || {
                 assert_eq!(get(&table, &key)?.as_ref(), model.get(&key), "step {step}, while it is open");
                 Ok(())
             })?,
-            2..20 => {
+            Operation::Delete => {
                 write(&store, &stock, 0, &format!("{key}=deleted {key}"))?;
                 model.remove(&key);
             }
-            20..40 => {
+            Operation::Append => {
                 stock.append(0, &key, &value)?;
                 model.insert(key.clone(), value);
             }
-            _ => {
+            Operation::Commit => {
                 write(&store, &stock, 0, &format!("{key}=replaced {key}={value}"))?;
                 model.insert(key.clone(), value);
             }
         }
+
         for key in [key, format!("key-{}", random.below(40))] {
             assert_eq!(get(&table, &key)?.as_ref(), model.get(&key), "step {step}");
         }
@@ -81,12 +104,14 @@ fn delete_part_of_an_open_batch_and_commit() -> Outcome {
     // The client's timestamp is old, and must not cause a new segment.
     let config = one_partition().set("cleanup.policy", "compact,delete").set("segment.ms", i64::MAX);
     let (store, stock) = with_stock(in_memory(), config.set("retention.ms", -1))?;
+
     let mut table = None;
-    write_as_client(&store, &stock, &["apples", "pears", "plums"], true, || {
+    write_as_client(&store, &stock, &["apples", "pears", "plums"], COMMIT, || {
         stock.delete_records(0, 2)?;
         table = Some(stock.table()?);
         Ok(())
     })?;
+
     let table = table.ok_or("no table")?;
     assert_eq!(get(&table, "apples")?, None);
     assert_eq!(get(&table, "pears")?, None);
@@ -109,6 +134,7 @@ fn is_damaged_key_reported() -> Outcome<bool> {
     let table = stock.table()?;
     let path = directory.path().join("stock-0/00000000000000000000.log");
     let segment = OpenOptions::new().write(true).open(&path)?;
+
     stock.append(0, "apples", "new")?;
     // The key is followed by the value, its length and the header count.
     segment.write_all_at(b"X", segment.metadata()?.len() - 6)?;

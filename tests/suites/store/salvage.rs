@@ -1,4 +1,6 @@
 //! A salvage leaves a store that works, drops only damaged batches, and commits nothing that was not committed.
+//!
+//! A *salvage* is the repair of a damaged store that `redrive recover` runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,8 +19,14 @@ use redrive_tests::harness::faults::{FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Swee
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::{scaled, seeds};
 
-use super::image::{Image, capture, crash, is_segment, restore, without_journal};
-use super::support::{DIR, Outcome, STATE, assert_verifies, eventually, init, on, text, values};
+use super::image::{Ending, Image, capture, is_segment, restore, without_journal};
+use super::layout::{
+    BASE_OFFSET_LOW_BYTE, CRC_AT, HEADER_BYTES, IN_FIRST_RECORD, LENGTH_AT, batch_positions,
+};
+use super::support::{
+    ABORT, COMMIT, DIR, Outcome, STATE, append_as_client, assert_verifies, eventually, init, on, text,
+    values, values_of,
+};
 
 const TOPICS: [&str; 2] = ["events", "table"];
 const EVENTS: &str = "events-0/00000000000000000000.log";
@@ -70,6 +78,7 @@ impl Client {
             &PartitionSet::from_iter([(topic, 0)]),
             self.version,
         ))?;
+
         let sequence = self.sequences.entry(topic).or_default();
         let mut batch = BatchBuilder::new(Offset(0));
         batch.producer(self.producer.producer_id, self.producer.producer_epoch, *sequence).transactional();
@@ -80,11 +89,8 @@ impl Client {
             headers: &[],
         })?;
         *sequence += 1;
-        block_on(block_on(broker.append(
-            &broker.partition(topic, 0)?,
-            &mut batch.build()?,
-            Some((self.id, self.version)),
-        ))?)?;
+
+        append_as_client(&broker, &broker.partition(topic, 0)?, &mut batch.build()?, self.id, self.version)?;
         Ok(())
     }
 
@@ -95,6 +101,7 @@ impl Client {
             self.producer = next;
             self.sequences.clear();
         }
+
         eventually(|| {
             block_on(broker.describe_transaction(self.id))
                 .is_ok_and(|found| !found.state().is_pending_completion())
@@ -104,7 +111,7 @@ impl Client {
 }
 
 /// Interleaved transactions of both versions, with a compaction halfway and open transactions at the end.
-fn history(seed: u64, rounds: u64, is_killed: bool) -> Outcome<Image> {
+fn history(seed: u64, rounds: u64, ending: Ending) -> Outcome<Image> {
     let mut random = Rng::new(seed);
     let (disk, store) = new_store(2000.max(80 * rounds), if seed % 4 < 2 { "producer" } else { "lz4" })?;
     let events = store.get_topic("events").ok_or("no topic")?;
@@ -112,6 +119,7 @@ fn history(seed: u64, rounds: u64, is_killed: bool) -> Outcome<Image> {
     let producer = store.producer("own")?;
     let mut clients =
         [Client::new(&store, "old", V1)?, Client::new(&store, "older", V1)?, Client::new(&store, "new", V2)?];
+
     for round in 0..rounds {
         let mut txn = producer.begin()?;
         for topic in [&events, &events, &table, &table] {
@@ -119,16 +127,18 @@ fn history(seed: u64, rounds: u64, is_killed: bool) -> Outcome<Image> {
         }
         txn.set_position("reader", &events, 0, round as i64)?;
         txn.commit()?;
+
         for client in &mut clients {
             client.send(
                 TOPICS[random.below(2) as usize],
                 &random.below(40).to_string(),
                 &format!("client {round}"),
             )?;
-            if random.below(2) == 0 && round + 1 < rounds {
-                client.end(random.below(2) == 0)?;
+            if random.once_in(2) && round + 1 < rounds {
+                client.end(random.once_in(2))?;
             }
         }
+
         if round == rounds / 2 {
             for name in ["table", STATE, "__consumer_offsets"] {
                 store.get_topic(name).ok_or("no topic")?.compact()?;
@@ -136,16 +146,13 @@ fn history(seed: u64, rounds: u64, is_killed: bool) -> Outcome<Image> {
             events.delete_records(0, 1)?;
         }
     }
+
     table.table()?.checkpoint()?;
-    if is_killed {
-        crash(&disk, &store, None);
-    } else {
-        store.close()?;
-    }
+    ending.apply(&disk, &store)?;
     Ok(capture(&disk))
 }
 
-fn run_on(storage: impl Storage + 'static) -> Result<SalvageReport, StoreError> {
+fn run_salvage(storage: impl Storage + 'static) -> Result<SalvageReport, StoreError> {
     salvage(&(Arc::new(storage) as Arc<dyn Storage>), Path::new(DIR))
 }
 
@@ -168,6 +175,7 @@ fn assert_works(disk: &CrashStorage) -> Outcome {
     let store = options(disk).open(DIR)?;
     let events = store.get_topic("events").ok_or("no topic")?;
     let table = store.get_topic("table").ok_or("no topic")?;
+
     for id in ["own", "old", "older", "new"] {
         let mut txn = store.producer(id)?.begin()?;
         txn.send(&events, 0, "last", id)?;
@@ -175,9 +183,11 @@ fn assert_works(disk: &CrashStorage) -> Outcome {
         txn.set_position("reader", &events, 0, 777)?;
         txn.commit()?;
     }
+
     assert_eq!(values(&events, 0).last().map(String::as_str), Some("new"));
     assert_eq!(text(table.table()?.get("last")?.as_deref()), "new");
     assert_eq!(store.position("reader", &events, 0)?, Some(777));
+
     for name in ["table", STATE, "__consumer_offsets"] {
         store.topic(name, TopicConfig::partitions(1).compacted())?.compact()?;
     }
@@ -185,70 +195,111 @@ fn assert_works(disk: &CrashStorage) -> Outcome {
     Ok(options(disk).open(DIR)?.close()?)
 }
 
-/// The positions of a segment's batches.
-fn batches(segment: &[u8]) -> Vec<Range<usize>> {
-    let mut batches = Vec::new();
-    let mut position = 0;
-    while let Ok((batch, _)) = BatchFrame::parse(&segment[position..]) {
-        batches.push(position..position + batch.size());
-        position += batch.size();
-    }
-    batches
-}
-
+/// Flips the lowest bit of one byte of a segment's batch. `byte` counts from the start of that batch.
 fn flip(image: &mut Image, path: &str, batch: usize, byte: usize) {
     let segment = image.get_mut(Path::new(path)).expect("a segment");
-    let position = batches(segment)[batch].start + byte;
+    let position = batch_positions(segment)[batch].start + byte;
     segment[position] ^= 1;
 }
+
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    FlipAnywhere,
+    FlipBaseOffset,
+    /// A flip in the other fields that the CRC does not cover: the length, the leader epoch and the magic byte.
+    FlipBeforeCrc,
+    ZeroSector,
+    Garbage,
+    TruncateInBatch,
+    TruncateBeforeBatch,
+    DeleteSegment,
+    ZeroEveryFourthBlock,
+    DeleteSegmentAndIndexes,
+}
+
+const DAMAGES: [Damage; 10] = [
+    Damage::FlipAnywhere,
+    Damage::FlipBaseOffset,
+    Damage::FlipBeforeCrc,
+    Damage::ZeroSector,
+    Damage::Garbage,
+    Damage::TruncateInBatch,
+    Damage::TruncateBeforeBatch,
+    Damage::DeleteSegment,
+    Damage::ZeroEveryFourthBlock,
+    Damage::DeleteSegmentAndIndexes,
+];
 
 /// Damages a segment, and describes the fault.
 fn damage(image: &mut Image, path: &Path, random: &mut Rng) -> String {
     let mut below = |limit: usize| random.below(limit as u64) as usize;
     let segment = image.get_mut(path).expect("a segment");
-    let batches = batches(segment);
+    let batches = batch_positions(segment);
+    // The last batch is chosen more often than the others.
     let batch = batches[below(batches.len() * 5 / 4).min(batches.len() - 1)].clone();
     let position = batch.start + below(batch.len());
-    let kind = below(10);
+
+    let kind = DAMAGES[below(DAMAGES.len())];
     match kind {
-        0 => segment[position] ^= 1 << below(8),
-        // In a compacted log, a small change of a base offset can be invisible.
-        1 if path.starts_with("events-0") => segment[batch.start + 7] ^= 1 << below(8),
-        1 => segment[batch.start + below(6)] ^= 1 << below(8),
-        2 => segment[batch.start + 8 + below(9)] ^= 1 << below(8),
-        3 => segment.iter_mut().skip(position / 512 * 512).take(512).for_each(|byte| *byte = 0),
-        4 => segment.iter_mut().skip(position).take(300).for_each(|byte| *byte = below(256) as u8),
-        5 => segment.truncate(position),
-        6 => segment.truncate(batch.start),
-        7 => _ = image.remove(path),
-        8 => segment.chunks_mut(256).skip(below(4)).step_by(4).for_each(|block| block.fill(0)),
-        _ => image.retain(|other, _| other.with_extension("log") != path),
+        Damage::FlipAnywhere => segment[position] ^= 1 << below(8),
+        Damage::FlipBaseOffset if path.starts_with("events-0") => {
+            segment[batch.start + BASE_OFFSET_LOW_BYTE] ^= 1 << below(8)
+        }
+        // The other logs are compacted, so a small change of a base offset can be invisible there.
+        Damage::FlipBaseOffset => segment[batch.start + below(6)] ^= 1 << below(8),
+        Damage::FlipBeforeCrc => {
+            segment[batch.start + LENGTH_AT + below(CRC_AT - LENGTH_AT)] ^= 1 << below(8)
+        }
+        Damage::ZeroSector => {
+            segment.iter_mut().skip(position / 512 * 512).take(512).for_each(|byte| *byte = 0)
+        }
+        Damage::Garbage => {
+            segment.iter_mut().skip(position).take(300).for_each(|byte| *byte = below(256) as u8)
+        }
+        Damage::TruncateInBatch => segment.truncate(position),
+        Damage::TruncateBeforeBatch => segment.truncate(batch.start),
+        Damage::DeleteSegment => _ = image.remove(path),
+        Damage::ZeroEveryFourthBlock => {
+            segment.chunks_mut(256).skip(below(4)).step_by(4).for_each(|block| block.fill(0))
+        }
+        Damage::DeleteSegmentAndIndexes => image.retain(|other, _| other.with_extension("log") != path),
     }
-    format!("fault {kind} at {position} in {batch:?} of {}", path.display())
+    format!("{kind:?} at {position} in {batch:?} of {}", path.display())
 }
 
+/// Salvages `damaged`, and checks the result. `before` has the committed records of `intact`.
 fn check_salvage(intact: &Image, damaged: &Image, before: &Committed) -> Outcome<SalvageReport> {
     let disk = restore(damaged);
-    let predicted = run_on(Overlay::new(Arc::new(disk.clone())))?;
+    let predicted = run_salvage(Overlay::new(Arc::new(disk.clone())))?;
     assert!(capture(&disk) == *damaged, "the dry run has changed a file");
-    let report = run_on(disk.clone())?;
+    let report = run_salvage(disk.clone())?;
     assert_eq!(report, predicted);
 
-    let salvaged = capture(&disk);
+    check_removed_batches(intact, damaged, &capture(&disk))?;
+    assert_only_reported_losses(before, &committed(&disk)?, &report);
+    assert_works(&disk)?;
+    assert_eq!(run_salvage(disk)?, SalvageReport::default(), "a second salvage finds nothing");
+    Ok(report)
+}
+
+/// A salvage may remove only damaged batches and markers, and must save their bytes in another file.
+fn check_removed_batches(intact: &Image, damaged: &Image, salvaged: &Image) -> Outcome {
     let segments = salvaged.iter().filter(|(path, _)| is_segment(path));
     let kept = BTreeSet::from_iter(
-        segments.flat_map(|(_, bytes)| batches(bytes).into_iter().map(|batch| &bytes[batch])),
+        segments.flat_map(|(_, bytes)| batch_positions(bytes).into_iter().map(|batch| &bytes[batch])),
     );
     let saved = Vec::from_iter(
         salvaged.iter().filter(|(path, _)| path.to_string_lossy().contains("/redrive-removed-")),
     );
+
     for (path, bytes) in damaged.iter().filter(|(path, _)| is_segment(path)) {
-        for batch in batches(&intact[path]) {
+        for batch in batch_positions(&intact[path]) {
             let original = &intact[path][batch.clone()];
             let found = bytes.get(batch.start..batch.end.min(bytes.len())).unwrap_or_default();
             if kept.contains(found) || found.iter().all(|byte| *byte == 0) {
                 continue;
             }
+
             assert!(
                 found != original || BatchFrame::new(original)?.is_control(),
                 "the intact {batch:?} of {path:?} is gone"
@@ -259,19 +310,20 @@ fn check_salvage(intact: &Image, damaged: &Image, before: &Committed) -> Outcome
             );
         }
     }
+    Ok(())
+}
 
-    let after = committed(&disk)?;
-    for (place, value) in &after {
+/// No record has become committed, and the report names each one that no longer is.
+fn assert_only_reported_losses(before: &Committed, after: &Committed, report: &SalvageReport) {
+    for (place, value) in after {
         assert_eq!(before.get(place), Some(value), "{place:?} was not committed: {report:?}");
     }
+
     for (topic, offset) in before.keys().filter(|place| !after.contains_key(place)) {
         let log = report.logs.get(&TopicPartition::new(*topic, 0)).cloned().unwrap_or_default();
         let mut reported = log.lost_offsets.iter().chain(&log.aborted_offsets);
         assert!(reported.any(|offsets| offsets.contains(offset)), "{topic} {offset} is not in {report:?}");
     }
-    assert_works(&disk)?;
-    assert_eq!(run_on(disk)?, SalvageReport::default());
-    Ok(report)
 }
 
 #[test]
@@ -279,9 +331,12 @@ fn random_damage_to_the_logs_of_closed_and_killed_stores_costs_only_the_reported
     let mut losses = BTreeSet::new();
     for seed in seeds(0, scaled(4, 100)) {
         let mut random = Rng::new(seed);
-        let intact = history(seed, if seed % 11 == 10 { 300 } else { 30 }, seed % 2 == 1)?;
+        let rounds = if seed % 11 == 10 { 300 } else { 30 };
+        let ending = if seed % 2 == 1 { Ending::Killed } else { Ending::Closed };
+        let intact = history(seed, rounds, ending)?;
         let before = committed(&restore(&intact))?;
         assert_eq!(check_salvage(&intact, &intact, &before)?, SalvageReport::default());
+
         for _ in 0..25 {
             let mut damaged = intact.clone();
             // Each log is damaged with a chance of a half.
@@ -294,26 +349,29 @@ fn random_damage_to_the_logs_of_closed_and_killed_stores_costs_only_the_reported
                     print!("{}; ", damage(&mut damaged, path, &mut random));
                 }
             }
+
             println!("seed {seed}");
             losses.extend(check_salvage(&intact, &damaged, &before)?.logs.into_keys());
         }
     }
-    assert_eq!(losses.len(), 4);
+    assert_eq!(losses.len(), 4, "each log has had a loss");
     Ok(())
 }
 
 #[test]
 fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition() -> Outcome {
-    for is_killed in [false, true] {
-        let intact = history(0, 8, is_killed)?;
+    for ending in [Ending::Closed, Ending::Killed] {
+        let intact = history(0, 8, ending)?;
         let before = committed(&restore(&intact))?;
+
+        // One file of each kind is deleted or overwritten.
         let kind = |path: &Path| StoreFile::of(path.file_name()?.to_str()?);
         let files = BTreeMap::from_iter(
             intact.keys().filter(|path| !is_segment(path)).map(|path| (kind(path), path)),
         );
         for path in files.into_values() {
             for bytes in [None, Some(b"\0garbage".to_vec())] {
-                println!("{path:?} is {bytes:?}; killed: {is_killed}");
+                println!("{path:?} is {bytes:?}; {ending:?}");
                 let mut damaged = intact.clone();
                 damaged.remove(path);
                 damaged.extend(bytes.map(|bytes| (path.clone(), bytes)));
@@ -321,8 +379,9 @@ fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition
                 assert!(report.logs.values().all(|log| log.lost_offsets.is_empty()), "{report:?}");
             }
         }
+
         for partition in ["events-0", "table-0", "__transaction_state-0", "__consumer_offsets-0"] {
-            println!("{partition} is lost; killed: {is_killed}");
+            println!("{partition} is lost; {ending:?}");
             let mut damaged = intact.clone();
             damaged.retain(|path, _| !path.starts_with(partition));
             check_salvage(&intact, &damaged, &before)?;
@@ -334,33 +393,44 @@ fn a_store_works_again_after_damage_to_any_other_file_or_the_loss_of_a_partition
 /// Salvages a store, and returns the report and the values of `events`.
 fn salvaged_events(image: &Image) -> Outcome<(SalvageReport, Vec<String>)> {
     let disk = restore(image);
-    let report = run_on(disk.clone())?;
-    let events = values(&options(&disk).open(DIR)?.get_topic("events").ok_or("no topic")?, 0);
+    let report = run_salvage(disk.clone())?;
+    let events = values_of(&options(&disk).open(DIR)?, "events", 0)?;
     Ok((report, events))
 }
 
 #[test]
 fn a_transaction_that_has_lost_its_marker_is_committed_only_with_proof() -> Outcome {
-    for (case, version, commits, keeps_decision, expected) in [
-        ("the decision proves the commit", V2, true, true, &["first", "second"][..]),
-        ("nothing proves the commit", V2, true, false, &["second"]),
-        ("an abort stays one", V2, false, true, &["second"]),
-        ("the next commit of the same epoch proves nothing", V1, false, true, &["second"]),
+    /// The fate of the coordinator's record that has decided the first transaction.
+    #[derive(PartialEq)]
+    enum Decision {
+        Kept,
+        Compacted,
+    }
+
+    for (case, version, commits, decision, expected) in [
+        ("the decision proves the commit", V2, COMMIT, Decision::Kept, &["first", "second"][..]),
+        ("nothing proves the commit", V2, COMMIT, Decision::Compacted, &["second"]),
+        ("an abort stays one", V2, ABORT, Decision::Kept, &["second"]),
+        ("the next commit of the same epoch proves nothing", V1, ABORT, Decision::Kept, &["second"]),
     ] {
         let (disk, store) = new_store(1 << 20, "producer")?;
         let mut client = Client::new(&store, "id", version)?;
         client.send("events", "key", "first")?;
         client.end(commits)?;
         client.send("events", "key", "second")?;
-        client.end(true)?;
-        if !keeps_decision {
+        client.end(COMMIT)?;
+        if decision == Decision::Compacted {
             store.get_topic(STATE).ok_or("no topic")?.compact()?;
         }
         store.close()?;
+
         let mut image = capture(&disk);
-        flip(&mut image, EVENTS, 1, 70);
+        // Batch 1 is the first transaction's marker.
+        flip(&mut image, EVENTS, 1, IN_FIRST_RECORD);
         image.remove(&Path::new(EVENTS).with_extension("txnindex"));
-        assert_eq!(salvaged_events(&image)?.1, expected, "{case}");
+
+        let (_, events) = salvaged_events(&image)?;
+        assert_eq!(events, expected, "{case}");
     }
     Ok(())
 }
@@ -370,36 +440,37 @@ fn an_earlier_decision_that_returns_does_not_commit_an_open_transaction() -> Out
     let (disk, store) = new_store(1 << 20, "producer")?;
     let mut client = Client::new(&store, "id", V1)?;
     client.send("events", "key", "committed")?;
-    client.end(true)?;
+    client.end(COMMIT)?;
     client.send("events", "key", "open")?;
     store.close()?;
+
     let mut image = capture(&disk);
     // The records are Empty, Ongoing, PrepareCommit, CompleteCommit and Ongoing.
-    flip(&mut image, STATE_LOG, 3, 70);
-    flip(&mut image, STATE_LOG, 4, 70);
+    flip(&mut image, STATE_LOG, 3, IN_FIRST_RECORD);
+    flip(&mut image, STATE_LOG, 4, IN_FIRST_RECORD);
+
     let (report, events) = salvaged_events(&image)?;
     assert_eq!(events, ["committed"]);
     assert_eq!(report.logs[&TopicPartition::new("events", 0)].aborted_offsets, [Range { start: 2, end: 3 }]);
     Ok(())
 }
 
-fn three_appends(middle: &[u8], is_killed: bool) -> Outcome<Image> {
+/// A store whose topic `events` has three batches, with the values `first`, `middle` and `last`.
+fn three_appends(middle: &[u8], ending: Ending) -> Outcome<Image> {
     let (disk, store) = new_store(1 << 20, "producer")?;
     for value in [b"first", middle, b"last"] {
         store.get_topic("events").ok_or("no topic")?.append(0, "key", value)?;
     }
-    if is_killed {
-        crash(&disk, &store, None);
-    } else {
-        store.close()?;
-    }
+    ending.apply(&disk, &store)?;
     Ok(capture(&disk))
 }
 
 #[test]
 fn damage_outside_the_crc_or_within_the_journal_loses_nothing() -> Outcome {
-    for (is_killed, bytes) in [(false, 0..17), (true, 60..64)] {
-        let intact = three_appends(b"middle", is_killed)?;
+    let before_crc = 0..CRC_AT;
+    let under_crc = HEADER_BYTES - 1..HEADER_BYTES + 3;
+    for (ending, bytes) in [(Ending::Closed, before_crc), (Ending::Killed, under_crc)] {
+        let intact = three_appends(b"middle", ending)?;
         for (batch, byte) in bytes.flat_map(|byte| [(0, byte), (1, byte), (2, byte)]) {
             let mut image = intact.clone();
             flip(&mut image, EVENTS, batch, byte);
@@ -415,56 +486,70 @@ fn damage_outside_the_crc_or_within_the_journal_loses_nothing() -> Outcome {
 fn a_batch_inside_the_value_of_a_damaged_one_is_not_taken_for_a_record() -> Outcome {
     let mut inner = BatchBuilder::new(Offset(1));
     inner.push(&NewRecord { timestamp: 1, key: None, value: Some(b"inner"), headers: &[] })?;
-    let mut image = three_appends(&inner.build()?, false)?;
+    let mut image = three_appends(&inner.build()?, Ending::Closed)?;
+
     let segment = image.get_mut(Path::new(EVENTS)).ok_or("no segment")?;
-    let start = batches(segment)[1].start;
+    let start = batch_positions(segment)[1].start;
     segment[start..start + 30].fill(0);
-    assert_eq!(salvaged_events(&image)?.1, ["first", "last"]);
+
+    let (_, events) = salvaged_events(&image)?;
+    assert_eq!(events, ["first", "last"]);
     Ok(())
 }
 
 #[test]
 fn a_raised_base_offset_before_a_lost_end_does_not_repeat_its_batch() -> Outcome {
-    let mut image = three_appends(b"middle", true)?;
-    flip(&mut image, EVENTS, 1, 6);
+    let mut image = three_appends(b"middle", Ending::Killed)?;
+    flip(&mut image, EVENTS, 1, BASE_OFFSET_LOW_BYTE - 1);
     let segment = image.get_mut(Path::new(EVENTS)).ok_or("no segment")?;
-    segment.truncate(batches(segment)[2].start);
-    assert_eq!(salvaged_events(&image)?.1, ["first", "middle", "last"]);
+    segment.truncate(batch_positions(segment)[2].start);
+
+    let (_, events) = salvaged_events(&image)?;
+    assert_eq!(events, ["first", "middle", "last"]);
     Ok(())
 }
 
 #[test]
 fn a_raised_length_in_a_damaged_batch_does_not_drop_the_next_ones() -> Outcome {
-    let mut image = three_appends(&[7; 5000], false)?;
-    flip(&mut image, EVENTS, 1, 100);
-    flip(&mut image, EVENTS, 1, 9);
-    assert_eq!(salvaged_events(&image)?.1, ["first", "last"]);
+    let mut image = three_appends(&[7; 5000], Ending::Closed)?;
+    let in_value = 100;
+    flip(&mut image, EVENTS, 1, in_value);
+    flip(&mut image, EVENTS, 1, LENGTH_AT + 1);
+
+    let (_, events) = salvaged_events(&image)?;
+    assert_eq!(events, ["first", "last"]);
     Ok(())
 }
 
 #[test]
 fn a_damaged_policy_is_dropped_and_reported_also_after_an_interruption() -> Outcome {
-    let mut image = three_appends(b"middle", false)?;
+    let mut image = three_appends(b"middle", Ending::Closed)?;
     let settings = image.get_mut(Path::new("redrive-store.conf")).ok_or("no settings")?;
     *settings = text(Some(settings)).replace("[events]\n", "[events]\nretention.ms=1\n").into_bytes();
+
     Sweep::of(&[POWER_LOSS]).at(0..16, |case| {
         let disk = durable_copy(&image).expect("a copy");
         case.inject(&disk);
-        assert!(run_on(disk.clone()).is_err());
+        assert!(run_salvage(disk.clone()).is_err());
         case.end(&disk);
-        let report = run_on(disk.clone()).expect("a salvage");
+
+        let report = run_salvage(disk.clone()).expect("a salvage");
         assert!(report.was_resumed || report.removed_files == [Path::new(DIR).join("redrive-store.conf")]);
         let settings = text(disk.content(Path::new(DIR).join("redrive-store.conf")).as_deref());
-        assert!(settings.contains("[table]") && !settings.contains("[events]"), "{settings}");
+        assert!(settings.contains("[table]"), "{settings}");
+        assert!(!settings.contains("[events]"), "{settings}");
     });
     Ok(())
 }
 
+/// Like [`restore`], but the files survive a power loss.
 fn durable_copy(image: &Image) -> Outcome<CrashStorage> {
     let disk = restore(image);
     for path in image.keys().map(|path| Path::new(DIR).join(path)) {
         disk.open_writable(&path)?.sync_data()?;
-        path.ancestors().skip(1).try_for_each(|directory| disk.sync_directory(directory))?;
+        for directory in path.ancestors().skip(1) {
+            disk.sync_directory(directory)?;
+        }
     }
     Ok(disk)
 }
@@ -476,41 +561,43 @@ fn a_salvage_that_is_interrupted_at_any_step_has_the_same_result_when_it_is_run_
     let select = |disk: &CrashStorage, part: &str| {
         Image::from_iter(capture(disk).into_iter().filter(|(path, _)| path.to_string_lossy().contains(part)))
     };
-    for is_killed in [false, true] {
-        let mut image = history(1, 8, is_killed)?;
-        flip(&mut image, EVENTS, 1, 70);
-        flip(&mut image, STATE_LOG, 0, 70);
+
+    for ending in [Ending::Closed, Ending::Killed] {
+        let mut image = history(1, 8, ending)?;
+        flip(&mut image, EVENTS, 1, IN_FIRST_RECORD);
+        flip(&mut image, STATE_LOG, 0, IN_FIRST_RECORD);
+
         let disk = restore(&image);
         let segments = select(&disk, ".log");
-        let expected_losses = lost(run_on(disk.clone())?);
+        let expected_losses = lost(run_salvage(disk.clone())?);
         let expected_saved = select(&disk, "/redrive-removed-");
         let expected = committed(&disk)?;
         assert_eq!(expected_losses.len(), 2);
 
         Sweep::of(&[POWER_LOSS, KILL, IO_ERROR, FULL_DISK])
-            .one_in(scaled(8, 1), 4 * u64::from(is_killed))
+            .one_in(scaled(8, 1), 4 * u64::from(ending == Ending::Killed))
             .until_unreached(|case| {
                 let disk = durable_copy(&image).expect("a copy");
                 let fault = case.inject(&disk);
-                drop(run_on(disk.clone()));
+                drop(run_salvage(disk.clone()));
                 let is_reached = fault.is_reached();
                 case.end(&disk);
+
                 let is_unfinished = !select(&disk, "redrive-salvaging").is_empty();
                 if is_unfinished {
-                    assert!(
-                        options(&disk)
-                            .open(DIR)
-                            .is_err_and(|error| error.to_string().contains("was interrupted"))
-                    );
+                    let opened = options(&disk).open(DIR);
+                    assert!(opened.is_err_and(|error| error.to_string().contains("was interrupted")));
                 }
-                if is_unfinished
-                    || segments
-                        .iter()
-                        .all(|(path, bytes)| disk.content(Path::new(DIR).join(path)).as_ref() == Some(bytes))
-                {
-                    assert_eq!(lost(run_on(disk.clone()).expect("a salvage")), expected_losses);
+
+                // The salvage is run again, unless it had finished before the fault.
+                let is_untouched = segments
+                    .iter()
+                    .all(|(path, bytes)| disk.content(Path::new(DIR).join(path)).as_ref() == Some(bytes));
+                if is_unfinished || is_untouched {
+                    assert_eq!(lost(run_salvage(disk.clone()).expect("a salvage")), expected_losses);
                     disk.power_loss(case.at as u64);
                 }
+
                 assert_eq!(select(&disk, "/redrive-removed-"), expected_saved);
                 assert_eq!(committed(&disk).expect("a store"), expected);
                 is_reached
@@ -522,11 +609,15 @@ fn a_salvage_that_is_interrupted_at_any_step_has_the_same_result_when_it_is_run_
 #[test]
 fn the_directory_of_a_broker_or_a_replica_is_left_to_kafkas_rules() -> Outcome {
     let is_stores = |image: &Image| can_salvage(&LogDir::open(Arc::new(restore(image)), Path::new(DIR))?);
-    let mut image = three_appends(b"middle", false)?;
+    let mut image = three_appends(b"middle", Ending::Closed)?;
     let disk = restore(&image);
-    run_on(disk.clone())?;
+    run_salvage(disk.clone())?;
     assert!(is_stores(&capture(&disk))?);
+
+    // A replica has no journal.
     assert!(!is_stores(&without_journal(image.clone()))?);
+
+    // A broker's directory is still the store's, until the broker opens it and deletes the witness file.
     image.insert("meta.properties".into(), b"version=1\nnode.id=1\n".to_vec());
     assert!(is_stores(&image)?);
     image.retain(|path, _| path.extension() != Some("deleted".as_ref()));

@@ -12,11 +12,13 @@ use redrive::store::{StoreError, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 use redrive::types::TopicPartition;
 
+use super::layout::IN_FIRST_RECORD;
+use super::protocol::{NO_ERROR, TRANSACTIONAL_ID_AUTHORIZATION_FAILED};
 use super::support::{
-    DIR, Outcome, STATE, batch, commit, eager, eventually, in_memory, init, on, values, with_orders,
+    COMMIT, DIR, Outcome, STATE, append_as_client, batch, commit, eager, eventually, in_memory, init, on,
+    values, with_orders,
 };
 
-const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: i16 = 53;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Hands marker requests to the test.
@@ -32,6 +34,7 @@ impl MarkerSender for Transport {
     }
 }
 
+/// Tells the test which partitions of `__transaction_state` are served or refused.
 struct Events(mpsc::Sender<(&'static str, i32)>);
 
 impl CoordinatorObserver for Events {
@@ -68,8 +71,10 @@ fn markers_go_through_a_custom_transport() -> Outcome {
     let mut txn = store.producer("p")?.begin()?;
     txn.send(&orders, 1, "k", "v")?;
     let committing = txn.commit_async();
+
     let (transactions, response) = requests.recv_timeout(TIMEOUT)?;
     assert!(values(&orders, 1).is_empty());
+
     response.answer(block_on(store.broker().write_markers(&transactions)));
     block_on(committing)?;
     assert_eq!(values(&orders, 1), ["v"]);
@@ -87,10 +92,10 @@ fn requests_are_authorized_as_their_principal() -> Outcome {
         assert_eq!(errors.map(|error| error.map(|error| error.error_code())), [code; 2]);
         assert_eq!(broker.list_transactions(&Default::default())?.transactions.len(), listed);
     }
+
+    let without_principal = store.producer("alice");
     assert!(
-        store
-            .producer("alice")
-            .is_err_and(|error| error.error_code() == TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        without_principal.is_err_and(|error| error.error_code() == TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     );
     Ok(())
 }
@@ -98,21 +103,26 @@ fn requests_are_authorized_as_their_principal() -> Outcome {
 #[test]
 fn a_refused_state_partition_fails_commits_and_stops_an_application_store() -> Outcome {
     for (options, stops) in [(eager(), true), (eager().keep_open_transactions(), false)] {
-        let (dir, (sender, requests), (observer, events)) =
-            (tempfile::tempdir()?, mpsc::channel(), mpsc::channel());
+        let dir = tempfile::tempdir()?;
+        let (sender, requests) = mpsc::channel();
+        let (observer, events) = mpsc::channel();
         let options = options.markers(Arc::new(Transport(sender))).observer(Arc::new(Events(observer)));
         let store = options.set("redrive.checkpoint.min.bytes", 4000).open(&dir)?;
         assert_eq!(events.recv_timeout(TIMEOUT)?, ("served", 0));
-        let (orders, producer) = (store.topic("orders", TopicConfig::partitions(2))?, store.producer("p")?);
+
+        // A commit waits for its markers when the partition is refused.
+        let orders = store.topic("orders", TopicConfig::partitions(2))?;
+        let producer = store.producer("p")?;
         let bystander = producer.clone();
         let committing = std::thread::spawn(move || commit(&producer, &orders, "v"));
         let _unanswered = requests.recv_timeout(TIMEOUT)?;
 
         let segment = dir.path().join(format!("{STATE}-0/{:020}.log", 0));
-        File::options().write(true).open(segment)?.write_all_at(b"corrupt", 70)?;
+        File::options().write(true).open(segment)?.write_all_at(b"corrupt", IN_FIRST_RECORD as u64)?;
         // The log becomes large enough for a checkpoint, which reads all of it.
         drop(store.producer(&"x".repeat(5000)));
         assert_eq!(events.recv_timeout(TIMEOUT)?, ("refused", 0));
+
         eventually(|| committing.is_finished());
         assert_eq!(bystander.begin().is_err(), stops);
         for result in [committing.join().expect("no panic"), store.producer("q").map(drop), store.close()] {
@@ -140,10 +150,13 @@ fn a_deletion_does_not_wait_for_the_markers_of_a_commit_with_a_position() -> Out
 
 #[test]
 fn each_phase_of_opening_a_store_is_a_metric() -> Outcome {
-    let metrics = with_orders(in_memory())?.0.metrics();
+    let (store, _) = with_orders(in_memory())?;
+    let metrics = store.metrics();
     let names = Vec::from_iter(metrics.open_phases.iter().map(|(name, _)| *name));
     assert_eq!(names, ["check", "journal", "logs", "sync", "start", "transactions"]);
-    let seconds = metrics.open_phases[2].1.as_secs_f64();
+
+    let (_, logs_phase) = metrics.open_phases[2];
+    let seconds = logs_phase.as_secs_f64();
     assert!(
         metrics.to_string().contains(&format!("txnlog_open_phase_seconds{{phase=\"logs\"}} {seconds}\n"))
     );
@@ -159,12 +172,14 @@ fn a_commit_with_one_of_its_markers_is_shown_whole_after_a_restart_that_keeps_op
     let producer = init(&broker, b"client")?;
     for (number, key) in [(0, "a"), (1, "b")] {
         let mut records = batch(producer, key, "1");
-        block_on(block_on(broker.append(&orders.partition(number)?, &mut records, Some((b"client", V2))))?)?;
+        append_as_client(&broker, &orders.partition(number)?, &mut records, b"client", V2)?;
     }
-    block_on(broker.end_transaction(b"client", producer, true, V2))?;
+
+    // The commit is decided, but only partition 0 gets its marker.
+    block_on(broker.end_transaction(b"client", producer, COMMIT, V2))?;
     let (mut ended, _unanswered) = requests.recv_timeout(TIMEOUT)?;
     ended[0].partitions = vec![TopicPartition::new("orders", 0)];
-    assert_eq!(block_on(broker.write_markers(&ended)), [[0]]);
+    assert_eq!(block_on(broker.write_markers(&ended)), [[NO_ERROR]]);
     store.close()?;
 
     // This store cannot write the other marker.

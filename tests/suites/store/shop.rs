@@ -13,7 +13,9 @@ use redrive::{
 };
 
 use super::hooked::hooked;
-use super::support::{DIR, Outcome, batch, eventually, in_memory, init, text};
+use super::support::{
+    DIR, LARGE_COMMIT_BYTES, Outcome, append_as_client, batch, eventually, in_memory, init, text,
+};
 
 pub(super) struct Shop {
     pub(super) store: Store,
@@ -23,7 +25,7 @@ pub(super) struct Shop {
     producers: AtomicUsize,
 }
 
-/// The keys `x` and `y` are in different partitions.
+/// The partition of a key, by its first letter: `x`, `b` and `d` are in partition 0, and `y`, `a` and `c` in partition 1.
 pub(super) fn partition(key: &str) -> i32 {
     i32::from(key.as_bytes()[0] % 2)
 }
@@ -32,7 +34,8 @@ pub(super) fn partition(key: &str) -> i32 {
 pub(super) fn assert_conflict<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     match result {
         Err(StoreError::Conflict { topic, key }) => {
-            assert_eq!((&*topic, &*text(Some(&key))), ("stock", expected))
+            assert_eq!(topic, "stock");
+            assert_eq!(text(Some(&key)), expected);
         }
         other => panic!("no conflict on {expected}: {other:?}"),
     }
@@ -52,7 +55,7 @@ impl Shop {
         Ok(shop)
     }
 
-    /// Each has an id of its own.
+    /// A producer with a new transactional id.
     pub(super) fn producer(&self) -> Result<Producer> {
         self.store.producer(&format!("clerk-{}", self.producers.fetch_add(1, SeqCst)))
     }
@@ -61,6 +64,7 @@ impl Shop {
         self.producer()?.begin()
     }
 
+    /// Reads a key in a transaction. A key without a value gives the empty string.
     pub(super) fn get(&self, txn: &mut Transaction, key: &str) -> Result<String> {
         Ok(text(txn.get(&self.table, key)?.as_deref()))
     }
@@ -77,13 +81,15 @@ impl Shop {
 
     /// Makes a transaction a large one.
     pub(super) fn pad(&self, txn: &mut Transaction) -> Result<()> {
-        self.put(txn, "padding", &"-".repeat(300_000))
+        self.put(txn, "padding", &"-".repeat(LARGE_COMMIT_BYTES))
     }
 
     /// Commits without reading.
     pub(super) fn set(&self, records: &[(&str, &str)]) -> Result<()> {
         let mut txn = self.begin()?;
-        records.iter().try_for_each(|(key, value)| self.put(&mut txn, key, value))?;
+        for (key, value) in records {
+            self.put(&mut txn, key, value)?;
+        }
         txn.commit()
     }
 
@@ -97,11 +103,7 @@ impl Shop {
         let broker = self.store.broker();
         let producer = init(&broker, b"client")?;
         let partition = self.stock.partition(partition(key))?;
-        block_on(block_on(broker.append(
-            &partition,
-            &mut batch(producer, key, value),
-            Some((b"client", V2)),
-        ))?)?;
+        append_as_client(&broker, &partition, &mut batch(producer, key, value), b"client", V2)?;
         Ok(producer)
     }
 
@@ -136,6 +138,7 @@ impl JournalSyncs {
             shared.count.fetch_add(1, SeqCst);
             shared.gate.lock().expect("a gate").map_or(Ok(()), |kind| Err(kind.into()))
         });
+
         // The cleaner would roll segments, which syncs the journal too.
         Ok((Shop::with(options.set("log.cleaner.threads", 0))?, syncs))
     }

@@ -1,4 +1,6 @@
 //! Opening and closing a store does only what has changed, and what it leaves out is not missed after a power loss.
+//!
+//! A *life* is one run of a store, from its open to its close.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,8 +17,7 @@ use redrive::store::{StoreOptions, TopicConfig};
 use redrive::testing::{CrashStorage, Operation};
 
 use super::hooked::hooked;
-use super::journal::quiet;
-use super::support::{DIR, Outcome, assert_verifies, clock, values};
+use super::support::{DIR, Outcome, assert_verifies, clock, quiet, values};
 
 const CLEAN_SHUTDOWN: &str = "/data/store/.kafka_cleanshutdown";
 
@@ -48,7 +49,7 @@ fn syncs(operations: &[Operation]) -> BTreeMap<PathBuf, usize> {
     counts
 }
 
-/// The names of the synced files of `t0-0`, each with its number of syncs.
+/// The extensions of the synced files of `t0-0`, each with its number of syncs.
 fn syncs_of_first_topic(operations: &[Operation]) -> Vec<(String, usize)> {
     let mut counts = syncs(operations);
     counts.retain(|path, _| path.starts_with("/data/store/t0-0"));
@@ -57,6 +58,7 @@ fn syncs_of_first_topic(operations: &[Operation]) -> Vec<(String, usize)> {
     counts.into_iter().map(|(path, count)| (name(path), count)).collect()
 }
 
+/// The result of [`syncs_of_first_topic`] if each of these files is synced once.
 fn once(names: &[&str]) -> Vec<(String, usize)> {
     names.iter().map(|name| (name.to_string(), 1)).collect()
 }
@@ -70,11 +72,13 @@ fn snapshots(disk: &CrashStorage) -> Outcome<usize> {
 fn reopening_writing_to_and_closing_100_topics_takes_two_syncs_for_each() -> Outcome {
     let disk = CrashStorage::new(0);
     write_and_close(quiet(&disk), 100, "first")?;
+
     let start = disk.operations();
     // With a later timestamp, the time index gets a closing entry.
     let later = clock();
     later.advance(1000);
     write_and_close(quiet(&disk).clock(later), 100, "second")?;
+
     let operations = &disk.trace()[start..];
     assert_eq!(syncs_of_first_topic(operations), once(&["log", "timeindex"]));
     let total: usize = syncs(operations).values().sum();
@@ -86,6 +90,7 @@ fn reopening_writing_to_and_closing_100_topics_takes_two_syncs_for_each() -> Out
 fn a_close_after_a_large_write_syncs_each_file_of_the_partition_once() -> Outcome {
     let disk = CrashStorage::new(0);
     short_life(&disk, 1, "first")?;
+
     for _ in 0..3 {
         let operations = short_life(&disk, 1, &"large".repeat(5000))?;
         // The snapshot is synced under its temporary name.
@@ -113,6 +118,7 @@ fn an_untouched_partition_is_neither_written_nor_synced() -> Outcome {
 fn checkpoint_files_are_written_only_if_they_change() -> Outcome {
     let disk = CrashStorage::new(0);
     short_life(&disk, 1, "first")?;
+
     let mut counts = syncs(&short_life(&disk, 1, "second")?);
     counts.retain(|path, _| path.to_string_lossy().ends_with("-offset-checkpoint.tmp"));
     let written = ["recovery-point-offset-checkpoint.tmp", "replication-offset-checkpoint.tmp"];
@@ -167,6 +173,7 @@ fn a_power_loss_after_each_short_life_keeps_the_records_and_the_producers() -> O
         let value = life.to_string().repeat(if life % 5 == 4 { 10_000 } else { 300 });
         short_life(&disk, 1, &value)?;
         written.push(value);
+
         disk.power_loss(life);
         assert!(disk.content(CLEAN_SHUTDOWN).is_some());
         assert_verifies(&disk, DIR)?;
@@ -174,7 +181,7 @@ fn a_power_loss_after_each_short_life_keeps_the_records_and_the_producers() -> O
         assert_ne!(snapshots(&disk)?, 0);
 
         let store = quiet(&disk).read_only().open(DIR)?;
-        let topic = store.get_topic("t0").ok_or("a topic")?;
+        let topic = store.get_topic("t0").ok_or("no topic")?;
         assert_eq!(values(&topic, 0), written);
         let producers = topic.partition(0)?.log().producer_state();
         let epochs = Vec::from_iter(producers.snapshot().entries.iter().map(|entry| entry.producer_epoch));
@@ -199,6 +206,7 @@ fn a_close_syncs_its_partitions_in_parallel() -> Outcome {
         }
         Ok(())
     };
+
     write_and_close(hooked(&disk, meet).set("num.recovery.threads.per.data.dir", 3), 2, "value")
 }
 
@@ -210,6 +218,7 @@ fn crash_after_deletion() -> Outcome<CrashStorage> {
     let options =
         OpenOptions { threads: NonZero::<usize>::MIN, config, may_reset: false, now_ms: 0, progress: None };
     let (logs, _) = LogManager::open(Arc::new(disk.clone()), Path::new(DIR), &options)?;
+
     for number in 0..20 {
         let partition = TopicPartition::new("gone", number);
         logs.create(&partition, None, LogConfig::default(), 0)?;
@@ -233,6 +242,7 @@ fn is_deleted(path: &Path) -> bool {
 fn a_restart_removes_deleted_partitions_without_recovering_them() -> Outcome {
     let disk = crash_after_deletion()?;
     assert_eq!(deleted_directories(&disk)?, 20);
+
     let opened = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&opened);
     let count = move |call, path: &Path| {
@@ -241,6 +251,7 @@ fn a_restart_removes_deleted_partitions_without_recovering_them() -> Outcome {
         }
         Ok(())
     };
+
     hooked(&disk, count).clock(clock()).replicated().open(DIR)?.close()?;
     assert_eq!(opened.load(Ordering::SeqCst), 0);
     assert_eq!(deleted_directories(&disk)?, 0);
@@ -256,6 +267,7 @@ fn deleted_partitions_that_stay_are_recovered_before_a_shutdown_is_marked_clean(
         // A store leaves the deleted partitions of a directory that has another program's topic.
         disk.create_dir(Path::new("/data/store/foreign-0"))?;
         disk.create_file(Path::new("/data/store/foreign-0/00000000000000000000.log"))?;
+
         let fail = move |call, path: &Path| match call {
             "open_writable" if is_deleted(path) && !can_recover => {
                 Err(io::ErrorKind::PermissionDenied.into())
@@ -263,6 +275,7 @@ fn deleted_partitions_that_stay_are_recovered_before_a_shutdown_is_marked_clean(
             _ => Ok(()),
         };
         hooked(&disk, fail).clock(clock()).replicated().open(DIR)?.close()?;
+
         assert_eq!(deleted_directories(&disk)?, 20);
         let mut recovered = syncs(&disk.trace());
         recovered.retain(|path, _| is_deleted(path) && path.extension().is_some_and(|kind| kind == "log"));

@@ -1,24 +1,42 @@
 //! Helpers for the `Store` tests.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::task::{Context, Poll, Waker};
 
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::coordinator::{InitProducerIdRequest, PartitionSet, ProducerIdAndEpoch, TransactionVersion};
 use redrive::inspect::verify::Verify;
-use redrive::store::{Broker, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on};
+use redrive::store::{
+    Broker, Partition, Producer, Store, StoreError, StoreOptions, Topic, TopicConfig, block_on,
+};
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::Offset;
 use redrive::{Clock, SystemClock};
+use redrive_tests::logs::Rng;
 pub(super) use redrive_tests::thread_probe::{eventually, spawn_until_blocked};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
+/// The store's directory on a simulated disk.
 pub(super) const DIR: &str = "/data/store";
 pub(super) const STATE: &str = "__transaction_state";
+/// The time at which each [`clock`] starts.
 pub(super) const START_MS: i64 = 1_900_000_000_000;
 pub(super) const DAY_MS: i64 = 86_400_000;
 
+// The two ways to end a client's transaction.
+pub(super) const COMMIT: bool = true;
+pub(super) const ABORT: bool = false;
+
+/// As a high watermark, this acknowledges all that the log has.
+pub(super) const LOG_END: Offset = Offset(i64::MAX);
+
+/// A value of this size makes a *large commit*, whose records bypass the journal and are appended over time.
+pub(super) const LARGE_COMMIT_BYTES: usize = 300_000;
+
+/// A clock that stands still until the test advances it.
 pub(super) fn clock() -> Arc<ManualClock> {
     Arc::new(ManualClock::new(START_MS))
 }
@@ -40,14 +58,22 @@ pub(super) fn eager() -> StoreOptions {
         .set("log.retention.check.interval.ms", 5)
 }
 
+/// The [`eager`] options on a simulated disk.
 pub(super) fn on(storage: &CrashStorage) -> StoreOptions {
     eager().storage(Arc::new(storage.clone()))
 }
 
+/// Like [`on`], but no periodic task writes, because the clock stands still.
+pub(super) fn quiet(storage: &CrashStorage) -> StoreOptions {
+    on(storage).clock(clock())
+}
+
+/// The [`eager`] options on a new simulated disk.
 pub(super) fn in_memory() -> StoreOptions {
     on(&CrashStorage::new(0))
 }
 
+/// Opens a store with the topic `orders`, which has two partitions.
 pub(super) fn with_orders(options: StoreOptions) -> Outcome<(Store, Topic)> {
     let store = options.open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(2))?;
@@ -57,19 +83,35 @@ pub(super) fn with_orders(options: StoreOptions) -> Outcome<(Store, Topic)> {
 /// Commits a value to every partition.
 pub(super) fn commit(producer: &Producer, topic: &Topic, value: &str) -> Result<(), StoreError> {
     let mut txn = producer.begin()?;
-    (0..topic.partition_count()).try_for_each(|partition| txn.send(topic, partition, "key", value))?;
+    for partition in 0..topic.partition_count() {
+        txn.send(topic, partition, "key", value)?;
+    }
     txn.commit()
 }
 
+/// A key or value as text. A null one is empty.
 pub(super) fn text(bytes: Option<&[u8]>) -> String {
     String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
 }
 
+/// The committed values of a partition, in the order of their offsets.
 pub(super) fn values(topic: &Topic, partition: i32) -> Vec<String> {
     let records = topic.read_committed(partition, ..).expect("a partition");
     records.map(|record| text(record.expect("a record").value())).collect()
 }
 
+/// The [`values`] of a topic that must exist already.
+pub(super) fn values_of(store: &Store, name: &str, partition: i32) -> Outcome<Vec<String>> {
+    let topic = store.get_topic(name).ok_or_else(|| format!("no topic {name}"))?;
+    Ok(values(&topic, partition))
+}
+
+/// Runs a future until it has to wait.
+pub(super) fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
+}
+
+/// Sends InitProducerId for a transactional id, with a transaction timeout of a minute.
 pub(super) fn init(broker: &Broker, id: &[u8]) -> Result<ProducerIdAndEpoch, StoreError> {
     block_on(broker.init_producer_id(Some(id), &InitProducerIdRequest::new(60_000)))
 }
@@ -95,6 +137,19 @@ pub(super) fn batch_of_keys(producer: ProducerIdAndEpoch, keys: &[&str], value: 
     batch.build().expect("a batch")
 }
 
+/// Appends a batch to the transaction of a broker's client, and waits for its acknowledgement.
+pub(super) fn append_as_client(
+    broker: &Broker,
+    partition: &Partition,
+    batch: &mut [u8],
+    id: &[u8],
+    version: TransactionVersion,
+) -> Result<(), StoreError> {
+    let ack = block_on(broker.append(partition, batch, Some((id, version))))?;
+    block_on(ack)?;
+    Ok(())
+}
+
 /// Fails with the findings if `verify` reports an error.
 pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
     let report =
@@ -106,6 +161,7 @@ pub(super) fn assert_verifies(storage: &CrashStorage, path: &str) -> Outcome {
 }
 
 /// Writes a transaction to partition 0 as a broker's client does, whose batches a store does not divide.
+/// Each of `batches` lists the keys of one batch. Returns once the marker is written.
 pub(super) fn client_transaction(
     store: &Store,
     topic: &Topic,
@@ -116,12 +172,9 @@ pub(super) fn client_transaction(
     let broker = store.broker();
     let producer = init(&broker, b"client")?;
     let version = TransactionVersion::V2;
-    block_on(broker.add_partitions(
-        b"client",
-        producer,
-        &PartitionSet::from_iter([(topic.name(), 0)]),
-        version,
-    ))?;
+    let partitions = PartitionSet::from_iter([(topic.name(), 0)]);
+    block_on(broker.add_partitions(b"client", producer, &partitions, version))?;
+
     let partition = topic.partition(0)?;
     let timestamp = SystemClock.now_ms();
     let mut sequence = 0;
@@ -137,9 +190,22 @@ pub(super) fn client_transaction(
             })?;
             sequence += 1;
         }
-        block_on(block_on(broker.append(&partition, &mut batch.build()?, Some((b"client", version))))?)?;
+        append_as_client(&broker, &partition, &mut batch.build()?, b"client", version)?;
     }
+
     block_on(broker.end_transaction(b"client", producer, commits, version))?;
     eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
     Ok(())
+}
+
+/// Picks one of the choices, each with a chance in proportion to its weight.
+pub(super) fn pick_weighted<T: Copy>(rng: &mut Rng, choices: &[(T, u64)]) -> T {
+    let mut rest = rng.below(choices.iter().map(|(_, weight)| weight).sum());
+    for &(choice, weight) in choices {
+        if rest < weight {
+            return choice;
+        }
+        rest -= weight;
+    }
+    unreachable!("the number is below the sum of the weights")
 }

@@ -16,28 +16,32 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::faults::{Case, Ending, FULL_DISK, IO_ERROR, KILL, POWER_LOSS, Sweep};
 use redrive_tests::scale::scaled;
 
-use super::hooked::hooked;
-use super::image::{capture, crash, restore};
+use super::hooked::{fail_if, hooked};
+use super::image::{capture, kill, lose_power, restore};
+use super::layout::WITNESS;
 use super::support::{
-    DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, on, values, with_orders,
+    DAY_MS, DIR, Outcome, assert_verifies, clock, commit, eventually, quiet, values, values_of, with_orders,
 };
 
 type Change = fn(&Store) -> Result<(), StoreError>;
 type Options = fn(&CrashStorage) -> StoreOptions;
 
+/// The result of [`describe`] for a store that [`prepare`] has filled.
 const ORDERS: &str = "orders 01 {} [\"ab\", \"ab\", \"ab\"]; positions of 3 partitions";
 
-/// No background task writes, because the clock stands still.
-fn quiet(disk: &CrashStorage) -> StoreOptions {
-    on(disk).clock(clock())
-}
+// The storage operations of `create` and `delete` at which `kill_during` leaves a certain state.
+const CREATION_RECORDED: usize = 7;
+const HALF_CREATED: usize = 30;
+/// A deletion first creates three witness files.
+const DELETION_RECORDED: usize = 13;
+const DELETION_DECIDED: usize = 22;
+const HALF_DELETED: usize = 28;
 
 /// A directory of a lower layer cannot be renamed.
 fn overlayfs(disk: &CrashStorage) -> StoreOptions {
     let inner = disk.clone();
-    let hook = move |call, path: &Path| match call == "rename" && inner.list(path).is_ok() {
-        true => Err(ErrorKind::CrossesDevices.into()),
-        false => Ok(()),
+    let hook = move |call, path: &Path| {
+        fail_if(call == "rename" && inner.list(path).is_ok(), ErrorKind::CrossesDevices)
     };
     hooked(disk, hook).clock(clock())
 }
@@ -49,6 +53,7 @@ fn prepare(options: StoreOptions) -> Outcome<Store> {
     let producer = store.producer("p")?;
     commit(&producer, &orders, "a")?;
     store.sync()?;
+
     let mut txn = producer.begin()?;
     for partition in 0..3 {
         txn.send(&orders, partition, "key", "b")?;
@@ -74,7 +79,8 @@ fn describe(store: &Store) -> Outcome<String> {
 fn settled(disk: &CrashStorage, options: Options) -> Outcome<String> {
     let store = options(disk).open(DIR)?;
     let found = describe(&store)?;
-    crash(disk, &store, Some(1));
+    lose_power(disk, &store, 1);
+
     let store = options(disk).open(DIR)?;
     assert_eq!(describe(&store)?, found);
     store.close()?;
@@ -82,12 +88,20 @@ fn settled(disk: &CrashStorage, options: Options) -> Outcome<String> {
     Ok(found)
 }
 
-/// Runs `change` with the failure of `case`. Returns whether it succeeded, and whether it reached the fault.
-fn interrupt(disk: &CrashStorage, options: Options, change: Change, case: Case) -> Outcome<(bool, bool)> {
+struct Interrupted {
+    /// Whether the change has succeeded.
+    is_done: bool,
+    /// Whether the change has come as far as the fault.
+    is_reached: bool,
+}
+
+/// Runs `change` with the failure of `case`.
+fn interrupt(disk: &CrashStorage, options: Options, change: Change, case: Case) -> Outcome<Interrupted> {
     let store = prepare(options(disk))?;
     let fault = case.inject(disk);
     let is_done = change(&store).is_ok();
     let is_reached = fault.is_reached();
+
     match case.fault {
         // The process has died, so its shutdown must write nothing.
         CrashFault::Stop => disk.set_fault(disk.operations(), CrashFault::Stop),
@@ -95,7 +109,7 @@ fn interrupt(disk: &CrashStorage, options: Options, change: Change, case: Case) 
     }
     drop(store.close());
     case.end(disk);
-    Ok((is_done, is_reached))
+    Ok(Interrupted { is_done, is_reached })
 }
 
 /// Kills the process at the operation `at` of `change`.
@@ -103,15 +117,17 @@ fn kill_during(disk: &CrashStorage, change: Change, at: usize) -> Outcome {
     let store = prepare(quiet(disk))?;
     disk.set_fault(disk.operations() + at, CrashFault::Stop);
     drop(change(&store));
-    crash(disk, &store, None);
+    kill(disk, &store);
     Ok(())
 }
 
+/// Fails each operation of `change` in turn. The store must then match `after`, or be unchanged if the call has failed.
 fn assert_atomic(options: Options, change: Change, after: &str) {
     let sweep = Sweep::of(&[KILL, POWER_LOSS, IO_ERROR, (CrashFault::Io, Ending::PowerLoss), FULL_DISK]);
     sweep.one_in(scaled(5, 1), 0).until_unreached(|case| {
         let disk = CrashStorage::new(case.at as u64);
-        let (is_done, is_reached) = interrupt(&disk, options, change, case).expect("a prepared store");
+        let Interrupted { is_done, is_reached } =
+            interrupt(&disk, options, change, case).expect("a prepared store");
         let found = settled(&disk, options).expect("a healthy store");
         assert!(found == after || found == ORDERS && !is_done, "{found}");
         assert!(is_reached || is_done);
@@ -166,17 +182,21 @@ fn a_deletion_is_atomic_if_directories_cannot_be_renamed() {
 /// Unlike the faults of `CrashStorage`, this one also hits reads.
 #[test]
 fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outcome {
-    for (change, at, after) in [(create as Change, 30, ORDERS), (delete, 28, DELETED)] {
+    for (change, at, after) in [(create as Change, HALF_CREATED, ORDERS), (delete, HALF_DELETED, DELETED)] {
         for failing in (0..).step_by(scaled(17, 1)) {
             let disk = CrashStorage::new(0);
             kill_during(&disk, change, at)?;
+
             let calls = Arc::new(AtomicUsize::new(0));
             let counted = Arc::clone(&calls);
-            let fail_once = move |_, _: &Path| match counted.fetch_add(1, Ordering::SeqCst) == failing {
-                true => Err(io::Error::other("an injected error")),
-                false => Ok(()),
+            let fail_once = move |_, _: &Path| {
+                fail_if(
+                    counted.fetch_add(1, Ordering::SeqCst) == failing,
+                    io::Error::other("an injected error"),
+                )
             };
             let opened = hooked(&disk, fail_once).clock(clock()).open(DIR);
+            // The addition moves the counter past `failing`, so that no later call fails.
             let is_reached = calls.fetch_add(failing + 1, Ordering::SeqCst) > failing;
             if let Ok(store) = opened {
                 // The error may have hit a background task, and stopped the store.
@@ -185,6 +205,7 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
                 }
                 drop(store.close());
             }
+
             if failing % 2 == 1 {
                 disk.power_loss(failing as u64);
             }
@@ -201,7 +222,7 @@ fn an_error_at_any_call_while_a_change_is_recovered_does_not_split_it() -> Outco
 #[test]
 fn a_read_only_store_sees_nothing_of_a_half_deleted_topic() -> Outcome {
     let disk = CrashStorage::new(0);
-    kill_during(&disk, delete, 22)?;
+    kill_during(&disk, delete, DELETION_DECIDED)?;
     assert!(disk.list(&Path::new(DIR).join("orders-0")).is_ok());
     assert!(quiet(&disk).read_only().open(DIR)?.get_topic("orders").is_none());
     assert_eq!(disk.trace(), []);
@@ -212,17 +233,18 @@ fn a_read_only_store_sees_nothing_of_a_half_deleted_topic() -> Outcome {
 fn an_unreadable_topic_id_fails_the_open_instead_of_being_dropped() -> Outcome {
     let disk = CrashStorage::new(0);
     quiet(&disk).open(DIR)?.topic("single", TopicConfig::partitions(1).id(Uuid([3; 16])))?;
+
     for failing in 0..4 {
         let reads = AtomicUsize::new(0);
         let hook = move |call, path: &Path| {
             let is_read = call == "open" && path.ends_with("single-0/partition.metadata");
-            match is_read && reads.fetch_add(1, Ordering::SeqCst) == failing {
-                true => Err(io::Error::other("an injected error")),
-                false => Ok(()),
-            }
+            fail_if(
+                is_read && reads.fetch_add(1, Ordering::SeqCst) == failing,
+                io::Error::other("an injected error"),
+            )
         };
         if let Ok(store) = hooked(&disk, hook).open(DIR) {
-            assert_eq!(store.get_topic("single").ok_or("a topic")?.id(), Some(Uuid([3; 16])));
+            assert_eq!(store.get_topic("single").ok_or("no topic")?.id(), Some(Uuid([3; 16])));
         }
     }
     Ok(())
@@ -234,11 +256,14 @@ fn a_new_directory_is_durable_although_its_first_sync_failed() -> Outcome {
         let disk = CrashStorage::new(0);
         disk.set_fault(at, CrashFault::Io);
         assert!(quiet(&disk).open(DIR).is_err());
+
         let (store, orders) = with_orders(quiet(&disk))?;
         commit(&store.producer("p")?, &orders, "kept")?;
+
         // With this seed, no unsynced name survives.
-        crash(&disk, &store, Some(6));
-        assert_eq!(values(&with_orders(quiet(&disk))?.1, 0), ["kept"], "operation {at}");
+        lose_power(&disk, &store, 6);
+        let (_store, reopened) = with_orders(quiet(&disk))?;
+        assert_eq!(values(&reopened, 0), ["kept"], "operation {at}");
     }
     Ok(())
 }
@@ -250,12 +275,13 @@ fn a_directory_that_cannot_be_removed_yet_does_not_fail_the_deletion() -> Outcom
     let clock = clock();
     let is_open = Arc::new(AtomicBool::new(true));
     let has_open_files = Arc::clone(&is_open);
-    let nfs = move |call, _: &Path| match call == "remove_dir" && has_open_files.load(Ordering::SeqCst) {
-        true => Err(ErrorKind::DirectoryNotEmpty.into()),
-        false => Ok(()),
+    let nfs = move |call, _: &Path| {
+        fail_if(call == "remove_dir" && has_open_files.load(Ordering::SeqCst), ErrorKind::DirectoryNotEmpty)
     };
+
     let store = prepare(hooked(&disk, nfs).clock(clock.clone()))?;
     delete(&store)?;
+
     let orders = store.create_topic("orders", TopicConfig::partitions(1).set("retention.ms", 1))?;
     commit(&store.producer("p")?, &orders, "expires")?;
     // Retention runs with the removal of directories.
@@ -265,6 +291,7 @@ fn a_directory_that_cannot_be_removed_yet_does_not_fail_the_deletion() -> Outcom
     });
     store.sync()?;
     store.check()?;
+
     is_open.store(false, Ordering::SeqCst);
     eventually(|| {
         clock.advance(DAY_MS);
@@ -281,6 +308,7 @@ fn a_partition_with_a_subdirectory_is_deleted() -> Outcome {
     let inner = Path::new(DIR).join("orders-1/copy");
     disk.create_dir(&inner)?;
     disk.create_file(&inner.join("file"))?;
+
     delete(&store)?;
     assert!(disk.list(Path::new(DIR))?.iter().all(|entry| !entry.name.to_string_lossy().contains("orders")));
     Ok(store.close()?)
@@ -290,21 +318,25 @@ fn a_partition_with_a_subdirectory_is_deleted() -> Outcome {
 fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
     let path = Path::new(DIR).join("redrive-topic-change");
     let fixture = include_str!("../../fixtures/store-v1/redrive-topic-change");
-    let disk = CrashStorage::new(0);
     let lines = Vec::from_iter(fixture.split_inclusive('\n'));
-    // A deletion first creates three witness files.
-    for (change, at, line) in [(create as Change, 7, lines[1]), (delete, 13, lines[2])] {
+    let [version, creation, deletion, ..] = lines[..] else { panic!("{lines:?}") };
+
+    for (change, at, line) in
+        [(create as Change, CREATION_RECORDED, creation), (delete, DELETION_RECORDED, deletion)]
+    {
         let disk = CrashStorage::new(0);
         kill_during(&disk, change, at)?;
-        assert_eq!(disk.content(&path), Some([lines[0], line].concat().into_bytes()));
+        assert_eq!(disk.content(&path), Some([version, line].concat().into_bytes()));
     }
 
     // `orders` is still in the settings file, so its deletion was not decided.
-    kill_during(&disk, create, 30)?;
+    let disk = CrashStorage::new(0);
+    kill_during(&disk, create, HALF_CREATED)?;
     let store_file = |text: &str| {
         disk.remove_file(&path)?;
         disk.create_file(&path)?.write_at(0, text.as_bytes())
     };
+
     for damaged in ["", &fixture.replace("=1", "=2"), &fixture.replace("0,1", "0;1"), fixture.trim_end()] {
         store_file(damaged)?;
         let refused = quiet(&disk).open(DIR);
@@ -312,6 +344,7 @@ fn version_1_of_the_record_of_changes_is_written_and_read() -> Outcome {
             matches!(refused, Err(StoreError::InvalidConfig(text)) if text.contains("redrive-topic-change"))
         );
     }
+
     store_file(fixture)?;
     assert_eq!(settled(&disk, quiet)?, ORDERS);
     assert_eq!(disk.content(&path), None);
@@ -324,6 +357,7 @@ fn append_elsewhere(disk: &CrashStorage, topic: &str) -> Outcome {
     let path = Path::new(DIR).join(name.to_string());
     let config = LogConfig { segment_index_bytes: 1024, ..LogConfig::default() };
     let (log, _) = Log::open(Arc::new(disk.clone()), &path, name, config, &LogState::default())?;
+
     let mut batch = BatchBuilder::new(Offset(0));
     batch.push(&NewRecord { value: Some(b"kept"), ..NewRecord::default() })?;
     log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(0, 0))?;
@@ -333,29 +367,44 @@ fn append_elsewhere(disk: &CrashStorage, topic: &str) -> Outcome {
 #[test]
 fn a_half_created_topic_that_another_program_has_written_to_is_kept() -> Outcome {
     let disk = CrashStorage::new(0);
-    kill_during(&disk, create, 30)?;
+    kill_during(&disk, create, HALF_CREATED)?;
     append_elsewhere(&disk, "new")?;
-    assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("new").ok_or("a topic")?, 0), ["kept"]);
+    assert_eq!(values_of(&quiet(&disk).open(DIR)?, "new", 0)?, ["kept"]);
     Ok(())
 }
 
 #[test]
 fn a_topic_without_settings_is_changed_and_deleted_atomically() {
+    #[derive(Debug, PartialEq)]
+    struct Found {
+        id: Option<Uuid>,
+        partitions: i32,
+        records: usize,
+    }
+
     let adopt: Change = |store| store.topic("plain", TopicConfig::partitions(2).id(Uuid([4; 16]))).map(drop);
     let remove: Change = |store| store.delete_topic("plain");
-    let before = Some((None, 1, 1));
-    for (change, after) in [(adopt, Some((Some(Uuid([4; 16])), 2, 1))), (remove, None)] {
+    let before = Some(Found { id: None, partitions: 1, records: 1 });
+    let adopted = Some(Found { id: Some(Uuid([4; 16])), partitions: 2, records: 1 });
+
+    for (change, after) in [(adopt, adopted), (remove, None)] {
         let check = |case: Case| -> Outcome<bool> {
             let disk = CrashStorage::new(case.at as u64);
             quiet(&disk).open(DIR)?.close()?;
             append_elsewhere(&disk, "plain")?;
+
             let store = quiet(&disk).open(DIR)?;
             case.inject(&disk);
             let is_done = change(&store).is_ok();
-            crash(&disk, &store, Some(case.at as u64));
+            lose_power(&disk, &store, case.at as u64);
+
             let store = quiet(&disk).open(DIR)?;
             let topic = store.get_topic("plain");
-            let found = topic.map(|topic| (topic.id(), topic.partition_count(), values(&topic, 0).len()));
+            let found = topic.map(|topic| Found {
+                id: topic.id(),
+                partitions: topic.partition_count(),
+                records: values(&topic, 0).len(),
+            });
             assert!(found == after || found == before && !is_done, "{found:?}");
             store.close()?;
             assert_verifies(&disk, DIR)?;
@@ -375,14 +424,19 @@ fn a_released_reserve_stays_free_until_it_is_restored() -> Outcome {
         let entries = disk.list(Path::new(DIR)).expect("a directory");
         entries.iter().any(|entry| entry.name.to_string_lossy().ends_with(suffix))
     };
+
     store.release_reserve()?;
     create(&store)?;
     delete(&store)?;
-    assert!(!has("redrive-reserve") && has("-delete"));
+    assert!(!has("redrive-reserve"));
+    assert!(has("-delete"));
+
     store.remove_deleted()?;
     store.restore_reserve()?;
-    assert!(has("redrive-reserve") && !has("-delete"));
+    assert!(has("redrive-reserve"));
+    assert!(!has("-delete"));
     store.close()?;
+
     let store = quiet(&disk).read_only().open(DIR)?;
     for refused in [store.release_reserve(), store.restore_reserve(), store.remove_deleted()] {
         assert!(matches!(refused, Err(StoreError::ReadOnly)));
@@ -393,17 +447,19 @@ fn a_released_reserve_stays_free_until_it_is_restored() -> Outcome {
 #[test]
 fn a_topic_that_another_program_has_written_to_since_its_deletion_began_is_kept() -> Outcome {
     let disk = CrashStorage::new(0);
-    let stop_at_first_partition = |call, path: &Path| match call == "rename" && path.ends_with("orders-2") {
-        true => Err(io::Error::other("stopped")),
-        false => Ok(()),
+    let stop_at_first_partition = |call, path: &Path| {
+        fail_if(call == "rename" && path.ends_with("orders-2"), io::Error::other("stopped"))
     };
+
     let store = prepare(hooked(&disk, stop_at_first_partition).clock(clock()))?;
     assert!(delete(&store).is_err());
-    crash(&disk, &store, None);
+    kill(&disk, &store);
+
     // A broker opens every log, and so deletes this witness too.
-    disk.remove_file(&Path::new(DIR).join("__transaction_state-0/09223372036854775807.index.deleted"))?;
+    disk.remove_file(&Path::new(DIR).join(WITNESS))?;
     append_elsewhere(&disk, "orders")?;
-    let orders = quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?;
+
+    let orders = quiet(&disk).open(DIR)?.get_topic("orders").ok_or("no topic")?;
     assert_eq!(values(&orders, 0), ["a", "b", "kept"]);
     Ok(())
 }
@@ -414,8 +470,9 @@ fn positions_that_cannot_be_deleted_stop_neither_the_store_nor_its_next_open() -
     let reader = "r".repeat(1000);
     let store = prepare(quiet(&disk))?;
     let mut txn = store.producer("p")?.begin()?;
-    txn.set_position(&reader, &store.get_topic("orders").ok_or("a topic")?, 0, 1)?;
+    txn.set_position(&reader, &store.get_topic("orders").ok_or("no topic")?, 0, 1)?;
     txn.commit()?;
+
     // The reader's tombstone no longer fits.
     store.topic("__consumer_offsets", TopicConfig::partitions(1).set("max.message.bytes", 512))?;
     delete(&store)?;
@@ -436,24 +493,26 @@ fn a_clean_shutdown_leaves_no_partition_of_a_deleted_topic() -> Outcome {
         let entries = disk.list(Path::new(DIR)).expect("a directory");
         entries.iter().filter(|entry| entry.name.to_string_lossy().ends_with("-delete")).count()
     };
+
     delete(&store)?;
     assert_eq!(deleted_partitions(), 1);
+
     store.close()?;
     assert_eq!(deleted_partitions(), 0);
     assert_verifies(&disk, DIR)
 }
 
-/// So many loads of the positions meet an I/O error.
+/// Options under which the first `count` loads of the positions meet an I/O error.
 fn failing_loads(disk: &CrashStorage, count: usize) -> StoreOptions {
     let calls = AtomicUsize::new(0);
     let fail = move |_, path: &Path| {
         // A load does without a checkpoint that it cannot read.
         let is_loading = std::thread::current().name() == Some("redrive-offsets")
             && !path.ends_with("redrive-offsets-checkpoint");
-        match is_loading && calls.fetch_add(1, Ordering::Relaxed) < count {
-            true => Err(io::Error::from_raw_os_error(nix::libc::EIO)),
-            false => Ok(()),
-        }
+        fail_if(
+            is_loading && calls.fetch_add(1, Ordering::Relaxed) < count,
+            io::Error::from_raw_os_error(nix::libc::EIO),
+        )
     };
     hooked(disk, fail).clock(clock())
 }
@@ -462,6 +521,7 @@ fn failing_loads(disk: &CrashStorage, count: usize) -> StoreOptions {
 fn a_deletion_leaves_no_position_although_their_load_meets_an_io_error() -> Outcome {
     let disk = CrashStorage::new(0);
     prepare(quiet(&disk))?.close()?;
+
     // One fails before the deletion, and one in it.
     let store = failing_loads(&disk, 2).open(DIR)?;
     assert!(describe(&store).is_err());
@@ -474,9 +534,11 @@ fn a_deletion_leaves_no_position_although_their_load_meets_an_io_error() -> Outc
 fn unreadable_positions_stop_no_open_and_are_deleted_once_they_can_be_read() -> Outcome {
     let disk = CrashStorage::new(0);
     prepare(quiet(&disk))?.close()?;
+
     let store = failing_loads(&disk, usize::MAX).open(DIR)?;
     delete(&store)?;
     store.close()?;
+
     failing_loads(&disk, usize::MAX).open(DIR)?.close()?;
     assert_eq!(settled(&disk, quiet)?, DELETED);
     Ok(())
@@ -486,10 +548,12 @@ fn unreadable_positions_stop_no_open_and_are_deleted_once_they_can_be_read() -> 
 fn a_load_of_the_positions_that_meets_an_io_error_is_repeated() -> Outcome {
     let disk = CrashStorage::new(0);
     prepare(quiet(&disk))?.close()?;
+
     let clock = clock();
     let store = failing_loads(&disk, 1).clock(clock.clone()).open(DIR)?;
-    let orders = store.get_topic("orders").ok_or("a topic")?;
+    let orders = store.get_topic("orders").ok_or("no topic")?;
     assert!(matches!(store.position("reader", &orders, 0), Err(StoreError::Unavailable(_))));
+
     clock.advance(10_000);
     assert_eq!(store.position("reader", &orders, 0)?, Some(2));
     Ok(())
@@ -500,26 +564,28 @@ fn a_reconfiguration_does_not_recover_a_log_that_has_failed_in_a_swap() -> Outco
     let disk = CrashStorage::new(0);
     let store = quiet(&disk).set("log.cleaner.threads", 0).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).compacted())?;
-    ["a", "b"].iter().try_for_each(|value| orders.append(0, "key", value).map(drop))?;
+    for value in ["a", "b"] {
+        orders.append(0, "key", value)?;
+    }
     store.close()?;
 
     // The background cleaner's failure stops the store only at its next check, and the clock stands still.
     let failing = AtomicBool::new(true);
     let fail_swap = move |call, path: &Path| {
         let is_swap = call == "rename" && path.ends_with("orders-0/00000000000000000000.log.swap");
-        match is_swap && failing.swap(false, Ordering::Relaxed) {
-            true => Err(io::Error::other("an injected error")),
-            false => Ok(()),
-        }
+        fail_if(is_swap && failing.swap(false, Ordering::Relaxed), io::Error::other("an injected error"))
     };
+
     let store = hooked(&disk, fail_swap).clock(clock()).set("log.cleaner.threads", 1).open(DIR)?;
     let log = Arc::clone(store.broker().partition("orders", 0)?.log());
     log.roll(0)?;
     eventually(|| log.is_poisoned());
+
     drop(store.topic("orders", TopicConfig::partitions(1).set("segment.bytes", 5000)));
     assert!(disk.content(Path::new(DIR).join("orders-0/00000000000000000000.log.swap")).is_some());
+
     drop(store.close());
-    assert_eq!(values(&quiet(&disk).open(DIR)?.get_topic("orders").ok_or("a topic")?, 0), ["b"]);
+    assert_eq!(values_of(&quiet(&disk).open(DIR)?, "orders", 0)?, ["b"]);
     Ok(())
 }
 
@@ -530,11 +596,9 @@ fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segmen
     let is_journal_full = Arc::clone(&is_full);
     let hook = move |call, path: &Path| {
         let is_journal_write = call == "write_at" && path.to_string_lossy().contains("redrive-journal");
-        match is_journal_write && is_journal_full.load(Ordering::Relaxed) {
-            true => Err(ErrorKind::StorageFull.into()),
-            false => Ok(()),
-        }
+        fail_if(is_journal_write && is_journal_full.load(Ordering::Relaxed), ErrorKind::StorageFull)
     };
+
     let store = prepare(hooked(&disk, hook).clock(clock()))?;
     let table = store.topic("table", TopicConfig::partitions(1).compacted())?;
     let producer = store.producer("p")?;
@@ -542,10 +606,11 @@ fn a_deletion_after_the_journal_has_failed_does_not_hide_a_lost_compacted_segmen
         commit(&producer, &table, value)?;
         table.compact()?;
     }
+
     is_full.store(true, Ordering::Relaxed);
     assert!(matches!(commit(&producer, &table, "c"), Err(StoreError::DiskFull(_))));
     store.delete_topic("orders")?;
-    crash(&disk, &store, None);
+    kill(&disk, &store);
     let mut image = capture(&disk);
 
     // `verify` and `recover` know why the partitions are missing, as a store does.

@@ -8,10 +8,11 @@ use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::store::{Store, StoreError, Topic, TopicConfig, block_on};
 use redrive::testing::CrashStorage;
 
-use super::image::crash;
+use super::image::lose_power;
+use super::protocol::OFFSET_OUT_OF_RANGE;
 use super::support::{
-    DAY_MS, DIR, Outcome, STATE, batch, clock, commit, eventually, in_memory, init, on, values,
-    with_clock_jumps, with_orders,
+    ABORT, DAY_MS, DIR, Outcome, STATE, append_as_client, batch, clock, commit, eventually, in_memory, init,
+    on, values, with_clock_jumps, with_orders,
 };
 
 fn segments(topic: &Topic) -> usize {
@@ -20,12 +21,15 @@ fn segments(topic: &Topic) -> usize {
 
 /// Writes a record with timestamp 1 to partition 0 of `orders`, and aborts it.
 fn abort(store: &Store) -> Outcome {
-    let (broker, version) = (store.broker(), TransactionVersion::V2);
+    let broker = store.broker();
+    let version = TransactionVersion::V2;
     let producer = init(&broker, b"aborts")?;
     block_on(broker.add_partitions(b"aborts", producer, &PartitionSet::from_iter([("orders", 0)]), version))?;
-    let (partition, mut batch) = (broker.partition("orders", 0)?, batch(producer, "key", "aborted"));
-    block_on(block_on(broker.append(&partition, &mut batch, Some((b"aborts", version))))?)?;
-    block_on(broker.end_transaction(b"aborts", producer, false, version))?;
+
+    let partition = broker.partition("orders", 0)?;
+    let mut batch = batch(producer, "key", "aborted");
+    append_as_client(&broker, &partition, &mut batch, b"aborts", version)?;
+    block_on(broker.end_transaction(b"aborts", producer, ABORT, version))?;
     eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
     Ok(())
 }
@@ -34,9 +38,12 @@ fn abort(store: &Store) -> Outcome {
 fn a_copied_configuration_gets_a_new_id_and_a_used_id_is_refused() -> Outcome {
     let store = in_memory().open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(3).compacted())?;
-    let (copy, id) = (store.create_topic("copy", orders.config())?, orders.id().ok_or("an id")?);
-    assert_eq!((copy.config(), copy.partition_count()), (orders.config(), 3));
+    let copy = store.create_topic("copy", orders.config())?;
+    let id = orders.id().ok_or("no id")?;
+    assert_eq!(copy.config(), orders.config());
+    assert_eq!(copy.partition_count(), 3);
     assert!(copy.id().is_some_and(|other| other != id));
+
     let refused = store.topic("other", orders.config().id(id));
     assert!(matches!(refused, Err(StoreError::InvalidConfig(text)) if text.contains("topic orders")));
     assert!(store.get_topic("other").is_none());
@@ -52,10 +59,13 @@ fn changes_to_topics_with_similar_names_are_all_stored() -> Outcome {
     for (name, ms) in [("b", 1), ("ab", 2), ("a", 3), ("abc", 4), ("ab", 55_555), ("abc", 6)] {
         store.topic(name, config(ms))?;
     }
+
     store.delete_topic("a")?;
     store.topic("b", config(7))?;
     store.close()?;
+
     let topics = on(&storage).open(DIR)?.topics();
+    // The first topic is `__transaction_state`.
     let stored = Vec::from_iter(topics[1..].iter().map(|topic| (topic.name(), topic.config())));
     assert_eq!(stored, [("ab", config(55_555)), ("abc", config(6)), ("b", config(7))]);
     Ok(())
@@ -67,11 +77,14 @@ fn a_recreated_topic_inherits_no_checkpoint_after_a_power_loss() -> Outcome {
     let (store, old) = with_orders(on(&storage))?;
     commit(&store.producer("p")?, &old, "old")?;
     old.delete_records(0, 2)?;
+
     store.delete_topic("orders")?;
     store.topic("orders", TopicConfig::partitions(2))?;
-    crash(&storage, &store, Some(1));
-    let new = with_orders(on(&storage))?.1;
-    assert_eq!((new.offsets(0)?.start, values(&new, 0).len()), (0, 0));
+    lose_power(&storage, &store, 1);
+
+    let (_store, new) = with_orders(on(&storage))?;
+    assert_eq!(new.offsets(0)?.start, 0);
+    assert_eq!(values(&new, 0).len(), 0);
     Ok(())
 }
 
@@ -94,10 +107,14 @@ fn a_search_by_time_finds_only_committed_records_in_the_log() -> Outcome {
         txn.send_record(&orders, 0, &NewRecord { timestamp, ..NewRecord::default() })?;
         txn.commit()?;
     }
+
     let search = || [0, 100, 101, 301, 401].map(|time| orders.offset_for_time(0, time).expect("a search"));
-    assert_eq!((orders.offsets(0)?, search()), (0..10, [Some(2), Some(2), Some(4), Some(8), None]));
+    assert_eq!(orders.offsets(0)?, 0..10);
+    assert_eq!(search(), [Some(2), Some(2), Some(4), Some(8), None]);
+
     orders.delete_records(0, 5)?;
-    assert_eq!((orders.offsets(0)?, search()), (5..10, [Some(6), Some(6), Some(6), Some(8), None]));
+    assert_eq!(orders.offsets(0)?, 5..10);
+    assert_eq!(search(), [Some(6), Some(6), Some(6), Some(8), None]);
     Ok(())
 }
 
@@ -111,7 +128,8 @@ fn aborted_records_stay_hidden_between_segments_without_aborts() -> Outcome {
         abort(&store)?;
         assert_eq!(values(&orders, 0).last().map(String::as_str), Some(value));
     }
-    assert_eq!((values(&orders, 0).concat(), segments(&orders)), ("abc".to_owned(), 12));
+    assert_eq!(values(&orders, 0).concat(), "abc");
+    assert_eq!(segments(&orders), 12);
     Ok(())
 }
 
@@ -121,26 +139,30 @@ fn a_reader_learns_which_offsets_retention_removed() -> Outcome {
     let store = with_clock_jumps(in_memory(), &clock).open(DIR)?;
     let orders = store.topic("orders", TopicConfig::partitions(1).set("retention.ms", DAY_MS))?;
     let producer = store.producer("p")?;
-    (0..2).try_for_each(|_| commit(&producer, &orders, "old"))?;
+    // The records are at offsets 0 and 2, each followed by its marker.
+    for _ in 0..2 {
+        commit(&producer, &orders, "old")?;
+    }
+
     assert_eq!(orders.read_committed(0, -5..)?.removed(), None);
     let mut records = orders.read_committed(0, 0..)?;
-    let mut step =
-        || (records.next().map(|record| record.expect("a record").offset()), records.next_offset());
-    assert_eq!([step(), step(), step()], [(Some(0), 2), (Some(2), 4), (None, 4)]);
-    assert_eq!(
-        [orders.read_committed(0, 1..2)?.next_offset(), orders.read_committed(0, 9..)?.next_offset()],
-        [2, 9]
-    );
+    for (offset, next_offset) in [(Some(0), 2), (Some(2), 4), (None, 4)] {
+        assert_eq!(records.next().transpose()?.map(|record| record.offset()), offset);
+        assert_eq!(records.next_offset(), next_offset);
+    }
+    assert_eq!(orders.read_committed(0, 1..2)?.next_offset(), 2);
+    assert_eq!(orders.read_committed(0, 9..)?.next_offset(), 9);
+
     clock.advance(2 * DAY_MS);
     eventually(|| orders.offsets(0).is_ok_and(|offsets| offsets.start == 4));
     commit(&producer, &orders, "new")?;
+
     let records = orders.read_committed(0, 1..)?;
-    assert_eq!((records.removed(), records.count()), (Some(1..4), 1));
+    assert_eq!(records.removed(), Some(1..4));
+    assert_eq!(records.count(), 1);
     assert_eq!(orders.read_committed(0, 0..=2)?.removed(), Some(0..3));
-    assert_eq!(
-        [orders.read_committed(0, ..)?.removed(), orders.read_committed(0, 4..)?.removed()],
-        [None, None]
-    );
+    assert_eq!(orders.read_committed(0, ..)?.removed(), None);
+    assert_eq!(orders.read_committed(0, 4..)?.removed(), None);
     Ok(())
 }
 
@@ -149,16 +171,23 @@ fn deleted_records_stay_deleted_after_a_power_loss() -> Outcome {
     let storage = CrashStorage::new(0);
     let (store, orders) = with_orders(on(&storage))?;
     let producer = store.producer("p")?;
-    ["a", "b"].iter().try_for_each(|value| commit(&producer, &orders, value))?;
-    assert_eq!(
-        [-1, 5].map(|offset| orders.delete_records(0, offset).map_err(|e| e.error_code())),
-        [Err(1); 2]
-    );
-    let state = store.get_topic(STATE).ok_or("a topic")?;
+    for value in ["a", "b"] {
+        commit(&producer, &orders, value)?;
+    }
+
+    for offset in [-1, 5] {
+        assert_eq!(
+            orders.delete_records(0, offset).map_err(|error| error.error_code()),
+            Err(OFFSET_OUT_OF_RANGE)
+        );
+    }
+    let state = store.get_topic(STATE).ok_or("no topic")?;
     assert!(matches!(state.delete_records(0, 1), Err(StoreError::InvalidName { .. })));
+
     assert_eq!([orders.delete_records(0, 1)?, orders.delete_records(0, 0)?], [1, 1]);
-    crash(&storage, &store, Some(1));
-    let orders = with_orders(on(&storage))?.1;
+    lose_power(&storage, &store, 1);
+
+    let (_store, orders) = with_orders(on(&storage))?;
     assert_eq!([values(&orders, 0).concat(), values(&orders, 1).concat()], ["b", "ab"]);
     Ok(())
 }
@@ -166,20 +195,28 @@ fn deleted_records_stay_deleted_after_a_power_loss() -> Outcome {
 #[test]
 fn a_wait_on_several_partitions_returns_all_that_have_records() -> Outcome {
     let (store, orders) = with_orders(in_memory())?;
-    let (refunds, producer) = (store.topic("refunds", TopicConfig::partitions(1))?, store.producer("p")?);
-    let (positions, long) = ([(&orders, 0, 0), (&orders, 1, 1), (&refunds, 0, 0)], Duration::from_secs(60));
+    let refunds = store.topic("refunds", TopicConfig::partitions(1))?;
+    let producer = store.producer("p")?;
+    // A position is a topic, a partition and an offset. The result lists indexes of positions.
+    let positions = [(&orders, 0, 0), (&orders, 1, 1), (&refunds, 0, 0)];
+    let long = Duration::from_secs(60);
+
     for positions in [&positions[..], &[]] {
         assert_eq!(store.wait_any(positions, Duration::from_millis(1))?, [0; 0]);
     }
+
     std::thread::scope(|scope| {
         scope.spawn(|| commit(&producer, &refunds, "refund"));
         assert_eq!(store.wait_any(&positions, long).expect("a record"), [2]);
     });
+
     // Partition 1 has only a marker at its position.
     commit(&producer, &orders, "order")?;
     assert_eq!(store.wait_any(&positions, long)?, [0, 2]);
+
     let unknown = store.wait_any(&[(&orders, 0, 0), (&orders, 2, 0)], long);
     assert!(matches!(unknown, Err(StoreError::UnknownPartition(_))));
+
     store.close()?;
     assert!(matches!(store.wait_any(&positions[1..2], long), Err(StoreError::Closed)));
     Ok(())
@@ -190,14 +227,18 @@ fn compacting_now_leaves_the_latest_record_of_more_keys_than_the_key_map_holds()
     for threads in [0, 1] {
         let (store, orders) = with_orders(in_memory().set("log.cleaner.threads", threads))?;
         assert!(matches!(orders.compact(), Err(StoreError::InvalidConfig(_))));
+
         let users = store.topic("users", TopicConfig::partitions(1).compacted())?;
         let producer = store.producer("p")?;
         for (value, keys) in [("old", 6000), ("new", 6000), ("newest", 1)] {
             let mut txn = producer.begin()?;
-            (0..keys).try_for_each(|key| txn.send(&users, 0, format!("{key}"), value))?;
+            for key in 0..keys {
+                txn.send(&users, 0, format!("{key}"), value)?;
+            }
             txn.commit()?;
             users.compact()?;
         }
+
         assert_eq!(values(&users, 0), [vec!["new"; 5999], vec!["newest"]].concat());
         store.close()?;
     }
@@ -210,14 +251,17 @@ fn a_read_only_store_recovers_in_memory_and_refuses_writes() -> Outcome {
     let (store, orders) = with_orders(on(&storage))?;
     commit(&store.producer("p")?, &orders, "kept")?;
     assert!(matches!(on(&storage).read_only().open(DIR), Err(StoreError::Locked(_))));
-    crash(&storage, &store, Some(1));
+    lose_power(&storage, &store, 1);
 
-    let (operations, options) = (storage.operations(), Store::options().storage(Arc::new(storage.clone())));
+    let operations = storage.operations();
+    let options = Store::options().storage(Arc::new(storage.clone()));
     assert!(matches!(options.clone().read_only().open("/data/absent"), Err(StoreError::Storage(_))));
+
     let stores = [options.clone().read_only().open(DIR)?, options.read_only().open(DIR)?];
     for store in stores {
-        let orders = store.get_topic("orders").ok_or("a topic")?;
+        let orders = store.get_topic("orders").ok_or("no topic")?;
         assert_eq!([values(&orders, 0), values(&orders, 1)], [["kept"]; 2]);
+
         for write in [
             store.producer("p").map(drop),
             store.topic("other", TopicConfig::partitions(1)).map(drop),
@@ -228,6 +272,7 @@ fn a_read_only_store_recovers_in_memory_and_refuses_writes() -> Outcome {
         ] {
             assert!(matches!(write, Err(StoreError::ReadOnly)), "{write:?}");
         }
+
         store.check()?;
         store.close()?;
     }

@@ -14,10 +14,11 @@ use redrive_tests::corpus::fixtures;
 use redrive_tests::isolation::ran_in_child;
 use redrive_tests::scale::scratch_dir;
 
-use super::hooked::hooked;
-use super::image::{capture, crash, is_segment, restore};
+use super::hooked::{fail_if, hooked};
+use super::image::{capture, is_segment, kill, restore};
+use super::layout::HEADER_BYTES;
 use super::support::{
-    DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eventually, on, values,
+    COMMIT, DAY_MS, DIR, Outcome, assert_verifies, client_transaction, clock, eventually, on, values_of,
 };
 
 const MB: u64 = 1_000_000;
@@ -71,14 +72,17 @@ fn an_idle_store_has_one_thread_and_a_closed_one_has_none() -> Outcome {
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = scratch_dir()?;
     let store = Store::open(&dir)?;
     let topic = store.topic("t", TopicConfig::partitions(20).compacted())?;
     let table = topic.table()?;
     write(&store, &topic, 0..100, Some(10))?;
     eventually(|| threads() == ["redrive-jobs"]);
+
     redrive::block_on(topic.append_async(0, "key", "value"))?;
     assert_eq!(table.len()?, 101);
+
     store.close()?;
     // A thread leaves `/proc` a moment after it was joined.
     eventually(|| threads().is_empty());
@@ -106,6 +110,7 @@ fn short_runs_with_fresh_transactional_ids_expire_the_old_ones() -> Outcome {
     let disk = CrashStorage::new(0);
     let clock = clock();
     let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
+
     for run in 0..3 {
         let store = options.clone().open(DIR)?;
         for number in 0..400 {
@@ -114,6 +119,7 @@ fn short_runs_with_fresh_transactional_ids_expire_the_old_ones() -> Outcome {
         store.close()?;
         clock.advance(8 * DAY_MS);
     }
+
     let store = options.open(DIR)?;
     let is_known = |id: &str| redrive::block_on(store.broker().describe_transaction(id.as_bytes())).is_ok();
     assert_eq!(["0-0", "1-399", "2-0"].map(is_known), [false, false, true]);
@@ -127,6 +133,7 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
     let options = defaults(&disk).set("transaction.state.log.num.partitions", 1).clock(clock.clone());
     // Then no run counts as long, even on a busy machine.
     let options = options.set("log.cleaner.io.max.bytes.per.second", 100);
+
     // Each run writes 3 MB of ids.
     let id = |run: u32, number: u32| format!("{run}-{number:030000}");
     for run in 0..4 {
@@ -134,9 +141,10 @@ fn short_runs_that_are_killed_expire_old_transactional_ids() -> Outcome {
         for number in 0..100 {
             store.producer(&id(run, number))?;
         }
-        crash(&disk, &store, None);
+        kill(&disk, &store);
         clock.advance(8 * DAY_MS);
     }
+
     let store = options.open(DIR)?;
     let describe_first = || redrive::block_on(store.broker().describe_transaction(id(0, 0).as_bytes()));
     // The open appends the tombstone, but the id is known until that is synced. The clock stands still, so no periodic
@@ -155,6 +163,7 @@ fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
             .set("transaction.state.log.num.partitions", 1)
             .set("transactional.id.expiration.ms", DAY_MS)
     };
+
     // The tombstones of these ids take 120 kB, so another batch of their size would bypass the journal.
     let id = |number: u32| format!("{number:030000}");
     let describe_first =
@@ -165,6 +174,7 @@ fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
             Err(StoreError::Coordinator(CoordinatorError::TransactionalIdNotFound))
         )
     };
+
     let store = options(&disk).clock(clock()).open(DIR)?;
     for number in 0..4 {
         store.producer(&id(number))?;
@@ -180,7 +190,7 @@ fn a_large_batch_of_tombstones_is_restored_from_the_journal() -> Outcome {
         store.broker().coordinator().run_maintenance();
         is_expired(&store)
     });
-    crash(&disk, &store, None);
+    kill(&disk, &store);
 
     // The segment loses the tombstones. At the first run's time, the ids cannot expire again.
     let mut image = capture(&disk);
@@ -196,7 +206,9 @@ fn a_throttle_does_not_hold_up_a_close_that_catches_up() -> Outcome {
         // At this rate a pass would take days.
         let store = defaults(&disk).set("log.cleaner.io.max.bytes.per.second", 100).open(DIR)?;
         let topic = store.topic("t", compacted())?;
-        (0..18).try_for_each(|_| write(&store, &topic, 0..10, Some(100_000)))?;
+        for _ in 0..18 {
+            write(&store, &topic, 0..10, Some(100_000))?;
+        }
         store.close()?;
     }
     assert!(log_bytes(&disk) < 25 * MB, "{} bytes", log_bytes(&disk));
@@ -211,7 +223,7 @@ fn short_runs_that_are_killed_keep_the_disk_bounded() -> Outcome {
         let topic = store.topic("t", compacted())?;
         assert_eq!(topic.table()?.len()?, if run == 0 { 0 } else { 10 });
         write(&store, &topic, 0..10, Some(200_000))?;
-        crash(&disk, &store, None);
+        kill(&disk, &store);
         assert!(log_bytes(&disk) < 32 * MB, "{} bytes after run {run}", log_bytes(&disk));
     }
     Ok(())
@@ -219,7 +231,7 @@ fn short_runs_that_are_killed_keep_the_disk_bounded() -> Outcome {
 
 /// Changes the first record's length, which only a reader of that batch notices.
 fn damage_first_batch(disk: &CrashStorage) -> io::Result<()> {
-    disk.open_writable(&file("00000000000000000000.log"))?.write_at(61, &[0x7f; 4])
+    disk.open_writable(&file("00000000000000000000.log"))?.write_at(HEADER_BYTES as u64, &[0x7f; 4])
 }
 
 /// Replaces a file of `t-0` with a fixture.
@@ -230,23 +242,38 @@ fn install(disk: &CrashStorage, fixture: &str, name: &str) -> io::Result<()> {
 
 #[test]
 fn a_restart_resumes_the_cleaners_estimate_instead_of_reading_the_log() -> Outcome {
-    for estimate in ["written", "fixture", "damaged"] {
+    #[derive(Debug, PartialEq)]
+    enum Estimate {
+        Written,
+        Fixture,
+        Damaged,
+    }
+
+    for estimate in [Estimate::Written, Estimate::Fixture, Estimate::Damaged] {
         let disk = CrashStorage::new(0);
         let store = defaults(&disk).open(DIR)?;
         // The fixture is of a log with three such batches.
         let batches =
             [0..10, 10..20, 20..30].map(|keys| Vec::from_iter(keys.map(|key| format!("{key:0200}"))));
-        client_transaction(&store, &store.topic("t", compacted())?, &batches, &"v".repeat(100_000), true)?;
+        client_transaction(&store, &store.topic("t", compacted())?, &batches, &"v".repeat(100_000), COMMIT)?;
         store.close()?;
+
+        // The store fails if it reads the log, which it must do only without a valid estimate.
         damage_first_batch(&disk)?;
         match estimate {
-            "fixture" => install(&disk, "cleaner-estimate-v1.bin", ESTIMATE)?,
-            "damaged" => disk.open_writable(&file(ESTIMATE))?.write_at(40, b"damage")?,
-            _ => {}
+            Estimate::Written => {}
+            Estimate::Fixture => install(&disk, "cleaner-estimate-v1.bin", ESTIMATE)?,
+            Estimate::Damaged => disk.open_writable(&file(ESTIMATE))?.write_at(40, b"damage")?,
         }
+
         let store = on(&disk).open(DIR)?;
         eventually(|| store.metrics().cleaner_backlog_bytes == 0 || store.check().is_err());
-        assert_eq!(store.check().is_err(), estimate == "damaged", "{estimate}: {:?}", store.check());
+        assert_eq!(
+            store.check().is_err(),
+            estimate == Estimate::Damaged,
+            "{estimate:?}: {:?}",
+            store.check()
+        );
     }
     Ok(())
 }
@@ -259,10 +286,12 @@ fn expired_tombstones_are_removed_without_any_write_and_after_a_restart() -> Out
         let open = || on(&disk).clock(clock.clone()).open(DIR);
         let mut store = open()?;
         let topic = store.topic("t", compacted())?;
+
         // A pass needs an estimate of 1 MiB of tombstones, and the sample is random.
         write(&store, &topic, 0..8000, Some(8))?;
         write(&store, &topic, 0..8000, None)?;
         write(&store, &topic, 8000..8001, Some(8))?;
+
         // The first pass gives them a horizon, and the second removes them.
         for bytes_max in [2 * MB, MB / 100] {
             eventually(|| store.metrics().cleaner_backlog_bytes == 0);
@@ -274,7 +303,7 @@ fn expired_tombstones_are_removed_without_any_write_and_after_a_restart() -> Out
             clock.advance(DAY_MS);
             eventually(|| log_bytes(&disk) < bytes_max);
         }
-        assert_eq!(values(&store.get_topic("t").ok_or("no topic")?, 0), ["vvvvvvvv"]);
+        assert_eq!(values_of(&store, "t", 0)?, ["vvvvvvvv"]);
     }
     Ok(())
 }
@@ -286,8 +315,9 @@ fn delete_records_frees_whole_segments_without_waiting_for_the_retention_check()
         let store = defaults(&disk).open(DIR)?;
         let topic = store.topic("t", config.set("segment.bytes", MB))?;
         for round in 0..2 {
-            (0..4)
-                .try_for_each(|key| topic.append(0, format!("{round} {key}"), vec![0; 600_000]).map(drop))?;
+            for key in 0..4 {
+                topic.append(0, format!("{round} {key}"), vec![0; 600_000])?;
+            }
             topic.delete_records(0, 4 * round + 3)?;
             eventually(|| log_bytes(&disk) < MB);
         }
@@ -305,15 +335,18 @@ fn a_cache_that_cannot_be_written_neither_fails_a_close_nor_skips_another() -> O
         let options = hooked(&disk, move |call, path| {
             let is_failing = call == "create_file" && path.to_string_lossy().contains(failing);
             failed.fetch_or(is_failing, Ordering::SeqCst);
-            if is_failing { Err(io::ErrorKind::PermissionDenied.into()) } else { Ok(()) }
+            fail_if(is_failing, io::ErrorKind::PermissionDenied)
         });
+
         let store = options.set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
         let topic = store.topic("t", compacted())?;
         let _table = topic.table()?;
+
         write(&store, &topic, 0..90, Some(100_000))?;
         eventually(|| has_failed.load(Ordering::SeqCst));
         store.check()?;
         store.close()?;
+
         let exists = |cache: &&str| {
             let state = Path::new(DIR).join("__transaction_state-0").join(cache);
             disk.open(&file(cache)).is_ok() || disk.open(&state).is_ok()
@@ -333,8 +366,9 @@ fn a_failed_sync_of_the_directory_for_a_recovery_checkpoint_stops_the_store() ->
         }
         let is_failing =
             call == "sync_directory" && path.ends_with("t-0") && is_renamed.swap(false, Ordering::SeqCst);
-        if is_failing { Err(io::Error::other("a failed sync")) } else { Ok(()) }
+        fail_if(is_failing, io::Error::other("a failed sync"))
     });
+
     let store = options.set("redrive.checkpoint.min.bytes", 1).open(DIR)?;
     // The checkpoint is written in the background, so it can stop the store before this commit returns.
     drop(write(&store, &store.topic("t", TopicConfig::partitions(1))?, 0..10, Some(10)));
@@ -342,7 +376,7 @@ fn a_failed_sync_of_the_directory_for_a_recovery_checkpoint_stops_the_store() ->
     Ok(())
 }
 
-/// A lookup that could not skip the other partition would find the key there.
+/// A foreign key is one outside its default partition. A lookup would miss it if it skipped the other partition.
 #[test]
 fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome {
     for is_in_checkpoint in [true, false] {
@@ -352,6 +386,7 @@ fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome
         let topic = store.topic("t", TopicConfig::partitions(2).compacted())?;
         let table = topic.table()?;
         write(&store, &topic, 0..100, Some(10))?;
+
         let other = 1 - topic.partition_for("moved");
         if is_in_checkpoint {
             topic.append(other, "moved", "here")?;
@@ -362,11 +397,9 @@ fn a_tables_checkpoint_remembers_which_partitions_have_foreign_keys() -> Outcome
             topic.append(other, "moved", "here")?;
         }
         store.close()?;
-        assert!(
-            disk.content(file("redrive-table-checkpoint"))
-                .ok_or("no file")?
-                .starts_with(b"RDRVTABL\0\0\0\x03")
-        );
+
+        let checkpoint = disk.content(file("redrive-table-checkpoint")).ok_or("no file")?;
+        assert!(checkpoint.starts_with(b"RDRVTABL\0\0\0\x03"), "the format has version 3");
 
         let table = open()?.get_topic("t").ok_or("no topic")?.table()?;
         assert_eq!(table.get("moved")?.as_deref(), Some(&b"here"[..]));
@@ -381,10 +414,12 @@ fn many_short_tails_get_recovery_checkpoints_once_they_add_up() -> Outcome {
     let options = on(&disk).set("log.flush.offset.checkpoint.interval.ms", 1);
     let store = options.set("redrive.checkpoint.min.bytes", 1000).open(DIR)?;
     let topic = store.topic("t", TopicConfig::partitions(20))?;
+
     // Each log stays below the 4,000 bytes for a checkpoint of its own, and five of them stay within the 16,000 for all.
     for partition in 0..20 {
         topic.append(partition, "key", [7; 3000])?;
     }
+
     let has_checkpoint =
         |partition: &i32| disk.content(format!("{DIR}/t-{partition}/redrive-recovery-checkpoint")).is_some();
     eventually(|| (0..20).filter(has_checkpoint).count() >= 15);

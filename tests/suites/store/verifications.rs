@@ -1,8 +1,10 @@
 //! A partition's leader whose coordinator is in another store.
+//!
+//! Before the first batch of a transaction, the leader asks the coordinator to *verify* that the transaction has the
+//! partition (KIP-890). The tests carry that request, or answer it themselves.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Waker};
 
 use redrive::TransactionVersion::{V0, V2};
 use redrive::batch::{EndTransactionMarker, TransactionMarker};
@@ -13,11 +15,19 @@ use redrive::{
     VerificationSender, block_on,
 };
 
-use super::support::{DIR, Outcome, STATE, batch, in_memory, init, with_orders};
+use super::protocol::{
+    CLUSTER_AUTHORIZATION_FAILED, CONCURRENT_TRANSACTIONS, COORDINATOR_LOAD_IN_PROGRESS,
+    COORDINATOR_NOT_AVAILABLE, INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING, INVALID_TXN_STATE,
+    NO_ERROR, NOT_COORDINATOR, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, OPERATION_NOT_ATTEMPTED, PRODUCE,
+    PRODUCE_V9, PRODUCE_V11, PRODUCE_V12, PRODUCER_FENCED, TOPIC_AUTHORIZATION_FAILED, TRANSACTION_ABORTABLE,
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED, TXN_OFFSET_COMMIT, UNKNOWN_SERVER_ERROR,
+};
+use super::support::{DIR, Outcome, STATE, batch, in_memory, init, poll_once, with_orders};
 
 const ID: &[u8] = b"billing";
-const PRODUCE: i16 = 0;
-const TXN_OFFSET_COMMIT: i16 = 28;
+const TXN_OFFSET_COMMIT_V5: i16 = 5;
+const ADD_PARTITIONS_TO_TXN_V3: i16 = 3;
+const ACKS_ALL: i16 = -1;
 
 /// Keeps each request until the test answers it.
 #[derive(Default)]
@@ -61,7 +71,7 @@ impl Authorizer for Only {
 }
 
 fn start(future: Pin<&mut impl Future>) {
-    assert!(future.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(poll_once(future).is_pending());
 }
 
 /// Opens a store that leads everything but `__transaction_state`.
@@ -74,6 +84,7 @@ fn leader(options: StoreOptions) -> Outcome<Broker> {
     Ok(store.broker())
 }
 
+/// The two stores, and a producer that uses both.
 struct Pair {
     network: Arc<Network>,
     leader: Broker,
@@ -88,7 +99,9 @@ impl Pair {
         let leader = leader(
             options.markers(network.clone()).producer_ids(network.clone()).verifications(network.clone()),
         )?;
-        let coordinator = with_orders(in_memory().authorizer(Arc::new(Only("client"))))?.0.broker();
+
+        let (store, _) = with_orders(in_memory().authorizer(Arc::new(Only("client"))))?;
+        let coordinator = store.broker();
         let client = coordinator.with_principal("client");
         let producer = init(&client, ID)?;
         block_on(client.add_partitions(ID, producer, &PartitionSet::from_iter([("orders", 0)]), V0))?;
@@ -98,12 +111,13 @@ impl Pair {
     /// Produces to both partitions, and returns their error codes.
     async fn produce(&self, version: i16) -> Vec<i16> {
         let records = &batch(self.producer, "k", "v");
-        let params = ProduceParams { version, acks: -1, transactional_id: Some(ID) };
+        let params = ProduceParams { version, acks: ACKS_ALL, transactional_id: Some(ID) };
         let partitions = [0, 1].map(|partition| ProducePartition { topic: "orders", partition, records });
+
         let results = self.leader.produce(&params, &partitions).await;
         results
             .into_iter()
-            .map(|result| result.err().map_or(0, |error| error.error_code_for(PRODUCE, version)))
+            .map(|result| result.err().map_or(NO_ERROR, |error| error.error_code_for(PRODUCE, version)))
             .collect()
     }
 
@@ -115,16 +129,19 @@ impl Pair {
     ) -> T {
         let mut call = pin!(call);
         start(call.as_mut());
+
         let (request, response) = self.network.0.lock().expect("a lock").pop().expect("a request");
         match answer(&request) {
             Some(codes) => response.answer(codes),
             None => drop(response),
         }
+
         let result = block_on(call);
         assert!(self.network.0.lock().expect("a lock").is_empty());
         result
     }
 
+    /// The real coordinator's answer.
     fn ask(&self, request: &VerificationRequest) -> Option<Vec<i16>> {
         Some(block_on(self.coordinator.verify_transaction(request)))
     }
@@ -134,21 +151,27 @@ impl Pair {
         let end = EndTransactionMarker { committed: false, coordinator_epoch };
         let marker = TransactionMarker { producer_id, producer_epoch, end };
         let partitions = vec![TopicPartition::new("orders", 0)];
-        start(pin!(self.leader.write_markers(&[EndedTransaction {
-            marker,
-            transaction_version: 0,
-            partitions
-        }])));
+        let ended = [EndedTransaction { marker, transaction_version: 0, partitions }];
+        let partition = self.leader.partition("orders", 0).expect("a partition");
+        let end_before = partition.offsets().log_end_offset;
+
+        // No replica acknowledges the marker, so the request has no result. The log shows that it was accepted.
+        start(pin!(self.leader.write_markers(&ended)));
+        assert!(partition.offsets().log_end_offset > end_before);
     }
 }
 
 #[test]
 fn a_produce_asks_once_for_all_partitions_and_not_for_an_open_transaction() -> Outcome {
-    for (version, expected) in [(9, [0, 48]), (11, [0, 120]), (12, [0, 0])] {
+    // The producer has not added partition 1.
+    for (version, second_code) in
+        [(PRODUCE_V9, INVALID_TXN_STATE), (PRODUCE_V11, TRANSACTION_ABORTABLE), (PRODUCE_V12, NO_ERROR)]
+    {
         let pair = Pair::new(in_memory())?;
-        assert_eq!(pair.run(pair.produce(version), |request| pair.ask(request)), expected);
-        if version == 12 {
-            assert_eq!(block_on(pair.produce(version)), [0, 0]);
+        assert_eq!(pair.run(pair.produce(version), |request| pair.ask(request)), [NO_ERROR, second_code]);
+
+        if version == PRODUCE_V12 {
+            assert_eq!(block_on(pair.produce(version)), [NO_ERROR; 2]);
             assert!(pair.network.0.lock().expect("a lock").is_empty());
         }
     }
@@ -157,28 +180,90 @@ fn a_produce_asks_once_for_all_partitions_and_not_for_an_open_transaction() -> O
 
 #[test]
 fn a_coordinators_error_reaches_the_client_as_kafkas_code() -> Outcome {
+    /// The coordinator's answer, and the code that each request of a client then gets.
+    struct Case {
+        name: &'static str,
+        answer: Option<i16>,
+        produce_v9: i16,
+        produce_v12: i16,
+        txn_offset_commit: i16,
+    }
+    let cases = [
+        Case {
+            name: "it is unreachable",
+            answer: None,
+            produce_v9: NOT_ENOUGH_REPLICAS,
+            produce_v12: NOT_ENOUGH_REPLICAS,
+            txn_offset_commit: COORDINATOR_LOAD_IN_PROGRESS,
+        },
+        Case {
+            name: "it loads",
+            answer: Some(COORDINATOR_LOAD_IN_PROGRESS),
+            produce_v9: NOT_ENOUGH_REPLICAS,
+            produce_v12: NOT_ENOUGH_REPLICAS,
+            txn_offset_commit: COORDINATOR_LOAD_IN_PROGRESS,
+        },
+        Case {
+            name: "it is unavailable",
+            answer: Some(COORDINATOR_NOT_AVAILABLE),
+            produce_v9: NOT_ENOUGH_REPLICAS,
+            produce_v12: NOT_ENOUGH_REPLICAS,
+            txn_offset_commit: COORDINATOR_NOT_AVAILABLE,
+        },
+        Case {
+            name: "it has moved",
+            answer: Some(NOT_COORDINATOR),
+            produce_v9: NOT_ENOUGH_REPLICAS,
+            produce_v12: NOT_ENOUGH_REPLICAS,
+            txn_offset_commit: NOT_COORDINATOR,
+        },
+        Case {
+            name: "it refuses the broker",
+            answer: Some(CLUSTER_AUTHORIZATION_FAILED),
+            produce_v9: INVALID_TXN_STATE,
+            produce_v12: INVALID_TXN_STATE,
+            txn_offset_commit: INVALID_TXN_STATE,
+        },
+        Case {
+            name: "it does not know the producer",
+            answer: Some(INVALID_PRODUCER_ID_MAPPING),
+            produce_v9: INVALID_PRODUCER_ID_MAPPING,
+            produce_v12: INVALID_PRODUCER_ID_MAPPING,
+            txn_offset_commit: INVALID_PRODUCER_ID_MAPPING,
+        },
+        Case {
+            name: "it is busy",
+            answer: Some(CONCURRENT_TRANSACTIONS),
+            produce_v9: NOT_ENOUGH_REPLICAS,
+            produce_v12: CONCURRENT_TRANSACTIONS,
+            txn_offset_commit: COORDINATOR_NOT_AVAILABLE,
+        },
+        Case {
+            name: "it has fenced the producer",
+            answer: Some(PRODUCER_FENCED),
+            produce_v9: INVALID_PRODUCER_EPOCH,
+            produce_v12: INVALID_PRODUCER_EPOCH,
+            txn_offset_commit: INVALID_PRODUCER_EPOCH,
+        },
+    ];
+
     let pair = Pair::new(in_memory())?;
-    // The expected codes are for Produce 9, Produce 12 and TxnOffsetCommit 5.
-    for (case, code, expected) in [
-        ("it is unreachable", None, [19, 19, 14]),
-        ("it loads", Some(14), [19, 19, 14]),
-        ("it is unavailable", Some(15), [19, 19, 15]),
-        ("it has moved", Some(16), [19, 19, 16]),
-        ("it refuses the broker", Some(31), [48, 48, 48]),
-        ("it does not know the producer", Some(49), [49, 49, 49]),
-        ("it is busy", Some(51), [19, 51, 15]),
-        ("it has fenced the producer", Some(90), [47, 47, 47]),
-    ] {
-        let answer = |request: &VerificationRequest| code.map(|code| vec![code; request.partitions.len()]);
-        let [old, new] = [9, 12].map(|version| pair.run(pair.produce(version), answer)[0]);
-        let offsets = pair.run(pair.leader.verify_offsets(ID, pair.producer, "group", V2), answer);
+    for Case { name, answer, produce_v9, produce_v12, txn_offset_commit } in cases {
+        let answer = |request: &VerificationRequest| answer.map(|code| vec![code; request.partitions.len()]);
+        assert_eq!(pair.run(pair.produce(PRODUCE_V9), answer)[0], produce_v9, "{name}");
+        assert_eq!(pair.run(pair.produce(PRODUCE_V12), answer)[0], produce_v12, "{name}");
+
+        let error =
+            pair.run(pair.leader.verify_offsets(ID, pair.producer, "group", V2), answer).expect_err(name);
         assert_eq!(
-            [old, new, offsets.expect_err(case).error_code_for(TXN_OFFSET_COMMIT, 5)],
-            expected,
-            "{case}"
+            error.error_code_for(TXN_OFFSET_COMMIT, TXN_OFFSET_COMMIT_V5),
+            txn_offset_commit,
+            "{name}"
         );
     }
-    assert_eq!(pair.run(pair.produce(12), |_| Some(vec![0])), [-1, -1], "a code is missing");
+
+    let codes = pair.run(pair.produce(PRODUCE_V12), |_| Some(vec![NO_ERROR]));
+    assert_eq!(codes, [UNKNOWN_SERVER_ERROR; 2], "a code is missing");
     assert_eq!(pair.leader.partition("orders", 0)?.offsets().log_end_offset.0, 0);
     Ok(())
 }
@@ -186,16 +271,16 @@ fn a_coordinators_error_reaches_the_client_as_kafkas_code() -> Outcome {
 #[test]
 fn a_verification_without_an_answer_times_out() -> Outcome {
     let pair = Pair::new(in_memory().set("request.timeout.ms", 1))?;
-    assert_eq!(block_on(pair.produce(12)), [19, 19]);
+    assert_eq!(block_on(pair.produce(PRODUCE_V12)), [NOT_ENOUGH_REPLICAS; 2]);
     Ok(())
 }
 
 #[test]
 fn an_answer_that_comes_after_the_abort_starts_no_transaction() -> Outcome {
     let pair = Pair::new(in_memory())?;
-    let codes =
-        pair.run(pair.produce(9), |request| pair.ask(request).inspect(|_| pair.write_abort_marker(0)));
-    assert_eq!(codes[0], 48);
+    let codes = pair
+        .run(pair.produce(PRODUCE_V9), |request| pair.ask(request).inspect(|_| pair.write_abort_marker(0)));
+    assert_eq!(codes[0], INVALID_TXN_STATE);
     Ok(())
 }
 
@@ -203,7 +288,7 @@ fn an_answer_that_comes_after_the_abort_starts_no_transaction() -> Outcome {
 fn a_deposed_coordinator_confirms_no_transaction_that_its_successor_has_aborted() -> Outcome {
     let pair = Pair::new(in_memory())?;
     pair.write_abort_marker(1);
-    assert_eq!(pair.run(pair.produce(9), |request| pair.ask(request)), [19, 19]);
+    assert_eq!(pair.run(pair.produce(PRODUCE_V9), |request| pair.ask(request)), [NOT_ENOUGH_REPLICAS; 2]);
     Ok(())
 }
 
@@ -211,25 +296,25 @@ fn a_deposed_coordinator_confirms_no_transaction_that_its_successor_has_aborted(
 fn an_answer_for_an_earlier_leadership_starts_no_transaction() -> Outcome {
     let pair = Pair::new(in_memory())?;
     let partition = pair.leader.partition("orders", 0)?;
-    let codes = pair.run(pair.produce(12), |request| {
+    let codes = pair.run(pair.produce(PRODUCE_V12), |request| {
         partition.become_follower().and_then(|()| partition.become_leader(2)).expect("an election");
         pair.ask(request)
     });
-    assert_eq!(codes, [6, 0]);
+    assert_eq!(codes, [NOT_LEADER_OR_FOLLOWER, NO_ERROR]);
     Ok(())
 }
 
 #[test]
 fn the_leader_refuses_an_unauthorized_client_without_asking() -> Outcome {
     let pair = Pair::new(in_memory().authorizer(Arc::new(Only("another"))))?;
-    assert_eq!(block_on(pair.produce(12)), [53, 53]);
+    assert_eq!(block_on(pair.produce(PRODUCE_V12)), [TRANSACTIONAL_ID_AUTHORIZATION_FAILED; 2]);
     Ok(())
 }
 
 #[test]
 fn a_missing_transport_is_named_in_the_error() -> Outcome {
     let pair = Pair { leader: leader(in_memory())?, ..Pair::new(in_memory())? };
-    assert_eq!(block_on(pair.produce(12)), [6, 6]);
+    assert_eq!(block_on(pair.produce(PRODUCE_V12)), [NOT_LEADER_OR_FOLLOWER; 2]);
     let error =
         block_on(pair.leader.verify_offsets(ID, pair.producer, "group", V2)).expect_err("no coordinator");
     assert!(error.to_string().contains("StoreOptions::verifications"), "{error}");
@@ -243,8 +328,13 @@ fn a_missing_transport_is_named_in_the_error() -> Outcome {
 fn a_client_cannot_add_an_internal_topic_to_its_transaction() -> Outcome {
     let pair = Pair::new(in_memory())?;
     let partitions = [(STATE, 0), ("__consumer_offsets", 0), ("orders", 0)];
-    let results = block_on(pair.leader.add_partitions_to_txn(ID, pair.producer, &partitions, 3));
+    let results =
+        block_on(pair.leader.add_partitions_to_txn(ID, pair.producer, &partitions, ADD_PARTITIONS_TO_TXN_V3));
+
     let codes = Vec::from_iter(results.into_iter().map(|result| result.map_err(|error| error.error_code())));
-    assert_eq!(codes, [Err(29), Err(29), Err(55)]);
+    assert_eq!(
+        codes,
+        [TOPIC_AUTHORIZATION_FAILED, TOPIC_AUTHORIZATION_FAILED, OPERATION_NOT_ATTEMPTED].map(Err)
+    );
     Ok(())
 }

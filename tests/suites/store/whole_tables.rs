@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::task::{Context, Waker};
+use std::task::Poll;
 use std::thread;
 
 use redrive::TransactionVersion::V2;
@@ -12,8 +12,11 @@ use redrive::store::TableIter;
 use redrive::{EndedTransaction, Result, StoreError, TopicPartition, block_on};
 use redrive_tests::scale::scaled;
 
+use super::protocol::NO_ERROR;
 use super::shop::{JournalSyncs, Shop};
-use super::support::{Outcome, batch, eventually, in_memory, init, text};
+use super::support::{
+    COMMIT, Outcome, append_as_client, batch, eventually, in_memory, init, poll_once, text,
+};
 
 fn entries(records: TableIter) -> Result<Vec<String>> {
     records.map(|record| record.map(|one| format!("{}={}", text(one.key()), text(one.value())))).collect()
@@ -24,6 +27,7 @@ fn no_pass_shows_half_of_a_concurrent_transfer() -> Outcome {
     let shop = Shop::new()?;
     shop.set(&[("a", "0")])?;
     let producer = shop.producer()?;
+
     let is_done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -40,6 +44,7 @@ fn no_pass_shows_half_of_a_concurrent_transfer() -> Outcome {
             }
             is_done.store(true, SeqCst);
         });
+
         let number = |value: Option<&[u8]>| text(value).parse::<i64>().expect("a number");
         while !is_done.load(SeqCst) {
             let snapshot = shop.table.snapshot_all()?;
@@ -57,11 +62,14 @@ fn a_commit_that_an_open_transaction_hides_in_one_partition_is_shown_whole() -> 
     let shop = Shop::new()?;
     let client = shop.open_as_client("b", "open")?;
     shop.set(&[("x", "5"), ("y", "25"), ("d", "1")])?;
+
+    // A lookup stops at the open transaction in the partition of `x`, before and after a pass over the whole table.
     assert_eq!(shop.values(), ["10", "25"]);
     assert_eq!(entries(shop.table.iter()?)?, ["x=5", "d=1", "y=25"]);
     assert_eq!(shop.table.len()?, 3);
     assert_eq!(shop.values(), ["10", "25"]);
-    shop.end_as_client(client, true)?;
+
+    shop.end_as_client(client, COMMIT)?;
     assert_eq!(entries(shop.table.iter()?)?, ["b=open", "x=5", "d=1", "y=25"]);
     Ok(())
 }
@@ -72,9 +80,11 @@ fn a_snapshot_does_not_wait_for_the_sync_of_a_commit() -> Outcome {
     let mut txn = shop.begin()?;
     shop.add(&mut txn, "x", -1)?;
     shop.add(&mut txn, "y", 1)?;
+
     let gate = syncs.gate.lock().expect("a gate");
     let commit = syncs.after_next(|| txn.commit_async());
     assert_eq!(entries(shop.table.iter()?)?, ["x=10", "y=20"]);
+
     drop(gate);
     block_on(commit)?;
     assert_eq!(entries(shop.table.iter()?)?, ["x=9", "y=21"]);
@@ -89,12 +99,15 @@ fn a_snapshot_has_a_moved_key_once_and_outlives_its_topic() -> Outcome {
         txn.send(&shop.stock, 1, "x", "11")
     })?;
     let snapshot = shop.table.snapshot_all()?;
+
     shop.set(&[("y", "21")])?;
     shop.stock.compact()?;
     shop.store.delete_topic("stock")?;
     shop.store.close()?;
+
     assert_eq!(entries(snapshot.iter())?, ["y=20", "x=11"]);
-    assert_eq!((snapshot.len()?, snapshot.is_empty()?), (2, false));
+    assert_eq!(snapshot.len()?, 2);
+    assert!(!snapshot.is_empty()?);
     assert_eq!(text(snapshot.get("x")?.as_deref()), "11");
     assert_eq!(snapshot.record("x")?.map(|record| record.offset()), Some(2));
     assert!(snapshot.get("absent")?.is_none());
@@ -110,11 +123,13 @@ fn a_commit_that_stops_the_store_between_two_partitions_is_not_shown_in_part() -
         let is_second = *partition == TopicPartition::new("stock", 1);
         assert!(!(is_second && armed.swap(false, SeqCst)), "a planned panic");
     }))?;
+
     let mut txn = shop.begin()?;
     shop.put(&mut txn, "x", "9")?;
     shop.put(&mut txn, "y", "21")?;
     is_armed.store(true, SeqCst);
     assert!(thread::spawn(move || txn.commit()).join().is_err());
+
     assert_eq!(shop.values(), ["9", "20"]);
     let result = shop.table.iter().and_then(entries);
     assert!(matches!(result, Err(StoreError::Background { .. })), "{result:?}");
@@ -130,12 +145,9 @@ fn markers_whose_request_is_dropped_are_shown_in_all_partitions_at_once() -> Out
         let producer = init(&broker, &id)?;
         for number in 0..2 {
             let mut records = batch(producer, &format!("{round}-{number}"), "1");
-            block_on(block_on(broker.append(
-                &shop.stock.partition(number)?,
-                &mut records,
-                Some((&id, V2)),
-            ))?)?;
+            append_as_client(&broker, &shop.stock.partition(number)?, &mut records, &id, V2)?;
         }
+
         let marker = TransactionMarker {
             producer_id: producer.producer_id,
             producer_epoch: producer.producer_epoch + 1,
@@ -143,10 +155,14 @@ fn markers_whose_request_is_dropped_are_shown_in_all_partitions_at_once() -> Out
         };
         let partitions = vec![TopicPartition::new("stock", 0), TopicPartition::new("stock", 1)];
         let ended = [EndedTransaction { marker, transaction_version: 2, partitions }];
+
         let before = shop.table.len()?;
         let mut request = Box::pin(broker.write_markers(&ended));
-        let _ = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        if let Poll::Ready(codes) = poll_once(request.as_mut()) {
+            assert_eq!(codes, [[NO_ERROR; 2]]);
+        }
         drop(request);
+
         eventually(|| {
             let added = shop.table.len().expect("a table") - before;
             assert_ne!(added, 1);
