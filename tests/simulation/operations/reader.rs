@@ -16,6 +16,31 @@ use crate::planted::Bug;
 use crate::rules::{Checked, Invariant, Observation};
 use crate::scheduler::lock;
 
+/// Kafka's error code for success.
+const NO_ERROR: i16 = 0;
+/// No history writes so many records.
+const UNREACHED_OFFSET: i64 = 1 << 40;
+
+/// The calls that wait for a record.
+#[derive(Clone, Copy)]
+enum WaitCall {
+    Topic,
+    TopicAsync,
+    Any,
+    AnyAsync,
+    Partition,
+}
+
+const WAIT_CALLS: [WaitCall; 5] =
+    [WaitCall::Topic, WaitCall::TopicAsync, WaitCall::Any, WaitCall::AnyAsync, WaitCall::Partition];
+
+/// A call that tells a reader whether its offset is beyond the end of the log.
+#[derive(Clone, Copy)]
+enum Probe {
+    Read,
+    Wait(WaitCall),
+}
+
 /// A thread that waits for a partition's next record, without a timeout and across steps.
 pub(crate) struct Waiter {
     place: Place,
@@ -40,21 +65,24 @@ impl Waiter {
 }
 
 impl Action<'_> {
+    /// Starts a [`Waiter`] at the end of a partition.
     pub(super) fn wait(&mut self) -> Checked {
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
         let Ok(readable) = topic.offsets(place.partition) else { return Ok(()) };
         let offset = readable.end;
         let awaited = if self.world.has_bug(Bug::WaitMissesRecord) { offset + 1000 } else { offset };
-        let method = self.random.below(5);
+        let call = *self.random.pick(&WAIT_CALLS);
+
         let store = self.store().clone();
         let may_truncate = self.world.is_replicated();
         let wait = move || {
-            let is_woken = wait_for(&store, &topic, place.partition, awaited, method).is_ok();
+            let is_woken = wait_for(&store, &topic, place.partition, awaited, call).is_ok();
             let is_early = topic.offsets(place.partition).is_ok_and(|readable| readable.end <= offset);
             Invariant::Progress.require(!is_woken || !is_early || may_truncate, || {
                 format!("a wait for offset {offset} of {place:?} has returned before it")
             })
         };
+
         let thread = thread::Builder::new().name(format!("waiter at {offset} of {place:?}")).spawn(wait);
         lock(&self.process.waiters).push(Waiter { place, offset, thread: thread.expect("a thread") });
         self.world.count_success(self.operation);
@@ -69,11 +97,15 @@ impl Action<'_> {
         // With strict offsets, a read from beyond the end fails.
         let end = chosen.topic.offsets(chosen.place.partition).map_or(0, |readable| readable.end);
         let from = if self.world.settings.has_strict_offsets { from.min(end) } else { from };
+
         let Some(seen) = self.finish_write("read", read_from(&chosen, from))? else { return Ok(()) };
         let Read { records, next_offset, removed_until, first_at_time } = seen;
+
         for record in &records {
             self.world.model().check_record(chosen.place, &seen_record(record))?;
         }
+
+        // The offsets must rise, from the first one that was asked for and not removed.
         let mut offsets = vec![from.max(removed_until) - 1];
         offsets.extend(records.iter().map(|record| record.offset()));
         Invariant::Durability.require(offsets.is_sorted_by(|one, next| one < next), || {
@@ -95,21 +127,33 @@ impl Action<'_> {
     /// A reader whose offset no history reaches must be told so, and a reader at the start must not.
     fn read_beyond_end(&mut self, Chosen { topic, place }: &Chosen) -> Checked {
         let is_strict = self.world.settings.has_strict_offsets;
-        let method = self.random.below(if is_strict { 10 } else { 1 });
+        // A wait beyond the end returns only with strict offsets. Half of the probes are then waits.
+        let mut probes = vec![Probe::Read; WAIT_CALLS.len()];
+        if is_strict {
+            probes.extend(WAIT_CALLS.map(Probe::Wait));
+        }
+        let probe = *self.random.pick(&probes);
+
         let is_beyond = |offset| {
-            let result = match method {
-                0..5 => topic
+            let result = match probe {
+                Probe::Read => topic
                     .read_committed(place.partition, offset..)
                     .map(|records| records.beyond_end().is_some()),
-                _ if offset == 0 => Ok(false),
-                _ => wait_for(self.store(), topic, place.partition, offset, method - 5).map(|()| false),
+                // A wait at the start of an empty partition would not end.
+                Probe::Wait(_) if offset == 0 => Ok(false),
+                Probe::Wait(call) => {
+                    wait_for(self.store(), topic, place.partition, offset, call).map(|()| false)
+                }
             };
+
+            // With strict offsets only the error counts, and without them only the iterator's signal.
             match result {
                 Err(StoreError::OffsetBeyondEnd { .. }) if is_strict => Ok(true),
                 result => result.map(|is_signalled| is_signalled && !is_strict),
             }
         };
-        for (offset, expected) in [(0, false), (1 << 40, true)] {
+
+        for (offset, expected) in [(0, false), (UNREACHED_OFFSET, true)] {
             let Some(found) = self.answer("a read", is_beyond(offset), self.may_be_interrupted())? else {
                 continue;
             };
@@ -150,7 +194,7 @@ impl Action<'_> {
                 transaction_version: 1,
                 partitions,
             }]));
-            let written = if codes == [[0]] { Ok(()) } else { Err(format!("error codes {codes:?}")) };
+            let written = if codes == [[NO_ERROR]] { Ok(()) } else { Err(format!("error codes {codes:?}")) };
             self.answer("write_markers", written, self.may_be_interrupted())?;
         }
 
@@ -163,21 +207,25 @@ fn wait_for(
     topic: &Topic,
     partition: i32,
     offset: i64,
-    method: u64,
+    call: WaitCall,
 ) -> Result<(), StoreError> {
     let positions = [(topic, partition, offset)];
-    match method {
-        0 => topic.wait(partition, offset, Duration::MAX).map(drop),
-        1 => block_on(topic.wait_async(partition, offset)),
-        2 => store.wait_any(&positions, Duration::MAX).map(drop),
-        3 => block_on(store.wait_any_async(&positions)).map(drop),
-        _ => block_on(topic.partition(partition)?.wait_for(Offset(offset), Isolation::ReadCommitted)),
+    match call {
+        WaitCall::Topic => topic.wait(partition, offset, Duration::MAX).map(drop),
+        WaitCall::TopicAsync => block_on(topic.wait_async(partition, offset)),
+        WaitCall::Any => store.wait_any(&positions, Duration::MAX).map(drop),
+        WaitCall::AnyAsync => block_on(store.wait_any_async(&positions)).map(drop),
+        WaitCall::Partition => {
+            block_on(topic.partition(partition)?.wait_for(Offset(offset), Isolation::ReadCommitted))
+        }
     }
 }
 
+/// The results of one read of a partition, up to its end.
 struct Read {
     records: Vec<redrive::store::Record>,
     next_offset: i64,
+    /// The end of the requested offsets that had been removed, or 0.
     removed_until: i64,
     /// The offset that the time of the last record leads to.
     first_at_time: Option<i64>,
@@ -187,6 +235,7 @@ fn read_from(Chosen { topic, place }: &Chosen, from: i64) -> Result<Read, StoreE
     let mut iterator = topic.read_committed(place.partition, from..)?;
     let removed_until = iterator.removed().map_or(0, |removed| removed.end);
     let records: Vec<_> = iterator.by_ref().collect::<Result<_, _>>()?;
+
     let mut first_at_time = None;
     if let Some(last) = records.last() {
         first_at_time = topic.offset_for_time(place.partition, last.timestamp())?;

@@ -20,14 +20,19 @@ use super::guarded::Inventory;
 use super::unpolled::poll_between_commits;
 use crate::scheduler::{hold_back, lock};
 
-/// A compacted topic with two partitions has the keys below this, and a topic that loses old records has the next two.
+/// The keys below this are in [`Session::compacted`], and the next two in [`Session::trimmed`].
 const COMPACTED_KEYS: usize = 4;
 /// Each write of this key goes to any partition, and follows a read of it.
 const MOVING_KEY: usize = 3;
-/// Stands for the last record of a log without a table.
+/// This key stands for the last record of [`Session::stream`].
 const STREAM: usize = KEYS - 1;
-/// Keys that are outside the history. One kind of writer sets each in both partitions at once, as `name-0` and `name-1`.
-const PAIRS: [&str; 2] = ["producer", "client"];
+/// The checker's value for a key that has none. Writing it means a tombstone.
+const NO_VALUE: u64 = 0;
+
+// A pair is two keys outside the history, one in each partition of the compacted topic. One kind of writer sets both to
+// the same value, so a snapshot in which they differ is torn.
+const PRODUCER_PAIR: &str = "producer";
+const CLIENT_PAIR: &str = "client";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
@@ -65,11 +70,29 @@ pub(super) enum Style {
     Tombstones,
 }
 
+/// A transaction's pause between a read and a write, in which other calls can change the key.
+#[derive(Clone, Copy)]
+enum Pause {
+    HoldBack,
+    Sleep,
+    Skip,
+}
+
+/// Each entry is equally likely.
+const PAUSES: [Pause; 6] =
+    [Pause::HoldBack, Pause::HoldBack, Pause::Sleep, Pause::Skip, Pause::Skip, Pause::Skip];
+
 /// An open store.
 pub(super) struct Session {
     pub(super) store: Store,
-    topics: [Topic; 3],
-    tables: [Table; 2],
+    /// A compacted topic with two partitions.
+    compacted: Topic,
+    /// A topic that loses its old records.
+    trimmed: Topic,
+    /// A topic without a table.
+    stream: Topic,
+    compacted_table: Table,
+    trimmed_table: Table,
     inventory: Inventory,
     /// Fewer than there are threads, so that some are shared.
     producers: Vec<Producer>,
@@ -101,58 +124,66 @@ fn name(key: usize) -> [u8; 1] {
     [key as u8]
 }
 
+fn pair_key(pair: &str, partition: i32) -> String {
+    format!("{pair}-{partition}")
+}
+
 fn decode(value: Option<&[u8]>) -> u64 {
-    value.map_or(0, |value| u64::from_be_bytes(*value.first_chunk().expect("a value")))
+    value.map_or(NO_VALUE, |value| u64::from_be_bytes(*value.first_chunk().expect("a value")))
 }
 
 impl Session {
     pub(super) fn new(store: Store) -> Result<Self> {
         let config = |partitions| TopicConfig::partitions(partitions).set("segment.bytes", 4000);
-        let topics = [
-            store.topic("compacted", config(2).compacted())?,
-            store.topic("trimmed", config(1).set("compression.type", "lz4"))?,
-            store.topic("stream", config(1))?,
-        ];
-        let tables = [topics[0].table()?, topics[1].table()?];
+        let compacted = store.topic("compacted", config(2).compacted())?;
+        let trimmed = store.topic("trimmed", config(1).set("compression.type", "lz4"))?;
+        let stream = store.topic("stream", config(1))?;
+
+        let compacted_table = compacted.table()?;
+        let trimmed_table = trimmed.table()?;
         let producers = ["a", "b", "c"].iter().map(|id| store.producer(id)).collect::<Result<_>>()?;
-        Ok(Self { inventory: Inventory::new(&store)?, store, topics, tables, producers })
+        let inventory = Inventory::new(&store)?;
+        Ok(Self { store, compacted, trimmed, stream, compacted_table, trimmed_table, inventory, producers })
     }
 
     /// The values, while no call runs.
     pub(super) fn state(&self) -> Result<State> {
-        let mut state = [0; KEYS];
+        let mut state = [NO_VALUE; KEYS];
         for (key, value) in state.iter_mut().enumerate().take(STREAM) {
             *value = decode(self.table(key).get(name(key))?.as_deref());
         }
-        state[STREAM] = self.read_stream()?.0;
+        let (last_value, _) = self.read_stream()?;
+        state[STREAM] = last_value;
         Ok(state)
     }
 
     pub(super) fn trimmed_end(&self) -> Result<i64> {
-        Ok(self.topics[1].offsets(0)?.end)
+        Ok(self.trimmed.offsets(0)?.end)
     }
 
     fn table(&self, key: usize) -> &Table {
-        &self.tables[usize::from(key >= COMPACTED_KEYS)]
+        if key < COMPACTED_KEYS { &self.compacted_table } else { &self.trimmed_table }
     }
 
+    /// The topic and the partition for a write of this key.
     fn place(&self, key: usize, random: &mut Rng) -> (&Topic, i32) {
         match key {
-            MOVING_KEY => (&self.topics[0], random.below(2) as i32),
-            ..COMPACTED_KEYS => (&self.topics[0], key as i32 % 2),
-            STREAM => (&self.topics[2], 0),
-            _ => (&self.topics[1], 0),
+            MOVING_KEY => (&self.compacted, random.below(2) as i32),
+            ..COMPACTED_KEYS => (&self.compacted, key as i32 % 2),
+            STREAM => (&self.stream, 0),
+            _ => (&self.trimmed, 0),
         }
     }
 
     /// The value of the last record, and the offset after it.
     fn read_stream(&self) -> Result<(u64, i64)> {
-        let last = self.topics[2].read_committed(0, ..)?.last().transpose()?;
-        Ok(last.map_or((0, 0), |record| (decode(record.value()), record.offset() + 1)))
+        let last = self.stream.read_committed(0, ..)?.last().transpose()?;
+        Ok(last.map_or((NO_VALUE, 0), |record| (decode(record.value()), record.offset() + 1)))
     }
 }
 
 impl Round<'_> {
+    /// Runs an operation, and adds it to the round's calls.
     pub(super) fn run(&self, operation: Operation, random: &mut Rng) -> Result<()> {
         let started = self.next();
         let mut steps = Vec::new();
@@ -168,7 +199,7 @@ impl Round<'_> {
             }
             Operation::BlindCommit => self.commit_blindly(producer, &mut steps, random),
             Operation::Snapshot => self.snapshot(&mut steps),
-            Operation::Compact => self.session.topics[0].compact().map(|()| Fate::Committed),
+            Operation::Compact => self.session.compacted.compact().map(|()| Fate::Committed),
             Operation::Append => self.append(&mut steps, random),
             Operation::DeleteRecords => self.delete_records(&mut steps),
             Operation::Client => self.commit_as_client(&mut steps, random),
@@ -192,6 +223,7 @@ impl Round<'_> {
         result.map(drop)
     }
 
+    /// A number that no other time or value has.
     fn next(&self) -> u64 {
         self.counter.fetch_add(1, Relaxed)
     }
@@ -202,9 +234,13 @@ impl Round<'_> {
 
     /// Any key but the one that moves.
     fn fixed_key(&self, random: &mut Rng) -> usize {
-        Some(self.key(random)).filter(|key| *key != MOVING_KEY).unwrap_or(0)
+        match self.key(random) {
+            MOVING_KEY => 0,
+            key => key,
+        }
     }
 
+    /// Whether the next write has this style, which is likely if the round has it.
     fn is_in_style(&self, style: Style, random: &mut Rng) -> bool {
         if self.style == style { !random.once_in(3) } else { random.once_in(8) }
     }
@@ -228,6 +264,7 @@ impl Round<'_> {
         // Each run may use other keys, and so other topics.
         let seed_step = random.below(2);
         let gives_up = random.once_in(8);
+
         // The error is `None` if the closure gives up.
         let body = |transaction: &mut Transaction| {
             steps.clear();
@@ -237,12 +274,16 @@ impl Round<'_> {
         };
         let result: Result<(), Option<StoreError>> =
             if random.once_in(3) { block_on(producer.transact_async(body)) } else { producer.transact(body) };
+
         if gives_up {
             // What it had read before its first write must hold all the same.
             *steps =
                 Vec::from_iter(steps.iter().copied().take_while(|step| matches!(step, Step::Read { .. })));
         }
-        result.or_else(|error| error.map_or(Ok(()), Err)).map(|()| Fate::Committed)
+        match result {
+            Ok(()) | Err(None) => Ok(Fate::Committed),
+            Err(Some(error)) => Err(error),
+        }
     }
 
     fn transact_unpolled(
@@ -256,9 +297,13 @@ impl Round<'_> {
             steps.clear();
             self.read_and_write(transaction, steps, &mut Rng::new(seed))
         });
-        match poll_between_commits(producer, future, 1 + random.below(12))? {
-            (Some(result), _) => result.map(|()| Fate::Committed),
-            (None, _) => Ok(Fate::Unknown),
+
+        let polls_max = 1 + random.below(12);
+        let (result, _longest_wait) = poll_between_commits(producer, future, polls_max)?;
+        match result {
+            Some(result) => result.map(|()| Fate::Committed),
+            // The future was dropped, perhaps after its commit had begun.
+            None => Ok(Fate::Unknown),
         }
     }
 
@@ -272,15 +317,17 @@ impl Round<'_> {
         for index in 0..1 + random.below(4) {
             let key = self.key(random);
             let reads = index == 0 || key == MOVING_KEY || !random.once_in(4);
+            // A read of the stream would not see the transaction's own record.
             if reads && !(key == STREAM && has_written_stream) {
                 steps.push(Step::Read { key, value: self.read(transaction, key)? });
             }
-            // For a moment, or until other calls have ended.
-            match random.below(6) {
-                0 | 1 => hold_back(),
-                2 => thread::sleep(Duration::from_millis(1)),
-                _ => {}
+
+            match random.pick(&PAUSES) {
+                Pause::HoldBack => hold_back(),
+                Pause::Sleep => thread::sleep(Duration::from_millis(1)),
+                Pause::Skip => {}
             }
+
             if !random.once_in(3) {
                 has_written_stream |= key == STREAM;
                 self.write(transaction, key, steps, random)?;
@@ -293,10 +340,11 @@ impl Round<'_> {
         if key == STREAM {
             let (value, end) = self.session.read_stream()?;
             if self.omission != Some(Omission::ExpectNoRecords) {
-                transaction.expect_no_records_from(&self.session.topics[2], 0, end)?;
+                transaction.expect_no_records_from(&self.session.stream, 0, end)?;
             }
             return Ok(value);
         }
+
         let table = self.session.table(key);
         let value = match self.omission {
             Some(Omission::Get) => table.get(name(key))?,
@@ -314,15 +362,17 @@ impl Round<'_> {
     ) -> Result<()> {
         let (topic, partition) = self.session.place(key, random);
         let value =
-            if key != STREAM && self.is_in_style(Style::Tombstones, random) { 0 } else { self.next() };
+            if key != STREAM && self.is_in_style(Style::Tombstones, random) { NO_VALUE } else { self.next() };
         steps.push(Step::Write { key, value });
+
+        // `put` and `remove` can write only to the key's default partition.
         let is_default = key != STREAM && partition == topic.partition_for(name(key));
         match value {
-            0 if is_default => transaction.remove(self.session.table(key), name(key)),
+            NO_VALUE if is_default => transaction.remove(self.session.table(key), name(key)),
             _ if is_default => {
                 transaction.put(self.session.table(key), name(key), self.encode(value, random))
             }
-            0 => transaction.delete(topic, partition, name(key)),
+            NO_VALUE => transaction.delete(topic, partition, name(key)),
             _ => transaction.send(topic, partition, name(key), self.encode(value, random)),
         }
     }
@@ -333,13 +383,14 @@ impl Round<'_> {
         for _ in 0..1 + random.below(3) {
             self.write(&mut transaction, self.fixed_key(random), steps, random)?;
         }
+
         if random.once_in(2) {
             let value = self.next().to_be_bytes();
             for partition in 0..2 {
                 transaction.send(
-                    &self.session.topics[0],
+                    &self.session.compacted,
                     partition,
-                    format!("{}-{partition}", PAIRS[0]),
+                    pair_key(PRODUCER_PAIR, partition),
                     value,
                 )?;
             }
@@ -352,6 +403,7 @@ impl Round<'_> {
         let value = self.next();
         let (topic, partition) = self.session.place(key, random);
         steps.push(Step::Write { key, value });
+
         let bytes = self.encode(value, random);
         match random.once_in(2) {
             true => topic.append(partition, name(key), bytes)?,
@@ -362,7 +414,7 @@ impl Round<'_> {
 
     fn delete_records(&self, steps: &mut Vec<Step>) -> Result<Fate> {
         steps.extend((COMPACTED_KEYS..STREAM).map(|key| Step::Expire { key, value: self.before[key] }));
-        self.session.topics[1].delete_records(0, self.old_end).map(|_| Fate::Committed)
+        self.session.trimmed.delete_records(0, self.old_end).map(|_| Fate::Committed)
     }
 
     /// Writes one key of the history, and a pair.
@@ -373,14 +425,15 @@ impl Round<'_> {
         let (topic, partition) = self.session.place(key, random);
         let mut records = vec![(topic.partition(partition)?, name(key).to_vec())];
         for partition in 0..2 {
-            let key = format!("{}-{partition}", PAIRS[1]).into_bytes();
-            records.push((self.session.topics[0].partition(partition)?, key));
+            let key = pair_key(CLIENT_PAIR, partition).into_bytes();
+            records.push((self.session.compacted.partition(partition)?, key));
         }
         steps.push(Step::Write { key, value });
 
         let broker = self.session.store.broker();
         let id = format!("client-{value}").into_bytes();
         let producer = block_on(broker.init_producer_id(Some(&id), &InitProducerIdRequest::new(900_000)))?;
+
         let mut ends = Vec::new();
         for (index, (partition, key)) in records.iter().enumerate() {
             let is_same = |(other, _): &&(redrive::Partition, _)| {
@@ -397,10 +450,12 @@ impl Round<'_> {
                 headers: &[],
             };
             let mut bytes = batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch");
+
             let ack = block_on(broker.append(partition, &mut bytes, Some((&id, V2))))?;
             ends.push((partition, block_on(ack)?.last_offset));
             hold_back();
         }
+
         let commits = !random.once_in(3);
         block_on(broker.end_transaction(&id, producer, commits, V2))?;
         // The answer precedes the markers.
@@ -411,8 +466,9 @@ impl Round<'_> {
         Ok(if commits { Fate::Committed } else { Fate::Aborted })
     }
 
+    /// Reads the whole compacted table, and notes a snapshot that contradicts itself.
     fn snapshot(&self, steps: &mut Vec<Step>) -> Result<Fate> {
-        let table = &self.session.tables[0];
+        let table = &self.session.compacted_table;
         let mut records = Vec::new();
         let mut agrees = true;
         if self.omission == Some(Omission::SnapshotAll) {
@@ -434,8 +490,8 @@ impl Round<'_> {
 
         let value =
             |key: &[u8]| decode(records.iter().find(|one| one.key() == Some(key)).and_then(Record::value));
-        for pair in PAIRS {
-            agrees &= value(format!("{pair}-0").as_bytes()) == value(format!("{pair}-1").as_bytes());
+        for pair in [PRODUCER_PAIR, CLIENT_PAIR] {
+            agrees &= value(pair_key(pair, 0).as_bytes()) == value(pair_key(pair, 1).as_bytes());
         }
         if !agrees {
             lock(&self.torn_snapshots).push(format!("{records:?}"));

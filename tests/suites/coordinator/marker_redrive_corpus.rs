@@ -55,17 +55,21 @@ impl Cluster {
             now_ms: NOW,
             progress: None,
         };
+
         let copies = case.copy_to(directory.path()).expect("copies");
         let open = |path| LogManager::open(Arc::new(FileSystem), path, &options).expect("a log directory").0;
         let roots: Vec<_> = copies.iter().map(|path| open(path)).collect();
         assert!(roots.iter().all(|root| root.failed().is_empty()));
+
         let logs = roots.iter().flat_map(LogManager::logs).map(|log| (log.topic_partition().clone(), log));
         let logs = Arc::new(logs.collect::<BTreeMap<_, _>>());
         prepare(&logs);
 
-        let (clock, is_unreachable) = (Arc::new(ManualClock::new(NOW)), Arc::<AtomicBool>::default());
+        let clock = Arc::new(ManualClock::new(NOW));
+        let is_unreachable = Arc::<AtomicBool>::default();
         let lead = {
-            let (logs, is_unreachable) = (Arc::clone(&logs), Arc::clone(&is_unreachable));
+            let logs = Arc::clone(&logs);
+            let is_unreachable = Arc::clone(&is_unreachable);
             move |partition: &TopicPartition| {
                 if partition.topic == "orders" && is_unreachable.load(Ordering::Relaxed) {
                     return Err(MarkerError::NotLeaderOrFollower);
@@ -75,6 +79,7 @@ impl Cluster {
                 Ok(LedLog { log, leader_epoch })
             }
         };
+
         let ids =
             ProducerIdFile::open(Arc::new(FileSystem), &directory.path().join("ids"), ProducerId(1_000));
         let markers = LocalMarkers::new(1, Arc::clone(&clock) as _, lead);
@@ -82,11 +87,13 @@ impl Cluster {
             clock: Arc::clone(&clock) as _,
             ..Services::new(Arc::new(markers), Arc::new(ids.expect("a file")))
         };
+
         let state_logs: Vec<_> = logs.values().filter(|log| is_state(log)).collect();
         let partition_count = NonZero::new(state_logs.len() as u32).expect("a transaction log");
         let config =
             TransactionCoordinatorConfig { partition_count, ..TransactionCoordinatorConfig::default() };
         let coordinator = TransactionCoordinator::new(config, services);
+
         let level = case.info["transactionVersionFeature"].as_str().and_then(|level| level.parse().ok());
         let transaction_version = level.and_then(TransactionVersion::from_level).expect("a level");
         for log in state_logs {
@@ -95,6 +102,7 @@ impl Cluster {
             election.leadership.transaction_version = transaction_version;
             coordinator.become_leader(election).expect("an election");
         }
+
         while coordinator.load_next().is_some() {}
         coordinator.states().elections_known();
         assert_eq!(coordinator.states().refused(), BTreeMap::new());
@@ -130,7 +138,8 @@ impl Cluster {
         let listing = self.coordinator.list("", &TransactionFilter::default()).expect("a listing");
         let describe = |row: &redrive::coordinator::ListedTransaction| {
             let found = self.coordinator.describe("", &row.transactional_id).expect("a listed id");
-            assert_eq!((row.state, row.producer_id), (found.state(), found.producer().producer_id));
+            assert_eq!(row.state, found.state());
+            assert_eq!(row.producer_id, found.producer().producer_id);
             let partitions = found.partitions().iter();
             let partitions = partitions.map(|(topic, id)| format!("{}-{id}", String::from_utf8_lossy(topic)));
             json!({
@@ -147,6 +156,7 @@ impl Cluster {
         listing.transactions.iter().map(describe).collect()
     }
 
+    /// The log end offset of each partition.
     fn ends(&self) -> BTreeMap<String, i64> {
         self.logs.iter().map(|(partition, log)| (partition.to_string(), log.log_end_offset().0)).collect()
     }
@@ -218,7 +228,9 @@ fn check_records(case: &Case, cluster: &Cluster, decided: &BTreeMap<&str, &MapEn
     let partitions = partitions.into_iter().map(|(number, map)| (number, map.expect("a load"))).collect();
     let mut found = corpus::map_entries(&partitions);
     let mut expected = case.map_in("map-after-restart.jsonl").expect("a map");
-    // The same offsets, in another order.
+
+    // The completion records have the broker's offsets, in another order. This clears their offsets and times, and returns
+    // the offsets as a set.
     let take = |entries: &mut [MapEntry]| -> BTreeSet<(i32, i64)> {
         let last = entries.iter_mut().filter(|entry| decided.contains_key(&*entry.id));
         let taken = last.map(|entry| {
@@ -227,6 +239,7 @@ fn check_records(case: &Case, cluster: &Cluster, decided: &BTreeMap<&str, &MapEn
         });
         taken.collect()
     };
+
     for entry in &found {
         if let Some(prepared) = decided.get(&*entry.id) {
             assert_eq!(entry.last_update_ms, NOW.max(prepared.last_update_ms), "{}", entry.id);
@@ -243,65 +256,92 @@ fn check_data(
     ends: &BTreeMap<String, i64>,
     decided: &BTreeMap<&str, &MapEntry>,
 ) {
-    let described = case.oracle_json("after-restart/producers.json").expect("producers");
-    let offsets = case.oracle_json("after-restart/offsets.json").expect("offsets");
     let mut markers = 0;
     for (partition, log) in cluster.logs.iter().filter(|(_, log)| !is_state(log)) {
-        let (name, context) = (partition.to_string(), format!("{} {partition}", case.name));
-        let has = |entry: &MapEntry| {
+        let has_partition = |entry: &MapEntry| {
             let topics = entry.partitions.as_ref().expect("partitions");
             topics.get(&partition.topic).is_some_and(|ids| ids.contains(&partition.partition))
         };
         let ended: BTreeSet<i64> =
-            decided.values().filter(|entry| has(entry)).map(|entry| entry.producer_id).collect();
+            decided.values().filter(|entry| has_partition(entry)).map(|entry| entry.producer_id).collect();
         markers += ended.len();
 
-        let mut found = producers(log);
-        let mut expected = described[&name].as_array().expect("producers").clone();
-        for (producers, epochs, now_ms) in
-            [(&mut found, EPOCH..=EPOCH, Some(NOW)), (&mut expected, 0..=EPOCH, None)]
-        {
-            let is_ended =
-                |producer: &&mut Value| producer["producerId"].as_i64().is_some_and(|id| ended.contains(&id));
-            for producer in producers.iter_mut().filter(is_ended) {
-                let epoch = producer["coordinatorEpoch"].take().as_i64().expect("a coordinator epoch");
-                assert!(epochs.contains(&(epoch as i32)), "{context}");
-                let written_ms = producer["lastTimestamp"].take().as_i64();
-                assert!(now_ms.is_none() || written_ms == now_ms, "{context}");
-            }
-        }
-        assert_rows(&found, &expected, &context);
-
-        let number = |member: &str| offsets[&name][member].as_i64().map(Offset);
-        assert_eq!(Some(log.log_start_offset()), number("earliest"), "{context}");
-        assert_eq!(Some(log.last_stable_offset()), number("latest_read_committed"), "{context}");
         // One marker per prepared transaction. The broker duplicated some in its stale epoch.
-        assert_eq!(log.log_end_offset().0, ends[&name] + ended.len() as i64, "{context}");
-        for bytes_max in [16_384, 1 << 20] {
-            let file = format!("after-restart/fetch/{name}.read_committed.{bytes_max}.jsonl");
-            for expected in lines(case, &file).expect("answers") {
-                let found = fetched(log, &expected);
-                let aborted = |answer: &Value| -> BTreeSet<String> {
-                    answer["abortedTransactions"]
-                        .as_array()
-                        .expect("a list")
-                        .iter()
-                        .map(Value::to_string)
-                        .collect()
-                };
-                assert_eq!(aborted(&found), aborted(&expected), "{context}");
-                for member in ["lastStableOffset", "logStartOffset", "bytes"] {
-                    assert_eq!(found[member], expected[member], "{member} of {context}");
-                }
-            }
-        }
-        for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
-            let file = format!("after-restart/consumed/{name}.{}.jsonl", isolation.name());
-            let expected = lines(case, &file).unwrap_or_default();
-            assert_rows(&consumed(log, isolation).0, &expected, &format!("{} {file}", case.name));
-        }
+        let expected_end = ends[&partition.to_string()] + ended.len() as i64;
+        assert_eq!(log.log_end_offset().0, expected_end, "{} {partition}", case.name);
+
+        check_producers(case, log, &ended);
+        check_offsets(case, log);
+        check_fetches(case, log);
+        check_consumed(case, log);
     }
     assert_eq!(cluster.coordinator.markers().stats().written, markers as u64, "{}", case.name);
+}
+
+/// Compares DescribeProducers. The producers in `ended` have got a marker, whose epoch and time differ from the broker's.
+/// So those two fields are checked on their own, and taken out of the rows.
+fn check_producers(case: &Case, log: &Log, ended: &BTreeSet<i64>) {
+    let name = log.topic_partition().to_string();
+    let context = format!("{} {name}", case.name);
+    let is_ended =
+        |producer: &&mut Value| producer["producerId"].as_i64().is_some_and(|id| ended.contains(&id));
+
+    let mut found = producers(log);
+    for producer in found.iter_mut().filter(is_ended) {
+        assert_eq!(producer["coordinatorEpoch"].take(), EPOCH, "{context}");
+        assert_eq!(producer["lastTimestamp"].take(), NOW, "{context}");
+    }
+
+    let described = case.oracle_json("after-restart/producers.json").expect("producers");
+    let mut expected = described[&name].as_array().expect("producers").clone();
+    for producer in expected.iter_mut().filter(is_ended) {
+        let epoch = producer["coordinatorEpoch"].take().as_i64().expect("a coordinator epoch");
+        assert!((0..=i64::from(EPOCH)).contains(&epoch), "{context}");
+        producer["lastTimestamp"] = Value::Null;
+    }
+
+    assert_rows(&found, &expected, &context);
+}
+
+/// Compares ListOffsets.
+fn check_offsets(case: &Case, log: &Log) {
+    let name = log.topic_partition().to_string();
+    let context = format!("{} {name}", case.name);
+    let offsets = case.oracle_json("after-restart/offsets.json").expect("offsets");
+    let expected = |member: &str| offsets[&name][member].as_i64().map(Offset);
+
+    assert_eq!(Some(log.log_start_offset()), expected("earliest"), "{context}");
+    assert_eq!(Some(log.last_stable_offset()), expected("latest_read_committed"), "{context}");
+}
+
+/// Repeats the broker's recorded `read_committed` fetches.
+fn check_fetches(case: &Case, log: &Log) {
+    let name = log.topic_partition();
+    let context = format!("{} {name}", case.name);
+    let aborted = |answer: &Value| -> BTreeSet<String> {
+        answer["abortedTransactions"].as_array().expect("a list").iter().map(Value::to_string).collect()
+    };
+
+    for bytes_max in [16_384, 1 << 20] {
+        let file = format!("after-restart/fetch/{name}.read_committed.{bytes_max}.jsonl");
+        for expected in lines(case, &file).expect("answers") {
+            let found = fetched(log, &expected);
+            assert_eq!(aborted(&found), aborted(&expected), "{context}");
+            for member in ["lastStableOffset", "logStartOffset", "bytes"] {
+                assert_eq!(found[member], expected[member], "{member} of {context}");
+            }
+        }
+    }
+}
+
+/// Compares the records that a consumer gets at each isolation level.
+fn check_consumed(case: &Case, log: &Log) {
+    for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
+        let file = format!("after-restart/consumed/{}.{}.jsonl", log.topic_partition(), isolation.name());
+        let expected = lines(case, &file).unwrap_or_default();
+        let (found, _) = consumed(log, isolation);
+        assert_rows(&found, &expected, &format!("{} {file}", case.name));
+    }
 }
 
 /// Loads a case with `count` prepared transactions and completes them.
@@ -310,6 +350,7 @@ fn check(name: &str, count: usize) {
     let map = case.map().expect("a map");
     let decided = decided(&map);
     assert_eq!(decided.len(), count);
+
     let cluster = Cluster::new(&case, |_| {});
     assert_rows(&cluster.described(), &loaded(&map), name);
     assert_eq!(cluster.decided(), decided.keys().copied().collect::<Vec<_>>());
@@ -358,6 +399,7 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     let before = &case.info["statesWhileTheLeaderWasStillKnown"];
     let count = ["PrepareCommit", "PrepareAbort"].map(|state| before[state].as_u64().expect("a number"));
     let count = count.iter().sum::<u64>() as i64;
+
     let cluster = Cluster::new(&case, |logs| {
         let log = &logs[&TopicPartition::new(TRANSACTION_STATE, 0)];
         let end = log.log_end_offset().0 - count;
@@ -368,16 +410,19 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     });
     let decided = cluster.decided();
     assert_eq!(decided.len() as i64, count);
+
     cluster.is_unreachable.store(true, Ordering::Relaxed);
     for _ in 0..100 {
         cluster.settle();
         cluster.clock.advance(5_000);
     }
-    assert_eq!((cluster.decided(), cluster.open_producers("orders")), (decided, hanging.clone()));
+    assert_eq!(cluster.decided(), decided);
+    assert_eq!(cluster.open_producers("orders"), hanging);
 
     cluster.is_unreachable.store(false, Ordering::Relaxed);
     cluster.settle();
     assert_rows(&cluster.described(), &broker_response(&case, "transactions.json"), &case.name);
+
     // Only the transactions that their clients never ended are still open.
     let map = case.map().expect("a map");
     let ongoing = map.iter().filter(|entry| entry.state == "Ongoing");
@@ -387,7 +432,8 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     });
     let ongoing: BTreeSet<_> = ongoing.collect();
     assert_eq!(cluster.open_producers("orders"), ongoing);
-    assert!(hanging.is_superset(&ongoing) && hanging.len() > ongoing.len() + 10, "{hanging:?}");
+    assert!(hanging.is_superset(&ongoing), "{hanging:?}");
+    assert!(hanging.len() > ongoing.len() + 10, "{hanging:?}");
 }
 
 #[test]
@@ -396,10 +442,12 @@ fn two_phase_transactions_stay_open_until_their_clients_end_them() {
     let cluster = check_idle(&case);
     let ongoing = cluster.ids(&["Ongoing"]);
     assert_eq!(ongoing.len(), 5);
+
     cluster.clock.advance(2 * i64::from(i32::MAX));
     cluster.coordinator.run_maintenance();
     cluster.settle();
     assert_eq!(cluster.ids(&["Ongoing"]), ongoing);
+
     for id in &ongoing {
         let id = id.as_bytes();
         let producer = cluster.coordinator.describe("", id).expect("an open transaction").producer();
@@ -409,6 +457,7 @@ fn two_phase_transactions_stay_open_until_their_clients_end_them() {
         cluster.settle();
         assert!(answer.answer().is_some_and(|answer| answer.is_ok()));
     }
+
     assert_eq!(cluster.ids(&["CompleteCommit"]), ongoing);
     assert!(cluster.open_producers("orders").is_empty());
 }

@@ -11,7 +11,41 @@ use redrive_tests::workload::{check_producers, found};
 
 use super::child::Announced;
 
+/// One line of the child's report about a partition.
+enum Event<'a> {
+    /// The child is about to append this batch.
+    Announced(Announced),
+    /// An append has returned. Its batches start at consecutive offsets.
+    Appended { first_offset: i64, ids: &'a [i64] },
+    /// A ticket has promised that the records below `end` survive.
+    Promised { end: i64 },
+    /// The child is about to raise the log start offset.
+    Deleting { start: i64 },
+    /// The child is about to truncate the log.
+    Truncating { at: i64 },
+    /// That truncation has returned.
+    Truncated { at: i64 },
+}
+
+impl<'a> Event<'a> {
+    fn parse(partition: usize, word: &str, numbers: &'a [i64]) -> Self {
+        match (word, numbers) {
+            ("will", &[id, producer_id, sequence]) => {
+                Self::Announced(Announced { partition, id, producer_id, sequence })
+            }
+            ("did", [_bytes, first_offset, ids @ ..]) => Self::Appended { first_offset: *first_offset, ids },
+            ("done", &[end]) => Self::Promised { end },
+            ("deletes", &[start]) => Self::Deleting { start },
+            ("truncating", &[at]) => Self::Truncating { at },
+            ("truncated", &[at]) => Self::Truncated { at },
+            _ => panic!("unknown event: {word} {numbers:?}"),
+        }
+    }
+}
+
 /// The reported events of one partition. Several threads append, so they report in any order.
+///
+/// A batch is first in flight, then placed once its offset is known, and finally added to the model in offset order.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     pub(crate) model: Partition,
@@ -22,30 +56,30 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Applies a line of the child, which consists of `word`, `partition` and `numbers`.
     pub(crate) fn record(&mut self, partition: usize, word: &str, numbers: &[i64]) -> Result<(), Violation> {
-        match (word, numbers) {
-            ("will", &[id, producer_id, sequence]) => {
-                let spec = Announced { partition, id, producer_id, sequence }.spec();
-                assert!(self.in_flight.insert(id, spec).is_none());
+        match Event::parse(partition, word, numbers) {
+            Event::Announced(batch) => {
+                let earlier = self.in_flight.insert(batch.id, batch.spec());
+                assert!(earlier.is_none(), "{batch:?} was announced twice");
             }
-            ("did", [_, first_offset, ids @ ..]) => {
-                for (id, offset) in ids.iter().zip(*first_offset..) {
+            Event::Appended { first_offset, ids } => {
+                for (id, offset) in ids.iter().zip(first_offset..) {
                     let spec = self.in_flight.remove(id).expect("announced");
                     self.place(offset, spec)?;
                 }
             }
-            ("done", &[end]) => self.model.promised = self.model.promised.max(end),
-            ("deletes", &[start]) => self.model.raise_start(start),
-            // No append runs during a truncation.
-            ("truncating", &[at]) => {
+            Event::Promised { end } => self.model.promised = self.model.promised.max(end),
+            Event::Deleting { start } => self.model.raise_start(start),
+            Event::Truncating { at } => {
+                // No append runs during a truncation, so every earlier batch is placed, and no gap is allowed.
                 self.append_placed(0)?;
                 self.model.pending = Pending::Truncate(at);
             }
-            ("truncated", &[at]) => {
+            Event::Truncated { at } => {
                 self.model.truncate(at);
                 self.model.pending = Pending::Nothing;
             }
-            _ => panic!("{word} {numbers:?}"),
         }
         Ok(())
     }
@@ -70,6 +104,7 @@ impl History {
             if base_offset > end.max(log_start) {
                 return violated(Invariant::NoGap, format!("{base_offset} follows {end}"));
             }
+
             self.model.append(Batch::new(BatchSpec { base_offset, ..spec }));
         }
         Ok(())
@@ -78,15 +113,20 @@ impl History {
     /// Checks a log against the events, then adopts its content. The batches that stay in flight were not written.
     pub(crate) fn check(&mut self, log: &Log) -> Result<(), Violation> {
         let found = found(log)?;
+
+        // The kill may have come between an append and its report. A batch's timestamp gives its id.
         for bytes in &found.batches {
             let frame = BatchFrame::new(bytes).expect("a batch that was read");
-            if let Some(spec) = self.in_flight.remove(&(frame.base_timestamp() - NOW)) {
+            let id = frame.base_timestamp() - NOW;
+            if let Some(spec) = self.in_flight.remove(&id) {
                 self.place(frame.base_offset().0, spec)?;
             }
         }
+
         self.append_placed(found.first_segment)?;
         // Retention may also have deleted the last batch in flight.
         self.model.end = self.model.end.max(found.first_segment.min(self.model.deleted));
+
         self.model.check(&found, Survival::All)?;
         check_producers(log, &self.model)
     }
