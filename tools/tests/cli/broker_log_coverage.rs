@@ -326,7 +326,11 @@ fn no_range_from_an_election_to_just_before_the_end_of_a_load_contradicts_the_wh
     ends.push(lines.len());
 
     let mut ranges = 0;
-    for start in positions(&["Scheduling loading", "Elected as the txn coordinator for partition 1"]) {
+    for start in positions(&[
+        "to local leaders",
+        "Scheduling loading",
+        "Elected as the txn coordinator for partition 1",
+    ]) {
         for &end in ends.iter().filter(|&&end| end > start).take(scaled(2, 20)) {
             assert_agrees(&lines[start..end], Excerpt::Range, &whole, &format!("lines {start}..{end}"));
             ranges += 1;
@@ -374,6 +378,40 @@ fn a_tail_that_begins_among_the_elections_does_not_pass() {
 #[test]
 fn a_rotated_log_that_begins_well_before_its_elections_passes_without_a_startup() {
     profile(&[&recorded("failover")[76..]]).expect(0);
+}
+
+#[test]
+fn a_quiet_brokers_log_that_begins_with_its_leader_change_passes() {
+    let lines = recorded("failover");
+    profile(&[&lines[92..130]]).expect(0);
+
+    // By default, that first line goes to state-change.log, and server.log begins with this one.
+    for (case, time, broker, exit_code) in [
+        ("before the elections", "08:11:42,781", 1, 0),
+        ("perhaps after the first election", "08:11:42,958", 1, 1),
+        ("on another broker", "08:11:42,781", 2, 1),
+    ] {
+        let change = format!(
+            "2027-01-02T{time} INFO [ReplicaFetcherManager on broker {broker}] Removed fetcher for partitions \
+             Set(__consumer_offsets-1, __transaction_state-1)"
+        );
+        let log = [&[change], &lines[93..130]].concat();
+        assert_eq!(profile(&[&log]).code, Some(exit_code), "{case}");
+    }
+}
+
+#[test]
+fn a_log_that_begins_with_the_elections_for_transactions_passes_only_for_that_coordinator() {
+    let lines = recorded("failover");
+    // The group coordinator is loading all this time, without a line.
+    let tail = &lines[96..109];
+    assert_no_pass(profile(&[tail]), "--coordinator");
+    profile_with(&[tail], &["--coordinator=transaction"]).expect(0);
+    assert_no_pass(profile_with(&[&tail[1..]], &["--coordinator=transaction"]), "lacks the elections");
+
+    // A crash then ends that load, also without a line.
+    let restart: Vec<_> = lines[..9].iter().map(|line| line.replace("T08:", "T09:")).collect();
+    assert_no_pass(profile(&[tail, &restart]), "--coordinator");
 }
 
 #[test]

@@ -212,6 +212,13 @@ fn a_log_that_begins_with_an_election_passes_once_a_later_load_shows_an_empty_qu
 }
 
 #[test]
+fn a_log_of_kafka_3_that_begins_with_an_election_passes_once_that_load_has_finished() {
+    let end = "3 Finished loading offsets and group metadata from @ in 1000 milliseconds.";
+    run_excerpt(&[(1, OLD_SCHEDULED)], "--max-window=30s").expect(1);
+    run_excerpt(&[(1, OLD_SCHEDULED), (2, end)], "--max-window=30s").expect(0);
+}
+
+#[test]
 fn an_election_of_kafka_3_shows_a_partition_that_a_filter_has_removed() {
     let end = "3 Finished loading offsets and group metadata from @ in 1000 milliseconds.";
     for (partition, exit_code) in [(7, 0), (8, 1)] {

@@ -18,9 +18,9 @@ const SAME_START_MS: u64 = 1000;
 /// A shorter time between two files is not worth mentioning.
 const BETWEEN_FILES_SECONDS_MIN: f64 = 10.0;
 
-const LACKS_START: &str = "A load may have begun before the log's first line; pass it from the broker's startup, or add \
-                           the earlier file.";
-const LACKS_OTHER_COORDINATOR: &str = "The broker log shows that the other coordinator ran, but lacks its loads; pass it \
+const LACKS_START: &str = "A load may have begun before the log's first line; pass it from the broker's startup, or from \
+                           an earlier time.";
+const LACKS_OTHER_COORDINATOR: &str = "The broker log may lack loads of the other coordinator; pass it \
                                        unfiltered from the broker's startup, or select one with --coordinator.";
 const LACKS_FINISHED_WINDOW: &str = "Every window was interrupted; add a log in which the loads finish, such as that of \
                                      the broker that took over.";
@@ -96,7 +96,7 @@ pub(super) fn missing_parts(coverage: &LogCoverage) -> Vec<String> {
             Gap::FinishedWindows => sentences.push(LACKS_FINISHED_WINDOW.to_owned()),
             Gap::Brokers => sentences.push(format!(
                 "The broker log has no startup or load of this coordinator on {}; pass each broker's log from its \
-                 startup, or leave that broker out.",
+                 startup, or profile each one separately.",
                 broker_names(&coverage.uncovered)
             )),
             Gap::Ends | Gap::UnparsedLines => {}

@@ -14,6 +14,7 @@ use serde::Serialize;
 use super::loads::{Load, Outcome};
 use super::time::Period;
 use super::windows::Window;
+use crate::input::coordinator::Coordinator;
 use crate::output::text::utc;
 
 /// Elections that follow each other within this time are one burst. Kafka 4 queues the group coordinator's loads from
@@ -55,7 +56,8 @@ pub(crate) struct LogCoverage {
     /// The other brokers that have written a line.
     #[serde(skip)]
     pub(crate) uncovered: BTreeSet<i32>,
-    /// Whether this coordinator was visibly at work on one of the `uncovered` brokers.
+    /// Whether this coordinator was visibly at work on one of the `uncovered` brokers, or that broker's log was cut
+    /// where its elections would be.
     #[serde(skip)]
     has_uncovered_activity: bool,
     pub(crate) gaps: BTreeSet<Gap>,
@@ -88,14 +90,19 @@ pub(crate) struct CoveredBroker {
 
 /// What the logs have of one coordinator on one broker.
 pub(super) struct BrokerEvidence<'a> {
+    pub(super) coordinator: Coordinator,
     pub(super) broker: Option<i32>,
     /// The period of the broker's lines in each file.
     pub(super) files: Vec<Period>,
     pub(super) loads: &'a [Load],
     /// The time and the partition of each unload.
     pub(super) unloads: &'a [(i64, i32)],
-    /// The time of each election, in order.
-    pub(super) elections_ms: &'a [i64],
+    /// The times of the elections of both coordinators.
+    pub(super) elections_ms: &'a BTreeSet<i64>,
+    /// When the broker first began to apply a change of leaders.
+    pub(super) leader_change_ms: Option<i64>,
+    /// Whether the loads of one [burst](BURST_PAUSE_MS) can run in another order than their elections.
+    pub(super) may_reorder_loads: bool,
     /// Whether Kafka 3.x has announced an election for a partition that has no line about a load.
     pub(super) has_election_without_load: bool,
     /// The time of the coordinator's first startup.
@@ -115,6 +122,13 @@ impl BrokerEvidence<'_> {
 
     /// The time of the last election of the burst in which the log begins, if it begins in one.
     fn opening_burst_end_ms(&self) -> Option<i64> {
+        // A quiet broker's file begins just before its elections, but has the change of leaders that caused them.
+        // Lines with equal times may be in any order.
+        let first_election_ms = *self.elections_ms.first()?;
+        if self.leader_change_ms.is_some_and(|ms| ms < first_election_ms) {
+            return None;
+        }
+
         let first_line_ms = self.lines()?.start_ms;
         let mut end_ms = None;
         for &election_ms in self.elections_ms {
@@ -129,9 +143,12 @@ impl BrokerEvidence<'_> {
     }
 
     /// The time from which the logs would show any load: the startup, or the election of a load that has finished. A
-    /// load of the opening burst does not count, because it may have overtaken one whose election was cut off.
+    /// load of the opening burst does not count if it may have overtaken one whose election was cut off.
     fn proven_from_ms(&self) -> Option<i64> {
-        let earliest_ms = self.opening_burst_end_ms().map_or(i64::MIN, |ms| ms + BURST_PAUSE_MS);
+        let earliest_ms = match self.opening_burst_end_ms() {
+            Some(ms) if self.may_reorder_loads => ms + BURST_PAUSE_MS,
+            _ => i64::MIN,
+        };
         let finished = self.loads.iter().filter(|load| load.outcome.has_run_to_end());
         let elections_ms = finished.filter_map(|load| Some(load.start?.ms));
         elections_ms.filter(|ms| *ms >= earliest_ms).chain(self.startup_ms).min()
@@ -195,6 +212,9 @@ impl LogCoverage {
             self.uncovered.extend(evidence.broker);
             self.has_uncovered_activity |=
                 evidence.has_any_startup || evidence.has_resignation || !evidence.unloads.is_empty();
+            // Kafka elects the group coordinator first, so a cut in a burst can remove all of its elections.
+            self.has_uncovered_activity |=
+                evidence.coordinator == Coordinator::Group && evidence.opening_burst_end_ms().is_some();
             return;
         }
 
@@ -232,7 +252,9 @@ impl LogCoverage {
 
     /// Records that this coordinator's verdict must also answer for the `other` one, if the logs have no load of that.
     pub(crate) fn answer_for(&mut self, other: &Self) {
-        let is_visibly_missing = other.has_uncovered_activity || other.gaps.contains(&Gap::Elections);
+        let is_visibly_missing = other.has_uncovered_activity
+            || other.gaps.contains(&Gap::Elections)
+            || other.gaps.contains(&Gap::Start);
         if self.has_loads() && !other.has_loads() && is_visibly_missing {
             self.gaps.insert(Gap::OtherCoordinator);
         }

@@ -32,6 +32,7 @@ const MESSAGE_STARTS: [&str; 6] = [
 /// Logging prefixes that only a broker has, besides those of its coordinators.
 const BROKER_PREFIXES: [&str; 4] =
     ["[Broker id=", "[BrokerServer id=", "[BrokerLifecycleManager id=", "[KafkaServer id="];
+const FETCHER_PREFIX: &str = "[ReplicaFetcherManager on broker ";
 
 /// What a line says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub(super) enum Message {
     ProcessStart,
     /// The end of a shutdown. After an error, the coordinators may not have logged theirs.
     ProcessEnd,
+    /// A broker begins to apply a change of leaders. The same thread then logs all elections of that change.
+    LeaderChange,
     Cleaner(CleanerEvent),
     Incident(Incident),
     /// A coordinator drops a partition, which proves that it was elected for it.
@@ -142,6 +145,9 @@ impl Entries {
         }
         if text.contains("] shut down completed") {
             keep(Message::ProcessEnd);
+        }
+        if is_leader_change(text) {
+            keep(Message::LeaderChange);
         }
         if let Some(event) = CleanerEvent::parse(text) {
             keep(Message::Cleaner(event));
@@ -262,6 +268,12 @@ impl Entries {
     }
 }
 
+/// By default, Kafka writes the first of these messages to `state-change.log`, and the second to `server.log`.
+fn is_leader_change(text: &str) -> bool {
+    text.contains(" partition(s) to local leaders")
+        || events::says(text, FETCHER_PREFIX, "Removed fetcher for partitions")
+}
+
 fn unloaded_partition(of: Coordinator, text: &str) -> Option<i32> {
     let (_, rest) =
         text.split_once(of.choose("Unloaded transaction metadata", "Started unloading metadata"))?;
@@ -306,7 +318,7 @@ fn was_clock_set_back(entries: &[LogEntry]) -> bool {
     ends.iter().any(|(load, end)| elections.get(load).is_some_and(|election| end < election))
 }
 
-/// The node id in a logging prefix of a coordinator, or in any other of the form `[BrokerServer id=1]`.
+/// The node id in a logging prefix of a coordinator or the fetcher manager, or in any other of the form `[BrokerServer id=1]`.
 fn source_node(text: &str) -> Option<i32> {
     let of_any_class = || {
         let (before, after) = text.split_once(" id=")?;
@@ -314,7 +326,10 @@ fn source_node(text: &str) -> Option<i32> {
         let (id, _) = after.split_once([']', ' '])?;
         id.parse().ok().filter(|_| class.bytes().all(|byte| byte.is_ascii_alphabetic()))
     };
-    events::broker(text).or_else(|| group_events::broker(text)).or_else(of_any_class)
+    events::broker(text)
+        .or_else(|| group_events::broker(text))
+        .or_else(|| events::node_id(text, &[FETCHER_PREFIX]))
+        .or_else(of_any_class)
 }
 
 fn is_from_broker(text: &str) -> bool {

@@ -76,6 +76,10 @@ struct NodeLog {
     startup_ms: [Option<i64>; 2],
     /// The time and the partition of each coordinator's unloads.
     unloads: [Vec<(i64, i32)>; 2],
+    /// The times of the elections of both coordinators.
+    elections_ms: BTreeSet<i64>,
+    /// The time of the first [`Message::LeaderChange`].
+    leader_change_ms: Option<i64>,
     /// The partitions of each [`Message::GroupElection`].
     group_elections: BTreeSet<i32>,
     /// The period of the node's lines in each file.
@@ -226,6 +230,7 @@ impl Reader {
         match message {
             Message::ProcessStart => self.add_to_both(node, stamp.order, restart)?,
             Message::ProcessEnd => log.exit = log.exit.max(stamp.order),
+            Message::LeaderChange => log.leader_change_ms = log.leader_change_ms.into_iter().chain(ms).min(),
             Message::Unloaded { of, partition } => {
                 log.unloads[of as usize].extend(ms.map(|ms| (ms, partition)))
             }
@@ -239,6 +244,9 @@ impl Reader {
             Message::Coordinator { of, event } => {
                 log.is_broker = true;
                 log.last_event = log.last_event.max(stamp.order);
+                if event.elected_partition().is_some() {
+                    log.elections_ms.extend(stamp.order.map(|time| time.ms));
+                }
                 if event != Event::Restarted {
                     return self.add(node, of, stamp.order, (stamp.time, event));
                 }
@@ -338,7 +346,6 @@ impl BrokerLog {
             wanted.filter_map(|(order, _)| order.map(|time| time.ms))
         };
         let restarts_ms: Vec<_> = times_ms(|event| *event == Event::Restarted).collect();
-        let elections_ms: Vec<_> = times_ms(|event| event.elected_partition().is_some()).collect();
         let interruption_ms = times_ms(|event| {
             matches!(event, Event::Restarted | Event::ShuttingDown | Event::Resigned { .. })
         })
@@ -346,7 +353,8 @@ impl BrokerLog {
 
         let mut events: Vec<_> = ordered.into_iter().map(|(_, event)| event).collect();
         ties::restore_order(&mut events);
-        self.loader = last_group_loader(&events).or(self.loader);
+        let loader = last_group_loader(&events);
+        self.loader = loader.or(self.loader);
         self.early_answers.extend(early_answers::find(broker, &events));
         let loads = match of {
             Coordinator::Transaction => loads(&events),
@@ -356,11 +364,14 @@ impl BrokerLog {
         let scheduled: BTreeSet<_> =
             events.iter().filter_map(|(_, event)| event.elected_partition()).collect();
         self.coverage.add(&BrokerEvidence {
+            coordinator: of,
             broker,
             files: node.files.clone(),
             loads: &loads,
             unloads: &node.unloads[of as usize],
-            elections_ms: &elections_ms,
+            elections_ms: &node.elections_ms,
+            leader_change_ms: node.leader_change_ms,
+            may_reorder_loads: loader == Some(Loader::Group4),
             has_election_without_load: of == Coordinator::Group
                 && !node.group_elections.is_subset(&scheduled),
             startup_ms: node.startup_ms[of as usize],
