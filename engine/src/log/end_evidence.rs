@@ -67,6 +67,17 @@ impl Log {
         Ok(path)
     }
 
+    /// Prepares a roll at `base_offset`. After a truncation inside a batch, the active segment ends below the log end
+    /// offset, and the roll leaves a gap between two segments.
+    pub(super) fn explain_truncated_gap(&self, writer: &Writer, base_offset: Offset) -> Result<(), Error> {
+        let gap = self.core.truncated_gap.lock().clone();
+        let has_owner = self.core.owner.lock().is_some();
+        if has_owner && !gap.is_empty() && gap.end == base_offset {
+            self.explain_gaps_below(writer, base_offset)?;
+        }
+        Ok(())
+    }
+
     /// The recovery point and the high watermark for the checkpoint files. Neither claims a truncated record.
     pub(crate) fn offsets_to_checkpoint(&self) -> (Offset, Offset) {
         // Read the gap first. Otherwise a truncation could finish in between, and its gap would miss the old offsets.

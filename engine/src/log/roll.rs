@@ -72,6 +72,7 @@ impl Log {
     /// Starts a segment at `base_offset`. After a transient error, the log continues in the old segment.
     pub(super) fn roll_at(&self, writer: &mut Writer, base_offset: Offset, now_ms: i64) -> Result<(), Error> {
         self.finish_snapshot_writes()?;
+        self.explain_truncated_gap(writer, base_offset)?;
         let newest_snapshot = writer.newest_snapshot;
         let rolled = self.start_segment(writer, base_offset, now_ms);
         if let Some(active) = &writer.active
@@ -93,6 +94,8 @@ impl Log {
         let mut segments = self.core.view.load().segments.clone();
         let config = writer.active().config().clone();
         let mut defers_snapshot = false;
+        // After a truncation inside a batch, the snapshot would look like a loss until the new segment is durable.
+        let follows_truncated_gap = self.snapshot_offset(base_offset) < base_offset;
         let active = writer.active();
         if active.base_offset() == base_offset {
             // The active segment is empty. It is rolled only because its indexes have no capacity, so replace it.
@@ -111,10 +114,11 @@ impl Log {
             // requires a log that writes checkpoints, and a snapshot that could be rebuilt after a crash.
             let writes_checkpoints = matches!(writer.recovery_checkpoint, CheckpointFile::At(_));
             defers_snapshot = writes_checkpoints
+                && !follows_truncated_gap
                 && writer.producers.is_large()
                 && writer.producers.is_snapshot_due(writer.newest_snapshot)
                 && can_rebuild_snapshot(sealed.base_offset(), self.log_start_offset());
-            if !defers_snapshot {
+            if !defers_snapshot && !follows_truncated_gap {
                 writer.take_snapshot(&*self.core.storage)?;
             }
         }
@@ -132,7 +136,13 @@ impl Log {
         self.core.storage.require_sync();
         self.publish(writer, segments);
         self.core.schedule_flush();
-        self.journal_segments()
+        self.journal_segments()?;
+
+        if follows_truncated_gap {
+            self.sync_directory_if_required()?;
+            writer.take_snapshot(&*self.core.storage)?;
+        }
+        Ok(())
     }
 
     /// Syncs as much of a segment that was just sealed as must be durable before a segment starts at `next_base`.

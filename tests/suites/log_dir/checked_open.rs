@@ -13,7 +13,7 @@ use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range};
 use redrive_tests::scale::scaled;
 use tempfile::TempDir;
 
-use super::support::{LOG_DIR, config, create, open, partition};
+use super::support::{CLEAN, LOG_DIR, config, create, open, partition};
 use crate::support::open_options;
 
 const NO_BROKER_EPOCH: i64 = -1;
@@ -283,4 +283,168 @@ fn a_segment_that_is_lost_after_a_truncation_and_a_crash_is_still_refused() {
     remove_segment(&*storage, path, 40);
 
     assert_refused(&open_checked(&storage, path), 40..50);
+}
+
+#[track_caller]
+fn assert_opens_with_end(path: &Path, end: i64) {
+    let manager = open_checked(&file_system(), path);
+    assert!(manager.failed().is_empty(), "{:?}", manager.failed());
+    assert_eq!(manager.log(&partition(0)).unwrap().log_end_offset(), Offset(end));
+}
+
+/// A closed directory with the log of [`write_log`], after `change`.
+fn changed_log(change: impl FnOnce(&Log)) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    write_log(&file_system(), dir.path());
+    let manager = open_checked(&file_system(), dir.path());
+    change(&manager.log(&partition(0)).unwrap());
+    manager.close(NO_BROKER_EPOCH).unwrap();
+    dir
+}
+
+fn append_batch(log: &Log) {
+    let next_epoch = 8;
+    lead_at(log, &range(0, RECORDS_PER_BATCH - 1), next_epoch, NOW).unwrap().unwrap();
+}
+
+/// A closed directory in which a segment lacks its `.log` file, but has the `.deleted` files of an older version.
+fn without_replaced_log_file(base_offset: i64) -> TempDir {
+    let dir = changed_log(|_| {});
+    let segment = dir.path().join("t-0").join(log_name(base_offset));
+    for extension in ["log", "index", "timeindex"] {
+        let old_version = segment.with_extension(format!("{extension}.deleted"));
+        std::fs::copy(segment.with_extension(extension), old_version).unwrap();
+    }
+    std::fs::remove_file(segment).unwrap();
+    dir
+}
+
+#[test]
+fn a_lost_compacted_segment_is_refused_again_after_an_exit_without_a_close() {
+    let compact_only = |name: &_| {
+        let mut config = config(name);
+        config.cleanup_policy.compact = true;
+        config.cleanup_policy.delete = false;
+        config
+    };
+    let options = open_options(1, NOW, &compact_only);
+
+    for base_offset in [0, 20] {
+        let dir = without_replaced_log_file(base_offset);
+        let check = |log: &PartitionDir| LogDir::open(file_system(), dir.path())?.check_complete(log);
+
+        for _ in 0..2 {
+            let (manager, _) = LogManager::open_checked(file_system(), dir.path(), &options, &check).unwrap();
+            assert_refused(&manager, base_offset..base_offset + 20);
+        }
+    }
+}
+
+#[test]
+fn a_kill_while_retention_renames_a_compacted_segment_is_no_loss() {
+    let dir = without_replaced_log_file(0);
+    std::fs::remove_file(dir.path().join(CLEAN)).unwrap();
+
+    assert_opens_with_end(dir.path(), 80);
+}
+
+#[test]
+fn files_that_a_truncation_has_left_hide_no_lost_middle_segment() {
+    for rolls_past_them in [false, true] {
+        let dir = changed_log(|log| {
+            log.truncate_to(Offset(50), NOW).unwrap();
+            if rolls_past_them {
+                append_batch(log);
+                append_batch(log);
+                log.roll(NOW).unwrap();
+            }
+        });
+        assert!(dir.path().join("t-0").join(log_name(60) + ".deleted").exists());
+
+        remove_segment(&FileSystem, dir.path(), 20);
+
+        assert_refused(&open_checked(&file_system(), dir.path()), 20..40);
+    }
+}
+
+#[test]
+fn a_high_watermark_from_before_a_truncation_and_a_kill_is_no_loss() {
+    // Version 0.7.0 lowered the stored high watermark only at the next checkpoint.
+    let dir = changed_log(|log| assert!(log.truncate_to(Offset(50), NOW).unwrap()));
+    std::fs::write(dir.path().join("replication-offset-checkpoint"), "0\n1\nt 0 80\n").unwrap();
+    std::fs::remove_file(dir.path().join(CLEAN)).unwrap();
+
+    assert_opens_with_end(dir.path(), 50);
+}
+
+#[test]
+fn a_high_watermark_without_a_recovery_point_shows_a_loss_at_every_open() {
+    let dir = changed_log(|_| {});
+    std::fs::write(dir.path().join("replication-offset-checkpoint"), "0\n1\nt 0 100\n").unwrap();
+    std::fs::remove_file(dir.path().join("recovery-point-offset-checkpoint")).unwrap();
+
+    for _ in 0..2 {
+        assert_refused(&open_checked(&file_system(), dir.path()), 80..100);
+    }
+}
+
+#[test]
+fn a_roll_after_a_truncation_inside_a_batch_marks_its_gap_as_no_loss() {
+    let dir = changed_log(|log| {
+        log.truncate_to(Offset(35), NOW).unwrap();
+        log.roll(NOW).unwrap();
+        append_batch(log);
+    });
+    std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
+
+    // The first open removes the `.deleted` files.
+    for _ in 0..2 {
+        assert_opens_with_end(dir.path(), 45);
+    }
+
+    // Version 0.7.0 wrote no marker, so its user must create one.
+    let marker = dir.path().join("t-0/redrive-compacting-35");
+    std::fs::remove_file(&marker).unwrap();
+    assert_refused(&open_checked(&file_system(), dir.path()), 30..35);
+    std::fs::write(marker, "").unwrap();
+    assert_opens_with_end(dir.path(), 45);
+}
+
+#[test]
+fn a_log_passes_the_check_after_a_failure_at_any_operation_of_a_roll_after_a_truncation_inside_a_batch() {
+    sweep_truncation(30, |log| {
+        log.truncate_to(Offset(35), NOW)?;
+        log.roll(NOW).map(drop)
+    });
+}
+
+#[test]
+fn an_accepted_gap_hides_no_later_loss_above_it() {
+    let dir = changed_log(|log| {
+        log.roll(NOW).unwrap();
+        append_batch(log);
+    });
+    remove_segment(&FileSystem, dir.path(), 20);
+    let options = Store::options().durability(Durability::PageCache);
+    options.accept_data_loss().open(&dir).unwrap().close().unwrap();
+
+    remove_segment(&FileSystem, dir.path(), 60);
+
+    let found = LogDir::open(file_system(), dir.path()).unwrap();
+    let log = found.partitions().iter().find(|log| log.topic_partition == partition(0)).unwrap();
+    let lost = found.missing_records(log).unwrap().map(|missing| missing.offsets);
+    assert_eq!(lost, Some(Offset(60)..Offset(80)));
+}
+
+#[test]
+fn a_refused_log_opens_once_its_segment_is_restored() {
+    let dir = without_middle_segment();
+    assert_refused(&open_checked(&file_system(), dir.path()), 20..40);
+
+    let replica = changed_log(|_| {});
+    let segment = Path::new("t-0").join(log_name(20));
+    std::fs::copy(replica.path().join(&segment), dir.path().join(&segment)).unwrap();
+
+    let manager = open_checked(&file_system(), dir.path());
+    assert_eq!(bounds(&manager.log(&partition(0)).unwrap()).len(), 8);
 }

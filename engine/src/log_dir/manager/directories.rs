@@ -68,7 +68,15 @@ impl LogDir {
             return Ok(());
         }
 
-        raise_marker(&**self.storage(), &partition.path, sealed.end)?;
+        // The marker also hides any later loss below it, so it goes no higher than it must.
+        let gap_end = match self.last_gap_end(&log) {
+            Ok(Some(gap_end)) => gap_end,
+            Ok(None) => return Ok(()),
+            Err(error @ Error::Io { .. }) => return Err(error),
+            // A gap may follow a corrupt segment.
+            Err(_) => sealed.end,
+        };
+        raise_marker(&**self.storage(), &partition.path, gap_end)?;
         self.storage().sync_directory(&partition.path).map_err(Error::sync(&partition.path))
     }
 }

@@ -30,7 +30,7 @@ use crate::log_dir::files::layout::{
 };
 use crate::log_dir::files::{PartitionMetadata, Uuid};
 use crate::log_dir::view::{
-    LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink, with_locked_view,
+    LockedView, LogDir, Notice, NoticeKind, PartitionDir, lock_root, refuse_symlink, with_locked_view,
 };
 use crate::log_dir::{AcknowledgedEnds, JournalRecovery};
 use crate::machine::fork::Process;
@@ -327,8 +327,9 @@ impl LogManager {
         let results = open_all(found.partitions(), options, |partition| {
             let PartitionDir { topic_partition: name, path } = partition;
             refuse_symlink(&**storage, path)?;
-            with_locked_view(&locked, || check(partition))?;
             let config = (options.config)(name);
+            let view = LockedView { dir: Arc::clone(&locked), has_retention: config.cleanup_policy.delete };
+            with_locked_view(view, || check(partition))?;
             let opener = opener.keeping(acknowledged.get(name).copied());
             Log::open_as(opener, Arc::clone(storage), path, name.clone(), config, &state_of(name))
         });

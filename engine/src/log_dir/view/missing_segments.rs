@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::log_dir::{Lengths, LogDir, PartitionDir};
-use super::own_lock::locked_view;
+use super::own_lock::{LockedView, locked_view};
 use super::segments::{end_of, is_contiguous};
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, MissingRecords};
@@ -68,7 +68,8 @@ impl LogDir {
     pub fn all_missing_records(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
         if let Some(locked) = locked_view(partition) {
             // The files cannot change under the manager's lock, so they need no second check.
-            return locked.find_missing(partition);
+            let evidence = Evidence::read(&locked.dir, partition, &locked.dir.list_names(&partition.path)?);
+            return locked.dir.check_against(&Evidence { opening: Some(&locked), ..evidence });
         }
 
         let mut found = self.find_missing(partition);
@@ -141,6 +142,17 @@ impl LogDir {
     ) -> Result<Option<MissingRecords>, Error> {
         let evidence = Evidence::read(self, partition, &self.list_names(&partition.path)?);
         self.check_against(&Evidence { compacting_below: Offset(i64::MAX), ..evidence }).map(most_certain)
+    }
+
+    /// The base offset of the last segment that follows an offset gap or a torn segment.
+    pub(crate) fn last_gap_end(&self, log: &LogListing) -> Result<Option<Offset>, Error> {
+        let ends = SegmentEnds::new(self, log, &[]);
+        for (number, segment) in log.segments.iter().enumerate().skip(1).rev() {
+            if ends.before(number)?.is_none_or(|end| end < segment.base_offset) {
+                return Ok(Some(segment.base_offset));
+            }
+        }
+        Ok(None)
     }
 
     fn find_missing(&self, partition: &PartitionDir) -> Result<Vec<MissingRecords>, Error> {
@@ -217,6 +229,8 @@ struct Evidence<'a> {
     epochs: Vec<LeaderEpochEntry>,
     /// The end of a compaction pass that has not reached the cleaner checkpoint, or 0.
     compacting_below: Offset,
+    /// The manager's view, if this is the check before it opens the partition.
+    opening: Option<&'a LockedView>,
 }
 
 impl<'a> Evidence<'a> {
@@ -225,7 +239,7 @@ impl<'a> Evidence<'a> {
             entries.iter().filter_map(|entry| SegmentFileName::parse(entry.name.to_str()?)).collect();
         files.cold_sort_by_key(|name| (name.offset, name.kind));
         let compacting_below = compacting_below(entries).unwrap_or_default();
-        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below }
+        Self { dir, partition, files, epochs: dir.leader_epochs(partition), compacting_below, opening: None }
     }
 
     /// Looks for each kind of loss. `end` is the log end offset, or `None` to leave the end of the log unchecked.
@@ -281,7 +295,13 @@ impl<'a> Evidence<'a> {
     /// Whether the checkpointed high watermark describes the log as it is now. A running follower's checkpoint stays
     /// too high for several seconds after a truncation.
     fn is_high_watermark_current(&self, log: &LogListing, end: Offset) -> bool {
-        if !self.dir.is_held() {
+        // A crash can preserve such a checkpoint, and a power failure can take records that were never flushed. Neither
+        // may keep a log from opening. A loss after a clean shutdown still shows once a refused open has removed the
+        // shutdown marker, because the recovery point is then the old log end offset.
+        let relies_on_recovery_point = self.opening.is_some()
+            && !log.recovery.clean_shutdown
+            && self.dir.recovery_points.get(&log.topic_partition).is_some();
+        if !self.dir.is_held() && !relies_on_recovery_point {
             return true;
         }
 
@@ -313,15 +333,15 @@ impl<'a> Evidence<'a> {
     fn orphan_index(&self, ends: &SegmentEnds<'_>) -> Result<Option<MissingRecords>, Error> {
         let log = ends.log;
         // A `.log` file counts even if it is named `.deleted` or `.swap`, because a segment's files are renamed one at
-        // a time, and the index may still have its old name. But if a closed log has an index under both names, the
-        // `.deleted` files are an older version of the segment, which compaction has replaced.
+        // a time, and the index may still have its old name. But if no deletion was under way, and an index has both
+        // names, the `.deleted` files are an older version of the segment, which compaction has replaced.
         let is_replaced = |log_file: &SegmentFileName| {
             let old_index = SegmentFileName { kind: SegmentFileKind::TimeIndex, ..*log_file };
             let new_index = SegmentFileName { state: SegmentFileState::Live, ..old_index };
             log_file.state == SegmentFileState::Deleted
-                && log.recovery.clean_shutdown
                 && self.files.contains(&old_index)
                 && self.files.contains(&new_index)
+                && !self.may_be_half_deleted(log, log_file.offset)
         };
         let log_files =
             self.files.iter().filter(|name| name.kind == SegmentFileKind::Log && !is_replaced(name));
@@ -344,6 +364,31 @@ impl<'a> Evidence<'a> {
             }
         }
         Ok(None)
+    }
+
+    /// Whether a crash may have interrupted the deletion of the segment at `base_offset`. The `.log` file is renamed
+    /// first, over that of an older version, which leaves the same names as its loss does.
+    fn may_be_half_deleted(&self, log: &LogListing, base_offset: Offset) -> bool {
+        if log.recovery.clean_shutdown {
+            return false;
+        }
+        // An open removes the shutdown marker even if it refuses the log, so the next open must decide without it.
+        let Some(opening) = self.opening else { return true };
+
+        let earlier_count = log.segments.partition_point(|segment| segment.base_offset <= base_offset);
+        // Without retention, only a raised log start deletes a first segment. Any leader epochs show that beforehand.
+        let by_retention = earlier_count == 0 && (opening.has_retention || self.epochs.is_empty());
+        let by_compaction = self.files.iter().any(|name| name.state == SegmentFileState::Swap);
+        let by_truncation = match &log.segments[earlier_count..] {
+            [] => true,
+            // A full truncation creates its new segment first, and marks the gap before it.
+            [new] if new.len == 0 => {
+                new.base_offset <= self.compacting_below
+                    || new.base_offset > log.recovery.recovery_point.as_broker()
+            }
+            _ => false,
+        };
+        by_retention || by_compaction || by_truncation
     }
 
     /// Finds a closed segment whose index has an entry in the gap before the next segment. The cleaner leaves such gaps
@@ -473,21 +518,26 @@ impl<'a> Evidence<'a> {
     /// Finds a lost segment in the middle of the log, by checking for an offset gap before each segment, starting at
     /// segment number `first`. Only the dirty range counts, because compaction explains any gap below it.
     fn lost_middle(&self, ends: &SegmentEnds<'_>, first: usize) -> Result<Option<MissingRecords>, Error> {
-        // During a compaction pass, the cleaner checkpoint does not tell where the dirty range starts. Deleted files
-        // before the first segment are from retention, and show no such pass.
+        // During a compaction pass, the cleaner checkpoint does not tell where the dirty range starts.
         let log = ends.log;
-        let first_base = log.segments.first().map(|segment| segment.base_offset);
-        let may_be_from_pass = |name: &SegmentFileName| match name.state {
-            SegmentFileState::Live => false,
-            SegmentFileState::Deleted => Some(name.offset) >= first_base,
-            _ => true,
+        let is_from_pass = |name: &SegmentFileName| {
+            !matches!(name.state, SegmentFileState::Live | SegmentFileState::Deleted)
         };
-        if self.dir.is_held() || self.files.iter().any(may_be_from_pass) {
+        if self.dir.is_held() || self.files.iter().any(is_from_pass) {
             return Ok(None);
         }
 
         let first_dirty = self.dir.cleaner_offsets.get(&log.topic_partition).unwrap_or_default();
-        let explained_below = first_dirty.max(self.compacting_below).max(log.log_start_offset());
+        let deleted_logs = self
+            .files
+            .iter()
+            .filter(|name| name.kind == SegmentFileKind::Log && name.state == SegmentFileState::Deleted);
+        let deleted: BTreeSet<Offset> = deleted_logs.map(|name| name.offset).cold_collect();
+        // An older version of a sealed segment shows that a pass has come this far.
+        let last_replaced = log.segments.windows(2).rfind(|pair| deleted.contains(&pair[0].base_offset));
+        let replaced_below = last_replaced.map(|pair| pair[1].base_offset).unwrap_or_default();
+        let explained_below =
+            first_dirty.max(self.compacting_below).max(replaced_below).max(log.log_start_offset());
         let snapshots: Vec<_> = self.live(SegmentFileKind::Snapshot).collect();
 
         // Segment 0 has no segment before it.
@@ -498,6 +548,8 @@ impl<'a> Evidence<'a> {
             match self.examine_gap(ends, number, first_dirty, &snapshots)? {
                 GapVerdict::NoEvidence => {}
                 GapVerdict::Compacted => return Ok(None),
+                // Any other deleted segment explains only the gap that it is in.
+                GapVerdict::Lost(missing) if deleted.iter().any(|base| missing.offsets.contains(base)) => {}
                 GapVerdict::Lost(missing) => return Ok(Some(missing)),
             }
         }

@@ -21,6 +21,6 @@ pub use log_copy::LogCopy;
 pub(crate) use log_dir::Lengths;
 pub use log_dir::{LogDir, Notice, NoticeKind, PartitionDir};
 pub(crate) use log_dir::{lock_root, refuse_symlink};
-pub(super) use own_lock::with_locked_view;
+pub(super) use own_lock::{LockedView, with_locked_view};
 pub use pinned_log::PinnedLog;
 pub(super) use segments::end_of;

@@ -10,14 +10,22 @@ use std::sync::Arc;
 
 use super::log_dir::{LogDir, PartitionDir};
 
+/// What the manager knows while it checks one partition.
+#[derive(Clone)]
+pub(crate) struct LockedView {
+    pub(crate) dir: Arc<LogDir>,
+    /// Whether the partition's cleanup policy deletes old segments.
+    pub(crate) has_retention: bool,
+}
+
 thread_local! {
-    static LOCKED_VIEW: RefCell<Option<Arc<LogDir>>> = const { RefCell::new(None) };
+    static LOCKED_VIEW: RefCell<Option<LockedView>> = const { RefCell::new(None) };
 }
 
 /// Runs `check`, during which [`locked_view`] returns `view` on this thread.
-pub(crate) fn with_locked_view<T>(view: &Arc<LogDir>, check: impl FnOnce() -> T) -> T {
+pub(crate) fn with_locked_view<T>(view: LockedView, check: impl FnOnce() -> T) -> T {
     /// Restores the previous view, also after a panic.
-    struct RestoreView(Option<Arc<LogDir>>);
+    struct RestoreView(Option<LockedView>);
 
     impl Drop for RestoreView {
         fn drop(&mut self) {
@@ -25,11 +33,11 @@ pub(crate) fn with_locked_view<T>(view: &Arc<LogDir>, check: impl FnOnce() -> T)
         }
     }
 
-    let _restore = RestoreView(LOCKED_VIEW.replace(Some(Arc::clone(view))));
+    let _restore = RestoreView(LOCKED_VIEW.replace(Some(view)));
     check()
 }
 
 /// The manager's view of the log directory of `partition`, if this thread is running that manager's check.
-pub(super) fn locked_view(partition: &PartitionDir) -> Option<Arc<LogDir>> {
-    LOCKED_VIEW.with_borrow(Clone::clone).filter(|view| partition.path.parent() == Some(view.root()))
+pub(super) fn locked_view(partition: &PartitionDir) -> Option<LockedView> {
+    LOCKED_VIEW.with_borrow(Clone::clone).filter(|view| partition.path.parent() == Some(view.dir.root()))
 }
