@@ -12,12 +12,12 @@ use redrive::internals::Sabotage;
 use redrive::log::{AppendError, Log};
 use redrive::testing::CrashFault;
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{
-    NOW, bounds, lead, lead_at, memory, produced, producers, range, request, state,
-};
+use redrive_tests::harness::log::{NOW, bounds, lead, lead_at, memory, producers, range, request, state};
 
+use crate::support::TicketState::Waiting;
 use crate::support::{
-    MODES, after_power_losses, append, config, crash_storage, done, open, seeded_crash_storage,
+    CLEAN_SHUTDOWN, MODES, UNCLEAN_SHUTDOWN, after_power_losses, append, config, crash_storage, open,
+    seeded_crash_storage, ticket_state, with_sequence,
 };
 
 #[test]
@@ -29,6 +29,8 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
         log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
         append(&log);
         log.sync().expect("synced");
+
+        // The next write succeeds, and every operation after it fails.
         storage.refuse_from(storage.operations().len() + 1, ErrorKind::Other);
         let result = log.append_as_leader(&mut range(0, 0).encode(), &request(0, NOW));
         match (mode, result) {
@@ -37,7 +39,7 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
             }
             (_, result) => {
                 let appended = result.expect("written").expect("a batch");
-                assert_eq!(done(&appended), None);
+                assert_eq!(ticket_state(&appended), Waiting);
                 let failed = log.sync();
                 assert!(matches!(failed, Err(Error::Io { .. })), "{failed:?}");
                 let Some(Err(NotDurable { reason: WhyNotDurable::SyncFailed(reason), .. })) =
@@ -46,10 +48,12 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
                     panic!("{:?}", appended.ticket.status());
                 };
                 assert!(reason.contains(".log"), "{reason}");
+
                 // The failure marker could not be written either.
                 assert!(reason.contains("restart the machine"), "{reason}");
             }
         }
+
         assert!(log.is_poisoned());
         assert_eq!(bounds(&log), [(0, 0)], "unsynced records are hidden");
         let refused = lead_at(&log, &range(0, 0), 0, NOW).expect_err("poisoned");
@@ -62,19 +66,22 @@ fn a_failed_sync_fails_pending_tickets_and_poisons_the_log() {
 #[test]
 fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
     let storage = crash_storage();
-    let log = open(&storage, &state(true)).0;
+    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
     log.set_durability(Durability::OnFlush, None).expect("set");
     append(&log);
     log.sync().expect("synced");
     append(&log);
+
     storage.set_fault(storage.operations(), CrashFault::Io);
     log.sync().expect_err("the sync fails");
     drop(log);
     assert!(storage.content("/log/t-0/redrive-sync-failed").is_some());
+
     // Without a reboot, the page cache has both records and the disk has one.
-    let (log, recovery) = open(&storage, &state(true));
+    let (log, recovery) = open(&storage, &state(CLEAN_SHUTDOWN));
     assert!(recovery.sync_had_failed, "despite the clean-shutdown flag");
-    assert_eq!((log.durable_offset(), log.log_end_offset()), (Offset(2), Offset(2)));
+    assert_eq!(log.durable_offset(), Offset(2));
+    assert_eq!(log.log_end_offset(), Offset(2));
     assert!(storage.content("/log/t-0/redrive-sync-failed").is_none());
     drop(log);
     after_power_losses(&storage, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
@@ -84,16 +91,18 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
     for seed in 0..8 {
         let storage = seeded_crash_storage(seed);
         storage.sabotage(Sabotage::Forget("redrive-sync-failed"));
-        let log = open(&storage, &state(true)).0;
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         log.set_durability(Durability::OnFlush, None).expect("set");
         append(&log);
         storage.set_fault(storage.operations(), CrashFault::Io);
         log.sync().expect_err("the sync fails");
         drop(log);
         storage.kill();
-        let (log, recovery) = open(&storage, &state(false));
+
+        let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
         log.set_durability(Durability::OnFlush, None).expect("set");
-        assert_eq!((recovery.sync_had_failed, log.durable_offset()), (false, Offset(1)));
+        assert!(!recovery.sync_had_failed);
+        assert_eq!(log.durable_offset(), Offset(1));
         drop(log);
         after_power_losses(&storage, |log, _| {
             lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
@@ -106,26 +115,31 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
 fn a_short_write_changes_no_producer_state_and_the_retry_is_not_a_duplicate() {
     for seed in 0..64 {
         let storage = seeded_crash_storage(seed);
-        let log = open(&storage, &state(true)).0;
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         for sequence in 0..5 {
-            lead(&log, &produced(0, 1, 1, 0, sequence));
+            lead(&log, &with_sequence(sequence));
         }
         log.flush(Offset(5)).expect("flushed");
         let before = producers(&log);
+
         storage.set_fault(storage.operations(), CrashFault::ShortWrite);
-        assert!(lead_at(&log, &produced(0, 1, 1, 0, 5), 0, NOW).is_err());
+        assert!(lead_at(&log, &with_sequence(5), 0, NOW).is_err());
         assert_eq!(producers(&log), before);
-        assert!(log.roll(NOW).is_err() && log.close().is_err(), "a failed log takes no snapshot");
+        assert!(log.roll(NOW).is_err(), "a failed log takes no snapshot");
+        assert!(log.close().is_err(), "a failed log takes no snapshot");
+
         drop(log);
         if seed % 2 == 0 {
             storage.power_loss(seed);
         } else {
             storage.kill();
         }
-        let (log, _) = open(&storage, &state(false));
+
+        let (log, _) = open(&storage, &state(UNCLEAN_SHUTDOWN));
         assert_eq!(producers(&log), before, "{seed}");
-        let info = lead(&log, &produced(0, 1, 1, 0, 5));
-        assert_eq!((info.first_offset, info.is_duplicate), (Offset(5), false));
+        let info = lead(&log, &with_sequence(5));
+        assert_eq!(info.first_offset, Offset(5));
+        assert!(!info.is_duplicate);
     }
 }
 
@@ -134,10 +148,11 @@ fn a_full_disk_leaves_the_log_readable_and_the_append_absent() {
     for mode in [Durability::PageCache, Durability::EachAppend, Durability::OnFlush] {
         for seed in 0..32 {
             let storage = seeded_crash_storage(seed);
-            let log = open(&storage, &state(true)).0;
+            let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
             log.set_durability(mode, None).expect("set");
             append(&log);
             log.sync().expect("synced");
+
             storage.set_fault(storage.operations(), CrashFault::DiskFull);
             // Some of several batches fit.
             let bytes: Vec<u8> = (1..4).flat_map(|offset| range(offset, offset).encode()).collect();
@@ -146,12 +161,15 @@ fn a_full_disk_leaves_the_log_readable_and_the_append_absent() {
             assert_eq!(source.kind(), ErrorKind::StorageFull);
             assert_eq!(bounds(&log), [(0, 0)]);
             assert!(log.is_poisoned());
+
             // Earlier appends can still become durable.
             log.sync().expect("synced");
+
             drop(log);
             storage.clear_fault();
-            let (log, recovery) = open(&storage, &state(false));
-            assert_eq!((bounds(&log), recovery.lost_records()), (vec![(0, 0)], false));
+            let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
+            assert_eq!(bounds(&log), [(0, 0)]);
+            assert!(!recovery.lost_records());
         }
     }
 }
@@ -162,22 +180,27 @@ fn io_errors_keep_the_kind_that_the_system_reported() {
         let (dir, storage) = memory();
         let log = dir.open(&config());
         lead(&log, &range(0, 0));
+
         storage.refuse_from(storage.operations().len(), kind);
         let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("refused");
         let AppendError::Log(Error::Io { source, path, .. }) = &failed else { panic!("{failed}") };
-        assert_eq!((source.kind(), path.extension().is_some()), (kind, true));
+        assert_eq!(source.kind(), kind);
+        assert!(path.extension().is_some());
         assert_eq!(bounds(&log), [(0, 0)]);
     }
+
     // A directory that vanishes under an open log.
     let dir = redrive_tests::harness::log::on_disk();
     let log = dir.open(&config());
     log.set_durability(Durability::EachAppend, None).expect("set");
     lead(&log, &range(0, 0));
+
     std::fs::remove_dir_all(&dir.directory).expect("removed");
     let gone = (0..10).find_map(|_| lead_at(&log, &range(0, 0), 0, NOW).err()).expect("a roll fails");
     let AppendError::Log(Error::Io { source, .. }) = &gone else { panic!("{gone}") };
     assert_eq!(source.kind(), ErrorKind::NotFound);
-    assert!(log.is_poisoned() && !bounds(&log).is_empty(), "mapped segments stay readable");
+    assert!(log.is_poisoned());
+    assert!(!bounds(&log).is_empty(), "mapped segments stay readable");
 }
 
 /// Runs in a child process, because the limit applies to the whole process.
@@ -193,20 +216,24 @@ fn running_out_of_descriptors_refuses_the_append_and_loses_nothing() {
     child.arg("-c").arg(script).arg(program).arg(std::thread::current().name().expect("the test's name"));
     child.env("REDRIVE_CHILD_DIR", &dir.directory);
     let output = child.output().expect("a child");
+
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{text}\n{}", String::from_utf8_lossy(&output.stderr));
     assert!(text.contains("refused with EMFILE"), "{text}");
+
     // Nothing that was acknowledged is lost.
     let acknowledged = text.lines().filter(|line| *line == "appended").count();
     let (log, _) = dir.open_unclean(&config());
-    assert!(acknowledged > 0 && bounds(&log).len() == acknowledged, "{acknowledged}");
+    assert!(acknowledged > 0);
+    assert_eq!(bounds(&log).len(), acknowledged);
 }
 
 /// The child process of the test above.
 fn append_until_refused(directory: &Path) {
     let storage = Arc::new(redrive::io::FileSystem);
     let partition = TopicPartition::new("t", 0);
-    let (log, _) = Log::open(storage, directory, partition, config(), &state(true)).expect("a log");
+    let (log, _) = Log::open(storage, directory, partition, config(), &state(CLEAN_SHUTDOWN)).expect("a log");
+
     // Each segment keeps its files open.
     for _ in 0..200 {
         match lead_at(&log, &range(0, 0), 0, NOW) {

@@ -53,6 +53,7 @@ fn crashed(seed: u64, crash: Crash) -> Outcome<CrashStorage> {
         transaction.send(&topic, 0, "key", value)?;
         transaction.commit()?;
     }
+
     kill(&storage, &store);
     drop((producer, topic, store));
     if let Crash::PowerLoss = crash {
@@ -87,6 +88,7 @@ impl Recovery {
             }
             Self::DiscardJournal => LogDir::open(shared, Path::new(DIR))?.discard_journal()?,
         }
+
         let trace = storage.trace();
         match store {
             Some(store) => kill(storage, &store),
@@ -116,6 +118,7 @@ fn syncs_of_records(trace: &[Operation]) -> Vec<usize> {
     (0..trace.len()).filter(is_wanted).collect()
 }
 
+/// Injects `fault` at each sync of a recovery in turn. A second recovery must then make every commit durable.
 fn check_retries(recovery: Recovery, fault: CrashFault) -> Outcome {
     for crash in [Crash::PowerLoss, Crash::Kill] {
         let syncs = syncs_of_records(&recovery.run(&crashed(0, crash)?)?);
@@ -124,10 +127,12 @@ fn check_retries(recovery: Recovery, fault: CrashFault) -> Outcome {
             for seed in 0..4 {
                 let context = format!("{crash:?}, {fault:?} at operation {at}, seed {seed}");
                 let storage = crashed(seed, crash)?;
+
                 storage.set_fault(at, fault);
                 // A `LogManager` reports the partition that failed instead of failing as a whole.
                 let _ = recovery.run(&storage);
                 storage.kill();
+
                 recovery.run(&storage).map_err(|error| format!("{context}: {error}"))?;
                 storage.power_loss(seed);
                 let values = read_values(&storage).map_err(|error| format!("{context}: {error}"))?;
@@ -162,9 +167,13 @@ fn discarding_the_journal_again_after_a_failed_sync_keeps_its_commits() -> Outco
 /// The page cache shows a length that the disk never got.
 #[test]
 fn a_journal_file_that_failed_to_grow_is_not_refused_after_its_reuse() -> Outcome {
-    let is_journal_sync = |operation: &Operation| matches!(operation, Operation::SyncData(path) if path.ends_with("redrive-journal-spare"));
+    let is_journal_sync = |operation: &Operation| match operation {
+        Operation::SyncData(path) => path.ends_with("redrive-journal-spare"),
+        _ => false,
+    };
     let trace = Recovery::Store.run(&CrashStorage::new(0))?;
     let first_sync = trace.iter().position(is_journal_sync).ok_or("no sync")?;
+
     for seed in 0..8 {
         let storage = CrashStorage::new(seed);
         storage.set_fault(first_sync, CrashFault::Io);

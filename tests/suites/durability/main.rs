@@ -1,4 +1,6 @@
 //! Durability modes, and recovery after simulated crashes and killed processes.
+//!
+//! Read `support` first. `simulation` and `kills` run random workloads; the other modules test fixed cases.
 
 mod group_commit;
 mod io_errors;

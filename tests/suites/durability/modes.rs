@@ -8,21 +8,27 @@ use redrive::log::{Appended, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, bounds, memory, produced, request};
 
-use crate::support::{MODES, append, config, done, syncs};
+use crate::support::TicketState::{Durable, Waiting};
+use crate::support::{MODES, append, config, syncs, ticket_state};
 
 #[test]
 fn page_cache_mode_completes_appends_at_once_without_a_sync() {
     let (dir, storage) = memory();
     let log = dir.open(&config());
+
     for end in 1..9 {
         let appended = append(&log);
-        assert_eq!((done(&appended), appended.ticket.offset()), (Some(true), Offset(end)));
+        assert_eq!(ticket_state(&appended), Durable);
+        assert_eq!(appended.ticket.offset(), Offset(end));
         appended.ticket.wait().expect("done");
     }
-    assert_eq!((syncs(&storage, ".log"), log.durable_offset()), (0, Offset(0)));
+    assert_eq!(syncs(&storage, ".log"), 0);
+    assert_eq!(log.durable_offset(), Offset(0));
     assert_eq!(bounds(&log).len(), 8);
+
     log.flush(Offset(5)).expect("flushed");
-    assert_eq!((log.recovery_point(), log.durable_offset()), (Offset(5), Offset(5)));
+    assert_eq!(log.recovery_point(), Offset(5));
+    assert_eq!(log.durable_offset(), Offset(5));
 }
 
 #[test]
@@ -30,18 +36,20 @@ fn each_append_mode_syncs_before_the_append_returns() {
     let (dir, storage) = memory();
     let log = dir.open(&config());
     append(&log);
+
     log.set_durability(Durability::EachAppend, None).expect("set");
-    assert_eq!(
-        (syncs(&storage, ".log"), log.durable_offset()),
-        (1, Offset(1)),
-        "earlier appends are synced too"
-    );
+    assert_eq!(syncs(&storage, ".log"), 1, "earlier appends are synced too");
+    assert_eq!(log.durable_offset(), Offset(1), "earlier appends are synced too");
+
     for end in 2..5 {
         let appended = append(&log);
-        assert_eq!((done(&appended), log.durable_offset()), (Some(true), Offset(end)));
+        assert_eq!(ticket_state(&appended), Durable);
+        assert_eq!(log.durable_offset(), Offset(end));
     }
+
     // Indexes are not synced: recovery rebuilds them.
-    assert_eq!((syncs(&storage, ".log"), syncs(&storage, "index")), (4, 0));
+    assert_eq!(syncs(&storage, ".log"), 4);
+    assert_eq!(syncs(&storage, "index"), 0);
     assert_eq!(log.recovery_point(), Offset(0));
 }
 
@@ -50,15 +58,20 @@ fn on_flush_mode_completes_tickets_up_to_the_flushed_offset() {
     let (dir, storage) = memory();
     let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
+
     let appended: Vec<Appended> = (0..3).map(|_| append(&log)).collect();
     assert_eq!(syncs(&storage, ".log"), 0);
-    assert_eq!(appended.iter().map(done).collect::<Vec<_>>(), [None; 3]);
+    assert_eq!(appended.iter().map(ticket_state).collect::<Vec<_>>(), [Waiting; 3]);
     assert!(appended[0].ticket.wait_timeout(Duration::from_millis(1)).is_none());
+
     log.flush(Offset(2)).expect("flushed");
-    assert_eq!(appended.iter().map(done).collect::<Vec<_>>(), [Some(true), Some(true), None]);
-    assert_eq!((log.recovery_point(), log.durable_offset()), (Offset(2), Offset(2)));
+    assert_eq!(appended.iter().map(ticket_state).collect::<Vec<_>>(), [Durable, Durable, Waiting]);
+    assert_eq!(log.recovery_point(), Offset(2));
+    assert_eq!(log.durable_offset(), Offset(2));
+
     log.sync().expect("synced");
-    assert_eq!((done(&appended[2]), log.recovery_point()), (Some(true), Offset(2)));
+    assert_eq!(ticket_state(&appended[2]), Durable);
+    assert_eq!(log.recovery_point(), Offset(2));
     appended[2].ticket.wait_timeout(Duration::from_secs(3600)).expect("done").expect("durable");
 }
 
@@ -69,13 +82,17 @@ fn synced_modes_hide_unsynced_records_from_readers_and_the_high_watermark() {
         let log = dir.open(&config());
         let syncer = Syncer::without_threads();
         log.set_durability(mode, Some(Arc::clone(&syncer))).expect("set");
-        (0..2).for_each(|_| drop(append(&log)));
+
+        for _ in 0..2 {
+            append(&log);
+        }
         let seen = if mode == Durability::EachAppend { 2 } else { 0 };
         assert_eq!(bounds(&log).len(), seen, "{mode:?}");
         assert_eq!(log.log_end_offset(), Offset(2));
         assert_eq!(log.update_high_watermark(Offset(2)).expect("an offset"), Offset(seen as i64));
         log.increment_high_watermark(Offset(2)).expect("an offset");
         assert_eq!(log.high_watermark(), Offset(seen as i64));
+
         let view = log.view();
         log.sync().expect("synced");
         assert_eq!(bounds(&log).len(), 2);
@@ -95,11 +112,16 @@ fn a_duplicate_append_completes_when_the_original_is_durable() {
         let result = log.append_as_leader(&mut produced(0, 1, 7, 0, 0).encode(), &request(0, NOW));
         result.expect("an append").expect("a batch")
     };
-    let (first, again) = (send(), send());
-    assert!(again.is_duplicate && !first.is_duplicate);
-    assert_eq!((done(&again), again.ticket.offset()), (None, first.ticket.offset()));
+
+    let first = send();
+    let again = send();
+    assert!(again.is_duplicate);
+    assert!(!first.is_duplicate);
+    assert_eq!(ticket_state(&again), Waiting);
+    assert_eq!(again.ticket.offset(), first.ticket.offset());
+
     log.sync().expect("synced");
-    assert_eq!(done(&again), Some(true));
+    assert_eq!(ticket_state(&again), Durable);
 }
 
 #[test]
@@ -109,8 +131,12 @@ fn rolled_segments_are_flushed_in_the_background() {
         let log = dir.open(&config());
         let syncer = Syncer::without_threads();
         log.set_durability(durability, Some(Arc::clone(&syncer))).expect("set");
-        (0..8).for_each(|_| drop(append(&log)));
+
+        for _ in 0..8 {
+            append(&log);
+        }
         assert_eq!(log.recovery_point(), Offset(0));
+
         syncer.sync_waiting();
         let bases = log.segment_base_offsets();
         assert!(bases.len() > 1);

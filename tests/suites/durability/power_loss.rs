@@ -12,33 +12,38 @@ use redrive::log::LogState;
 use redrive::log_dir::{LogManager, OpenOptions};
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{NOW, bounds, lead, produced, producers, state};
+use redrive_tests::harness::log::{NOW, bounds, lead, producers, state};
 
-use crate::support::{after_power_losses, append, config, crash_storage, open};
+use crate::support::{
+    CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, after_power_losses, append, config, crash_storage, open, with_sequence,
+};
 
 #[test]
 fn a_synced_segment_survives_power_loss_only_with_a_directory_sync() {
     // A rolled segment survives after its first sync.
     let storage = crash_storage();
-    let log = open(&storage, &state(true)).0;
+    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
     log.set_durability(Durability::OnFlush, None).expect("set");
     append(&log);
     log.roll(NOW).expect("rolled");
     append(&log);
     log.sync().expect("synced");
     drop(log);
+
     after_power_losses(&storage, |log, _| {
         assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
         assert_eq!(log.segment_base_offsets(), [Offset(0), Offset(1)]);
     });
+
     // Without the directory sync it can be lost.
     let storage = crash_storage();
-    let log = open(&storage, &state(true)).0;
+    let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
     storage.sabotage(Sabotage::NoDirectorySync);
     log.set_durability(Durability::OnFlush, None).expect("set");
     append(&log);
     log.sync().expect("synced");
     drop(log);
+
     let lost = AtomicUsize::new(0);
     after_power_losses(&storage, |log, _| {
         lost.fetch_add(usize::from(log.log_end_offset() == Offset(0)), Ordering::Relaxed);
@@ -68,7 +73,9 @@ fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
             let storage = crash_storage();
             let root = open_root(&storage).expect("a root");
             let log = root.create(&partition(), None, config(), NOW).expect("a log");
-            (0..7).for_each(|_| drop(append(&log)));
+            for _ in 0..7 {
+                append(&log);
+            }
             log.sync().expect("synced");
             if is_clean {
                 root.close(1).expect("closed");
@@ -77,6 +84,8 @@ fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
             }
             drop(log);
             storage.kill();
+
+            // The process stops at operation `at` of the next startup.
             storage.set_fault(at, CrashFault::Stop);
             let opened = open_root(&storage);
             let has_finished = opened.is_ok();
@@ -86,6 +95,7 @@ fn a_crash_at_any_point_of_startup_loses_no_synced_record() {
             } else {
                 storage.kill();
             }
+
             let root = open_root(&storage).expect("a root");
             let log = root.log(&partition()).expect("a log");
             assert_eq!(bounds(&log).len(), 7, "clean {is_clean}, change {at}");
@@ -102,40 +112,49 @@ fn a_failed_startup_leaves_no_clean_shutdown_marker() {
     let storage = crash_storage();
     let root = open_root(&storage).expect("a root");
     let log = root.create(&partition(), None, config(), NOW).expect("a log");
-    (0..3).for_each(|_| drop(append(&log)));
+    for _ in 0..3 {
+        append(&log);
+    }
     drop((log, root));
     storage.kill();
+
+    // The disk fails in the middle of the next startup.
     storage.set_fault(8, CrashFault::IoFromHere);
     drop(open_root(&storage));
     storage.clear_fault();
     assert!(storage.content("/log/.kafka_cleanshutdown").is_none());
+
     storage.kill();
     let root = open_root(&storage).expect("a root");
     assert_eq!(bounds(&root.log(&partition()).expect("a log")).len(), 3);
     drop(root);
     storage.kill();
+
     // A recovery point above the log end is lowered to the end.
-    let (log, _) = open(&storage, &LogState { recovery_point: Offset(100), ..state(false) });
-    assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(3), Offset(3)));
+    let (log, _) = open(&storage, &LogState { recovery_point: Offset(100), ..state(UNCLEAN_SHUTDOWN) });
+    assert_eq!(log.recovery_point(), Offset(3));
+    assert_eq!(log.log_end_offset(), Offset(3));
 }
 
 #[test]
 fn producer_state_is_rebuilt_if_power_loss_corrupts_the_snapshots() {
     for seed in 0..64 {
         let storage = crash_storage();
-        let log = open(&storage, &state(true)).0;
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         for sequence in 0..5 {
-            lead(&log, &produced(0, 1, 1, 0, sequence));
+            lead(&log, &with_sequence(sequence));
         }
         log.roll(NOW).expect("rolled");
-        lead(&log, &produced(0, 1, 1, 0, 5));
+        lead(&log, &with_sequence(5));
         log.sync().expect("synced");
         let before = producers(&log);
         drop(log);
+
         storage.sabotage(Sabotage::Rot(".snapshot"));
         storage.power_loss(seed);
-        let (log, recovery) = open(&storage, &state(false));
+        let (log, recovery) = open(&storage, &state(UNCLEAN_SHUTDOWN));
         assert_eq!(producers(&log), before, "{seed}: {:?}", recovery.producers);
+
         // A recovery point never moves past a snapshot that is not durable.
         log.flush(Offset(6)).expect("flushed");
         assert_eq!(log.recovery_point(), Offset(6));

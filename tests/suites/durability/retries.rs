@@ -13,7 +13,8 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{Fixture, NOW, bases, epochs, lead, range, state};
 use redrive_tests::thread_probe::ThreadProbe;
 
-use crate::support::{append, config, crash_storage, done, open};
+use crate::support::TicketState::Failed;
+use crate::support::{CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, append, config, crash_storage, open, ticket_state};
 
 #[test]
 fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss() {
@@ -21,7 +22,7 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
         let storage = crash_storage();
         let dir = Fixture::on(Arc::new(storage.clone()), "/log/t-0");
         storage.set_fault(1, CrashFault::Io);
-        dir.try_open(&config(), &state(true)).expect_err("a failed sync");
+        dir.try_open(&config(), &state(CLEAN_SHUTDOWN)).expect_err("a failed sync");
         assert_eq!(storage.trace()[1], Operation::SyncDirectory("/log".into()));
 
         let log = dir.open(&config());
@@ -29,7 +30,7 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
         append(&log);
         drop(log);
         storage.power_loss(seed);
-        assert_eq!(open(&storage, &state(false)).0.log_end_offset(), Offset(1), "seed {seed}");
+        assert_eq!(open(&storage, &state(UNCLEAN_SHUTDOWN)).0.log_end_offset(), Offset(1), "seed {seed}");
     }
 }
 
@@ -38,15 +39,19 @@ fn a_partition_that_is_created_again_after_a_failed_sync_survives_a_power_loss()
 fn a_full_truncation_that_fails_leaves_no_leader_epoch_below_the_first_segment() {
     for at in 0.. {
         let storage = crash_storage();
-        let (log, _) = open(&storage, &state(true));
+        let (log, _) = open(&storage, &state(CLEAN_SHUTDOWN));
         append(&log);
+
         storage.set_fault(storage.operations() + at, CrashFault::Io);
         let result = log.truncate_fully_and_start_at(Offset(5), None, NOW);
         storage.clear_fault();
         log.remove_deleted(i64::MAX).expect("removed");
         drop(log);
-        let (log, _) = open(&storage, &state(false));
-        assert!(epochs(&log).iter().all(|entry| entry[1] >= bases(&log)[0]), "operation {at}");
+
+        let (log, _) = open(&storage, &state(UNCLEAN_SHUTDOWN));
+        let first_base_offset = bases(&log)[0];
+        let epoch_starts = Vec::from_iter(epochs(&log).iter().map(|entry| entry[1]));
+        assert!(epoch_starts.iter().all(|start| *start >= first_base_offset), "operation {at}");
         if result.is_ok() && at > 20 {
             break;
         }
@@ -66,6 +71,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
         root
     };
     let partition = TopicPartition::new("t", 0);
+
     for reopens in [false, true] {
         for at in 0.. {
             let storage = crash_storage();
@@ -75,6 +81,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
             log.update_high_watermark(Offset(5)).expect("an offset");
             log.increment_log_start_offset(Offset(2)).expect("raised");
             root.checkpoint().expect("written");
+
             let fault_at = storage.operations() + at;
             storage.set_fault(fault_at, CrashFault::Io);
             let _ = log.truncate_to(Offset(4), NOW);
@@ -85,6 +92,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
                 root.reopen(&partition, NOW).unwrap_or_else(|error| panic!("operation {at}: {error}"));
                 root.checkpoint().expect("written");
             }
+
             drop((root, log));
             storage.kill();
             drop(open_root(&storage));
@@ -98,13 +106,18 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
 /// The second sync would report success, because the first marked the pages clean.
 #[test]
 fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
-    let is_segment_sync = |operation: &Operation| matches!(operation, Operation::SyncData(path) if path.ends_with("00000000000000000000.log"));
+    let is_segment_sync = |operation: &Operation| match operation {
+        Operation::SyncData(path) => path.ends_with("00000000000000000000.log"),
+        _ => false,
+    };
     let start = |storage: Arc<dyn Storage>| {
         let log = Fixture::on(storage, "/log/t-0").open(&config());
         log.set_durability(Durability::OnFlush, None).expect("a mode");
         let appended = append(&log);
         (log, appended)
     };
+
+    // A run without a fault finds the operation with which a roll syncs the old segment.
     let undisturbed = crash_storage();
     start(Arc::new(undisturbed.clone())).0.roll(NOW).expect("a roll");
     let at = undisturbed.trace().iter().rposition(is_segment_sync).expect("a sync");
@@ -113,6 +126,7 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
     inner.set_fault(at, CrashFault::Io);
     let (paused, is_paused) = mpsc::channel();
     let syncing = Mutex::new(Some(ThreadProbe::current()));
+
     // Pauses the thread that records the failed sync.
     let (log, appended) = start(hooked(Arc::new(inner), move |call, path| {
         let is_recording = call == "create_file" && path.ends_with("redrive-sync-failed");
@@ -124,10 +138,11 @@ fn a_sync_that_races_with_the_failed_sync_of_a_roll_completes_no_ticket() {
         }
         Ok(())
     }));
+
     std::thread::scope(|scope| {
         scope.spawn(|| log.roll(NOW).expect_err("a failed sync"));
         is_paused.recv().expect("a failure");
         assert!(log.sync().is_err());
     });
-    assert_eq!(done(&appended), Some(false));
+    assert_eq!(ticket_state(&appended), Failed);
 }

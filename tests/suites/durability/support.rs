@@ -10,14 +10,22 @@ use redrive::log::{Appended, Log, LogConfig, LogRecovery, LogState};
 use redrive::testing::{CrashStorage, MemoryStorage, Operation};
 use redrive::types::TopicPartition;
 use redrive_tests::harness::faults::disk_with;
-use redrive_tests::harness::log::{NOW, range, request, state};
+use redrive_tests::harness::log::{NOW, produced, range, request, state};
+use redrive_tests::logs::BatchSpec;
 
+// How the previous process ended, for `state`.
+pub(crate) const CLEAN_SHUTDOWN: bool = true;
+pub(crate) const UNCLEAN_SHUTDOWN: bool = false;
+
+/// The modes in which a ticket waits for a sync.
 pub(crate) const MODES: [Durability; 3] =
     [Durability::EachAppend, Durability::Group(BY_COUNT), Durability::OnFlush];
 
+/// Syncs after every third append. No test reaches its other limits.
 pub(crate) const BY_COUNT: GroupCommit =
     GroupCommit { appends: 3, bytes: u64::MAX, interval: Duration::from_secs(3600) };
 
+/// Segments are so small that a few appends roll the log.
 pub(crate) fn config() -> LogConfig {
     LogConfig {
         segment_bytes: 600,
@@ -27,16 +35,35 @@ pub(crate) fn config() -> LogConfig {
     }
 }
 
+/// A batch of one record from the idempotent producer 1, in epoch 0.
+pub(crate) fn with_sequence(base_sequence: i32) -> BatchSpec {
+    let producer_id = 1;
+    produced(0, 1, producer_id, 0, base_sequence)
+}
+
+/// Appends one record as the leader.
 pub(crate) fn append(log: &Log) -> Appended {
     let result = log.append_as_leader(&mut range(0, 0).encode(), &request(0, NOW));
     result.expect("an append").expect("a batch")
 }
 
-pub(crate) fn done(appended: &Appended) -> Option<bool> {
-    appended.ticket.status().map(|status| status.is_ok())
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TicketState {
+    Waiting,
+    /// The append is as durable as the log's mode promises.
+    Durable,
+    Failed,
 }
 
-/// The number of syncs of a file.
+pub(crate) fn ticket_state(appended: &Appended) -> TicketState {
+    match appended.ticket.status() {
+        None => TicketState::Waiting,
+        Some(Ok(())) => TicketState::Durable,
+        Some(Err(_)) => TicketState::Failed,
+    }
+}
+
+/// The number of syncs of the files whose names end with `suffix`.
 pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
     let is_sync = |operation: &Operation| match operation {
         Operation::SyncData(path) => path.to_string_lossy().ends_with(suffix),
@@ -49,7 +76,7 @@ pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
 pub(crate) fn after_power_losses(storage: &CrashStorage, check: impl Fn(Log, LogRecovery)) {
     for seed in 0..64 {
         storage.power_loss(seed);
-        let (log, recovery) = open(storage, &state(false));
+        let (log, recovery) = open(storage, &state(UNCLEAN_SHUTDOWN));
         check(log, recovery);
         storage.kill();
     }

@@ -12,7 +12,8 @@ use redrive::log::Appended;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, memory};
 
-use crate::support::{append, config, done, syncs};
+use crate::support::TicketState::{Durable, Failed, Waiting};
+use crate::support::{append, config, syncs, ticket_state};
 
 struct WakeCount(AtomicUsize);
 
@@ -27,10 +28,12 @@ fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
     let (dir, _) = memory();
     let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
-    let (first, second) = (append(&log).ticket, append(&log).ticket);
+    let first = append(&log).ticket;
+    let second = append(&log).ticket;
     let count = Arc::new(WakeCount(AtomicUsize::new(0)));
     let waker = Waker::from(Arc::clone(&count));
     let context = &mut Context::from_waker(&waker);
+
     let mut first = pin!(first);
     for _ in 0..100 {
         assert!(first.as_mut().poll(context).is_pending());
@@ -40,6 +43,7 @@ fn a_polled_ticket_wakes_its_task_once_unless_it_was_dropped() {
         let mut second = pin!(second);
         assert!(second.as_mut().poll(context).is_pending());
     }
+
     log.sync().expect("synced");
     assert_eq!(count.0.load(Ordering::SeqCst), 1, "once, however often it was polled");
     assert!(matches!(first.as_mut().poll(context), Poll::Ready(Ok(()))));
@@ -58,10 +62,13 @@ fn callbacks_run_once_and_in_order_even_if_one_panics() {
             assert_ne!(number, 1, "this one panics");
         });
     }
+
     log.flush(Offset(3)).expect("flushed");
     assert_eq!(results.try_iter().collect::<Vec<_>>(), [(0, true), (1, true), (2, true)]);
     log.flush(Offset(4)).expect("flushed");
     assert_eq!(results.try_iter().collect::<Vec<_>>(), [(3, true)]);
+
+    // The callback of a ticket that is already complete runs at once.
     let at_once = append(&log).ticket;
     log.sync().expect("synced");
     let late_sender = sender.clone();
@@ -79,16 +86,21 @@ fn a_callback_may_raise_the_high_watermark_without_deadlock() {
         let end = appended.ticket.offset();
         appended.ticket.on_done(move |_| drop(own.update_high_watermark(end)));
     };
+
+    // Callbacks run in a sync, a truncation, a change of mode and a close. None may hold the log's lock.
     raise(append(&log));
     log.sync().expect("synced");
     assert_eq!(log.high_watermark(), Offset(1));
+
     raise(append(&log));
     raise(append(&log));
     log.truncate_to(Offset(2), NOW).expect("truncated");
     assert_eq!(log.high_watermark(), Offset(2));
+
     raise(append(&log));
     log.set_durability(Durability::PageCache, None).expect("set");
     log.set_durability(Durability::OnFlush, None).expect("set");
+
     raise(append(&log));
     log.close().expect("closed");
     assert_eq!(log.high_watermark(), Offset(4));
@@ -100,25 +112,27 @@ fn truncation_fails_the_tickets_above_it() {
     let log = dir.open(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let appended: Vec<Appended> = (0..4).map(|_| append(&log)).collect();
+
     log.truncate_to(Offset(2), NOW).expect("truncated");
-    assert_eq!(
-        appended.iter().map(done).collect::<Vec<_>>(),
-        [Some(true), Some(true), Some(false), Some(false)]
-    );
+    assert_eq!(appended.iter().map(ticket_state).collect::<Vec<_>>(), [Durable, Durable, Failed, Failed]);
     let Some(Err(NotDurable { offset: Offset(4), reason, .. })) = appended[3].ticket.status() else {
         panic!("{:?}", appended[3].ticket.status());
     };
     assert!(matches!(reason, WhyNotDurable::Truncated(Offset(2))), "{reason}");
     assert_eq!(log.durable_offset(), Offset(2));
+
     // New appends reuse these offsets.
     let again = append(&log);
-    assert_eq!(done(&again), None);
-    assert_eq!(done(&appended[2]), Some(false));
+    assert_eq!(ticket_state(&again), Waiting);
+    assert_eq!(ticket_state(&appended[2]), Failed);
     log.sync().expect("synced");
-    assert_eq!((done(&again), done(&appended[2])), (Some(true), Some(false)));
+    assert_eq!(ticket_state(&again), Durable);
+    assert_eq!(ticket_state(&appended[2]), Failed);
+
     let last = append(&log);
     log.truncate_fully_and_start_at(Offset(50), None, NOW).expect("truncated");
-    assert_eq!((done(&last), log.durable_offset()), (Some(false), Offset(50)));
+    assert_eq!(ticket_state(&last), Failed);
+    assert_eq!(log.durable_offset(), Offset(50));
 }
 
 #[test]
@@ -131,11 +145,14 @@ fn dropping_or_closing_a_log_resolves_its_tickets() {
     let Some(Err(NotDurable { reason: WhyNotDurable::Closed, .. })) = last.ticket.status() else {
         panic!("{:?}", last.ticket.status());
     };
+
     let (log, _) = dir.open_unclean(&config());
     log.set_durability(Durability::OnFlush, None).expect("set");
     let last = append(&log);
     log.close().expect("closed");
-    assert_eq!((done(&last), log.durable_offset()), (Some(true), Offset(2)));
+    assert_eq!(ticket_state(&last), Durable);
+    assert_eq!(log.durable_offset(), Offset(2));
+
     // A ticket that waits for the syncer still completes.
     let log = dir.open(&config());
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");

@@ -1,4 +1,6 @@
 //! The child process that is killed, and the definitions that it shares with its parent.
+//!
+//! The child reports its progress on standard output. `history` defines the lines that follow `open`.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -26,11 +28,22 @@ pub(crate) const ROOT: &str = "REDRIVE_KILLS_ROOT";
 pub(crate) const SEED: &str = "REDRIVE_KILLS_SEED";
 pub(crate) const RUN: &str = "REDRIVE_KILLS_RUN";
 
-/// Partition 0 is a coordinator's. Partition 1 never deletes, so its producer state can be checked in full. Partition 2
-/// gets long batches in some runs.
 pub(crate) const PARTITIONS: usize = 3;
+/// The partition that a coordinator writes.
 const COORDINATORS: usize = 0;
+/// The partition that never deletes, so that its producer state can be checked in full.
 pub(crate) const KEEPS_ALL: usize = 1;
+/// The partition that gets long batches in some runs.
+const LONG_BATCHES: usize = 2;
+
+/// The width of the counter in [`Announced::id`].
+const COUNTER_BITS: u32 = 20;
+const NO_PRODUCER: i64 = -1;
+const NO_SEQUENCE: i64 = -1;
+
+fn is_transactional(producer: i64) -> bool {
+    producer % 2 == 1
+}
 
 /// Maximum records in a batch.
 const RECORDS_MAX: i64 = 6;
@@ -60,7 +73,7 @@ pub(crate) fn partition(number: usize) -> TopicPartition {
 
 fn config(partition: &TopicPartition) -> LogConfig {
     LogConfig {
-        segment_bytes: if partition.partition == 2 { 1 << 20 } else { 64 << 10 },
+        segment_bytes: if partition.partition == LONG_BATCHES as i32 { 1 << 20 } else { 64 << 10 },
         index_interval_bytes: 300,
         segment_index_bytes: 16 << 10,
         file_delete_delay_ms: 0,
@@ -75,7 +88,7 @@ pub(crate) fn has_long_batches(run: i64) -> bool {
 }
 
 pub(crate) fn open(path: &Path, run: i64) -> Result<(LogManager, LogDirRecovery), Error> {
-    let now_ms = NOW + (run << 20);
+    let now_ms = NOW + (run << COUNTER_BITS);
     let threads = NonZero::new(2).expect("two");
     let options = OpenOptions { threads, config: &config, may_reset: false, now_ms, progress: None };
     let (root, recovery) = LogManager::open(Arc::new(FileSystem), path, &options)?;
@@ -96,9 +109,9 @@ pub(crate) struct Announced {
     pub(crate) partition: usize,
     /// The run number, then a 20-bit counter. It is also the batch's timestamp, by which the parent identifies it.
     pub(crate) id: i64,
-    /// −1 for a record of a coordinator. Odd ones have transactions.
+    /// [`NO_PRODUCER`] for a record of a coordinator. Odd ones have transactions.
     pub(crate) producer_id: i64,
-    /// −1 for a marker.
+    /// [`NO_SEQUENCE`] for a marker.
     pub(crate) sequence: i64,
 }
 
@@ -106,18 +119,19 @@ impl Announced {
     /// The batch at offset 0, with the run number as its leader epoch.
     pub(crate) fn spec(&self) -> BatchSpec {
         let Self { partition, id, producer_id, sequence } = *self;
-        let run = id >> 20;
-        let is_long = partition == 2 && has_long_batches(run);
+        let run = id >> COUNTER_BITS;
+        let is_long = partition == LONG_BATCHES && has_long_batches(run);
         let mut generator = Generator::new(id as u64, shape(if is_long { 160_000 } else { 240 }));
         generator.now_ms = NOW + id;
         generator.leader_epoch = run as i32;
-        if producer_id < 0 {
+
+        if producer_id == NO_PRODUCER {
             return generator.single(0);
         }
-        if sequence < 0 {
+        if sequence == NO_SEQUENCE {
             return generator.marker(0, producer_id, 0);
         }
-        let attributes = if producer_id % 2 == 1 { TRANSACTIONAL } else { 0 };
+        let attributes = if is_transactional(producer_id) { TRANSACTIONAL } else { 0 };
         BatchSpec {
             attributes,
             producer_id,
@@ -137,6 +151,7 @@ pub(crate) fn append(log: &Log, operation: &Operation, now_ms: i64) -> Appended 
 }
 
 // ---- the child ----
+
 /// Uses one write, so that the lines of different threads do not interleave.
 fn report_line(lines: &str) {
     std::io::stdout().write_all(lines.as_bytes()).expect("the parent listens");
@@ -157,28 +172,37 @@ pub(crate) fn main(path: OsString) {
         report(panic);
         std::process::exit(101);
     }));
+
     let seed = setting(SEED).expect("a seed");
     let run = setting(RUN).expect("a run") as i64;
     report_line("\nbegins\n");
     let (root, _) = open(Path::new(&path), run).expect("a root");
     let logs: Vec<_> = (0..PARTITIONS).map(|number| log(&root, number)).collect();
+
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
+    let modes = [
+        Durability::PageCache,
+        Durability::EachAppend,
+        Durability::Group(GroupCommit::default()),
+        Durability::OnFlush,
+    ];
+
+    // A syncer flushes rolled segments in every mode.
+    let all_have_a_syncer = seed % 8 < 4;
     for (log, number) in logs.iter().zip(seed..) {
-        let durability = match number % 4 {
-            0 => Durability::PageCache,
-            1 => Durability::EachAppend,
-            2 => Durability::Group(GroupCommit::default()),
-            _ => Durability::OnFlush,
-        };
-        // A syncer flushes rolled segments in every mode.
-        let syncer = (number % 4 == 2 || seed % 8 < 4).then(|| Arc::clone(&syncer));
+        let durability = modes[number as usize % modes.len()];
+        let needs_syncer = matches!(durability, Durability::Group(_));
+        let syncer = (needs_syncer || all_have_a_syncer).then(|| Arc::clone(&syncer));
         log.set_durability(durability, syncer).expect("set");
     }
     report_line("open\n");
-    let child = Child { logs, truncations: Default::default(), next_id: AtomicI64::new(run << 20) };
+
+    // Two threads append to each partition, and this one maintains all of them.
+    let child = Child { logs, truncations: Default::default(), next_id: AtomicI64::new(run << COUNTER_BITS) };
     std::thread::scope(|scope| {
         for (number, thread) in (0..PARTITIONS).flat_map(|number| [(number, 0), (number, 1)]) {
-            let (child, rng) = (&child, Rng::new(seed << 8 | (number * 2 + thread) as u64));
+            let child = &child;
+            let rng = Rng::new(seed << 8 | (number * 2 + thread) as u64);
             scope.spawn(move || child.append(number, thread as i64, rng));
         }
         child.maintain(&root, Generator::new(seed, shape(0)));
@@ -192,6 +216,7 @@ impl Child {
             format!("will {partition} {id} {producer_id} {sequence}\n")
         };
         report_line(&announced.iter().map(line).collect::<String>());
+
         let number = announced[0].partition;
         let mut batches: Vec<Batch> = announced.iter().map(|batch| Batch::new(batch.spec())).collect();
         let operation = if number == COORDINATORS {
@@ -200,6 +225,7 @@ impl Child {
             Operation::Lead(batches.remove(0))
         };
         let appended = append(&self.logs[number], &operation, self.now_ms());
+
         let AppendInfo { first_offset, bytes, .. } = appended.info;
         let ids: String = announced.iter().map(|batch| format!(" {}", batch.id)).collect();
         report_line(&format!("did {number} {bytes} {first_offset}{ids}\n"));
@@ -215,37 +241,41 @@ impl Child {
         NOW + self.next_id.load(Ordering::Relaxed)
     }
 
+    /// Appends to a partition until the kill, and retries some batches, which must be duplicates.
     fn append(&self, number: usize, thread: i64, mut rng: Rng) {
         let log = &self.logs[number];
         let new = |producer_id, sequence| {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             Announced { partition: number, id, producer_id, sequence }
         };
+
         loop {
             if rng.once_in(64) {
                 // Keeps the log small enough to check.
                 std::thread::sleep(Duration::from_millis(1));
             }
+
             let _no_truncation = self.truncations[number].read().unwrap_or_else(PoisonError::into_inner);
             if number == COORDINATORS {
-                self.send(&(0..1 + rng.below(4)).map(|_| new(-1, -1)).collect::<Vec<_>>());
+                self.send(&(0..1 + rng.below(4)).map(|_| new(NO_PRODUCER, NO_SEQUENCE)).collect::<Vec<_>>());
                 continue;
             }
+
+            // Each thread has two producers of its own, one of them transactional.
             let producer_id = thread * 2 + rng.below(2) as i64;
-            if producer_id % 2 == 1 && rng.once_in(4) {
-                self.send(&[new(producer_id, -1)]);
+            if is_transactional(producer_id) && rng.once_in(4) {
+                self.send(&[new(producer_id, NO_SEQUENCE)]);
                 continue;
             }
+
             let producers = log.producer_state();
             let last = producers.entry(ProducerId(producer_id)).and_then(|entry| entry.last_batch().copied());
             let sequence = last.map_or(0, |last| i64::from(last.metadata.last_sequence) + 1);
             let (operation, first_offset) = self.send(&[new(producer_id, sequence)]);
             if rng.once_in(8) {
                 let again = append(log, &operation, self.now_ms());
-                assert!(
-                    again.is_duplicate && again.first_offset.0 == first_offset,
-                    "{operation:?}: {again:?}"
-                );
+                assert!(again.is_duplicate, "{operation:?}: {again:?}");
+                assert_eq!(again.first_offset.0, first_offset, "{operation:?}: {again:?}");
             }
         }
     }
@@ -260,11 +290,13 @@ impl Child {
             let kind = generator.kind(&MAINTENANCE);
             let _exclusive = (kind == Kind::TruncateTail)
                 .then(|| self.truncations[number].write().unwrap_or_else(PoisonError::into_inner));
+
             // The parent has the batches. These operations need only the offsets.
             let mut offsets = Partition::starting_at(log.log_start_offset().0);
             offsets.high_watermark = log.high_watermark().0;
             offsets.end = log.log_end_offset().0;
             let operation = generator.operation(kind, &offsets, log).expect("an operation");
+
             let perform = || _ = operation.perform(log, generator.now_ms).expect("no failure");
             match operation {
                 Operation::CheckpointOffsets => root.checkpoint().expect("written"),

@@ -77,6 +77,28 @@ struct Counts {
     unwritten: u64,
 }
 
+/// When a child is killed.
+#[derive(Clone, Copy)]
+enum KillTime {
+    DuringStartup,
+    Late,
+    Early,
+}
+
+impl KillTime {
+    fn draw(rng: &mut Rng) -> Self {
+        use KillTime::{DuringStartup, Early, Late};
+        *rng.pick(&[DuringStartup, DuringStartup, Late, Early, Early, Early, Early, Early])
+    }
+}
+
+/// What happens between the recovery from a kill and the next child.
+#[derive(Clone, Copy, PartialEq)]
+enum AfterRecovery {
+    CleanRestart,
+    RetryUnacknowledged,
+}
+
 /// A log directory on which child processes run in turn.
 struct Fixture {
     dir: TempDir,
@@ -117,13 +139,22 @@ impl Fixture {
     fn run_child(&mut self, seed: u64, counts: &mut Counts) {
         self.run += 1;
         let rng = &mut Rng::new(!seed);
-        let (from, max_delay) = match rng.below(8) {
-            0 | 1 => ("begins", self.start),
+        let (trigger, max_delay) = match KillTime::draw(rng) {
+            KillTime::DuringStartup => ("begins", self.start),
+            // The first append to the partition with the long batches.
             _ if has_long_batches(self.run) => ("did 2", Duration::from_millis(40)),
-            2 => ("did", Duration::from_millis(600)),
-            _ => ("did", Duration::from_millis(150)),
+            KillTime::Late => ("did", Duration::from_millis(600)),
+            KillTime::Early => ("did", Duration::from_millis(150)),
         };
         let delay = max_delay * rng.below(1000) as u32 / 1000;
+
+        let lines = self.run_until_killed(seed, trigger, delay);
+        self.record_report(seed, &lines, counts);
+        self.after_kill = files(&self.root());
+    }
+
+    /// Kills a new child `delay` after its first line that starts with `trigger`, and returns its complete lines.
+    fn run_until_killed(&mut self, seed: u64, trigger: &str, delay: Duration) -> Vec<String> {
         let mut child = Command::new(std::env::current_exe().expect("the test binary"))
             .args([
                 "--exact",
@@ -137,13 +168,16 @@ impl Fixture {
             .stdout(Stdio::piped())
             .spawn()
             .expect("the child starts");
+
         let mut pipe = BufReader::new(child.stdout.take().expect("a pipe"));
-        let (mut lines, mut begun) = (Vec::new(), Instant::now());
+        let mut lines = Vec::new();
+        let mut begun = Instant::now();
         std::thread::scope(|scope| {
             let mut running = Some(&mut child);
             loop {
                 let mut line = String::new();
                 pipe.read_line(&mut line).expect("text");
+
                 // The kill may have truncated the last line.
                 if !line.ends_with('\n') {
                     return;
@@ -153,7 +187,7 @@ impl Fixture {
                     "open" => self.start = begun.elapsed(),
                     _ => {}
                 }
-                if line.starts_with(from)
+                if line.starts_with(trigger)
                     && let Some(child) = running.take()
                 {
                     scope.spawn(move || {
@@ -164,8 +198,14 @@ impl Fixture {
                 lines.push(line);
             }
         });
+
         let status = child.wait().expect("our child");
         assert_eq!(status.signal(), Some(nix::libc::SIGKILL), "the child ended by itself: {status}");
+        lines
+    }
+
+    /// Adds the child's lines to the histories of the partitions.
+    fn record_report(&mut self, seed: u64, lines: &[String], counts: &mut Counts) {
         counts.starts += u64::from(!lines.iter().any(|line| line == "open\n"));
         for line in lines.iter().skip_while(|line| *line != "open\n").skip(1) {
             let mut words = line.split_whitespace();
@@ -176,21 +216,23 @@ impl Fixture {
             self.histories[partition]
                 .record(partition, word, numbers)
                 .unwrap_or_else(|violation| panic!("seed {seed}: {violation:?}"));
+
             if word == "did" {
+                let [bytes, _first_offset, ids @ ..] = numbers else { panic!("{line}") };
                 counts.appends += 1;
-                counts.batches += numbers.len() as u64 - 2;
-                counts.bytes += numbers[0] as u64;
+                counts.batches += ids.len() as u64;
+                counts.bytes += *bytes as u64;
             }
             counts.tickets += u64::from(word == "done");
             counts.truncations += u64::from(word == "truncated");
         }
-        self.after_kill = files(&self.root());
     }
 
-    /// Restarts after a kill, then alternates between a clean restart and retrying unacknowledged appends.
-    fn check_recovery(&mut self, seed: u64, counts: &mut Counts) -> Checked {
+    /// Restarts after a kill, and checks each log against its history.
+    fn check_recovery(&mut self, next: AfterRecovery, counts: &mut Counts) -> Checked {
         let (root, recovery) = open(&self.root(), self.run).map_err(open_failed)?;
         counts.torn += recovery.partitions.values().filter(|log| log.lost_records()).count() as u64;
+
         let mut unacknowledged = Vec::new();
         for (number, history) in self.histories.iter_mut().enumerate() {
             let log = log(&root, number);
@@ -198,15 +240,19 @@ impl Fixture {
             history.check(&log)?;
             let unwritten = std::mem::take(&mut history.in_flight);
             for (id, spec) in in_flight.into_iter().filter(|(_, spec)| spec.base_sequence >= 0) {
-                unacknowledged.push((number, spec, !unwritten.contains_key(&id)));
+                let is_written = !unwritten.contains_key(&id);
+                unacknowledged.push((number, spec, is_written));
             }
+
             // The next startup takes its producers from the newest snapshot.
             log.increment_high_watermark(log.log_end_offset()).map_err(open_failed)?;
         }
-        if seed.is_multiple_of(2) {
+
+        if next == AfterRecovery::CleanRestart {
             root.close(1).map_err(open_failed)?;
             return self.check_clean_restart();
         }
+
         // No clean shutdown: the next startup recovers the same data, plus these retries.
         for (number, spec, is_written) in unacknowledged {
             let operation = Operation::Lead(Batch::new(spec.clone()));
@@ -225,10 +271,12 @@ impl Fixture {
         Ok(())
     }
 
+    /// After a clean shutdown, `Verify` must find nothing, and a restart must neither recover nor change a file.
     fn check_clean_restart(&mut self) -> Checked {
         let path = self.root();
         let verify = Verify::open(Arc::new(FileSystem), [&path]).map_err(open_failed)?;
         let report = verify.run(&AtomicBool::new(false), &mut |_| {}).map_err(open_failed)?;
+
         // Deleted batches can reappear if no checkpoint records the deletion, but their leader epochs cannot.
         let is_violation = |finding: &&Finding| {
             let number = (0..PARTITIONS).find(|number| finding.topic_partition == Some(partition(*number)));
@@ -243,6 +291,7 @@ impl Fixture {
         if let Some(finding) = report.all_findings().find(is_violation) {
             return violated(Invariant::Verified, format!("{finding:?}"));
         }
+
         let before = files(&path);
         let (root, recovery) = open(&path, self.run).map_err(open_failed)?;
         if !recovery.was_clean || recovery.partitions.values().any(|log| !log.segments.is_empty()) {
@@ -252,6 +301,7 @@ impl Fixture {
             history.check(&log(&root, number))?;
         }
         root.close(1).map_err(open_failed)?;
+
         let after = files(&path);
         let changed = |name: &&PathBuf| {
             // Startup removes `.deleted` files.
@@ -269,20 +319,29 @@ fn acknowledged_batches_survive_sigkill() {
     if let Some(root) = std::env::var_os(ROOT) {
         return child::main(root);
     }
+
     let first = setting("REDRIVE_FIRST_SEED").unwrap_or(1);
     let kills = setting("REDRIVE_KILLS").unwrap_or(8);
-    let (begin, counts) = (Instant::now(), &mut Counts::default());
+    let begin = Instant::now();
+    let counts = &mut Counts::default();
     let mut fixture = Fixture::new();
+
     for seed in first..first + kills {
         if fixture.run == 8 {
             // Keeps the directory small.
             fixture = Fixture::new();
         }
         fixture.run_child(seed, counts);
-        if let Err(violation) = fixture.check_recovery(seed, counts) {
+        let next = if seed.is_multiple_of(2) {
+            AfterRecovery::CleanRestart
+        } else {
+            AfterRecovery::RetryUnacknowledged
+        };
+        if let Err(violation) = fixture.check_recovery(next, counts) {
             panic!("seed {seed}, run {}: {violation:?}", fixture.run);
         }
     }
+
     let Counts { starts, appends, batches, bytes, tickets, truncations, torn, written, unwritten } = *counts;
     println!(
         "seeds {first}..{}: {kills} kills, {starts} of them during startup; acknowledged {appends} appends of {batches} \
@@ -292,9 +351,12 @@ fn acknowledged_batches_survive_sigkill() {
         bytes >> 20,
         begin.elapsed().as_secs_f64()
     );
+
     // Guards against a workload that does nothing.
-    assert!(appends > kills * 20 && tickets > kills * 5, "{counts:?}");
-    assert!(starts >= kills / 20 && truncations >= kills / 10, "{counts:?}");
+    assert!(appends > kills * 20, "{counts:?}");
+    assert!(tickets > kills * 5, "{counts:?}");
+    assert!(starts >= kills / 20, "{counts:?}");
+    assert!(truncations >= kills / 10, "{counts:?}");
 }
 
 // ---- planted bugs ----
@@ -325,15 +387,20 @@ fn last_batch(log: &[u8]) -> usize {
 
 type Plant = fn(&mut Fixture);
 
+/// Changes of the files or the history, each with the invariant that it violates.
 const PLANTS: [(Invariant, Plant); 11] = [
+    // A checkpoint announces seven entries and has none.
     (Invariant::Opens, |fixture| {
         fs::write(fixture.root().join("recovery-point-offset-checkpoint"), "0\n7\n").expect("written");
     }),
+    // An acknowledged batch is lost.
     (Invariant::Kept, |fixture| fixture.edit("log", |log| log.truncate(last_batch(log)))),
+    // A ticket promises more than the log has.
     (Invariant::Kept, |fixture| {
         let history = &mut fixture.histories[KEEPS_ALL];
         history.record(KEEPS_ALL, "done", &[history.model.end + 1]).expect("an event");
     }),
+    // A batch appears that was never announced.
     (Invariant::NothingElse, |fixture| {
         let unknown = BatchSpec::single(fixture.histories[KEEPS_ALL].model.end, b"key".to_vec(), None);
         fixture.edit("log", |log| log.extend(unknown.encode()));
@@ -346,15 +413,18 @@ const PLANTS: [(Invariant, Plant); 11] = [
     (Invariant::Unchanged, |fixture| {
         fixture.edit("log", |log| {
             // Only the header count follows this byte.
-            let (last, byte) = (last_batch(log), log.len() - 2);
+            let last = last_batch(log);
+            let byte = log.len() - 2;
             log[byte] ^= 1;
             reseal(&mut log[last..]);
         });
     }),
+    // The last batch is stored a second time, with the next base offset.
     (Invariant::InPlace, |fixture| {
         let end = fixture.histories[KEEPS_ALL].model.end;
         fixture.edit("log", |log| {
-            let (last, again) = (last_batch(log), log.len());
+            let last = last_batch(log);
+            let again = log.len();
             log.extend_from_within(last..);
             log[again..again + 8].copy_from_slice(&end.to_be_bytes());
         });
@@ -370,6 +440,7 @@ const PLANTS: [(Invariant, Plant); 11] = [
             let last = last_batch(log);
             log[last..last + 8].copy_from_slice(&end.to_be_bytes());
         });
+
         // With the recovery point as evidence, the log itself would refuse that offset.
         fs::remove_file(fixture.root().join("recovery-point-offset-checkpoint")).expect("removed");
     }),
@@ -386,15 +457,18 @@ const PLANTS: [(Invariant, Plant); 11] = [
 
 #[test]
 fn the_checks_detect_every_planted_violation() {
-    let (mut fixture, counts) = (Fixture::new(), &mut Counts::default());
+    let mut fixture = Fixture::new();
+    let counts = &mut Counts::default();
+
     // Run until the last segment has an index entry.
     for seed in (0..).step_by(2) {
         fixture.run_child(seed, counts);
-        fixture.check_recovery(seed, counts).expect("nothing is planted yet");
+        fixture.check_recovery(AfterRecovery::CleanRestart, counts).expect("nothing is planted yet");
         if fixture.last_file("log").1.len() > 4000 {
             break;
         }
     }
+
     let left = files(&fixture.root());
     let mut found = BTreeSet::new();
     for (expected, plant) in PLANTS {
@@ -403,9 +477,10 @@ fn the_checks_detect_every_planted_violation() {
         other.run = fixture.run;
         put(&other.root(), &left);
         plant(&mut other);
+
         let result = match expected {
             Invariant::Verified | Invariant::Idempotent => other.check_clean_restart(),
-            _ => other.check_recovery(1, counts),
+            _ => other.check_recovery(AfterRecovery::RetryUnacknowledged, counts),
         };
         assert_eq!(result.as_ref().map_err(|violation| violation.invariant), Err(expected), "{result:?}");
         found.insert(expected);

@@ -42,10 +42,12 @@ fn fail_every_operation(mix: Mix, steps: usize) {
     let seeds = seeds(1, scaled(4, 8));
     // A short run injects one of the faults at about half of the operations, in rotation.
     let stride = if setting("REDRIVE_SEEDS").is_some() { 1 } else { scaled(21, 1) };
+
     // If even the failure cannot be recorded, only a reboot is safe.
     let sweep = Sweep::of_all_failures().one_in(stride, 0).except(|fault, ending| {
         matches!(fault, CrashFault::IoFromHere | CrashFault::ReadOnly) && ending != Ending::PowerLoss
     });
+
     let totals = &mut Totals::default();
     for seed in seeds.clone() {
         let baseline = Scenario::new(seed, mix, steps);
@@ -56,10 +58,13 @@ fn fail_every_operation(mix: Mix, steps: usize) {
         });
     }
     println!("seeds {seeds:?}: {totals:?}");
+
     // Guards against a workload that does nothing.
     let at_least = |per_seed: u64| (seeds.end - seeds.start) * per_seed / stride as u64;
-    assert!(totals.scenarios > at_least(560) && totals.appends > at_least(1120), "{totals:?}");
-    assert!(totals.recovery_crashes > at_least(23) && totals.rewritten > at_least(2), "{totals:?}");
+    assert!(totals.scenarios > at_least(560), "{totals:?}");
+    assert!(totals.appends > at_least(1120), "{totals:?}");
+    assert!(totals.recovery_crashes > at_least(23), "{totals:?}");
+    assert!(totals.rewritten > at_least(2), "{totals:?}");
 }
 
 #[test]
@@ -75,16 +80,19 @@ fn invariants_hold_while_compaction_and_truncation_go_on_after_io_errors() {
             totals,
         );
     }
+
     println!("seeds {seeds:?}: {totals:?}");
     let count = seeds.end - seeds.start;
     totals.kinds.assert_at_least(count / 8, &COMPACTION);
-    assert!(totals.survived_passes >= count && totals.survived_truncations >= count / 4, "{totals:?}");
+    assert!(totals.survived_passes >= count, "{totals:?}");
+    assert!(totals.survived_truncations >= count / 4, "{totals:?}");
 }
 
 /// Returns the invariants that a planted bug violates, searching until `wanted` is among them.
 fn violated_by(plant: Plant, (fault, ending): Failure, wanted: Invariant) -> BTreeSet<Invariant> {
     let mut found = BTreeSet::new();
     let totals = &mut Totals::default();
+
     // Seed 4 does not sync, so most bugs show there soonest.
     for seed in [4, 1, 2, 3, 5, 6, 7, 8] {
         let baseline = Scenario { plant: Some(plant), ..Scenario::new(seed, Mix::Ordinary, STEPS) };
@@ -92,6 +100,7 @@ fn violated_by(plant: Plant, (fault, ending): Failure, wanted: Invariant) -> BTr
             found.insert(failure.violation.invariant);
             0
         });
+
         for at in (0..operations).step_by(scaled(7, 3)) {
             if found.contains(&wanted) {
                 break;
@@ -127,6 +136,7 @@ fn planted_bugs_violate_every_invariant() {
         (Plant::ExtraAppend, POWER_LOSS, Invariant::Answers),
         (Plant::ReopensTransactions, POWER_LOSS, Invariant::StaysEnded),
     ];
+
     for (plant, fault, invariant) in plants {
         let found = violated_by(plant, fault, invariant);
         assert!(found.contains(&invariant), "{plant:?} led to {found:?}");

@@ -23,7 +23,7 @@ use redrive_tests::workload::{
     Counts, Kind, Operation, Outcome, Stopped, Workload, check_producers, found, read_all,
 };
 
-use super::scenario::{Faults, Mix, Plant, Scenario, partitions};
+use super::scenario::{COORDINATOR_LOG, DATA_LOG, Faults, Mix, PARTITIONS, Plant, Scenario, partitions};
 
 const ROOT: &str = "/d";
 
@@ -56,7 +56,7 @@ pub(super) struct Failure {
 /// An entry of the history.
 enum Event {
     /// An operation on a partition, and the number of its first storage operation.
-    Began(usize, Operation, usize),
+    Began { partition: usize, operation: Operation, at: usize },
     /// The storage operations since the last reboot or kill.
     Crashed(Ending, Vec<redrive::testing::Operation>),
 }
@@ -67,9 +67,10 @@ struct Runner<'t> {
     totals: &'t mut Totals,
     /// Chooses partitions, faults and the outcomes of crashes.
     rng: Rng,
-    workloads: [Workload; 2],
+    workloads: [Workload; PARTITIONS],
     root: Option<LogManager>,
     syncer: Arc<Syncer>,
+    /// The tickets that still wait, each with its partition.
     tickets: Vec<(usize, Ticket)>,
     /// The number of the storage operation at which the next of the repeated faults is injected.
     next_fault: Option<usize>,
@@ -88,6 +89,7 @@ pub(super) fn run(scenario: Scenario, totals: &mut Totals) -> Result<usize, Fail
     if let Faults::At(at, fault) = scenario.faults {
         storage.set_fault(at, fault);
     }
+
     totals.scenarios += 1;
     let mut runner = Runner {
         storage,
@@ -101,6 +103,7 @@ pub(super) fn run(scenario: Scenario, totals: &mut Totals) -> Result<usize, Fail
         next_fault: None,
         events: Vec::new(),
     };
+
     let result = runner.run_workload();
     let operations = runner.storage.operations();
     runner.totals.operations += operations as u64;
@@ -120,6 +123,7 @@ impl Runner<'_> {
         self.root().log(&partitions()[partition]).expect("an open log")
     }
 
+    /// Whether appends stay in the log's buffer until a sync or a read.
     fn coalesces(&self) -> bool {
         self.scenario.is_tuned
             && matches!(self.scenario.durability(), Durability::Group(_) | Durability::OnFlush)
@@ -141,6 +145,7 @@ impl Runner<'_> {
         self.syncer = Syncer::without_threads();
         self.tickets.clear();
         self.totals.starts += 1;
+
         let storage = Arc::new(self.storage.clone());
         let (root, recovery) = if self.scenario.is_tuned {
             let cache =
@@ -152,6 +157,7 @@ impl Runner<'_> {
         if let Some((partition, error)) = root.failed().first_key_value() {
             return Err(Error::NotRead { path: partition.to_string().into(), reason: error.to_string() });
         }
+
         for partition in partitions() {
             let log = root.create(&partition, None, config.clone(), NOW)?;
             let durability = match self.scenario.plant {
@@ -175,17 +181,17 @@ impl Runner<'_> {
             Err(_) if continues => self.start(Ending::Reopen)?,
             Err(_) => return Ok(()),
         }
-        let weights = [0, 1].map(|partition| self.scenario.weights(partition));
+
+        let weights = [COORDINATOR_LOG, DATA_LOG].map(|partition| self.scenario.weights(partition));
         for _ in 0..self.scenario.steps {
             self.inject_next_fault();
-            // Transactions need more steps than a coordinator's records do.
-            let partition =
-                self.rng.below(if self.scenario.mix == Mix::Compaction { 5 } else { 2 }).min(1) as usize;
+            let partition = self.draw_partition();
             let log = self.log(partition);
             let operation = self.workloads[partition].draw(&log, &weights[partition]);
             drop(log);
+
             let has_failed = match self.apply(partition, &operation) {
-                Ok(()) => (0..2).any(|partition| self.log(partition).is_poisoned()),
+                Ok(()) => (0..PARTITIONS).any(|partition| self.log(partition).is_poisoned()),
                 Err(Stopped::Failed(_)) => true,
                 Err(Stopped::Violated(violation)) => return Err(violation),
             };
@@ -200,6 +206,12 @@ impl Runner<'_> {
         Ok(())
     }
 
+    fn draw_partition(&mut self) -> usize {
+        // Transactions need more steps than a coordinator's records do.
+        let one_in = if self.scenario.mix == Mix::Compaction { 5 } else { 2 };
+        if self.rng.once_in(one_in) { COORDINATOR_LOG } else { DATA_LOG }
+    }
+
     fn inject_next_fault(&mut self) {
         let Faults::Repeated(distance) = self.scenario.faults else { return };
         let now = self.storage.operations();
@@ -211,14 +223,18 @@ impl Runner<'_> {
     }
 
     fn apply(&mut self, partition: usize, operation: &Operation) -> Result<(), Stopped> {
-        self.events.push(Event::Began(partition, operation.clone(), self.storage.operations()));
+        self.events.push(Event::Began {
+            partition,
+            operation: operation.clone(),
+            at: self.storage.operations(),
+        });
         match *operation {
             Operation::RunSyncer => self.syncer.sync_waiting(),
             Operation::CheckpointOffsets => self.root().checkpoint()?,
             Operation::Restart { is_clean: true } => {
                 self.close()?;
                 self.try_open()?;
-                (0..2).try_for_each(|partition| self.check_log(partition, Survival::All))?;
+                (0..PARTITIONS).try_for_each(|partition| self.check_log(partition, Survival::All))?;
             }
             Operation::Restart { is_clean: false } => {
                 let ending = *self.rng.pick(&[Ending::Kill, Ending::PowerLoss]);
@@ -227,6 +243,7 @@ impl Runner<'_> {
             }
             _ => self.run_on_log(partition, operation)?,
         }
+
         // A read would write the coalesced appends.
         if !(self.coalesces() && matches!(operation, Operation::Lead(_) | Operation::Coordinate(_))) {
             self.record_guarantees()?;
@@ -267,7 +284,8 @@ impl Runner<'_> {
             }
         }
         self.tickets.retain(|(_, ticket)| ticket.status().is_none());
-        for partition in 0..2 {
+
+        for partition in 0..PARTITIONS {
             let log = self.log(partition);
             let model = &mut self.workloads[partition].model;
             match self.scenario.plant {
@@ -276,6 +294,7 @@ impl Runner<'_> {
                 Some(Plant::ShowsUnsynced) if is_synced => model.seen = log.log_end_offset().0,
                 _ => {}
             }
+
             model.durable = model.durable.max(model.data_end_below(log.durable_offset().0));
             if log.durability().is_synced() {
                 let batches = read_all(&log)?;
@@ -314,11 +333,13 @@ impl Runner<'_> {
         self.totals.survived += 1;
         self.totals.survived_passes += u64::from(matches!(operation, Operation::Compact { .. }));
         self.totals.survived_truncations += u64::from(matches!(operation, Operation::Truncate(_)));
+
         if self.root.is_none() {
             self.storage.clear_fault();
             return self.start(Ending::Reopen);
         }
-        for partition in 0..2 {
+
+        for partition in 0..PARTITIONS {
             let log = self.log(partition);
             if self.coalesces() {
                 // Only the next sync reports that coalesced appends could not be written.
@@ -331,6 +352,7 @@ impl Runner<'_> {
                 for operation in retry.into_iter().chain([&pass, &Operation::RemoveDeleted(i64::MAX)]) {
                     let _ = operation.perform(&log, NOW);
                 }
+
                 // The first attempt may meet the next fault.
                 let reopen = || self.root().reopen(log.topic_partition(), NOW);
                 if let Err(error) = reopen().or_else(|_| reopen()) {
@@ -346,6 +368,7 @@ impl Runner<'_> {
 
     // ---- crashes ----
 
+    /// Crashes as the scenario says, and checks the recovery, a later power loss and clean restarts.
     fn end(&mut self) -> Result<(), Violation> {
         let ending = match self.scenario.ending {
             Ending::Continue => Ending::PowerLoss,
@@ -356,6 +379,7 @@ impl Runner<'_> {
         }
         self.crash(ending);
         self.plant_before_startup();
+
         // In half of the runs, startup crashes too.
         if self.rng.once_in(2) && ending != Ending::Reopen {
             self.storage.set_fault(self.rng.below(40) as usize, CrashFault::Stop);
@@ -365,12 +389,18 @@ impl Runner<'_> {
             self.crash(ending);
         }
         self.start(ending)?;
+
         // The recovered log's new guarantees must hold too.
-        let appends = [(0, Kind::Coordinate), (1, Kind::Idempotent)];
-        let others = [(0, Kind::Sync), (0, Kind::RunSyncer), (1, Kind::Transactional)];
+        let appends = [(COORDINATOR_LOG, Kind::Coordinate), (DATA_LOG, Kind::Idempotent)];
+        let others = [
+            (COORDINATOR_LOG, Kind::Sync),
+            (COORDINATOR_LOG, Kind::RunSyncer),
+            (DATA_LOG, Kind::Transactional),
+        ];
         for (partition, kind) in appends.into_iter().chain(appends).chain(others) {
             self.must_succeed(partition, kind)?;
         }
+
         self.crash(Ending::PowerLoss);
         self.start(Ending::PowerLoss)?;
         self.check_clean_restarts()
@@ -397,20 +427,25 @@ impl Runner<'_> {
             self.storage.set_fault(0, CrashFault::Stop);
             self.root = None;
         }
+
         let forgets = matches!(self.scenario.plant, Some(Plant::Sabotage(Sabotage::Forget(_))));
         match ending {
             Ending::PowerLoss => self.storage.power_loss(self.rng.draw()),
             Ending::Reopen if !forgets => {}
             _ => self.storage.kill(),
         }
+
+        // A kill or a power loss has reset the trace, so the history needs the copy.
         if self.storage.operations() == 0 {
             self.events.push(Event::Crashed(ending, trace));
         }
+
         self.root = None;
         self.storage.clear_fault();
         self.next_fault = None;
     }
 
+    /// How much of a log must be left after this ending.
     fn survival(&self, ending: Ending) -> Survival {
         let is_synced =
             self.scenario.durability().is_synced() && self.scenario.plant != Some(Plant::ShowsUnsynced);
@@ -423,13 +458,16 @@ impl Runner<'_> {
         }
     }
 
+    /// Opens the directory after `ending`, and checks both logs.
     fn start(&mut self, ending: Ending) -> Result<(), Violation> {
         let recovery = self.try_open().or_else(|error| violated(Invariant::Opens, error.to_string()))?;
         self.totals.rewritten +=
             recovery.partitions.values().filter(|log| log.sync_had_failed).count() as u64;
-        for partition in 0..2 {
+
+        for partition in 0..PARTITIONS {
             let end = self.log(partition).log_end_offset().0;
             let model = &self.workloads[partition].model;
+
             // An abort marker can be in the log although its append failed: the transaction index is written after it.
             let must_be_absent =
                 matches!(&model.pending, Pending::Append(batches) if !batches.iter().any(Batch::is_control));
@@ -470,6 +508,7 @@ impl Runner<'_> {
             if round == 0 && self.scenario.verifies {
                 self.verify()?;
             }
+
             let recovery = match self.try_open() {
                 Ok(recovery) => recovery,
                 Err(error) => return violated(Invariant::Opens, format!("after a clean shutdown: {error}")),
@@ -481,8 +520,9 @@ impl Runner<'_> {
                     return violated(Invariant::Idempotent, format!("{partition}: {log:?}"));
                 }
             }
+
             let mut contents = Vec::new();
-            for partition in 0..2 {
+            for partition in 0..PARTITIONS {
                 let log = self.log(partition);
                 let found = found(&log)?;
                 self.workloads[partition].model.check(&found, Survival::All)?;
@@ -504,19 +544,22 @@ impl Runner<'_> {
                 }
             });
         }
+
         let storage = Arc::new(self.storage.clone());
         let report = Verify::open(storage, [Path::new(ROOT)])
             .and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}));
         match report {
             Ok(report) => {
-                let mut wrong = report.all_findings().filter(|finding| {
-                    // Leftovers of a failed operation are notes, not errors. Deleted batches can reappear without their
-                    // leader epochs.
-                    (finding.severity != Severity::Note
+                // Leftovers of a failed operation are notes, not errors. Deleted batches can reappear without their
+                // leader epochs.
+                let is_serious = |finding: &Finding| {
+                    finding.severity != Severity::Note
                         || finding.is_latent()
-                        || finding.kind.name() == "epoch-mismatch")
-                        && !self.concerns_deleted_batches(finding)
-                });
+                        || finding.kind.name() == "epoch-mismatch"
+                };
+                let mut wrong = report
+                    .all_findings()
+                    .filter(|finding| is_serious(finding) && !self.concerns_deleted_batches(finding));
                 wrong.next().map_or(Ok(()), |finding| violated(Invariant::Verified, format!("{finding:?}")))
             }
             Err(error) => violated(Invariant::Verified, error.to_string()),
@@ -528,6 +571,7 @@ impl Runner<'_> {
         let Some(Workload { model, .. }) = partition.map(|partition| &self.workloads[partition]) else {
             return false;
         };
+
         let deleted = model.deleted;
         let is_below = |max_end: i64| finding.offset.is_some_and(|offset| offset.0 <= max_end);
         match finding.kind.name() {
@@ -538,19 +582,21 @@ impl Runner<'_> {
         }
     }
 
+    /// Formats the events for [`Failure::history`].
     fn history(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let mut began = Vec::new();
         let last = Event::Crashed(Ending::Continue, self.storage.trace());
         for event in self.events.iter().chain([&last]) {
             match event {
-                Event::Began(partition, operation, at) => {
+                Event::Began { partition, operation, at } => {
                     began.push((*at, format!("{partition}: {operation:?}")))
                 }
                 Event::Crashed(ending, trace) => {
                     began.extend(
                         trace.iter().enumerate().map(|(at, call)| (at, format!("    {at:03} {call:?}"))),
                     );
+
                     // The sort is stable, so each operation precedes its first storage operation.
                     began.sort_by_key(|(at, _)| *at);
                     lines.extend(began.drain(..).map(|(_, line)| line));

@@ -71,11 +71,17 @@ pub(super) struct Scenario {
     pub(super) is_tuned: bool,
 }
 
-/// Partition 0 is a coordinator's, and partition 1 is written by producers.
-pub(super) fn partitions() -> [TopicPartition; 2] {
+pub(super) const PARTITIONS: usize = 2;
+/// The index of the partition that a coordinator writes.
+pub(super) const COORDINATOR_LOG: usize = 0;
+/// The index of the partition that producers write.
+pub(super) const DATA_LOG: usize = 1;
+
+pub(super) fn partitions() -> [TopicPartition; PARTITIONS] {
     [TopicPartition::new("__transaction_state", 0), TopicPartition::new("topic", 3)]
 }
 
+// The weights of the operations other than appends. `Scenario::weights` combines them.
 const ORDINARY: [(Kind, u64); 11] = [
     (Kind::Roll, 8),
     (Kind::Flush, 12),
@@ -170,7 +176,7 @@ impl Scenario {
 
     pub(super) fn weights(&self, partition: usize) -> Vec<(Kind, u64)> {
         let mut weights = match partition {
-            0 => vec![(Kind::Coordinate, 52)],
+            COORDINATOR_LOG => vec![(Kind::Coordinate, 52)],
             _ if self.mix == Mix::Compaction => {
                 vec![(Kind::Idempotent, 36), (Kind::Transactional, 10), (Kind::Marker, 10)]
             }
@@ -185,6 +191,7 @@ impl Scenario {
             weights.extend(COMPACTION);
             return weights;
         }
+
         weights.extend(ORDINARY);
         // Some seeds never delete, so that all producer state can be rebuilt from the log.
         if !(self.seed / 4).is_multiple_of(2) {
