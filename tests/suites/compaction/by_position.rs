@@ -1,7 +1,6 @@
 //! Compaction by the positions of live records, checked against compaction by key.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use redrive::Error;
 use redrive::batch::BatchFrame;
@@ -14,8 +13,11 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, memory};
 use redrive_tests::logs::{Rng, Shape, random_log};
 
-use crate::harness::notation::{NotationWriter, batches, clean, compacted, last_offsets, with_map_for};
+use crate::harness::notation::{
+    NotationWriter, batches, clean, compacted, last_offsets, records, with_map_for,
+};
 use crate::harness::transaction_log::{load, open};
+use crate::harness::{DELETE_RETENTION_MS, unthrottled};
 
 const SEEDS: u64 = 150;
 
@@ -24,16 +26,33 @@ fn live(storage: &MemoryStorage, identity: Identity) -> Result<Vec<LivePosition>
 }
 
 fn clean_known(log: &Log, live: &[LivePosition], now_ms: i64) -> Result<Vec<Moved>, Error> {
-    let (end, mut moved) = (log.log_end_offset(), Vec::new());
+    let mut moved = Vec::new();
     let mut cleaner = Cleaner::new(&CleanerConfig::default())?;
-    let throttle = |_| ControlFlow::Continue(());
-    cleaner.clean_known(log, end, live, now_ms, &throttle, &mut |range| moved.push(range))?;
+    cleaner
+        .clean_known(log, log.log_end_offset(), live, now_ms, &unthrottled, &mut |range| moved.push(range))?;
     Ok(moved)
 }
 
-/// Returns the offset of record `index` in the batch at a segment and position.
-fn offset_at(segments: &BTreeMap<Offset, Vec<u8>>, location: (Offset, u32), index: usize) -> Option<i64> {
-    let (frame, _) = BatchFrame::parse(segments.get(&location.0)?.get(location.1 as usize..)?).ok()?;
+/// The base offset of a batch's segment, and its position there.
+type Location = (Offset, u32);
+
+/// Returns the new location of a batch, if one of the moved ranges contains it.
+fn moved_to(moved: &[Moved], (segment, position): Location) -> Option<Location> {
+    moved.iter().find_map(|range| {
+        let (old_segment, old_start) = range.from;
+        let (new_segment, new_start) = range.to;
+        let is_inside = old_segment == segment && (old_start..old_start + range.len).contains(&position);
+        is_inside.then(|| (new_segment, new_start + position - old_start))
+    })
+}
+
+/// Returns the offset of record `index` in the batch at a location.
+fn offset_at(
+    segments: &BTreeMap<Offset, Vec<u8>>,
+    (segment, position): Location,
+    index: usize,
+) -> Option<i64> {
+    let (frame, _) = BatchFrame::parse(segments.get(&segment)?.get(position as usize..)?).ok()?;
     let mut decompressor = redrive::batch::Decompressor::new();
     let batch = frame.verify().expect("a valid checksum");
     let mut records = batch.records(&mut decompressor, &Default::default()).expect("records");
@@ -48,7 +67,9 @@ fn segments(log: &Log) -> BTreeMap<Offset, Vec<u8>> {
 
 #[test]
 fn compaction_by_position_matches_compaction_by_key_and_reports_every_move() {
-    let (mut dropped, mut moves, mut untouched) = (0, 0, 0);
+    let mut dropped = 0;
+    let mut moves = 0;
+    let mut untouched = 0;
     for seed in 0..SEEDS {
         let shape = Shape {
             ids: 3 + seed % 40,
@@ -60,38 +81,42 @@ fn compaction_by_position_matches_compaction_by_key_and_reports_every_move() {
         let random = random_log(seed, &shape);
         let mut rng = Rng::new(seed);
         let config = LogConfig { segment_bytes: *rng.pick(&[2000, 20_000, 1 << 30]), ..compacted() };
-        let (by_keys, by_positions) = (open(&random, &config), open(&random, &config));
-        let old = segments(&by_positions.1);
-        for now_ms in [NOW, NOW + 50_000, NOW + 100_000] {
+        let (_, by_keys) = open(&random, &config);
+        let (storage, by_positions) = open(&random, &config);
+        let old = segments(&by_positions);
+
+        for now_ms in [NOW, NOW + DELETE_RETENTION_MS, NOW + 2 * DELETE_RETENTION_MS] {
             let context = format!("seed {seed} at {now_ms}");
-            clean(&by_keys.1, &with_map_for(1000), 0, now_ms).expect("a pass");
-            let before = segments(&by_positions.1);
-            let live = live(&by_positions.0, Identity::Exact).expect("every live record");
-            let moved = clean_known(&by_positions.1, &live, now_ms).expect("a pass");
-            assert_eq!(segments(&by_positions.1), segments(&by_keys.1), "{context}");
-            let after = segments(&by_positions.1);
+            clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass");
+            let before = segments(&by_positions);
+            let live = live(&storage, Identity::Exact).expect("every live record");
+            let moved = clean_known(&by_positions, &live, now_ms).expect("a pass");
+            assert_eq!(segments(&by_positions), segments(&by_keys), "{context}");
+
+            // Each record that is left must be where the reported moves say.
+            let after = segments(&by_positions);
+            let left = records(&by_positions);
             for position in live {
                 let location = (position.base_offset, position.position);
                 let offset = offset_at(&before, location, position.index as usize).expect("a record");
-                let range = moved.iter().find(|range| {
-                    range.from.0 == location.0
-                        && (range.from.1..range.from.1 + range.len).contains(&location.1)
-                });
-                let new =
-                    range.map_or(location, |range| (range.to.0, range.to.1 + location.1 - range.from.1));
+                let destination = moved_to(&moved, location);
+                let new = destination.unwrap_or(location);
+
                 // The record's index in its batch may have changed, and a tombstone may have been removed.
                 let found =
                     (0..=position.index as usize).any(|index| offset_at(&after, new, index) == Some(offset));
-                let is_left =
-                    batches(&by_positions.1).iter().any(|b| b.records.iter().any(|r| r.0 == offset));
+                let is_left = left.contains(&offset);
                 assert_eq!(found, is_left, "{context}: offset {offset} moved from {location:?} to {new:?}");
-                moves += usize::from(range.is_some());
+                moves += usize::from(destination.is_some());
             }
             untouched += usize::from(moved.is_empty());
         }
-        dropped += usize::from(old != segments(&by_positions.1));
+        dropped += usize::from(old != segments(&by_positions));
     }
-    assert!(dropped > 100 && moves > 1000 && untouched > 50, "{dropped} {moves} {untouched}");
+
+    assert!(dropped > 100, "{dropped}");
+    assert!(moves > 1000, "{moves}");
+    assert!(untouched > 50, "{untouched}");
 }
 
 #[test]
@@ -100,6 +125,7 @@ fn a_map_of_hashes_or_with_unknown_records_has_no_live_positions() {
     let refused = live(&storage, Identity::Hash).expect_err("hashes cannot identify live records");
     assert!(matches!(&refused, Error::Config { reason } if reason.contains("hashes")), "{refused}");
     drop(log);
+
     let shape = Shape { unknown_versions: true, ..Shape::broker_like() };
     let unknown = (0..50).map(|seed| open(&random_log(seed, &shape), &compacted()).0);
     let refused = unknown.filter(|storage| live(storage, Identity::Exact).is_err()).count();
@@ -115,6 +141,7 @@ fn invalid_positions_are_refused_and_change_nothing() {
     let (storage, log) = open(&random_log(5, &shape), &compacted());
     let right = live(&storage, Identity::Exact).expect("every live record");
     let before = segments(&log);
+
     let wrong: [Change; 5] = [
         |live| live[3].base_offset.0 += 1,
         |live| live[3].index += 1000,
@@ -126,8 +153,10 @@ fn invalid_positions_are_refused_and_change_nothing() {
         let mut live = right.clone();
         change(&mut live);
         let refused = clean_known(&log, &live, NOW);
-        assert!(refused.is_err() && segments(&log) == before, "{number}: {refused:?}");
+        assert!(refused.is_err(), "{number}: {refused:?}");
+        assert!(segments(&log) == before, "{number}: {refused:?}");
     }
+
     assert!(!clean_known(&log, &right, NOW).expect("a pass").is_empty());
 }
 
@@ -141,10 +170,12 @@ fn a_segment_that_ends_with_an_empty_batch_is_not_rewritten_again() {
         let before = batches(&log).iter().take(number).map(|batch| batch.bytes.len() as u32).sum();
         LivePosition { base_offset: Offset(0), position: before, index: 0 }
     };
-    for (after, live, replaced) in [(0, 2, 1), (50_000, 2, 1), (50_000, 1, 0)] {
+
+    // The first pass sets the tombstone's horizon, the second removes it, and the third has nothing to do.
+    for (after, live, replaced) in [(0, 2, 1), (DELETE_RETENTION_MS, 2, 1), (DELETE_RETENTION_MS, 1, 0)] {
         let live: Vec<_> = (0..live).map(position).collect();
-        let (end, throttle) = (log.log_end_offset(), |_| ControlFlow::Continue(()));
-        let report = cleaner.clean_known(&log, end, &live, NOW + after, &throttle, &mut drop);
+        let report =
+            cleaner.clean_known(&log, log.log_end_offset(), &live, NOW + after, &unthrottled, &mut drop);
         assert_eq!(report.expect("a pass").replaced, replaced);
     }
     assert_eq!(last_offsets(&log), [0, 1]);

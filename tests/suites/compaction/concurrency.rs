@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
 use redrive::internals::CoordinatorRecord;
-use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogState};
+use redrive::log::{Fetch, FetchLimits, Log, LogConfig, LogRecords, LogState, LogView};
 use redrive::producer_state::Isolation;
 use redrive::replay::Replay;
 use redrive::transaction_log::TRANSACTION_STATE_TOPIC;
@@ -24,6 +24,7 @@ use crate::harness::log_dir::TestLogDir;
 use crate::harness::notation;
 use crate::harness::notation::with_map_for;
 use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
+use crate::harness::{CLEAN_SHUTDOWN, unthrottled};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -35,7 +36,7 @@ fn large(seed: u64) -> (Fixture, Log, Workload) {
         segment_index_bytes: 4096,
         ..random_config(&mut workload.generator.rng)
     };
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&config);
     workload.generator.shape.padding = 150_000..=150_000;
     workload.run_some(&log, &WRITES, 60);
@@ -51,11 +52,11 @@ fn clean(log: &Log, now_ms: i64, throttle: &dyn Fn(u64) -> ControlFlow<()>) -> R
 /// Returns the newest record of each key that is not deleted. Tombstones may be removed.
 fn newest(consumed: &[Shown]) -> BTreeMap<&[u8], &Shown> {
     let mut newest = BTreeMap::new();
-    for record in consumed {
-        let Some(key) = &record.1 else { continue };
+    for record @ (_, key, _) in consumed {
+        let Some(key) = key else { continue };
         newest.insert(key.as_slice(), record);
     }
-    newest.retain(|_, record| record.2.is_some());
+    newest.retain(|_, (_, _, value)| value.is_some());
     newest
 }
 
@@ -64,36 +65,58 @@ fn fetch(log: &Log, from: i64) -> Fetch {
     log.fetch(Offset(from), &limits, COMMITTED).expect("a fetch")
 }
 
+/// The readers that were opened at one moment, and the data that they must keep.
+struct OpenReaders {
+    /// A consumer that has read the first of `expected_records`.
+    records: LogRecords,
+    expected_records: Vec<Shown>,
+    fetched: Fetch,
+    expected_bytes: Vec<u8>,
+    view: LogView,
+}
+
+impl OpenReaders {
+    fn new(log: &Log) -> Self {
+        let mut records = log.records(Offset(0), COMMITTED);
+        let first = records.next().expect("a record").map(|record| record.offset.0);
+        let expected_records = view(log, 0, COMMITTED);
+        assert_eq!(expected_records.first().map(|(offset, ..)| *offset), first);
+
+        let fetched = fetch(log, 0);
+        Self { records, expected_records, expected_bytes: fetched.bytes.to_vec(), fetched, view: log.view() }
+    }
+}
+
 #[test]
 fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
     for seed in 0..scaled(1, 3) {
         let (dir, log, workload) = large(seed);
-        let (all, bytes) = (view(&log, 0, COMMITTED), segments(&log));
+        let all = view(&log, 0, COMMITTED);
+        let bytes = segments(&log);
+
+        // Readers are opened before the pass, and at each call of its throttle.
         let readers = RefCell::new(Vec::new());
         let hold = |_| {
-            let mut records = log.records(Offset(0), COMMITTED);
-            let first = records.next().expect("a record").map(|record| record.offset.0);
-            let expected = view(&log, 0, COMMITTED);
-            assert_eq!(expected.first().map(|record| record.0), first);
-            let fetched = fetch(&log, 0);
-            readers.borrow_mut().push((records, expected, fetched.bytes.to_vec(), fetched, log.view()));
+            readers.borrow_mut().push(OpenReaders::new(&log));
             ControlFlow::Continue(())
         };
         assert!(hold(0).is_continue());
         let report = clean(&log, workload.generator.now_ms, &hold).expect("a pass");
         assert!(report.replaced > 3, "{report:?}");
+
         // Delete the replaced files as well.
         log.remove_deleted(workload.generator.now_ms).expect("removed");
         assert_eq!(dir.with_suffix(".deleted"), Vec::<String>::new());
+
         let readers = readers.into_inner();
         assert!(readers.len() > 3, "{} throttle calls", readers.len());
-        let of_first: Vec<_> =
-            readers[0].4.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
-        assert!(of_first.iter().zip(&bytes).all(|(readers, (_, before))| **readers == **before));
-        assert_eq!(readers[0].1, all);
-        for (mut records, expected, copy, fetched, _) in readers {
-            assert_eq!(consumed(&mut records), expected[1..]);
-            assert_eq!(fetched.bytes[..], copy);
+        for (segment, (_, before)) in readers[0].view.segments().iter().zip(&bytes) {
+            assert!(segment.bytes().expect("bytes")[..] == before[..]);
+        }
+        assert_eq!(readers[0].expected_records, all);
+        for mut open in readers {
+            assert_eq!(consumed(&mut open.records), open.expected_records[1..]);
+            assert_eq!(open.fetched.bytes[..], open.expected_bytes);
         }
     }
 }
@@ -102,9 +125,11 @@ fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
 fn appends_during_passes_keep_the_newest_record_of_each_key() {
     for seed in 0..scaled(1, 3) {
         let (dir, log, mut workload) = large(seed);
-        let (is_over, passes, now_ms) =
-            (AtomicBool::new(false), AtomicUsize::new(0), workload.generator.now_ms);
+        let is_over = AtomicBool::new(false);
+        let passes = AtomicUsize::new(0);
+        let now_ms = workload.generator.now_ms;
         workload.generator.shape.padding = 3000..=3000;
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut written = 0;
@@ -116,10 +141,12 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
                 is_over.store(true, Ordering::Release);
             });
             while !is_over.load(Ordering::Acquire) {
-                clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
+                clean(&log, now_ms, &unthrottled).expect("a pass");
                 passes.fetch_add(1, Ordering::AcqRel);
             }
         });
+
+        // The reference is a log with the same batches that is never compacted.
         let uncleaned = memory().0.open(&log.config());
         for batch in &workload.model.uncompacted {
             uncleaned
@@ -129,6 +156,7 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
         }
         uncleaned.update_high_watermark(uncleaned.log_end_offset()).expect("an offset");
         let all = view(&uncleaned, 0, COMMITTED);
+
         let check = |log: &Log| {
             let retained = view(log, 0, COMMITTED);
             assert!(retained.len() < all.len() && retained.iter().all(|record| all.contains(record)));
@@ -136,10 +164,12 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
             assert_eq!(log.log_end_offset(), uncleaned.log_end_offset());
         };
         check(&log);
+
         log.close().expect("closed");
         let config = log.config();
         drop(log);
-        let from = LogState { high_watermark: Some(uncleaned.log_end_offset()), ..harness::state(true) };
+        let from =
+            LogState { high_watermark: Some(uncleaned.log_end_offset()), ..harness::state(CLEAN_SHUTDOWN) };
         check(&dir.open_as(&config, &from).0);
     }
 }
@@ -147,13 +177,18 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
 /// Truncates and appends during a pass, at each call of the throttle.
 #[test]
 fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
-    let (mut cancelled, mut completed) = (0, 0);
+    let mut cancelled = 0;
+    let mut completed = 0;
     for seed in 0..scaled(2, 4) {
         for moment in (0..).step_by(scaled(5, 1)) {
             let (_dir, log, workload) = large(seed);
-            let (now_ms, workload) = (workload.generator.now_ms, RefCell::new(workload));
-            let (calls, after) = (Cell::new(0), RefCell::new(Vec::new()));
+            let now_ms = workload.generator.now_ms;
+            let workload = RefCell::new(workload);
+            let calls = Cell::new(0);
+            let after = RefCell::new(Vec::new());
             let uncleanable = cleanable_from(&log, 0).first_uncleanable_offset.0;
+
+            // One truncation in nine is above the range of the pass.
             let to = Rng::new(seed << 8 | moment).below(uncleanable as u64 * 9 / 8) as i64;
             let result = clean(&log, now_ms, &|_| {
                 if calls.replace(calls.get() + 1) == moment {
@@ -169,6 +204,7 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
                 assert!(moment > 3, "{moment} moments");
                 break;
             }
+
             let context = format!(
                 "seed {seed}, moment {moment}, truncated to {to}, uncleanable from {uncleanable}: {result:?}"
             );
@@ -178,8 +214,11 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
                 Err(error) => panic!("{context}: {error}"),
             }
             assert!(to >= uncleanable || result.is_err(), "{context}");
-            let (after, now) = (after.into_inner(), view(&log, 0, COMMITTED));
-            let (old, new): (BTreeSet<_>, BTreeSet<_>) = (after.iter().collect(), now.iter().collect());
+
+            let after = after.into_inner();
+            let now = view(&log, 0, COMMITTED);
+            let old = BTreeSet::from_iter(&after);
+            let new = BTreeSet::from_iter(&now);
             assert!(new.is_subset(&old), "{context}");
             assert_eq!(
                 newest(&now).keys().collect::<Vec<_>>(),
@@ -187,11 +226,13 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
                 "{context}"
             );
             assert!(newest(&now) == newest(&after), "{context}");
-            clean(&log, now_ms, &|_| ControlFlow::Continue(())).expect("another pass");
+
+            clean(&log, now_ms, &unthrottled).expect("another pass");
             assert!(newest(&view(&log, 0, COMMITTED)) == newest(&after), "{context}");
         }
     }
-    assert!(cancelled > scaled(2, 10) && completed > 0, "{cancelled} cancelled, {completed} completed");
+    assert!(cancelled > scaled(2, 10), "{cancelled} cancelled, {completed} completed");
+    assert!(completed > 0, "{cancelled} cancelled, {completed} completed");
 }
 
 /// The log may be truncated and rewritten between selection and compaction. Unreplicated records must not supersede
@@ -202,11 +243,13 @@ fn a_range_chosen_before_a_truncation_cancels_the_pass() {
     let mut writer = notation::NotationWriter::default();
     writer.append(&log, "n a | n b | n c |");
     let range = cleanable_from(&log, 0);
+
     log.truncate_to(Offset(0), 0).expect("a truncation");
     writer.append(&log, "n a | n a | n d |");
     log.update_high_watermark(Offset(1)).expect("an offset");
+
     let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
-    let result = cleaner.clean(&log, range, 0, &|_| ControlFlow::Continue(()));
+    let result = cleaner.clean(&log, range, 0, &unthrottled);
     assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
     assert_eq!(notation::records(&log), [0, 1, 2]);
 }
@@ -217,17 +260,25 @@ fn a_range_that_ends_inside_a_rewritten_segment_cancels_the_pass() {
     let mut writer = notation::NotationWriter::default();
     writer.append(&log, "n a | n b |");
     let range = cleanable_from(&log, 0);
+
     log.truncate_to(Offset(1), 0).expect("a truncation");
     writer.append(&log, "n b; n b; n a |");
     log.update_high_watermark(Offset(3)).expect("an offset");
+
     let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
-    let result = cleaner.clean(&log, range, 0, &|_| ControlFlow::Continue(()));
+    let result = cleaner.clean(&log, range, 0, &unthrottled);
     assert!(matches!(result, Err(Error::Cancelled)), "{result:?}");
     assert_eq!(notation::records(&log), [0, 1, 2, 3]);
 }
 
 #[test]
 fn the_check_before_a_replacement_is_throttled_too() {
+    #[derive(Debug)]
+    struct PassBytes {
+        throttled: u64,
+        input_and_output: u64,
+    }
+
     // Only segments that are replaced are checked, so the seed must give a log in which all are.
     let pass = |seed, checks_all| {
         let (_dir, log, workload) = large(seed);
@@ -241,13 +292,20 @@ fn the_check_before_a_replacement_is_throttled_too() {
         let report = cleaner
             .clean(&log, cleanable_from(&log, 0), workload.generator.now_ms, &throttle)
             .expect("a pass");
-        (report.replaced == report.segments)
-            .then(|| (reported.get(), report.bytes_before + report.bytes_after))
+        (report.replaced == report.segments).then(|| PassBytes {
+            throttled: reported.get(),
+            input_and_output: report.bytes_before + report.bytes_after,
+        })
     };
+
     let (unchecked, checked) =
         (1..20).find_map(|seed| Some((pass(seed, false)?, pass(seed, true)?))).expect("a seed");
+
     // A final part of less than 1 MiB is not reported.
-    assert!(checked.0 + (1 << 20) > unchecked.0 + checked.1, "{checked:?} {unchecked:?}");
+    assert!(
+        checked.throttled + (1 << 20) > unchecked.throttled + checked.input_and_output,
+        "{checked:?} {unchecked:?}"
+    );
 }
 
 /// A replay opens segments by name, and a pass may remove one after the listing.
@@ -260,6 +318,7 @@ fn a_replay_during_passes_is_complete_or_refused() {
     let ids: Vec<Vec<u8>> = (0..40).map(|id| encode_key(0, format!("id-{id}").as_bytes())).collect();
     let value = |id| TransactionValue { producer_id: id, ..TransactionValue::default() }.encode();
     let values: Vec<Vec<u8>> = (0..40).map(value).collect();
+
     let append = || {
         for (key, value) in ids.iter().zip(&values) {
             let record = CoordinatorRecord { timestamp_ms: 0, key, value: Some(value) };
@@ -269,6 +328,8 @@ fn a_replay_during_passes_is_complete_or_refused() {
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
     };
     append();
+
+    // Returns whether the load was complete.
     let load = || {
         let replay = Replay::open(Arc::new(root.memory.clone()), ["/r"]).expect("a log directory");
         let loaded = replay.run().expect("a load");
@@ -280,6 +341,7 @@ fn a_replay_during_passes_is_complete_or_refused() {
         assert_eq!(by_state.iter().map(|(_, count)| count).sum::<u64>(), 40);
         true
     };
+
     std::thread::scope(|scope| {
         let loads = scope.spawn(|| {
             let mut complete = 0;
@@ -289,7 +351,7 @@ fn a_replay_during_passes_is_complete_or_refused() {
         });
         while !loads.is_finished() {
             append();
-            clean(&log, 0, &|_| ControlFlow::Continue(())).expect("a pass");
+            clean(&log, 0, &unthrottled).expect("a pass");
             log.remove_deleted(i64::MAX).expect("removed");
         }
     });

@@ -7,9 +7,8 @@
 //!
 //! The start time of each pass is its delete horizon minus `delete.retention.ms`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
-use std::ops::ControlFlow;
 
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningRange};
 use redrive::log::{CleanupPolicy, Log, LogConfig, LogState};
@@ -19,9 +18,12 @@ use redrive_tests::harness::log::{self as harness, Fixture, memory, state};
 use redrive_tests::models::compaction::{self as model, ParsedBatch, RetainedBatch, parse};
 
 use crate::harness::random_log::{aborted, difference, difference_of, pass_input, segments};
+use crate::harness::{CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN, unthrottled};
 
 /// `delete.retention.ms` of these cases.
 const RETENTION: i64 = 15_000;
+/// The codec in a batch's attributes.
+const CODEC_BITS: i16 = 7;
 
 fn config(segment_bytes: u32) -> LogConfig {
     LogConfig {
@@ -37,7 +39,7 @@ fn config(segment_bytes: u32) -> LogConfig {
 
 /// Copies the files of a partition into memory.
 fn dir(case: &str, partition: &str) -> Fixture {
-    let dir = memory().0;
+    let (dir, _) = memory();
     for entry in fs::read_dir(corpus::case(case).data_dirs[0].join(partition)).expect("a partition") {
         let entry = entry.expect("a file");
         dir.put(entry.file_name(), &fs::read(entry.path()).expect("a file"));
@@ -60,21 +62,15 @@ fn batches(log: &Log) -> Vec<ParsedBatch> {
 
 /// Returns the start times of the passes between two cases that set a delete horizon.
 fn passes(after: &[ParsedBatch], before: &[ParsedBatch]) -> Vec<i64> {
-    let horizons = |batches: &[ParsedBatch]| -> BTreeMap<i64, ()> {
-        batches.iter().filter_map(|batch| Some((batch.horizon()?, ()))).collect()
-    };
-    let old = horizons(before);
-    horizons(after)
-        .into_keys()
-        .filter(|horizon| !old.contains_key(horizon))
-        .map(|horizon| horizon - RETENTION)
-        .collect()
+    let horizons =
+        |batches: &[ParsedBatch]| BTreeSet::from_iter(batches.iter().filter_map(ParsedBatch::horizon));
+    horizons(after).difference(&horizons(before)).map(|horizon| horizon - RETENTION).collect()
 }
 
 fn clean(log: &Log, from: i64, to: i64, now_ms: i64) {
     let range = CleaningRange { first_dirty_offset: Offset(from), first_uncleanable_offset: Offset(to) };
     let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
-    let report = cleaner.clean(log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a pass");
+    let report = cleaner.clean(log, range, now_ms, &unthrottled).expect("a pass");
     assert_eq!(report.end_offset.0, to);
 }
 
@@ -82,7 +78,7 @@ fn clean(log: &Log, from: i64, to: i64, now_ms: i64) {
 fn for_comparison(batches: &[ParsedBatch]) -> Vec<RetainedBatch> {
     let for_comparison = |batch: &ParsedBatch| RetainedBatch {
         bytes: batch.bytes.clone(),
-        is_recompressed: batch.header.attributes & 7 != 0,
+        is_recompressed: batch.header.attributes & CODEC_BITS != 0,
     };
     batches.iter().map(for_comparison).collect()
 }
@@ -94,34 +90,43 @@ fn the_first_pass_matches_the_broker_in_both_cleaner_and_model() {
         ("txn-state-expired", "__transaction_state-0", 8192, 421, 433),
         ("txn-state-expired", "__transaction_state-1", 8192, 422, 436),
     ] {
-        let log = open(&dir(&format!("{name}-0-before"), partition), segment_bytes, true);
-        let expected = open(&dir(&format!("{name}-1-pass"), partition), segment_bytes, true);
-        let (before, after) = (batches(&log), batches(&expected));
+        let log = open(&dir(&format!("{name}-0-before"), partition), segment_bytes, CLEAN_SHUTDOWN);
+        let expected = open(&dir(&format!("{name}-1-pass"), partition), segment_bytes, CLEAN_SHUTDOWN);
+        let before = batches(&log);
+        let after = batches(&expected);
         let data = before.iter().filter(|batch| !batch.header.is_control());
         assert_eq!(data.map(|batch| batch.records.len()).sum::<usize>(), records, "{partition}");
         let [now_ms] = passes(&after, &before)[..] else { panic!("one pass") };
+
+        // The reference model.
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(end) };
         let modelled = model::clean(&pass_input(&log, range, now_ms, usize::MAX));
         let of_model: Vec<ParsedBatch> =
             modelled.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
         assert_eq!(difference_of(&of_model, &for_comparison(&after)), None, "the model, {name} {partition}");
         assert_eq!(modelled.aborted, aborted(&expected), "the model, {name} {partition}");
+
+        // The cleaner.
         clean(&log, 0, end, now_ms);
         assert_eq!(difference(&log, &for_comparison(&after)), None, "{name} {partition}");
         assert_eq!(log.segment_base_offsets(), expected.segment_base_offsets());
-        let sizes = |log: &Log| segments(log).iter().map(|(_, bytes)| bytes.is_empty()).collect::<Vec<_>>();
-        assert_eq!(sizes(&log), sizes(&expected), "{name} {partition}: segments without a batch");
+        let emptiness =
+            |log: &Log| segments(log).iter().map(|(_, bytes)| bytes.is_empty()).collect::<Vec<_>>();
+        assert_eq!(emptiness(&log), emptiness(&expected), "{name} {partition}: segments without a batch");
         assert_eq!(aborted(&log), aborted(&expected), "{name} {partition}");
     }
 }
 
 /// Reconstructs the log before the passes that produced `after`, and returns it with the end offset of `before`.
 fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> (Log, i64) {
-    let (dir, next) = (dir(before, partition), dir(after, partition));
-    let log = open(&dir, segment_bytes, true);
-    let (end, last) = (log.log_end_offset().0, *log.segment_base_offsets().last().expect("a segment"));
+    let next = dir(after, partition);
+    let dir = dir(before, partition);
+    let log = open(&dir, segment_bytes, CLEAN_SHUTDOWN);
+    let end = log.log_end_offset().0;
+    let last = *log.segment_base_offsets().last().expect("a segment");
     log.close().expect("closed");
     drop(log);
+
     for name in next.with_suffix(".log") {
         let newer = parse(&next.file(&name)).into_iter().filter(|batch| batch.header.base_offset >= end);
         let newer: Vec<u8> = newer.flat_map(|batch| batch.bytes).collect();
@@ -132,34 +137,63 @@ fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> 
             dir.edit(harness::log_name(last.0), |bytes| bytes.extend(newer));
         }
     }
-    (open(&dir, segment_bytes, false), end)
+    (open(&dir, segment_bytes, UNCLEAN_SHUTDOWN), end)
 }
+
+/// The broker's passes between two cases of the corpus.
+struct LaterPasses {
+    before: &'static str,
+    after: &'static str,
+    partition: &'static str,
+    segment_bytes: u32,
+    /// The first dirty offset, then the end of each pass.
+    ranges: &'static [i64],
+    /// The markers that get their delete horizon a pass later here than on the broker.
+    late_markers: usize,
+}
+
+const LATER_PASSES: [LaterPasses; 4] = [
+    LaterPasses {
+        before: "data-compacted-1-pass",
+        after: "data-compacted-2-pass",
+        partition: "table-0",
+        segment_bytes: 32_768,
+        ranges: &[1292, 1739, 2268],
+        late_markers: 10,
+    },
+    LaterPasses {
+        before: "data-compacted-2-pass",
+        after: "data-compacted-3-pass",
+        partition: "table-0",
+        segment_bytes: 32_768,
+        ranges: &[2268, 2717],
+        late_markers: 0,
+    },
+    LaterPasses {
+        before: "txn-state-expired-1-pass",
+        after: "txn-state-expired-2-pass",
+        partition: "__transaction_state-0",
+        segment_bytes: 8192,
+        ranges: &[421, 482],
+        late_markers: 0,
+    },
+    LaterPasses {
+        before: "txn-state-expired-1-pass",
+        after: "txn-state-expired-2-pass",
+        partition: "__transaction_state-1",
+        segment_bytes: 8192,
+        ranges: &[422, 482],
+        late_markers: 0,
+    },
+];
 
 #[test]
 fn later_passes_match_the_broker() {
-    for (before, after, partition, segment_bytes, ranges, late_markers) in [
-        ("data-compacted-1-pass", "data-compacted-2-pass", "table-0", 32_768, &[1292, 1739, 2268][..], 10),
-        ("data-compacted-2-pass", "data-compacted-3-pass", "table-0", 32_768, &[2268, 2717], 0),
-        (
-            "txn-state-expired-1-pass",
-            "txn-state-expired-2-pass",
-            "__transaction_state-0",
-            8192,
-            &[421, 482],
-            0,
-        ),
-        (
-            "txn-state-expired-1-pass",
-            "txn-state-expired-2-pass",
-            "__transaction_state-1",
-            8192,
-            &[422, 482],
-            0,
-        ),
-    ] {
+    for LaterPasses { before, after, partition, segment_bytes, ranges, late_markers } in LATER_PASSES {
         let (log, end) = continued(before, after, partition, segment_bytes);
-        let of_broker = |case| batches(&open(&dir(case, partition), segment_bytes, true));
+        let of_broker = |case| batches(&open(&dir(case, partition), segment_bytes, CLEAN_SHUTDOWN));
         let mut expected = of_broker(after);
+
         let mut passes = passes(&expected, &of_broker(before));
         if passes.is_empty() {
             // The pass set no horizon, so any time from the last existing one will do.
@@ -169,11 +203,13 @@ fn later_passes_match_the_broker() {
         for (range, now_ms) in ranges.windows(2).zip(&passes) {
             clean(&log, range[0], range[1], *now_ms);
         }
+
         // The appended records were already compacted.
         let mut found = batches(&log);
         for batches in [&mut found, &mut expected] {
             batches.retain(|batch| batch.header.base_offset < end);
         }
+
         // The broker's first pass saw newer records that its second pass removed. Here, the records that they
         // superseded survive until the second pass, so their markers would get a horizon only in a third.
         let last_horizon = passes.last().map(|now_ms| now_ms + RETENTION);
@@ -185,6 +221,7 @@ fn later_passes_match_the_broker() {
                 late += 1;
             }
         }
+
         assert_eq!(difference_of(&found, &for_comparison(&expected)), None, "{after} {partition}");
         assert_eq!(late, late_markers, "{after} {partition}");
     }

@@ -18,6 +18,7 @@ use redrive_tests::logs::BatchSpec;
 use crate::harness::notation::{
     NotationWriter, StoredBatch, append, batches, clean, compacted, records, with_map_for,
 };
+use crate::harness::{CLEAN_SHUTDOWN, UNCLEAN_SHUTDOWN};
 
 const LOG: &str = "p1 a b; n c; n a; A1; n x | n b; n c; p2 d; n y | C2; n e; n d; p1 f; n -x | A1; n -y; p2 a; C2; n g | n g";
 
@@ -37,7 +38,7 @@ fn open(storage: &CrashStorage, state: &LogState) -> Log {
 /// Writes a durable log that is ready for compaction.
 fn prepared(seed: u64) -> (CrashStorage, Log) {
     let storage = disk_with("/log", seed);
-    let log = open(&storage, &state(true));
+    let log = open(&storage, &state(CLEAN_SHUTDOWN));
     NotationWriter::default().append(&log, LOG);
     log.flush(log.log_end_offset()).expect("flushed");
     storage.sync_directory(Path::new("/log")).expect("synced");
@@ -64,10 +65,13 @@ fn live(log: &Log) -> Live {
 /// Runs a pass without faults. Returns its batches, its live records and its number of storage operations.
 fn undisturbed() -> (Vec<StoredBatch>, Live, usize) {
     let (storage, log) = prepared(0);
-    let (before, start) = (live(&log), storage.operations());
+    let before = live(&log);
+    let start = storage.operations();
     let report = clean(&log, &with_map_for(100), 0, NOW).expect("a pass");
-    assert!(report.written > 1 && report.replaced == 4, "{report:?}");
-    assert!(live(&log) == before && before.len() == 6, "{before:?}");
+    assert!(report.written > 1, "{report:?}");
+    assert_eq!(report.replaced, 4, "{report:?}");
+    assert!(live(&log) == before, "{before:?}");
+    assert_eq!(before.len(), 6, "{before:?}");
     (batches(&log), before, storage.operations() - start)
 }
 
@@ -91,9 +95,9 @@ fn leftovers(storage: &CrashStorage) -> Vec<String> {
 
 #[test]
 fn a_full_disk_at_any_operation_loses_nothing_and_leaves_no_temporary_files() {
-    let (retained, expected, changes) = undisturbed();
+    let (retained, expected, operations) = undisturbed();
     let mut failed = 0;
-    Sweep::of(&[FULL_DISK]).at(0..changes, |case| {
+    Sweep::of(&[FULL_DISK]).at(0..operations, |case| {
         let (storage, log) = prepared(case.at as u64);
         case.inject(&storage);
         let result = clean(&log, &with_map_for(100), 0, NOW);
@@ -103,37 +107,42 @@ fn a_full_disk_at_any_operation_loses_nothing_and_leaves_no_temporary_files() {
             let Error::Io { source, .. } = error else { panic!("{error}") };
             assert_eq!(source.kind(), ErrorKind::StorageFull);
         }
+
         case.end(&storage);
         if !log.is_poisoned() {
             assert_eq!(leftovers(&storage), [""; 0]);
             check_again(&log, &retained, &expected);
         }
+
         drop(log);
         storage.kill();
-        let log = open(&storage, &state(false));
+        let log = open(&storage, &state(UNCLEAN_SHUTDOWN));
         assert_eq!(leftovers(&storage), [""; 0]);
         check_again(&log, &retained, &expected);
     });
-    assert!(failed > 6, "{failed} of {changes}");
+    assert!(failed > 6, "{failed} of {operations}");
 }
 
 /// Kills the process or loses power at each storage operation of a pass.
 fn check_crashes(prepare: impl Fn(&CrashStorage)) {
-    let (retained, expected, changes) = undisturbed();
+    let (retained, expected, operations) = undisturbed();
     let check = |case: Case| {
         let (storage, log) = prepared(case.seed);
         prepare(&storage);
         let recovery_point = if case.seed.is_multiple_of(2) { Offset(0) } else { log.recovery_point() };
+
         case.inject(&storage);
         clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
         drop(log);
         case.end(&storage);
-        let log = open(&storage, &LogState { recovery_point, ..state(false) });
+
+        let log = open(&storage, &LogState { recovery_point, ..state(UNCLEAN_SHUTDOWN) });
         assert_eq!(leftovers(&storage), [""; 0]);
         check_again(&log, &retained, &expected);
     };
-    Sweep::of(&[KILL]).seeds(2).at(0..changes, check);
-    Sweep::of(&[POWER_LOSS]).seeds(6).at(0..changes, check);
+
+    Sweep::of(&[KILL]).seeds(2).at(0..operations, check);
+    Sweep::of(&[POWER_LOSS]).seeds(6).at(0..operations, check);
 }
 
 #[test]
@@ -158,9 +167,10 @@ fn a_power_loss_does_not_resurrect_a_deleted_key() {
     const DELETE_HORIZON: i16 = 0x40;
     let prepared = |seed| {
         let storage = disk_with("/log", seed);
-        let log = open(&storage, &state(true));
+        let log = open(&storage, &state(CLEAN_SHUTDOWN));
         let mut writer = NotationWriter::default();
         writer.append(&log, "n a | n b | ");
+
         // An expired tombstone whose key did not fit in the offset map of an earlier pass.
         let tombstone = BatchSpec::single(2, b"b".to_vec(), None);
         append(&log, &BatchSpec { attributes: DELETE_HORIZON, base_timestamp: NOW - 1, ..tombstone });
@@ -170,16 +180,20 @@ fn a_power_loss_does_not_resurrect_a_deleted_key() {
         storage.sync_directory(Path::new("/log")).expect("synced");
         (storage, log)
     };
+
     let (storage, log) = prepared(0);
-    let (expected, start) = (live(&log), storage.operations());
+    let expected = live(&log);
+    let start = storage.operations();
     clean(&log, &with_map_for(100), 0, NOW).expect("a pass");
-    assert_eq!((records(&log), live(&log) == expected), (vec![0, 3], true));
+    assert_eq!(records(&log), [0, 3]);
+    assert!(live(&log) == expected);
+
     Sweep::of(&[POWER_LOSS]).seeds(32).at(0..storage.operations() - start, |case| {
         let (storage, log) = prepared(case.seed);
         case.inject(&storage);
         clean(&log, &with_map_for(100), 0, NOW).expect_err("stopped");
         drop(log);
         case.end(&storage);
-        assert_eq!(live(&open(&storage, &state(false))), expected);
+        assert_eq!(live(&open(&storage, &state(UNCLEAN_SHUTDOWN))), expected);
     });
 }

@@ -4,8 +4,7 @@
 //! For a long run: `REDRIVE_SEEDS=500 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests --test compaction
 //! crashes_random:: -- --nocapture`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use redrive::Error;
@@ -22,12 +21,15 @@ use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 
 use crate::harness::notation::with_map_for;
-use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
+use crate::harness::random_log::{WRITES, producers, random_config, random_workload, segments, view};
+use crate::harness::{UNCLEAN_SHUTDOWN, unthrottled};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
-type Bytes = Vec<(i64, Vec<u8>)>;
+/// The base offset and bytes of each segment.
+type Segments = Vec<(i64, Vec<u8>)>;
 
+/// A log that is ready for a pass.
 struct Scenario {
     storage: CrashStorage,
     dir: Fixture,
@@ -35,7 +37,7 @@ struct Scenario {
     now_ms: i64,
     range: CleaningRange,
     /// The segments before the pass.
-    before: Bytes,
+    before: Segments,
 }
 
 impl Scenario {
@@ -48,6 +50,7 @@ impl Scenario {
         let log = dir.open(&config);
         workload.run_some(&log, &WRITES, 34);
         workload.settle(&log);
+
         let mut first_dirty_offset = 0;
         if seed.is_multiple_of(3) {
             // Start from a log that was compacted before.
@@ -57,6 +60,7 @@ impl Scenario {
             workload.run_some(&log, &WRITES, 17);
             workload.settle(&log);
         }
+
         log.flush(log.log_end_offset()).expect("flushed");
         log.remove_deleted(workload.generator.now_ms).expect("removed");
         if seed % 2 == 1 {
@@ -64,7 +68,9 @@ impl Scenario {
             dir.put("00000000000000000001.log.cleaned", b"");
         }
         storage.sync_directory(&dir.directory).expect("synced");
-        let (range, before) = (cleanable_from(&log, first_dirty_offset), segments(&log));
+
+        let range = cleanable_from(&log, first_dirty_offset);
+        let before = segments(&log);
         Self { storage, dir, log, now_ms: workload.generator.now_ms, range, before }
     }
 
@@ -78,7 +84,7 @@ impl Scenario {
             log_start_offset: Some(self.log.log_start_offset()),
             high_watermark: Some(self.log.high_watermark()),
             now_ms: self.now_ms,
-            ..state(false)
+            ..state(UNCLEAN_SHUTDOWN)
         };
         let config = self.log.config();
         drop(self.log);
@@ -89,22 +95,24 @@ impl Scenario {
 }
 
 fn clean(log: &Log, range: CleaningRange, now_ms: i64) -> Result<CleaningReport, Error> {
-    Cleaner::new(&with_map_for(1000))?.clean(log, range, now_ms, &|_| ControlFlow::Continue(()))
+    Cleaner::new(&with_map_for(1000))?.clean(log, range, now_ms, &unthrottled)
 }
 
 /// Returns the bytes of the segments whose base offset is in `start..end`.
-fn between(segments: &Bytes, start: i64, end: i64) -> Vec<u8> {
+fn between(segments: &Segments, start: i64, end: i64) -> Vec<u8> {
     let inside = segments.iter().filter(|(base, _)| (start..end).contains(base));
     inside.flat_map(|(_, bytes)| bytes.clone()).collect()
 }
 
-/// Whether each group is unchanged or compacted. Old segments after a compacted group's last batch may reappear,
-/// because swap recovery cannot tell that they belonged to it.
-fn check_groups(found: &Bytes, before: &Bytes, cleaned: &Bytes) -> Result<usize, String> {
+/// Checks that each group is unchanged or compacted, and returns the number of compacted ones. Old segments after a
+/// compacted group's last batch may reappear, because swap recovery cannot tell that they belonged to it.
+fn check_groups(found: &Segments, before: &Segments, cleaned: &Segments) -> Result<usize, String> {
     let mut count = 0;
     for (number, (start, new)) in cleaned.iter().enumerate() {
         let end = cleaned.get(number + 1).map_or(i64::MAX, |next| next.0);
-        let (own, old) = (between(found, *start, end), between(before, *start, end));
+        let own = between(found, *start, end);
+        let old = between(before, *start, end);
+
         let next_offset = parse(new).last().map_or(*start, |batch| batch.last_offset() + 1);
         let came_back = before.iter().filter(|(base, _)| *base >= next_offset && *base < end);
         let mut allowed: Vec<Vec<u8>> = vec![old, new.clone()];
@@ -117,25 +125,27 @@ fn check_groups(found: &Bytes, before: &Bytes, cleaned: &Bytes) -> Result<usize,
     Ok(count)
 }
 
+#[derive(Debug, PartialEq)]
+struct DataBatch {
+    base_offset: i64,
+    last_offset: i64,
+    records: Vec<Shown>,
+}
+
 /// Returns the data batches without timestamps. Delete horizons depend on when and how often a log was compacted.
-fn data(log: &Log) -> Vec<(i64, i64, Vec<Shown>)> {
+fn data(log: &Log) -> Vec<DataBatch> {
     let batches = segments(log).into_iter().flat_map(|(_, bytes)| parse(&bytes));
     let records = |batch: &ParsedBatch| {
         let records = batch.records.iter();
         records.map(|record| (record.offset, record.key.clone(), record.value.clone())).collect()
     };
     let data = batches.filter(|batch| !batch.header.is_control());
-    data.map(|batch| (batch.header.base_offset, batch.last_offset(), records(&batch))).collect()
-}
-
-/// Epoch of each producer, and offset and sequence of its newest batch.
-fn producers(log: &Log) -> BTreeMap<i64, (i16, Option<(i64, i32)>)> {
-    let producers = log.producer_state();
-    let states = producers.entries().map(|entry| {
-        let last = entry.last_batch().map(|last| (last.metadata.last_offset.0, last.metadata.last_sequence));
-        (entry.producer_id().0, (entry.producer_epoch(), last))
-    });
-    states.collect()
+    data.map(|batch| DataBatch {
+        base_offset: batch.header.base_offset,
+        last_offset: batch.last_offset(),
+        records: records(&batch),
+    })
+    .collect()
 }
 
 /// Runs a pass that fails as `case` says, and checks the log. Returns whether the pass succeeded nevertheless.
@@ -146,14 +156,17 @@ fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
     let succeeded = result.is_ok();
     let states = producers(&scenario.log);
     let log_end = scenario.log.log_end_offset();
+
     Case { seed, ..case }.end(&scenario.storage);
     let stays_open = case.ending == Ending::Continue && !scenario.log.is_poisoned();
     let scenario = if stays_open { scenario } else { scenario.reopen(case.at.is_multiple_of(2)) };
     let log = &scenario.log;
+
     let cleaned = check_groups(&segments(log), &scenario.before, &baseline.cleaned)?;
     if succeeded && cleaned < baseline.cleaned.len() {
         return Err(format!("the pass succeeded but compacted only {cleaned} groups"));
     }
+
     let expect = |holds: bool, context: &str| if holds { Ok(()) } else { Err(context.to_owned()) };
     expect(log.log_end_offset() == log_end, "the log end")?;
     expect(epochs(log) == baseline.epochs, "leader epochs")?;
@@ -161,6 +174,8 @@ fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
     let consumed: BTreeSet<Shown> = view(log, 0, COMMITTED).into_iter().collect();
     expect(consumed.is_subset(&baseline.consumed_before), "consumers see new records")?;
     expect(consumed.is_superset(&baseline.consumed_after), "consumers miss records")?;
+
+    // The next pass finishes the work.
     scenario.clean().map_err(|error| format!("the next pass: {error}"))?;
     expect(
         data(log) == baseline.data,
@@ -178,46 +193,53 @@ fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
 
 /// A pass without faults.
 struct Baseline {
-    changes: usize,
-    cleaned: Bytes,
+    operations: usize,
+    cleaned: Segments,
     epochs: Vec<Vec<i64>>,
     consumed_before: BTreeSet<Shown>,
     consumed_after: BTreeSet<Shown>,
     /// The data after a second pass.
-    data: Vec<(i64, i64, Vec<Shown>)>,
+    data: Vec<DataBatch>,
 }
 
 impl Baseline {
     fn new(seed: u64) -> Self {
         let scenario = Scenario::new(seed);
         let consumed_before = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+
         let first = scenario.storage.operations();
         scenario.clean().expect("a pass");
-        let changes = scenario.storage.operations() - first;
+        let operations = scenario.storage.operations() - first;
         let cleaned = segments(&scenario.log);
         let consumed_after = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+
         scenario.clean().expect("a pass");
-        let (data, epochs) = (data(&scenario.log), epochs(&scenario.log));
-        Self { changes, cleaned, epochs, consumed_before, consumed_after, data }
+        let data = data(&scenario.log);
+        let epochs = epochs(&scenario.log);
+        Self { operations, cleaned, epochs, consumed_before, consumed_after, data }
     }
 }
 
 #[test]
 fn a_fault_at_any_operation_leaves_each_group_unchanged_or_compacted() {
     let seeds = seeds(0, scaled(1, 3));
-    let (mut runs, mut changes, mut completed) = (0, 0, 0);
+    let mut runs = 0;
+    let mut operations = 0;
+    let mut completed = 0;
     for seed in seeds.clone() {
         let baseline = Baseline::new(seed);
-        changes += baseline.changes;
+        operations += baseline.operations;
+
         // A third of the failures per operation, so that three seeds cover all of them.
-        Sweep::of_all_failures().one_in(3, seed).at(0..baseline.changes, |case| {
+        Sweep::of_all_failures().one_in(3, seed).at(0..baseline.operations, |case| {
             let succeeded = run(seed, case, &baseline).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             completed += usize::from(succeeded);
             runs += 1;
         });
     }
-    println!("seeds {seeds:?}: {changes} changes, {runs} runs, {completed} completed");
-    assert!(changes as u64 > 50 * (seeds.end - seeds.start), "{changes} changes");
+
+    println!("seeds {seeds:?}: {operations} operations, {runs} runs, {completed} completed");
+    assert!(operations as u64 > 50 * (seeds.end - seeds.start), "{operations} operations");
 }
 
 #[test]
@@ -227,6 +249,8 @@ fn newer_records_are_synced_before_the_records_they_supersede_are_removed() {
         let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
         let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
         let log = dir.open(&config);
+
+        // Two records have the same key, and only the older one is flushed.
         for offset in 0..2 {
             harness::follow(&log, &[harness::range(offset, offset)]);
             log.roll(harness::NOW).expect("a roll");
@@ -235,6 +259,7 @@ fn newer_records_are_synced_before_the_records_they_supersede_are_removed() {
             }
         }
         log.update_high_watermark(Offset(2)).expect("an offset");
+
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(2) };
         clean(&log, range, harness::NOW).expect("a pass");
         drop(log);

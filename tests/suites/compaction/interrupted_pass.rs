@@ -15,6 +15,8 @@ use crate::harness::log_dir::{CHECKPOINT, partition};
 use crate::harness::notation::{NotationWriter, compacted, with_map_for};
 
 const ROOT: &str = "/d";
+/// An operation of a pass at which it has created its marker file, and is far from complete.
+const EARLY_OPERATION: usize = 5;
 
 /// Each segment is a group of its own.
 fn config() -> LogConfig {
@@ -75,6 +77,7 @@ fn a_pass_that_is_interrupted_at_any_operation_does_not_look_like_a_lost_segment
         let is_complete = pass(&root);
         drop(root);
         storage.kill();
+
         // Startup removes the temporary files, which would explain the gaps.
         drop(open(&storage));
         assert_eq!(missing_offsets(&storage), None, "operation {at}");
@@ -88,10 +91,12 @@ fn a_pass_that_is_interrupted_at_any_operation_does_not_look_like_a_lost_segment
 #[test]
 fn a_segment_that_is_lost_after_an_interrupted_pass_is_reported() {
     let (storage, root) = prepared();
-    storage.set_fault(storage.operations() + 5, CrashFault::Io);
+    storage.set_fault(storage.operations() + EARLY_OPERATION, CrashFault::Io);
     assert!(!pass(&root));
     write(&root, 3..6);
     drop(root);
+
+    // The fifth segment, which the pass never had in its range, is lost.
     for name in names(&storage).iter().filter(|name| name.starts_with("00000000000000000048")) {
         storage.remove_file(&Path::new("/d/t-0").join(name)).expect("removed");
     }
@@ -103,13 +108,15 @@ fn a_complete_pass_removes_the_markers_of_earlier_passes() {
     let markers = |storage: &CrashStorage| -> Vec<String> {
         names(storage).into_iter().filter(|name| name.starts_with("redrive-compacting")).collect()
     };
+
     let (storage, root) = prepared();
     for (segments, marker) in [(3..3, "redrive-compacting-36"), (3..4, "redrive-compacting-48")] {
         write(&root, segments);
-        storage.set_fault(storage.operations() + 5, CrashFault::Io);
+        storage.set_fault(storage.operations() + EARLY_OPERATION, CrashFault::Io);
         assert!(!pass(&root));
         assert_eq!(markers(&storage), [marker]);
     }
+
     assert!(pass(&root));
     assert_eq!(markers(&storage), [""; 0]);
 }

@@ -17,6 +17,11 @@ use crate::harness::log_dir::{
     CHECKPOINT, ManualCleaner, TestLogDir, append_segments, compacted, open, partition, settings,
 };
 
+/// The position of a batch's length field.
+const LENGTH_AT: u64 = 8;
+/// A position in the first record of a batch, which the CRC covers.
+const RECORD_AT: u64 = 70;
+
 fn cleanable(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> LogToClean {
     LogToClean::new(&log.view(), &log.config(), checkpoint.map(Offset), now_ms).expect("readable times")
 }
@@ -47,11 +52,13 @@ fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_paused_or_corrupt() {
         paused.iter().for_each(|number| cleaner.service.pause(&partition(*number)));
         assert_eq!(cleaner.next(), chosen);
     }
+
     let log_dir = increasingly_dirty();
-    log_dir.flip(2, 20, 70);
+    log_dir.flip(2, 20, RECORD_AT);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert!(matches!(cleaner.clean(), Some((2, Err(_)))));
-    assert_eq!((cleaner.next(), cleaner.next()), (Some(1), None));
+    assert_eq!(cleaner.next(), Some(1));
+    assert_eq!(cleaner.next(), None);
 }
 
 fn log_of(segments: &[i64], config: &LogConfig) -> Log {
@@ -64,11 +71,10 @@ fn log_of(segments: &[i64], config: &LogConfig) -> Log {
 fn a_checkpoint_above_the_log_end_resets_to_the_log_start() {
     let log = log_of(&[10, 10], &compacted());
     let found = cleanable(&log, Some(200), NOW);
-    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (0, true));
-    assert!(
-        !cleanable(&log, Some(20), NOW).is_checkpoint_invalid
-            && !cleanable(&log, None, NOW).is_checkpoint_invalid
-    );
+    assert_eq!(first_dirty(&found), 0);
+    assert!(found.is_checkpoint_invalid);
+    assert!(!cleanable(&log, Some(20), NOW).is_checkpoint_invalid);
+    assert!(!cleanable(&log, None, NOW).is_checkpoint_invalid);
 }
 
 #[test]
@@ -76,7 +82,8 @@ fn a_checkpoint_below_the_log_start_resets_to_the_log_start() {
     let log = log_of(&[10, 10], &compacted());
     log.increment_log_start_offset(Offset(10)).expect("moved");
     let found = cleanable(&log, Some(0), NOW);
-    assert_eq!((first_dirty(&found), found.is_checkpoint_invalid), (10, true));
+    assert_eq!(first_dirty(&found), 10);
+    assert!(found.is_checkpoint_invalid);
 }
 
 #[test]
@@ -166,14 +173,14 @@ fn a_transaction_is_cleanable_once_ended_and_its_marker_once_past_the_lag() {
     };
     lead(&log, &transactional(produced(0, 3, 7, 0, 0)));
     roll();
-    let mut ends = vec![end(&cleanable(&log, Some(0), NOW + LAG_MS))];
+    assert_eq!(end(&cleanable(&log, Some(0), NOW + LAG_MS)), 0, "the transaction is open");
+
     let marker =
         transactional(BatchSpec { base_timestamp: NOW + LAG_MS, ..BatchSpec::marker(3, 7, 0, false, 0) });
     follow(&log, &[marker]);
     roll();
-    ends.push(end(&cleanable(&log, Some(0), NOW + LAG_MS)));
-    ends.push(end(&cleanable(&log, Some(0), NOW + 2 * LAG_MS)));
-    assert_eq!(ends, [0, 3, 4]);
+    assert_eq!(end(&cleanable(&log, Some(0), NOW + LAG_MS)), 3, "the marker is within the lag");
+    assert_eq!(end(&cleanable(&log, Some(0), NOW + 2 * LAG_MS)), 4);
 }
 
 #[test]
@@ -183,11 +190,13 @@ fn the_dirty_ratio_ignores_uncleanable_bytes_and_must_exceed_the_minimum() {
     let found = cleanable(&log, Some(2), NOW);
     assert_eq!(found.cleanable_bytes, found.clean_bytes);
     assert_eq!(found.dirty_ratio(), 0.5);
+
     let eligible = |min_cleanable_dirty_ratio| {
         log.set_config(LogConfig { min_cleanable_dirty_ratio, ..compacted() }).expect("in range");
         cleanable(&log, Some(2), NOW).is_eligible
     };
-    assert!(!eligible(found.dirty_ratio()) && eligible(found.dirty_ratio() - 0.01));
+    assert!(!eligible(found.dirty_ratio()));
+    assert!(eligible(found.dirty_ratio() - 0.01));
 }
 
 #[test]
@@ -199,6 +208,7 @@ fn the_cleaner_deletes_segments_below_the_log_start_only_in_compacted_logs() {
         append_segments(&log, &[10, 10]);
         log_dir.raise_log_start(number, 10);
     }
+
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     while cleaner.next().is_some() {}
     let retained: Vec<_> = log_dir.root.logs().iter().map(|log| log.segments_count()).collect();
@@ -212,9 +222,11 @@ fn a_log_that_becomes_compacted_while_paused_is_chosen_only_after_resuming() {
     append_segments(&log, &[10]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert_eq!(cleaner.next(), None);
+
     cleaner.service.pause(&partition(0));
     log.set_config(compacted()).expect("in range");
     assert_eq!(cleaner.next(), None);
+
     assert!(cleaner.service.resume(&partition(0)));
     assert_eq!(cleaner.next(), Some(0));
 }
@@ -224,17 +236,18 @@ fn each_pause_needs_its_own_resume() {
     let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let partition = partition(0);
-    let mut pauses = Vec::new();
-    for is_pause in [true, true, false, false] {
-        if is_pause {
-            cleaner.service.pause(&partition);
-        } else {
-            assert!(cleaner.service.resume(&partition));
-        }
-        pauses.push(i64::from(cleaner.service.pauses(&partition)));
-        assert_eq!(cleaner.next().is_some(), pauses.ends_with(&[0]));
+
+    for pauses in [1, 2] {
+        cleaner.service.pause(&partition);
+        assert_eq!(cleaner.service.pauses(&partition), pauses);
+        assert_eq!(cleaner.next(), None);
     }
-    assert_eq!(pauses, [1, 2, 1, 0]);
+
+    for (pauses, cleaned) in [(1, None), (0, Some(0))] {
+        assert!(cleaner.service.resume(&partition));
+        assert_eq!(cleaner.service.pauses(&partition), pauses);
+        assert_eq!(cleaner.next(), cleaned);
+    }
 }
 
 #[test]
@@ -252,6 +265,7 @@ fn pausing_cancels_a_running_pass_without_marking_the_log_uncleanable() {
     let config =
         LogCleanerConfig { threads: 0, io_max_bytes_per_second: 0.001, ..LogCleanerConfig::default() };
     let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
+
     thread::scope(|scope| {
         let pass =
             scope.spawn(|| service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner")));
@@ -263,7 +277,9 @@ fn pausing_cancels_a_running_pass_without_marking_the_log_uncleanable() {
         let result = pass.join().expect("no panic");
         assert!(matches!(result, Some((_, Err(Error::Cancelled)))), "{result:?}");
     });
-    assert_eq!((service.pauses(&partition(0)), log_dir.checkpoint(0)), (1, None));
+
+    assert_eq!(service.pauses(&partition(0)), 1);
+    assert_eq!(log_dir.checkpoint(0), None);
     assert!(service.metrics().uncleanable.is_empty());
 }
 
@@ -278,6 +294,7 @@ fn a_truncation_below_the_checkpoint_lowers_it() {
     }
     drop(log);
     let log_dir = log_dir.reopened(&compacted(), &[999]);
+
     for (offset, checkpoint) in [(1000, 999), (1, 1)] {
         assert!(log_dir.log(0).truncate_to(Offset(offset), NOW).expect("truncated"));
         assert_eq!(log_dir.checkpoint(0), Some(checkpoint));
@@ -298,6 +315,7 @@ fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
         };
         let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
         let clean = || service.clean_next(&mut Cleaner::new(&settings(1 << 20)).expect("a cleaner"));
+
         let result = thread::scope(|scope| {
             let pass = scope.spawn(clean);
             while service.metrics().in_progress.is_empty() && !pass.is_finished() {
@@ -306,11 +324,15 @@ fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
             assert!(log.truncate_to(Offset(5), NOW).expect("truncated"));
             pass.join().expect("no panic")
         });
+
         assert_eq!(log_dir.checkpoint(0), Some(0));
         assert!(service.metrics().uncleanable.is_empty());
+
         append_segments(&log, &[10]);
         let again = clean().expect("dirty").1.expect("cleaned");
-        assert_eq!((again.end_offset.0, log_dir.checkpoint(0)), (15, Some(15)));
+        assert_eq!(again.end_offset.0, 15);
+        assert_eq!(log_dir.checkpoint(0), Some(15));
+
         match result {
             Some((_, Err(Error::Cancelled))) => return,
             Some((_, Ok(_))) => {}
@@ -325,12 +347,14 @@ fn a_corrupt_checkpoint_fails_its_log_directory_and_a_copy_elsewhere_starts_from
     let failed = TestLogDir::cleaned(&[vec![10, 10]], &[10]);
     let TestLogDir { memory, path, root } = failed;
     drop(root);
+
     memory.write(format!("{path}/{CHECKPOINT}"), "0\n2\nt 0 10\n");
     let refused = open(&memory, &path, &compacted());
     assert!(
         matches!(&refused, Err(Error::Checkpoint { path, .. }) if path.ends_with(CHECKPOINT)),
         "{refused:?}"
     );
+
     // The partition is replicated to another log directory.
     let other = TestLogDir::new("/other");
     let log = other.create(0, &compacted());
@@ -344,15 +368,19 @@ fn a_corrupt_checkpoint_fails_its_log_directory_and_a_copy_elsewhere_starts_from
 fn a_log_past_the_maximum_lag_is_eligible_whatever_its_dirty_ratio() {
     let config = LogConfig { min_cleanable_dirty_ratio: 1.0, max_compaction_lag_ms: 1000, ..compacted() };
     let log = log_of(&[100, 1], &config);
+
     // Each record's timestamp is NOW plus its offset.
-    let at = |now_ms| {
+    let delay_and_eligibility = |now_ms| {
         let found = cleanable(&log, Some(100), NOW + now_ms);
         (found.compaction_delay_ms, found.is_eligible)
     };
-    assert_eq!((at(1100), at(1101), at(5100)), ((0, false), (1, true), (4000, true)));
+    assert_eq!(delay_and_eligibility(1100), (0, false));
+    assert_eq!(delay_and_eligibility(1101), (1, true));
+    assert_eq!(delay_and_eligibility(5100), (4000, true));
+
     // An overdue log without cleanable bytes is not eligible.
     log.update_high_watermark(Offset(100)).expect("an offset");
-    assert_eq!(at(1101), (1, false));
+    assert_eq!(delay_and_eligibility(1101), (1, false));
 }
 
 #[test]
@@ -370,16 +398,20 @@ fn a_checkpoint_that_is_not_a_base_offset_causes_no_repeated_passes() {
             assert_eq!(bases(&log), [0, 20]);
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
         }
+
         let mut cleaner = ManualCleaner::new(&[&log_dir]);
         let cleaned: Vec<_> = (0..101).filter_map(|_| cleaner.next()).collect();
-        assert!(cleaned.len() <= 1 && !cleaned.contains(&1), "{cleaned:?}");
+        assert!(cleaned.len() <= 1, "{cleaned:?}");
+        assert!(!cleaned.contains(&1), "{cleaned:?}");
         if !cleaned.is_empty() {
             assert_eq!(log_dir.checkpoint(0), Some(20));
         }
         assert_eq!(log_dir.checkpoint(1), Some(25));
+
         log_dir.log(1).roll(NOW).expect("rolled");
         let found = cleanable(&log_dir.log(1), log_dir.checkpoint(1), NOW);
-        assert_eq!((first_dirty(&found), end(&found)), (25, 30));
+        assert_eq!(first_dirty(&found), 25);
+        assert_eq!(end(&found), 30);
         assert!(found.cleanable_bytes > 0);
     }
 }
@@ -394,11 +426,14 @@ fn the_cleanable_range_has_only_whole_segments_below_the_last_stable_offset() {
     }
     assert_eq!(ends, [5, 5, 5, 10]);
 
+    // An open transaction holds the last stable offset at 5.
     let log = log_of(&[5], &compacted());
     lead(&log, &transactional(produced(0, 5, 7, 0, 0)));
     log.roll(NOW).expect("rolled");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    assert_eq!((log.high_watermark(), end(&cleanable(&log, None, NOW))), (Offset(10), 5));
+    assert_eq!(log.high_watermark(), Offset(10));
+    assert_eq!(end(&cleanable(&log, None, NOW)), 5);
+
     lead_marker(&log, 7, 0, true);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     assert_eq!(end(&cleanable(&log, None, NOW)), 10);
@@ -409,16 +444,16 @@ fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
     // One checkpoint is above the log end, the other below the log start.
     let log_dir = TestLogDir::cleaned(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
     log_dir.raise_log_start(1, 20);
-    assert_eq!(
-        (log_dir.checkpoint(0), log_dir.file()),
-        (None, "0\n1\nt 1 5\n".to_owned()),
-        "corrected at startup"
-    );
+    assert_eq!(log_dir.checkpoint(0), None, "corrected at startup");
+    assert_eq!(log_dir.file(), "0\n1\nt 1 5\n", "corrected at startup");
+
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let mut cleaned = [cleaner.next(), cleaner.next()];
     cleaned.sort();
-    assert_eq!((cleaned, cleaner.next()), ([Some(0), Some(1)], None));
+    assert_eq!(cleaned, [Some(0), Some(1)]);
+    assert_eq!(cleaner.next(), None);
     assert_eq!(log_dir.file(), "0\n2\nt 0 40\nt 1 40\n");
+
     // Segments entirely below the log start are deleted.
     assert_eq!(log_dir.log(1).segment_base_offsets()[0], Offset(20));
 
@@ -428,7 +463,9 @@ fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
     log_dir.log(0).update_high_watermark(Offset(30)).expect("an offset");
     log_dir.raise_log_start(0, 25);
     let found = cleanable(&log_dir.log(0), Some(5), NOW);
-    assert_eq!((first_dirty(&found), end(&found), found.cleanable_bytes), (25, 25, 0));
+    assert_eq!(first_dirty(&found), 25);
+    assert_eq!(end(&found), 25);
+    assert_eq!(found.cleanable_bytes, 0);
     assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
     assert_eq!(log_dir.checkpoint(0), Some(25));
 }
@@ -438,21 +475,28 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
     let log_dir = TestLogDir::cleaned(&vec![vec![10]; 5], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let size = log_dir.memory.content("/r/t-0/00000000000000000000.log").expect("a segment").len() as u64;
+
     // A wrong checksum, an impossible batch size, and a first batch so corrupt that the range cannot be computed.
     log_dir.log(2).set_config(LogConfig { max_compaction_lag_ms: 1, ..compacted() }).expect("in range");
-    let damage = [(0, size - 1), (1, size / 10 * 5 + 8), (2, 8)];
+    let sixth_batch = size / 10 * 5;
+    let damage = [(0, size - 1), (1, sixth_batch + LENGTH_AT), (2, LENGTH_AT)];
     damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
-    let (mut good, mut bad) = (Vec::new(), Vec::new());
+
+    let mut good = Vec::new();
+    let mut bad = Vec::new();
     while let Some((number, result)) = cleaner.clean() {
         if result.is_ok() { good.push(number) } else { bad.push(number) }
     }
-    assert_eq!((good, bad), (vec![3, 4], vec![0, 1]));
+    assert_eq!(good, [3, 4]);
+    assert_eq!(bad, [0, 1]);
+
     let metrics = cleaner.service.metrics();
     let reasons: Vec<_> =
         metrics.uncleanable.iter().map(|(p, failure)| (p.partition, failure.failures)).collect();
     assert_eq!(reasons, [(0, 1), (1, 1), (2, 1)], "{metrics:?}");
     assert!(metrics.uncleanable.values().all(|failure| !failure.reason.is_empty()));
     assert_eq!(metrics.uncleanable_bytes, 3 * size);
+
     // The delay between retries doubles.
     (0..100).for_each(|_| assert!(cleaner.clean().is_none()));
     for (minutes, tried) in [(1, true), (2, false), (3, true), (6, false)] {
@@ -460,12 +504,15 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
         assert_eq!(cleaner.clean().is_some(), tried, "after {minutes} minutes");
         while cleaner.clean().is_some() {}
     }
+
     // Repair the logs, then request a retry.
     damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
     assert_eq!(cleaner.next(), None);
     for number in 0..3 {
-        assert!(cleaner.service.retry(&partition(number)) && !cleaner.service.retry(&partition(number)));
-        assert_eq!((cleaner.next(), cleaner.next()), (Some(number), None));
+        assert!(cleaner.service.retry(&partition(number)));
+        assert!(!cleaner.service.retry(&partition(number)));
+        assert_eq!(cleaner.next(), Some(number));
+        assert_eq!(cleaner.next(), None);
     }
     assert!(cleaner.service.metrics().uncleanable.is_empty());
 }
@@ -474,9 +521,10 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
 fn deleting_the_corrupt_segment_clears_the_uncleanable_mark() {
     let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    log_dir.flip(0, 0, 8);
+    log_dir.flip(0, 0, LENGTH_AT);
     assert!(cleaner.clean().expect("a dirty log").1.is_err());
     assert_eq!(cleaner.service.metrics().uncleanable.len(), 1);
+
     log_dir.raise_log_start(0, 10);
     cleaner.clock.store(NOW + 60_000, Ordering::Relaxed);
     (0..2).for_each(|_| drop(cleaner.clean()));

@@ -10,47 +10,52 @@ use redrive::log::{Log, LogConfig, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, epochs, memory, state};
-use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, clean, parse};
+use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, RetainedBatch, clean, parse};
 use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
 
+use crate::harness::UNCLEAN_SHUTDOWN;
 use crate::harness::random_log::{
-    WRITES, aborted, difference, pass_input, random_config, random_workload, segments, view,
+    ProducerPosition, WRITES, aborted, difference, pass_input, producers, random_config, random_workload,
+    segments, view,
 };
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
+/// The size of a batch without records.
+const BATCH_HEADER_BYTES: usize = 61;
 
 /// Invariants that any cleaner must preserve.
 struct Before {
-    offsets: [i64; 4],
+    offsets: Offsets,
     epochs: Vec<Vec<i64>>,
     consumed: Vec<Shown>,
     producers: BTreeMap<i64, ProducerPosition>,
 }
 
-/// Epoch of a producer; last sequence and last offset of its newest batch.
-type ProducerPosition = (i16, Option<(i32, i64)>);
+#[derive(Debug, PartialEq)]
+struct Offsets {
+    log_start: i64,
+    high_watermark: i64,
+    last_stable: i64,
+    log_end: i64,
+}
 
-fn producers(log: &Log) -> BTreeMap<i64, ProducerPosition> {
-    let producers = log.producer_state();
-    let position = producers.entries().map(|entry| {
-        let last = entry.last_batch().map(|last| (last.metadata.last_sequence, last.metadata.last_offset.0));
-        (entry.producer_id().0, (entry.producer_epoch(), last))
-    });
-    position.collect()
+impl Offsets {
+    fn of(log: &Log) -> Self {
+        Self {
+            log_start: log.log_start_offset().0,
+            high_watermark: log.high_watermark().0,
+            last_stable: log.last_stable_offset().0,
+            log_end: log.log_end_offset().0,
+        }
+    }
 }
 
 impl Before {
     fn new(log: &Log) -> Self {
         Self {
-            offsets: [
-                log.log_start_offset(),
-                log.high_watermark(),
-                log.last_stable_offset(),
-                log.log_end_offset(),
-            ]
-            .map(|offset| offset.0),
+            offsets: Offsets::of(log),
             epochs: epochs(log),
             consumed: view(log, log.log_start_offset().0, COMMITTED),
             producers: producers(log),
@@ -59,18 +64,16 @@ impl Before {
 
     /// Checks that consumers lose only superseded records, records without a key, and expired tombstones.
     fn check_view(&self, log: &Log, pass: &PassInput, end_offset: i64) {
-        let consumed = view(log, self.offsets[0], COMMITTED);
-        let (old, new): (BTreeSet<_>, BTreeSet<_>) =
-            (self.consumed.iter().collect(), consumed.iter().collect());
+        let consumed = view(log, self.offsets.log_start, COMMITTED);
+        let old = BTreeSet::from_iter(&self.consumed);
+        let new = BTreeSet::from_iter(&consumed);
         assert_eq!(new.difference(&old).next(), None, "nothing is new");
-        let horizons: BTreeMap<i64, i64> = pass.segments.iter().flat_map(|(_, bytes)| parse(bytes)).fold(
-            BTreeMap::new(),
-            |mut horizons, batch| {
-                let horizon = batch.horizon().unwrap_or(i64::MAX);
-                horizons.extend(batch.records.iter().map(|record| (record.offset, horizon)));
-                horizons
-            },
-        );
+
+        let mut horizons = BTreeMap::new();
+        for batch in pass.segments.iter().flat_map(|(_, bytes)| parse(bytes)) {
+            let horizon = batch.horizon().unwrap_or(i64::MAX);
+            horizons.extend(batch.records.iter().map(|record| (record.offset, horizon)));
+        }
         for record @ (offset, key, value) in old.difference(&new) {
             let has_successor =
                 || old.iter().any(|(later, other, _)| later > offset && *later < end_offset && other == key);
@@ -78,7 +81,9 @@ impl Before {
             assert!(*offset < end_offset, "{record:?} is gone, the end was {end_offset}");
             assert!(key.is_none() || is_due || has_successor(), "{record:?} is gone");
         }
-        for from in self.offsets[0]..=self.offsets[3] {
+
+        // A consumer sees the same records wherever it starts.
+        for from in self.offsets.log_start..=self.offsets.log_end {
             let expected: Vec<Shown> =
                 consumed.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
             assert_eq!(view(log, from, COMMITTED), expected, "from {from}");
@@ -87,7 +92,8 @@ impl Before {
 
     fn check(&self, log: &Log, pass: &PassInput, end_offset: i64) {
         let now = Self::new(log);
-        assert_eq!((now.offsets, &now.epochs), (self.offsets, &self.epochs));
+        assert_eq!(now.offsets, self.offsets);
+        assert_eq!(now.epochs, self.epochs);
         assert_eq!(now.producers, self.producers);
         self.check_view(log, pass, end_offset);
         assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a check"), [], "wrong indexes");
@@ -101,32 +107,34 @@ impl Before {
             high_watermark: Some(log.high_watermark()),
             // No producer expires, even if its latest record or marker, and so its timestamp, was removed.
             now_ms: 0,
-            ..state(false)
+            ..state(UNCLEAN_SHUTDOWN)
         };
         let (rebuilt, report) = copy.open_as(&log.config(), &from);
         assert!(!report.lost_records(), "{report:?}");
-        let offsets = [rebuilt.log_start_offset(), rebuilt.high_watermark(), rebuilt.last_stable_offset()];
-        assert_eq!(offsets.map(|offset| offset.0), self.offsets[..3]);
-        assert_eq!(rebuilt.log_end_offset().0, self.offsets[3]);
-        let consumed = view(log, self.offsets[0], COMMITTED);
-        assert_eq!(view(&rebuilt, self.offsets[0], COMMITTED), consumed);
+        assert_eq!(Offsets::of(&rebuilt), self.offsets);
+        let consumed = view(log, self.offsets.log_start, COMMITTED);
+        assert_eq!(view(&rebuilt, self.offsets.log_start, COMMITTED), consumed);
+
         let batches: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
         let rebuilt = producers(&rebuilt);
         for (id, position) in &self.producers {
-            let is_found = match position.1 {
+            let must_survive = match position.last_batch {
                 // State below the log start offset may be dropped.
-                Some((_, last)) => last >= self.offsets[0],
+                Some(last) => last.offset >= self.offsets.log_start,
                 None => batches
                     .iter()
                     .rfind(|batch| batch.header.producer_id == *id)
-                    .is_some_and(|batch| batch.header.base_offset >= self.offsets[0]),
+                    .is_some_and(|batch| batch.header.base_offset >= self.offsets.log_start),
             };
-            let found = rebuilt.get(id).map(|found| match position.1 {
+            let found = rebuilt.get(id).map(|found| match position.last_batch {
                 Some(_) => *found,
                 // The log may still hold a batch from before the producer expired.
-                None => (found.0, None),
+                None => ProducerPosition { last_batch: None, ..*found },
             });
-            assert!(!is_found || found == Some(*position), "producer {id} was {position:?} and is {found:?}");
+            assert!(
+                !must_survive || found == Some(*position),
+                "producer {id} was {position:?} and is {found:?}"
+            );
         }
     }
 }
@@ -142,6 +150,16 @@ fn copy_of(dir: &Fixture, without: &[&str]) -> Fixture {
     copy
 }
 
+/// How the high watermark moves before a pass.
+#[derive(Clone, Copy)]
+enum Replication {
+    Partial,
+    Full,
+    /// See [`Workload::settle`].
+    Settled,
+}
+
+/// The log of one seed, and how often it has met each situation that the test must cover.
 struct Run {
     dir: Fixture,
     log: Log,
@@ -152,7 +170,8 @@ struct Run {
 impl Run {
     fn new(seed: u64) -> Self {
         let mut workload = random_workload(seed);
-        let (dir, config) = (memory().0, random_config(&mut workload.generator.rng));
+        let (dir, _) = memory();
+        let config = random_config(&mut workload.generator.rng);
         let log = dir.open(&config);
         Self { dir, log, workload, counts: BTreeMap::new() }
     }
@@ -175,11 +194,13 @@ impl Run {
     fn write_and_advance(&mut self) {
         let writes = *self.workload.generator.rng.pick(&[0, 11, 45]);
         self.workload.run_some(&self.log, &WRITES, writes);
-        match self.workload.generator.rng.below(4) {
-            0 => _ = self.perform(Kind::RaiseHighWatermark),
-            1 => _ = self.perform(Kind::Replicate),
-            _ => self.workload.settle(&self.log),
+        let choices = [Replication::Partial, Replication::Full, Replication::Settled, Replication::Settled];
+        match *self.workload.generator.rng.pick(&choices) {
+            Replication::Partial => _ = self.perform(Kind::RaiseHighWatermark),
+            Replication::Full => _ = self.perform(Kind::Replicate),
+            Replication::Settled => self.workload.settle(&self.log),
         }
+
         self.perform(Kind::AdvanceClock);
         let expired = self.workload.generator.rng.once_in(3)
             && matches!(self.perform(Kind::ExpireProducers), Outcome::Expired(1..));
@@ -191,6 +212,23 @@ impl Run {
         self.count("log start moved", starts_inside);
     }
 
+    /// Compares the transaction indexes with the model's entries. `retained` are the model's batches.
+    fn check_aborted(&self, expected: &[AbortEntry], retained: &[RetainedBatch]) {
+        // A segment is not rewritten just to drop a redundant index entry. The entry is removed with its marker.
+        let is_redundant = |[id, first, marker, _]: &AbortEntry| {
+            let mut batches = retained.iter().flat_map(|batch| parse(&batch.bytes));
+            let first_left =
+                batches.find(|batch| batch.header.producer_id == *id && batch.last_offset() >= *first);
+            first_left.is_some_and(|batch| batch.last_offset() == *marker && batch.horizon().is_some())
+        };
+        let (spared, needed): (Vec<_>, Vec<_>) = aborted(&self.log)
+            .into_iter()
+            .partition(|entry| !expected.contains(entry) && is_redundant(entry));
+        assert_eq!(needed, expected);
+        assert!(spared.len() < 3, "entries of transactions without data: {spared:?}");
+    }
+
+    /// Runs a pass on the log and on the model, and compares the results.
     fn pass(&mut self) {
         let drawn = self.workload.draw_kind(&self.log, Kind::Compact);
         let Some(operation @ Operation::Compact { range, keys_max }) = drawn else { return };
@@ -198,6 +236,7 @@ impl Run {
         let pass = pass_input(&self.log, range, now_ms, keys_max);
         let before = Before::new(&self.log);
         let expected = clean(&pass);
+
         let Outcome::Compacted(report) = self.workload.run(&self.log, &operation) else {
             panic!("no report")
         };
@@ -205,27 +244,12 @@ impl Run {
             panic!("{difference}\n{range:?}, {keys_max} keys, now {now_ms}, {:?}", pass.last_records);
         }
         assert_eq!(report.end_offset.0, expected.end_offset);
-        // A segment is not rewritten just to drop a redundant index entry. The entry is removed with its marker.
-        let is_redundant = |[id, first, marker, _]: &AbortEntry| {
-            let of_it =
-                |batch: &&ParsedBatch| batch.header.producer_id == *id && batch.last_offset() >= *first;
-            let retained: Vec<ParsedBatch> =
-                expected.batches.iter().flat_map(|batch| parse(&batch.bytes)).collect();
-            let mut of_it = retained.iter().filter(of_it);
-            of_it.next().is_some_and(|batch| batch.last_offset() == *marker && batch.horizon().is_some())
-        };
-        let (entries, mut spared) = (aborted(&self.log), 0);
-        let entries = entries.into_iter().filter(|entry| {
-            let is_spared = !expected.aborted.contains(entry) && is_redundant(entry);
-            spared += usize::from(is_spared);
-            !is_spared
-        });
-        assert_eq!(entries.collect::<Vec<_>>(), expected.aborted);
-        assert!(spared < 3, "{spared} entries of transactions without data");
+        self.check_aborted(&expected.aborted, &expected.batches);
         before.check(&self.log, &pass, expected.end_offset);
         if self.workload.generator.rng.once_in(3) {
             before.check_rebuilt(&self.dir, &self.log);
         }
+
         let bytes: usize = pass.segments.iter().map(|(_, bytes)| bytes.len()).sum();
         let retained: usize = segments(&self.log).iter().map(|(_, bytes)| bytes.len()).sum();
         self.count("passes", true);
@@ -236,7 +260,7 @@ impl Run {
             self.log.high_watermark() < self.log.log_end_offset(),
         );
         self.count("merged segments", report.replaced > report.written);
-        let emptied = expected.batches.iter().any(|batch| batch.bytes.len() == 61);
+        let emptied = expected.batches.iter().any(|batch| batch.bytes.len() == BATCH_HEADER_BYTES);
         self.count("emptied batches", emptied);
         self.count("recompressed batches", expected.batches.iter().any(|batch| batch.is_recompressed));
     }
@@ -256,6 +280,7 @@ fn every_pass_on_a_random_log_matches_the_model() {
         assert!(run.config().check().is_ok());
         run.counts.iter().for_each(|(context, count)| *counts.entry(context).or_default() += count);
     }
+
     println!("seeds {seeds:?}: {counts:?}");
     assert!(counts.values().all(|count| *count as u64 * 10 > seeds.end - seeds.start), "{counts:?}");
 }

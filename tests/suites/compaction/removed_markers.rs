@@ -10,6 +10,7 @@ use redrive_tests::harness::log::{Fixture, NOW, lead, log_name, memory, produced
 
 use crate::harness::log_dir::partition;
 use crate::harness::notation::{NotationWriter, clean, compacted, records, with_map_for};
+use crate::harness::{CLEAN_SHUTDOWN, DELETE_RETENTION_MS};
 
 /// Two segments that each have a [`large`] batch are not merged, so their snapshots stay.
 fn config() -> LogConfig {
@@ -20,6 +21,7 @@ fn large(key: &str) -> String {
     format!("n {}", key.repeat(100))
 }
 
+/// With `resumes`, recovery starts at the log's recovery checkpoint.
 fn open(dir: &Fixture, resumes: bool) -> (LogManager, Arc<Log>) {
     let threads = 1.try_into().expect("one");
     let options =
@@ -46,6 +48,17 @@ fn write(manager: &LogManager, log: &Log, tail: &str) {
     writer.append(log, tail);
 }
 
+/// Runs the passes that remove an aborted transaction's records, set its marker's horizon, and remove the marker.
+fn compact_marker_away(log: &Log) {
+    // The cleaner keeps the last batch of a producer that has not expired.
+    log.remove_expired_producers(i64::MAX);
+    for pass in 0..3 {
+        clean(log, &with_map_for(10), log.log_start_offset().0, NOW + pass * DELETE_RETENTION_MS)
+            .expect("a pass");
+    }
+}
+
+/// The first offset of each open transaction, once the whole log is replicated.
 fn open_transactions(log: &Log) -> Vec<i64> {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log.ongoing_transactions().iter().map(|open| open.first_offset.0).collect()
@@ -53,7 +66,9 @@ fn open_transactions(log: &Log) -> Vec<i64> {
 
 #[test]
 fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
-    let (c, d) = (large("c"), large("d"));
+    let c = large("c");
+    let d = large("d");
+
     // The marker leaves a gap at the start of a segment, a gap at its end, or an empty batch.
     let tails = [
         (format!("| A1; {c} | {d} |"), vec![1, 2, 4, 5]),
@@ -63,22 +78,20 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
     for (tail, retained) in tails {
         for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
             let context = format!("{retained:?}, resumes {resumes}, deletes early {deletes_early}");
-            let dir = memory().0;
+            let (dir, _) = memory();
             let (manager, log) = open(&dir, resumes);
             write(&manager, &log, &tail);
             if deletes_early {
                 delete_first_segment(&log);
             }
-            log.remove_expired_producers(i64::MAX);
-            for pass in 0..3 {
-                clean(&log, &with_map_for(10), log.log_start_offset().0, NOW + pass * 50_000)
-                    .expect("a pass");
-            }
+
+            compact_marker_away(&log);
             assert_eq!(records(&log), retained, "{context}");
             drop((manager, log));
 
             let (manager, log) = open(&dir, resumes);
             assert_eq!(open_transactions(&log), [0; 0], "{context}");
+
             // The next start loads a snapshot that this recovery wrote.
             log.increment_log_start_offset(Offset(2)).expect("an offset");
             log.delete_old_segments(NOW).expect("deleted");
@@ -99,21 +112,19 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
     for offset in [2, 3, 4, 5] {
         for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
             let context = format!("truncated to {offset}, resumes {resumes}, deletes early {deletes_early}");
-            let dir = memory().0;
+            let (dir, _) = memory();
             let (manager, log) = open(&dir, resumes);
             write(&manager, &log, &tail);
             if deletes_early {
                 delete_first_segment(&log);
             }
-            log.remove_expired_producers(i64::MAX);
-            for pass in 0..3 {
-                clean(&log, &with_map_for(10), log.log_start_offset().0, NOW + pass * 50_000)
-                    .expect("a pass");
-            }
+
+            compact_marker_away(&log);
             assert_eq!(records(&log), [1, 2, 3, 5], "{context}");
 
             assert!(log.truncate_to(Offset(offset), NOW).expect("truncated"));
             assert_eq!(open_transactions(&log), [0; 0], "{context}");
+
             // Also without the segment that had the transaction's records.
             log.increment_log_start_offset(Offset(2)).expect("an offset");
             log.delete_old_segments(NOW).expect("deleted");
@@ -129,12 +140,13 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
 #[test]
 fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
     for deletes in [false, true] {
-        let dir = memory().0;
+        let (dir, _) = memory();
         let (manager, log) = open(&dir, false);
         write(&manager, &log, "| n c; A1 | n d |");
         if deletes {
             delete_first_segment(&log);
         }
+
         assert!(log.truncate_to(Offset(3), NOW).expect("truncated"));
         assert_eq!(open_transactions(&log), [0], "deletes {deletes}");
     }
@@ -144,7 +156,7 @@ fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
 fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
     for resumes in [false, true] {
         for tail in ["", "| n c | n d", "| n c; p1 k | n d", "| n c; p1 k | gap 5"] {
-            let dir = memory().0;
+            let (dir, _) = memory();
             let (manager, log) = open(&dir, resumes);
             write(&manager, &log, tail);
             delete_first_segment(&log);
@@ -157,32 +169,36 @@ fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
 #[test]
 fn a_torn_segment_is_not_taken_for_a_compacted_one() {
     for resumes in [false, true] {
-        let dir = memory().0;
+        let (dir, _) = memory();
         let (manager, log) = open(&dir, resumes);
         write(&manager, &log, "| n c; n d | n e");
         delete_first_segment(&log);
         drop((manager, log));
+
         dir.edit(log_name(3), |bytes| _ = bytes.pop());
         let (_manager, log) = open(&dir, resumes);
-        assert_eq!((records(&log), open_transactions(&log)), (vec![1, 2, 3], vec![0]), "resumes {resumes}");
+        assert_eq!(records(&log), [1, 2, 3], "resumes {resumes}");
+        assert_eq!(open_transactions(&log), [0], "resumes {resumes}");
     }
 }
 
 #[test]
 fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&config());
     let text = format!("p1 k; C1 | {}; A1.5 | {} | p2 k; C2 |", large("a"), large("b"));
     NotationWriter::default().append(&log, &text);
     for pass in 0..3 {
-        clean(&log, &with_map_for(10), 0, NOW + pass * 50_000).expect("a pass");
+        clean(&log, &with_map_for(10), 0, NOW + pass * DELETE_RETENTION_MS).expect("a pass");
     }
     log.close().expect("closed");
     drop(log);
 
-    let (log, _) = dir.open_as(&config(), &LogState { high_watermark: Some(Offset(2)), ..state(true) });
+    let (log, _) =
+        dir.open_as(&config(), &LogState { high_watermark: Some(Offset(2)), ..state(CLEAN_SHUTDOWN) });
     let epochs = Vec::from_iter(producers(&log).iter().map(|entry| entry.producer_epoch));
     assert_eq!(epochs, [5, 0]);
+
     // The marker at offset 6 is still unreplicated.
     log.update_high_watermark(Offset(6)).expect("an offset");
     assert_eq!(log.last_stable_offset(), Offset(5));
@@ -190,7 +206,7 @@ fn the_epoch_of_an_emptied_marker_survives_a_restart_with_an_old_high_watermark(
 
 /// Writes and closes a log with a gap at offsets 1 and 2, and then `tail` from offset 4.
 fn closed_with_a_gap(tail: &str) -> Fixture {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     NotationWriter::default().append(&log, &format!("n a; gap 2; {tail}"));
     log.close().expect("closed");
@@ -198,15 +214,18 @@ fn closed_with_a_gap(tail: &str) -> Fixture {
 }
 
 fn open_with_high_watermark_0(dir: &Fixture) -> Log {
-    dir.open_as(&compacted(), &LogState { high_watermark: Some(Offset(0)), ..state(true) }).0
+    dir.open_as(&compacted(), &LogState { high_watermark: Some(Offset(0)), ..state(CLEAN_SHUTDOWN) }).0
 }
 
 #[test]
 fn a_retry_of_an_unreplicated_batch_after_a_gap_is_still_a_duplicate_after_a_restart() {
     let dir = closed_with_a_gap("i1 a; i1 b; i1 c | n d");
     let log = open_with_high_watermark_0(&dir);
+
+    // Producer 1 sends its second batch again.
     let retry = lead(&log, &produced(0, 1, 1, 0, 1));
-    assert_eq!((retry.first_offset, retry.is_duplicate), (Offset(5), true));
+    assert_eq!(retry.first_offset, Offset(5));
+    assert!(retry.is_duplicate);
 }
 
 /// Kafka writes such a snapshot when it replays a range from which the marker was removed.

@@ -5,6 +5,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{NOW, batches_from, lead_at, memory, produced};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TransactionValue, encode_key};
 
+use crate::harness::DELETE_RETENTION_MS;
 use crate::harness::notation::{
     NotationWriter, append, batches, check_unclean_restart, clean, committed, compacted, last_offsets,
     last_sequences, records, with_map_for,
@@ -12,15 +13,18 @@ use crate::harness::notation::{
 
 #[test]
 fn a_rewritten_batch_keeps_unknown_tags_in_its_values() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     let value = |tags: &[(u32, &[u8])]| {
         let tags = tags.iter().map(|(tag, bytes)| (*tag, bytes.to_vec())).collect();
         TransactionValue { version: 1, producer_id: 1000, tags, ..TransactionValue::default() }.encode()
     };
     let [previous, next] = [900_i64, 1200].map(i64::to_be_bytes);
+
+    // Kafka defines the tags 0 to 2, and not the tag 9.
     let tagged = value(&[(0, &previous), (1, &next), (2, &2_i16.to_be_bytes()), (9, b"new")]);
     let record = |delta, id: &[u8], value| RecordSpec::new(delta, encode_key(0, id), Some(value));
+
     // The first record is superseded, which forces a rewrite of its batch.
     for codec in [Codec::None, Codec::Zstd] {
         let base_offset = log.log_end_offset().0;
@@ -30,9 +34,10 @@ fn a_rewritten_batch_keeps_unknown_tags_in_its_values() {
         append(&log, &BatchSpec { base_offset: base_offset + 2, records: newer, ..BatchSpec::default() });
         log.roll(NOW).expect("a roll");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
+
         clean(&log, &with_map_for(10), base_offset, NOW).expect("a pass");
         assert_eq!(records(&log), [base_offset + 1, base_offset + 2]);
-        assert_eq!(batches(&log)[0].records[0].2.as_ref(), Some(&tagged));
+        assert_eq!(batches(&log)[0].records[0].value.as_ref(), Some(&tagged));
     }
 }
 
@@ -46,14 +51,16 @@ fn a_leader_rejects_a_record_without_a_key() {
         ..RecordSpec::default()
     });
     let batch = BatchSpec { base_timestamp: NOW, records: records.collect(), ..BatchSpec::default() };
+
     let refused = lead_at(&log, &batch, 0, NOW).expect_err("a record without a key");
     assert!(refused.to_string().contains("key"), "{refused}");
-    assert_eq!((log.size(), log.log_end_offset()), (0, Offset(0)));
+    assert_eq!(log.size(), 0);
+    assert_eq!(log.log_end_offset(), Offset(0));
 }
 
 #[test]
 fn an_empty_control_batch_is_removed_once_its_producer_has_expired() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     let mut writer = NotationWriter::default();
     writer.append(&log, "n a; n b; n c");
@@ -61,11 +68,14 @@ fn an_empty_control_batch_is_removed_once_its_producer_has_expired() {
     append(&log, &BatchSpec { records: vec![], last_offset_delta: Some(0), ..marker });
     writer.append(&log, "n d |");
     let log = check_unclean_restart(&dir, log, "a control batch without its record");
+
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     assert_eq!(last_offsets(&log), [0, 1, 2, 3, 4]);
+
     log.remove_expired_producers(i64::MAX);
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
-    assert_eq!((committed(&log), last_offsets(&log)), (vec![0, 1, 2, 4], vec![0, 1, 2, 4]));
+    assert_eq!(committed(&log), [0, 1, 2, 4]);
+    assert_eq!(last_offsets(&log), [0, 1, 2, 4]);
     check_unclean_restart(&dir, log, "a control batch without its record");
 }
 
@@ -74,10 +84,13 @@ fn a_replica_that_copies_after_a_marker_was_removed_keeps_the_transaction_open()
     let config = compacted();
     let first = memory().0.open(&config);
     NotationWriter::default().append(&first, "p1 k; A1; n d |");
+
     // Expire the producer, so that its last batch need not be retained.
     assert_eq!(first.remove_expired_producers(i64::MAX), 1);
+
+    // A replica that has the transaction's record, and fetches the rest from `first`.
     let copy = || {
-        let dir = memory().0;
+        let (dir, _) = memory();
         let log = dir.open(&config);
         NotationWriter::default().append(&log, "p1 k");
         for batch in batches_from(&first, 1) {
@@ -86,61 +99,77 @@ fn a_replica_that_copies_after_a_marker_was_removed_keeps_the_transaction_open()
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         check_unclean_restart(&dir, log, "a copy")
     };
-    for (after, retained) in [(0, &[1, 2][..]), (0, &[1, 2]), (49_999, &[1, 2]), (50_000, &[2])] {
+
+    for (after, retained) in
+        [(0, &[1, 2][..]), (0, &[1, 2]), (DELETE_RETENTION_MS - 1, &[1, 2]), (DELETE_RETENTION_MS, &[2])]
+    {
         clean(&first, &with_map_for(10), 0, NOW + after).expect("a pass");
         assert_eq!(records(&first), retained);
+
         let second = copy();
         let open: Vec<_> = second.ongoing_transactions().iter().map(|open| open.first_offset.0).collect();
-        if retained[0] == 1 {
-            assert_eq!((committed(&second), second.last_stable_offset().0, open), (vec![2], 3, vec![]));
+        let has_marker = retained.contains(&1);
+        if has_marker {
+            assert_eq!(committed(&second), [2]);
+            assert_eq!(second.last_stable_offset().0, 3);
+            assert!(open.is_empty());
         } else {
-            assert_eq!((committed(&second), second.last_stable_offset().0, open), (vec![], 0, vec![0]));
+            assert!(committed(&second).is_empty());
+            assert_eq!(second.last_stable_offset().0, 0);
+            assert_eq!(open, [0]);
         }
     }
 }
 
 #[test]
 fn of_many_batches_with_the_same_sequence_only_the_last_header_remains() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
+
+    // Offsets 0 to 99 are the batches of producer 6, and 100 is its marker.
     NotationWriter::default().append(&log, &format!("{} C6; n k |", "g6 k; ".repeat(100)));
+
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     let log = check_unclean_restart(&dir, log, "one sequence");
-    assert_eq!(
-        (records(&log), last_offsets(&log), last_sequences(&log)),
-        (vec![100, 101], vec![99, 100, 101], vec![vec![6, 0]])
-    );
+    assert_eq!(records(&log), [100, 101]);
+    assert_eq!(last_offsets(&log), [99, 100, 101]);
+    assert_eq!(last_sequences(&log), [[6, 0]]);
 }
 
 #[test]
 fn the_log_end_survives_the_loss_of_the_active_segment_after_its_last_batches_are_emptied() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     NotationWriter::default().append(&log, "n a b c d e f g h a b | n a b c d e f g h; p1 x; A1 |");
     assert_eq!(log.remove_expired_producers(i64::MAX), 1);
-    for (after, marker) in [(0, Some(19)), (0, Some(19)), (50_000, None)] {
+
+    for (after, marker) in [(0, Some(19)), (0, Some(19)), (DELETE_RETENTION_MS, None)] {
         clean(&log, &with_map_for(100), 0, NOW + after).expect("a pass");
         assert_eq!(records(&log), Vec::from_iter((10..18).chain(marker)));
     }
     assert_eq!(last_offsets(&log), [17, 19]);
+
     drop(log);
     let end = 20;
     let last = dir.names().into_iter().filter(|name| name.starts_with(&format!("{end:020}")));
     last.for_each(|name| dir.remove(name));
+
     let (log, _) = dir.open_unclean(&compacted());
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let mut reader = log.records(Offset(0), Isolation::ReadCommitted);
     while reader.next().expect("a record").is_some() {}
-    assert_eq!((log.log_end_offset().0, reader.next_offset().0), (end, end));
+    assert_eq!(log.log_end_offset().0, end);
+    assert_eq!(reader.next_offset().0, end);
 }
 
 #[test]
 fn duplicate_batches_are_recognised_after_compaction_and_a_restart() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     NotationWriter::default().append(&log, "i1 1 2 3; i2 3 1 4; i3 1 4 |");
     clean(&log, &with_map_for(10), 0, NOW).expect("a pass");
     let log = check_unclean_restart(&dir, log, "duplicates");
+
     for (producer, count, offsets) in [(1, 3, (0, 2)), (2, 3, (3, 5)), (3, 2, (6, 7))] {
         let again = lead_at(&log, &produced(0, count, producer, 0, 0), 0, NOW).expect("no error");
         let again = again.expect("a batch");

@@ -12,7 +12,6 @@
 //! | `firstBatch` | a batch before them, given field by field | none |
 //! | `settings` | topic settings, applied after the log is written | `delete.retention.ms` 50000 |
 //! | `mapKeys` | capacity of the offset map | 100 |
-//! | `restarts` | `false` skips the restarts between passes | `true` |
 //!
 //! # Input of a pass
 //!
@@ -60,18 +59,24 @@ use crate::harness::notation::{
     compacted, last_offsets, last_sequences, range, records, with_map_for,
 };
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Restarts {
+    AtTheEnd,
+    AfterEachPass,
+}
+
 fn check_group(group: &str) {
     rows::check_group("compaction.json", group, |name, case| {
         if let Some(logs) = case.get("logs") {
             return check_files(name, logs);
         }
-        check_passes(name, case, &memory().0, Codec::None, false);
-        check_passes(name, case, &memory().0, Codec::None, true);
-        check_passes(name, case, &on_disk(), Codec::Zstd, true);
+        check_passes(name, case, &memory().0, Codec::None, Restarts::AtTheEnd);
+        check_passes(name, case, &memory().0, Codec::None, Restarts::AfterEachPass);
+        check_passes(name, case, &on_disk(), Codec::Zstd, Restarts::AfterEachPass);
     });
 }
 
-fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts: bool) {
+fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts: Restarts) {
     let mut log = dir.open(&compacted());
     let mut writer = NotationWriter { codec, ..NotationWriter::default() };
     if let Some(first) = case.get("firstBatch") {
@@ -80,9 +85,10 @@ fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts:
     writer.append(&log, case["log"].as_str().expect("a log"));
     apply_settings(&log, case);
     let config = with_map_for(case.get("mapKeys").map_or(100, number) as usize);
+
     let mut from = 0;
     for (pass, expected) in case["passes"].as_array().expect("passes").iter().enumerate() {
-        let context = format!("{name}, pass {pass}, {codec:?}, restarts: {restarts}");
+        let context = format!("{name}, pass {pass}, {codec:?}, restarts: {restarts:?}");
         if let Some(text) = expected["append"].as_str() {
             writer.append(&log, text);
         }
@@ -91,11 +97,13 @@ fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts:
         }
         from = expected.get("firstDirty").map_or(from, number);
         let now_ms = NOW + expected.get("afterMs").map_or(0, number);
+
         let untouched = range(&log, from).first_uncleanable_offset.0;
         let tail = || -> Vec<StoredBatch> {
             batches(&log).into_iter().filter(|batch| batch.last_offset >= untouched).collect()
         };
         let before = tail();
+
         // Only delete horizons count, not modification times.
         touch(dir, if pass % 2 == 0 { 0 } else { 2 * NOW });
         let all = batches(&log);
@@ -104,8 +112,9 @@ fn check_passes(name: &str, case: &Value, dir: &Fixture, codec: Codec, restarts:
         assert!(expected["unchanged"] != true || batches(&log) == all, "{context}");
         check_retained(&log, expected, &context);
         check_report(&report, expected, &context);
+
         from = report.end_offset.0;
-        if restarts {
+        if restarts == Restarts::AfterEachPass {
             log = check_unclean_restart(dir, log, &context);
         }
     }
@@ -190,6 +199,7 @@ fn first_batch(batch: &Value, codec: Codec) -> BatchSpec {
             (!key.starts_with('-')).then(|| b"value".to_vec()),
         )
     });
+
     let producer = list("producer").unwrap_or_else(|| vec![-1; 3]);
     BatchSpec {
         base_offset,
@@ -208,7 +218,7 @@ fn first_batch(batch: &Value, codec: Codec) -> BatchSpec {
 
 fn check_files(name: &str, logs: &Value) {
     for (number, expected) in logs.as_array().expect("logs").iter().enumerate() {
-        let dir = memory().0;
+        let (dir, _) = memory();
         for file in lists(&expected["files"]) {
             let batches = file[1..].iter().flat_map(|offset| {
                 let key = offset.to_string().into_bytes();
@@ -217,11 +227,13 @@ fn check_files(name: &str, logs: &Value) {
             });
             dir.put(format!("{:020}.log", file[0]), &batches.collect::<Vec<u8>>());
         }
+
         let log = dir.open_unclean(&compacted()).0;
         if let Some(opened) = expected.get("opened") {
             let found: Vec<i64> = log.segment_base_offsets().iter().map(|base| base.0).collect();
             assert_eq!(found, numbers(opened), "{name}, log {number}");
         }
+
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         let from = expected.get("firstDirty").map_or(0, rows::number);
         let report = clean(&log, &with_map_for(100), from, NOW).expect("a pass");

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use redrive::Error;
 use redrive::compaction::{Cleaner, CleanerConfig, CleaningReport};
@@ -18,6 +19,10 @@ use crate::harness::notation::{
     NotationWriter, aborted, append, batches, check_unclean_restart, clean, committed, compacted,
     last_offsets, range, records, with_map_for,
 };
+
+/// The smallest `segment.bytes`, with which no two segments are merged.
+const SEGMENT_BYTES_MIN: u32 = 14;
+const TIME_INDEX_ENTRY_BYTES: u32 = 12;
 
 /// Appends an uncompressed batch of records with these keys and long values.
 fn long(log: &Log, keys: &[&str], value_bytes: usize) {
@@ -44,20 +49,22 @@ fn clean_all(log: &Log) -> Result<CleaningReport, Error> {
 
 #[test]
 fn batches_larger_than_the_write_buffer_are_compacted() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
         long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
+
     clean_all(&log).expect("a pass");
-    assert_eq!((records(&log), last_offsets(&log)), (vec![1, 3, 5, 6, 7], vec![1, 3, 5, 7]));
+    assert_eq!(records(&log), [1, 3, 5, 6, 7]);
+    assert_eq!(last_offsets(&log), [1, 3, 5, 7]);
     check_unclean_restart(&dir, log, "large batches");
 }
 
 /// Checks that `count` aborted batches are removed and the batches after them are kept.
 fn check_aborted(count: i32, value_bytes: usize) {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     for base_sequence in 0..count {
         let batch = transactional(long_batch(&log, &["a"], value_bytes));
@@ -65,12 +72,12 @@ fn check_aborted(count: i32, value_bytes: usize) {
     }
     let mut writer = NotationWriter { sequences: [(1, count)].into(), ..NotationWriter::default() };
     writer.append(&log, "n b; n b; A1; p1 c; C1 |");
+
     clean_all(&log).expect("a pass");
     let next = i64::from(count);
-    assert_eq!(
-        (records(&log), last_offsets(&log)),
-        ((next + 1..next + 5).collect(), (next + 1..next + 5).collect())
-    );
+    let retained = Vec::from_iter(next + 1..next + 5);
+    assert_eq!(records(&log), retained);
+    assert_eq!(last_offsets(&log), retained);
     check_unclean_restart(&dir, log, "aborted batches");
 }
 
@@ -88,14 +95,18 @@ fn check_preallocated(dir: &Fixture) {
     let config = LogConfig { preallocate: true, segment_bytes: 1 << 20, ..compacted() };
     let log = dir.open(&config);
     NotationWriter::default().append(&log, "n a; n b; n c; n a; n b; n c | n d |");
+
     clean_all(&log).expect("a pass");
-    assert_eq!((records(&log), bases(&log)), (vec![3, 4, 5, 6], vec![0, 7]));
+    assert_eq!(records(&log), [3, 4, 5, 6]);
+    assert_eq!(bases(&log), [0, 7]);
     let bytes: usize = batches(&log).iter().map(|batch| batch.bytes.len()).sum();
     assert_eq!(dir.file(log_name(0)).len(), bytes);
+
     drop(log);
     let (log, recovery) = dir.open_unclean(&config);
     assert_eq!(recovery.segments[0].cut, None);
-    assert_eq!((records(&log), dir.file(log_name(0)).len()), (vec![3, 4, 5, 6], bytes));
+    assert_eq!(records(&log), [3, 4, 5, 6]);
+    assert_eq!(dir.file(log_name(0)).len(), bytes);
 }
 
 #[test]
@@ -105,35 +116,40 @@ fn a_compacted_segment_has_no_preallocated_space_after_its_batches() {
 
 #[test]
 fn without_aborted_transactions_there_is_no_transaction_index() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     NotationWriter::default().append(&log, "n a | n a |");
     clean_all(&log).expect("a pass");
-    assert_eq!((records(&log), dir.with_suffix(".txnindex")), (vec![1], vec![]));
+    assert_eq!(records(&log), [1]);
+    assert!(dir.with_suffix(".txnindex").is_empty());
 }
 
 #[test]
 fn segments_merge_up_to_the_size_and_index_limits() {
     let check = |limits: &dyn Fn(&Fixture, &mut LogConfig), expected: Vec<i64>| {
-        let dir = memory().0;
+        let (dir, _) = memory();
         // Each segment gets one time index entry and no offset index entry.
         let log = dir.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
         NotationWriter::default().append(&log, "n 0 | n 1 | n 2 | n 3 | n 4 | n 5 | n 6 | n 7 | n 8 |");
-        let (mut config, before) = (log.config(), batches(&log));
+        let mut config = log.config();
+        let before = batches(&log);
         limits(&dir, &mut config);
         log.set_config(config).expect("settings");
+
         clean_all(&log).expect("a pass");
-        assert_eq!((bases(&log), batches(&log) == before), (expected, true));
+        assert_eq!(bases(&log), expected);
+        assert!(batches(&log) == before);
         check_unclean_restart(&dir, log, "groups");
     };
+
     for (per_group, expected) in [(3, vec![0, 3, 6, 9]), (2, vec![0, 2, 4, 6, 8, 9])] {
         check(
             &|dir, config| config.segment_bytes = per_group * dir.file(log_name(0)).len() as u32,
             expected.clone(),
         );
-        check(&|_, config| config.segment_index_bytes = per_group * 12, expected);
+        check(&|_, config| config.segment_index_bytes = per_group * TIME_INDEX_ENTRY_BYTES, expected);
     }
-    check(&|_, config| config.segment_bytes = 14, (0..10).collect());
+    check(&|_, config| config.segment_bytes = SEGMENT_BYTES_MIN, (0..10).collect());
     check(&|_, config| config.segment_bytes = i32::MAX as u32, vec![0, 9]);
 }
 
@@ -143,10 +159,12 @@ fn merging_segments_deletes_the_producer_snapshots_inside_them() {
         let log = dir.open(&compacted());
         NotationWriter::default().append(&log, "i1 a | i2 b | i3 c | i4 d | i5 e |");
         assert_eq!(snapshots(&dir), [1, 2, 3, 4, 5]);
+
         let segment_bytes = (2 * log.size() / 5) as u32;
         log.set_config(LogConfig { segment_bytes, ..compacted() }).expect("settings");
         clean_all(&log).expect("a pass");
-        assert_eq!((bases(&log), snapshots(&dir)), (vec![0, 2, 4, 5], vec![2, 4, 5]));
+        assert_eq!(bases(&log), [0, 2, 4, 5]);
+        assert_eq!(snapshots(&dir), [2, 4, 5]);
         assert_eq!(records(&log), [0, 1, 2, 3, 4]);
         check_unclean_restart(&dir, log, "merged");
     }
@@ -155,12 +173,13 @@ fn merging_segments_deletes_the_producer_snapshots_inside_them() {
 /// Checks that a batch survives a pass after `max.message.bytes` was lowered below its size.
 fn check_large(value_bytes: usize) {
     for codec in [Codec::None, Codec::Zstd] {
-        let dir = memory().0;
+        let (dir, _) = memory();
         let log = dir.open(&compacted());
         let mut writer = NotationWriter { codec, ..NotationWriter::default() };
         writer.append(&log, "n a; n b");
         long(&log, &["c", "d"], value_bytes);
         writer.append(&log, "n a |");
+
         log.set_config(LogConfig { max_message_bytes: 1024, ..log.config() }).expect("settings");
         clean_all(&log).expect("a pass");
         assert_eq!(records(&log), [1, 2, 3, 4]);
@@ -210,12 +229,18 @@ fn flip_while_open(dir: &Fixture, position: usize, bits: u8) {
     file.write_all_at(&[byte], position as u64).expect("written");
 }
 
+/// The size of each batch of [`write_two_segments`]: the header and one record.
 const BATCH: usize = 61 + 9;
+
+// Positions in a batch, which starts with its base offset.
+const BASE_OFFSET_LOW_BYTE: usize = 7;
+const LENGTH_AT: usize = 8;
+const MAGIC_AT: usize = 16;
 
 #[test]
 fn a_wrong_magic_byte_or_batch_length_fails_the_pass() {
-    check_damaged(|bytes| bytes[BATCH + 16] = 9);
-    check_damaged(|bytes| bytes[3 * BATCH + 8..][..4].copy_from_slice(&1000u32.to_be_bytes()));
+    check_damaged(|bytes| bytes[BATCH + MAGIC_AT] = 9);
+    check_damaged(|bytes| bytes[3 * BATCH + LENGTH_AT..][..4].copy_from_slice(&1000u32.to_be_bytes()));
 }
 
 #[test]
@@ -224,15 +249,15 @@ fn a_batch_length_far_beyond_the_file_fails_the_pass() {
         bytes.truncate(4 * BATCH);
         bytes.extend([0; 300]);
         bytes[4 * BATCH..][..8].copy_from_slice(&4u64.to_be_bytes());
-        bytes[4 * BATCH + 8..][..4].copy_from_slice(&500_000_000u32.to_be_bytes());
-        bytes[4 * BATCH + 16] = 2;
+        bytes[4 * BATCH + LENGTH_AT..][..4].copy_from_slice(&500_000_000u32.to_be_bytes());
+        bytes[4 * BATCH + MAGIC_AT] = 2;
     });
 }
 
 /// An aborted batch's records are unused, but its record count still determines an allocation.
 #[test]
 fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let batch = BatchSpec {
         producer_id: 1,
         producer_epoch: 0,
@@ -242,10 +267,13 @@ fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
     };
     let marker = BatchSpec::marker(1, 1, 0, false, 0);
     dir.put(log_name(0), &[batch.encode(), marker.encode()].concat());
+
     let log = dir.open_unclean(&compacted()).0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    assert_eq!((log.log_end_offset(), aborted(&log).len()), (Offset(2), 1));
+    assert_eq!(log.log_end_offset(), Offset(2));
+    assert_eq!(aborted(&log).len(), 1);
+
     // Disable the check before replacement, which would read the records.
     let unchecked = CleanerConfig { checks_all: false, ..with_map_for(100) };
     let failed = clean(&log, &unchecked, 0, NOW).expect_err("a corrupt batch");
@@ -270,10 +298,14 @@ fn segments_with_overlapping_offsets_fail_the_pass() {
     let log = dir.open_unclean(&compacted()).0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    flip_while_open(&dir, BATCH - 1 + 7, 8);
+
+    // These values are empty, so a batch is one byte shorter. The flip turns offset 2 into 10.
+    let second_batch = BATCH - 1;
+    flip_while_open(&dir, second_batch + BASE_OFFSET_LOW_BYTE, 8);
     let failed = clean_all(&log).expect_err("decreasing offsets");
     assert!(failed.to_string().contains("byte 69: offset 10 is above 4"), "{failed}");
-    flip_while_open(&dir, BATCH - 1 + 7, 8);
+
+    flip_while_open(&dir, second_batch + BASE_OFFSET_LOW_BYTE, 8);
     assert_eq!(records(&log), [0, 2, 5]);
 }
 
@@ -298,6 +330,7 @@ fn any_flip_in_a_base_offset_of_a_run_fails_the_pass_at_its_batch() {
     write_two_segments(&dir);
     let log = dir.open(&compacted());
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
+
     for batch in 1..4 {
         for bit in 0..64 {
             let position = batch * BATCH + bit / 8;
@@ -316,13 +349,16 @@ fn any_flip_in_a_base_offset_of_a_run_fails_the_pass_at_its_batch() {
 
 #[test]
 fn a_pass_cancelled_at_any_point_changes_nothing() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
         long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
-    let (before, mut cleaner) = (batches(&log), Cleaner::new(&with_map_for(10)).expect("a cleaner"));
+    let before = batches(&log);
+    let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
+
+    // Each pass is cancelled one call of the throttle later than the last, until one completes.
     let mut cancellations = 0;
     loop {
         let calls = Cell::new(0);
@@ -338,6 +374,7 @@ fn a_pass_cancelled_at_any_point_changes_nothing() {
         assert_eq!(dir.with_suffix("cleaned"), [""; 0]);
         cancellations += 1;
     }
+
     assert!(cancellations > 6, "while keys were read and while segments were written: {cancellations}");
     assert_eq!(records(&log), [1, 3, 5, 6, 7]);
 }
@@ -357,6 +394,8 @@ fn segments_deleted_during_a_pass_are_removed_exactly_once() {
         }
         long(&log, &["a", "f"], 5_000_000);
         log.roll(NOW).expect("a roll");
+
+        // Retention runs once, as soon as the pass has begun to write.
         let is_deleted = Cell::new(false);
         let throttle = |_| {
             if !is_deleted.get() && !dir.with_suffix(".cleaned").is_empty() {
@@ -369,20 +408,24 @@ fn segments_deleted_during_a_pass_are_removed_exactly_once() {
         let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
         let report = cleaner.clean(&log, range(&log, 0), NOW, &throttle).expect("no error");
         assert!(is_deleted.get());
-        assert_eq!((report.end_offset, records(&log), bases(&log)), (Offset(10), retained, segments));
+        assert_eq!(report.end_offset, Offset(10));
+        assert_eq!(records(&log), retained);
+        assert_eq!(bases(&log), segments);
+
         assert_eq!(log.remove_deleted(i64::MAX).expect("removed"), 4);
         for old in ["00.log", "02.log", "04.log", "06.log"] {
-            let count = |is_it: &dyn Fn(&Operation) -> bool| {
-                storage.operations().iter().filter(|operation| is_it(operation)).count()
-            };
-            let deleted = format!("{old}.deleted");
-            let renamed = count(
-                &|operation| matches!(operation, Operation::Rename { to, .. } if to.to_string_lossy().ends_with(&deleted)),
-            );
-            let removed = count(
-                &|operation| matches!(operation, Operation::RemoveFile(path) if path.to_string_lossy().ends_with(&deleted)),
-            );
-            assert_eq!((renamed, removed), (1, 1), "{old}, log start {log_start}");
+            let is_old = |path: &Path| path.to_string_lossy().ends_with(&format!("{old}.deleted"));
+            let mut renamed = 0;
+            let mut removed = 0;
+            for operation in storage.operations() {
+                match operation {
+                    Operation::Rename { to, .. } if is_old(&to) => renamed += 1,
+                    Operation::RemoveFile(path) if is_old(&path) => removed += 1,
+                    _ => {}
+                }
+            }
+            assert_eq!(renamed, 1, "{old}, log start {log_start}");
+            assert_eq!(removed, 1, "{old}, log start {log_start}");
         }
         check_unclean_restart(&dir, log, "deleted during the pass");
     }
@@ -391,13 +434,14 @@ fn segments_deleted_during_a_pass_are_removed_exactly_once() {
 /// The cleaner never sees the abort marker, because its segment is deleted while it is being scanned.
 #[test]
 fn an_abort_deleted_during_a_pass_does_not_abort_the_producers_later_commits() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&compacted());
     let large = transactional(long_batch(&log, &["a"], 1_300_000));
     append(&log, &BatchSpec { producer_id: 1, producer_epoch: 0, base_sequence: 0, ..large });
     let mut writer = NotationWriter { sequences: [(1, 1)].into(), ..NotationWriter::default() };
     writer.append(&log, "n b; A1 | p1 c d; C1 | p1 e; A1; p1 f; C1 |");
-    log.set_config(LogConfig { segment_bytes: 14, ..compacted() }).expect("settings");
+    log.set_config(LogConfig { segment_bytes: SEGMENT_BYTES_MIN, ..compacted() }).expect("settings");
+
     let throttle = |_| {
         if log.log_start_offset() == Offset(0) {
             log.increment_log_start_offset(Offset(3)).expect("moved");
@@ -407,7 +451,9 @@ fn an_abort_deleted_during_a_pass_does_not_abort_the_producers_later_commits() {
     };
     let mut cleaner = Cleaner::new(&with_map_for(10)).expect("a cleaner");
     cleaner.clean(&log, range(&log, 0), NOW, &throttle).expect("no error");
-    assert_eq!((records(&log), committed(&log)), (vec![3, 4, 5, 7, 8, 9], vec![3, 4, 8]));
+
+    assert_eq!(records(&log), [3, 4, 5, 7, 8, 9]);
+    assert_eq!(committed(&log), [3, 4, 8]);
     assert_eq!(aborted(&log), [[1, 6, 7, 8]]);
     check_unclean_restart(&dir, log, "a transaction deleted during the pass");
 }
@@ -416,14 +462,17 @@ fn an_abort_deleted_during_a_pass_does_not_abort_the_producers_later_commits() {
 
 #[test]
 fn a_group_that_overflows_its_index_is_written_as_two_segments() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&LogConfig { index_interval_bytes: 4096, ..compacted() });
     NotationWriter::default().append(&log, "p1 a b; n c; n a; A1; n d; n e; n f; n g | n h; n i; n a; n j |");
+
     // With these settings, the batches no longer fit in one index.
     log.set_config(LogConfig { index_interval_bytes: 0, segment_index_bytes: 48, ..log.config() })
         .expect("settings");
+
     let report = clean_all(&log).expect("a pass");
-    assert_eq!((report.replaced, report.written), (2, 2));
+    assert_eq!(report.replaced, 2);
+    assert_eq!(report.written, 2);
     assert_eq!(records(&log), [2, 4, 5, 6, 7, 8, 9, 10, 11, 12]);
     assert_eq!(aborted(&log), [[1, 0, 4, 5]]);
     check_unclean_restart(&dir, log, "two segments");
@@ -431,13 +480,14 @@ fn a_group_that_overflows_its_index_is_written_as_two_segments() {
 
 #[test]
 fn output_that_grows_through_recompression_keeps_every_record() {
-    let dir = memory().0;
+    let (dir, _) = memory();
     let log = dir.open(&LogConfig {
         segment_bytes: 1 << 20,
         compression_zstd_level: -100_000,
         delete_retention_ms: 1000,
         ..compacted()
     });
+
     // Highly compressed batches. A tombstone in each forces recompression at the weaker level.
     let batch = |base_offset: i64| {
         let records = (0..1000).map(|delta| {
@@ -456,9 +506,12 @@ fn output_that_grows_through_recompression_keeps_every_record() {
         log.roll(NOW).expect("a roll");
     }
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
-    let (before, size) = (batches(&log), log.size());
+
+    let before = batches(&log);
+    let size = log.size();
     let report = clean(&log, &with_map_for(1 << 20), 0, NOW).expect("a pass");
-    assert!(log.size() > size && report.replaced == 2, "{} bytes of {size}, {report:?}", log.size());
+    assert!(log.size() > size, "{} bytes of {size}, {report:?}", log.size());
+    assert_eq!(report.replaced, 2, "{} bytes of {size}, {report:?}", log.size());
     let after = batches(&log);
     assert!(before.iter().map(|batch| &batch.records).eq(after.iter().map(|batch| &batch.records)));
     check_unclean_restart(&dir, log, "larger");

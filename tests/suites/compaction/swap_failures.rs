@@ -1,6 +1,5 @@
 //! A failure at each step of a segment swap, followed by a retry, a restart or a power loss.
 
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use redrive_tests::scale::{is_deep, scaled};
 use crate::harness::notation::{
     self, NotationWriter, append, clean, committed, compacted, records, with_map_for,
 };
+use crate::harness::{UNCLEAN_SHUTDOWN, unthrottled};
 
 const DIRECTORY: &str = "/log/t-0";
 
@@ -30,13 +30,20 @@ fn empty_directory(seed: u64) -> (CrashStorage, Fixture) {
     (storage, dir)
 }
 
-/// Writes [`LOG`] durably. With `has_parts`, its indexes are then made too small for one compacted segment.
-fn prepared(seed: u64, has_parts: bool) -> (CrashStorage, Fixture, Log) {
+/// The number of segments that replace the first segment of [`LOG`].
+#[derive(Clone, Copy, PartialEq)]
+enum Output {
+    OneSegment,
+    SeveralSegments,
+}
+
+/// Writes [`LOG`] durably. For several segments, its indexes are then made too small for one compacted segment.
+fn prepared(seed: u64, output: Output) -> (CrashStorage, Fixture, Log) {
     let (storage, dir) = empty_directory(seed);
     let log = dir.open(&compacted());
     NotationWriter::default().append(&log, LOG);
     log.flush(log.log_end_offset()).expect("flushed");
-    if has_parts {
+    if output == Output::SeveralSegments {
         log.set_config(LogConfig { segment_index_bytes: 36, ..compacted() }).expect("valid settings");
     }
     (storage, dir, log)
@@ -47,23 +54,26 @@ fn pass(log: &Log) -> Result<usize, redrive::Error> {
 }
 
 /// The operations of a pass from its first rename on, each with its number, counted from the start of the pass.
-fn swap_operations(has_parts: bool) -> Vec<(usize, Operation)> {
-    let (storage, _, log) = prepared(0, has_parts);
+fn swap_operations(output: Output) -> Vec<(usize, Operation)> {
+    let (storage, _, log) = prepared(0, output);
     let start = storage.operations();
     let written = pass(&log).expect("a pass");
-    assert!(if has_parts { written >= 3 } else { written == 1 }, "{written} segments");
+    assert!(
+        if output == Output::SeveralSegments { written >= 3 } else { written == 1 },
+        "{written} segments"
+    );
     let trace = storage.trace().split_off(start).into_iter().enumerate();
     trace.skip_while(|(_, operation)| !matches!(operation, Operation::Rename { .. })).collect()
 }
 
-fn swap_steps(has_parts: bool) -> Vec<usize> {
-    swap_operations(has_parts).into_iter().map(|(at, _)| at).collect()
+fn swap_steps(output: Output) -> Vec<usize> {
+    swap_operations(output).into_iter().map(|(at, _)| at).collect()
 }
 
 /// The steps for a test of power losses. A short run takes only the syncs, before which the most renames are at stake.
-fn power_loss_steps(has_parts: bool) -> Vec<usize> {
+fn power_loss_steps(output: Output) -> Vec<usize> {
     let is_wanted = |operation: &Operation| is_deep() || matches!(operation, Operation::SyncDirectory(_));
-    swap_operations(has_parts)
+    swap_operations(output)
         .into_iter()
         .filter(|(_, operation)| is_wanted(operation))
         .map(|(at, _)| at)
@@ -75,35 +85,40 @@ fn assert_nothing_is_lost(dir: &Fixture) {
     let (log, _) = dir.open_unclean(&compacted());
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     let mut found = committed(&log);
+
+    // The superseded record may or may not be left.
     found.retain(|offset| *offset != 0);
     assert_eq!(found, LIVE);
 }
 
 #[test]
 fn a_pass_that_is_retried_after_an_io_error_in_the_swap_loses_nothing() {
-    for has_parts in [false, true] {
+    for output in [Output::OneSegment, Output::SeveralSegments] {
         let check = |case: Case| {
-            let (storage, dir, log) = prepared(case.seed, has_parts);
+            let (storage, dir, log) = prepared(case.seed, output);
             case.inject(&storage);
+
             // The cleaner's thread goes on after either result, and so does the removal of deleted files.
             let _ = pass(&log);
             let _ = pass(&log);
             let _ = log.remove_deleted(i64::MAX);
+
             drop(log);
             case.end(&storage);
             assert_nothing_is_lost(&dir);
         };
-        Sweep::of(&[(CrashFault::Io, Ending::Kill)]).at(swap_steps(has_parts), check);
-        Sweep::of(&[(CrashFault::Io, Ending::PowerLoss)])
-            .seeds(scaled(1, 3))
-            .at(swap_steps(has_parts), check);
+
+        Sweep::of(&[(CrashFault::Io, Ending::Kill)]).at(swap_steps(output), check);
+        Sweep::of(&[(CrashFault::Io, Ending::PowerLoss)]).seeds(scaled(1, 3)).at(swap_steps(output), check);
     }
 }
 
 /// The indexed pass of a `Store` falls back to a pass by key, which would merge the segments that it has just compacted.
 #[test]
 fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
+    /// Each letter is the id of one record, and four records fill a segment.
     const IDS: &[u8] = b"axxxbxxxcxxx";
+    const NEWEST_OF_EACH_ID: [i64; 4] = [0, 4, 8, 11];
     let batch = |offset: usize| {
         let value = TransactionValue::default().encode();
         BatchSpec::single(offset as i64, encode_key(0, &IDS[offset..=offset]), Some(value))
@@ -112,10 +127,16 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
     let open = |storage: &CrashStorage| {
         let partition = TopicPartition::new("__transaction_state", 0);
         let directory = Path::new("/log").join(partition.to_string());
-        let opened =
-            Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(false));
+        let opened = Log::open(
+            Arc::new(storage.clone()),
+            &directory,
+            partition,
+            config.clone(),
+            &state(UNCLEAN_SHUTDOWN),
+        );
         opened.expect("a log that opens").0
     };
+
     Sweep::of(&[(CrashFault::Io, Ending::Kill)]).until_unreached(|case| {
         let (storage, _) = empty_directory(0);
         let log = open(&storage);
@@ -123,27 +144,29 @@ fn an_io_error_in_a_swap_of_the_transaction_log_loses_no_id() {
         log.roll(NOW).expect("a roll");
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         log.flush(log.log_end_offset()).expect("flushed");
+
         let fault = case.inject(&storage);
         let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
         let range = notation::range(&log, 0);
-        let result = cleaner.clean_indexed(&log, range, NOW, &|_| ControlFlow::Continue(()));
+        let result = cleaner.clean_indexed(&log, range, NOW, &unthrottled);
         if !fault.is_reached() {
             assert_eq!(result.expect("a pass").written, 3);
             return false;
         }
+
         drop(log);
         case.end(&storage);
         let mut found = records(&open(&storage));
-        found.retain(|offset| [0, 4, 8, 11].contains(offset));
-        assert_eq!(found, [0, 4, 8, 11]);
+        found.retain(|offset| NEWEST_OF_EACH_ID.contains(offset));
+        assert_eq!(found, NEWEST_OF_EACH_ID);
         true
     });
 }
 
 #[test]
 fn a_power_loss_while_several_segments_replace_one_loses_nothing() {
-    Sweep::of(&[POWER_LOSS]).seeds(48).at(power_loss_steps(true), |case| {
-        let (storage, dir, log) = prepared(case.seed, true);
+    Sweep::of(&[POWER_LOSS]).seeds(48).at(power_loss_steps(Output::SeveralSegments), |case| {
+        let (storage, dir, log) = prepared(case.seed, Output::SeveralSegments);
         case.inject(&storage);
         let _ = pass(&log);
         drop(log);
@@ -157,15 +180,16 @@ fn a_power_loss_while_several_segments_replace_one_loses_nothing() {
 fn a_power_loss_while_recovery_completes_a_swap_loses_nothing() {
     /// Enough for recovery to deal with all temporary files.
     const RECOVERY_STEPS: u64 = 16;
-    for has_parts in [false, true] {
-        Sweep::of(&[KILL]).seeds(2 * RECOVERY_STEPS).at(power_loss_steps(has_parts), |case| {
-            let (storage, dir, log) = prepared(case.seed, has_parts);
+    for output in [Output::OneSegment, Output::SeveralSegments] {
+        Sweep::of(&[KILL]).seeds(2 * RECOVERY_STEPS).at(power_loss_steps(output), |case| {
+            let (storage, dir, log) = prepared(case.seed, output);
             case.inject(&storage);
             let _ = pass(&log);
             drop(log);
             case.end(&storage);
+
             storage.set_fault((case.seed % RECOVERY_STEPS) as usize, CrashFault::Stop);
-            drop(dir.try_open(&compacted(), &state(false)));
+            drop(dir.try_open(&compacted(), &state(UNCLEAN_SHUTDOWN)));
             Case { ending: Ending::PowerLoss, ..case }.end(&storage);
             assert_nothing_is_lost(&dir);
         });
@@ -183,9 +207,11 @@ fn a_power_loss_while_recovery_splits_a_segment_loses_nothing() {
         storage.open_writable(&dir.path(log_name(0))).and_then(|file| file.sync_data()).expect("synced");
         storage.sync_directory(Path::new("/log")).expect("synced");
         storage.sync_directory(Path::new(DIRECTORY)).expect("synced");
+
         case.inject(&storage);
-        dir.try_open(&every_batch(), &state(false)).expect_err("stopped");
+        dir.try_open(&every_batch(), &state(UNCLEAN_SHUTDOWN)).expect_err("stopped");
         case.end(&storage);
+
         let (log, _) = dir.open_unclean(&every_batch());
         assert_eq!(bounds(&log), OFFSETS.map(|offset| (offset, offset)));
     });

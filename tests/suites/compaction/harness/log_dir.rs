@@ -135,6 +135,7 @@ impl ManualCleaner {
         Self { service: service.expect("a service"), clock, cleaner }
     }
 
+    /// Runs a pass if a log is eligible, and returns its partition number and result.
     pub(crate) fn clean(&mut self) -> Option<(i32, Result<CleaningReport, Error>)> {
         let (partition, result) = self.service.clean_next(&mut self.cleaner)?;
         Some((partition.partition, result))

@@ -15,7 +15,6 @@
 //! value is the record's offset.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
 use redrive::Error;
 use redrive::batch::{BatchFrame, Decompressor, Limits};
@@ -29,15 +28,22 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
 use redrive_tests::vectors::hex;
 use serde_json::{Value, json};
 
+use crate::harness::{DELETE_RETENTION_MS, UNCLEAN_SHUTDOWN, unthrottled};
+
 /// Writes logs in the notation.
 #[derive(Debug, Default)]
 pub(crate) struct NotationWriter {
+    /// The next sequence of each producer.
     pub(crate) sequences: BTreeMap<i64, i32>,
     pub(crate) codec: Codec,
 }
 
 pub(crate) fn compacted() -> LogConfig {
-    LogConfig { cleanup_policy: CleanupPolicy::COMPACT, delete_retention_ms: 50_000, ..every_batch() }
+    LogConfig {
+        cleanup_policy: CleanupPolicy::COMPACT,
+        delete_retention_ms: DELETE_RETENTION_MS,
+        ..every_batch()
+    }
 }
 
 impl NotationWriter {
@@ -65,45 +71,52 @@ impl NotationWriter {
             spec.base_timestamp = NOW;
             return append(log, &spec);
         }
+
         let (id, epoch) = number.split_once('.').unwrap_or((number, "0"));
         let id = id.parse().unwrap_or(-1);
         let epoch = epoch.parse().expect("an epoch");
         let mut spec = match letter {
             "C" | "A" => BatchSpec::marker(base_offset, id, epoch, letter == "C", 0),
-            _ => {
-                let keys = words.flat_map(|word| {
-                    let (key, times) = word.split_once('*').unwrap_or((word, "1"));
-                    std::iter::repeat_n(key, times.parse().expect("a number"))
-                });
-                let records = keys.enumerate().map(|(delta, key)| {
-                    let (value, key) = match key.strip_prefix('-') {
-                        Some(key) => (None, key),
-                        None => (Some(format!("{}", base_offset + delta as i64).into_bytes()), key),
-                    };
-                    let bytes = || key.strip_prefix('x').map_or_else(|| key.as_bytes().to_vec(), hex);
-                    let key = (key != "~").then(bytes);
-                    RecordSpec { offset_delta: delta as i32, key, value, ..RecordSpec::default() }
-                });
-                BatchSpec {
-                    base_offset,
-                    records: records.collect(),
-                    codec: self.codec,
-                    ..BatchSpec::default()
-                }
-            }
+            _ => BatchSpec {
+                base_offset,
+                records: parse_records(words, base_offset),
+                codec: self.codec,
+                ..BatchSpec::default()
+            },
         };
         spec.base_timestamp = NOW;
+
         if matches!(letter, "p" | "i" | "g") {
             let sequence = self.sequences.entry(id).or_default();
             if letter == "g" {
                 *sequence = 0;
             }
-            (spec.producer_id, spec.producer_epoch, spec.base_sequence) = (id, epoch, *sequence);
+            spec.producer_id = id;
+            spec.producer_epoch = epoch;
+            spec.base_sequence = *sequence;
             *sequence += spec.records.len() as i32;
             spec.attributes |= if letter == "i" { 0 } else { TRANSACTIONAL };
         }
         append(log, &spec);
     }
+}
+
+/// Parses the words after a batch's kind.
+fn parse_records<'a>(words: impl Iterator<Item = &'a str>, base_offset: i64) -> Vec<RecordSpec> {
+    let keys = words.flat_map(|word| {
+        let (key, times) = word.split_once('*').unwrap_or((word, "1"));
+        std::iter::repeat_n(key, times.parse().expect("a number"))
+    });
+    let records = keys.enumerate().map(|(delta, key)| {
+        let (value, key) = match key.strip_prefix('-') {
+            Some(key) => (None, key),
+            None => (Some(format!("{}", base_offset + delta as i64).into_bytes()), key),
+        };
+        let bytes = || key.strip_prefix('x').map_or_else(|| key.as_bytes().to_vec(), hex);
+        let key = (key != "~").then(bytes);
+        RecordSpec { offset_delta: delta as i32, key, value, ..RecordSpec::default() }
+    });
+    records.collect()
 }
 
 pub(crate) fn append(log: &Log, spec: &BatchSpec) {
@@ -117,19 +130,22 @@ pub(crate) fn clean(
     first_dirty_offset: i64,
     now_ms: i64,
 ) -> Result<CleaningReport, Error> {
-    Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &|_| ControlFlow::Continue(()))
+    Cleaner::new(config)?.clean(log, range(log, first_dirty_offset), now_ms, &unthrottled)
 }
 
-/// Offset, key, value.
-type KeyAndValue = (i64, Option<Vec<u8>>, Option<Vec<u8>>);
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StoredRecord {
+    pub(crate) offset: i64,
+    key: Option<Vec<u8>>,
+    pub(crate) value: Option<Vec<u8>>,
+}
 
 /// A batch read from the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StoredBatch {
     pub(crate) bytes: Vec<u8>,
     pub(crate) last_offset: i64,
-    /// Offset, key and value of its records.
-    pub(crate) records: Vec<KeyAndValue>,
+    pub(crate) records: Vec<StoredRecord>,
     /// Timestamps of its records.
     pub(crate) times: Vec<i64>,
 }
@@ -137,6 +153,7 @@ pub(crate) struct StoredBatch {
 impl StoredBatch {
     /// Returns a header field by its name in the case table.
     pub(crate) fn field(&self, name: &str) -> Value {
+        // Reads a signed big-endian number of any width.
         let at = |range: std::ops::Range<usize>| {
             let bytes = &self.bytes[range];
             let start = if bytes[0] < 0x80 { 0 } else { -1i64 };
@@ -156,7 +173,7 @@ impl StoredBatch {
             "sequence" => at(53..57),
             "count" => at(57..61),
             "times" => return json!(self.times),
-            "offsets" => return json!(self.records.iter().map(|record| record.0).collect::<Vec<_>>()),
+            "offsets" => return json!(self.records.iter().map(|record| record.offset).collect::<Vec<_>>()),
             _ => panic!("unknown field {name}"),
         })
     }
@@ -172,14 +189,20 @@ pub(crate) fn batches(log: &Log) -> Vec<StoredBatch> {
             let batch = frame.verify().expect("a valid checksum");
             let mut decompressor = Decompressor::new();
             let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
+
             let mut times = Vec::new();
             let records = records.map(|record| {
                 let record = record.expect("a record");
                 times.push(record.timestamp);
-                (record.offset.0, record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec))
+                StoredRecord {
+                    offset: record.offset.0,
+                    key: record.key.map(<[u8]>::to_vec),
+                    value: record.value.map(<[u8]>::to_vec),
+                }
             });
             let records = records.collect();
-            let (bytes, last_offset) = (frame.bytes().to_vec(), frame.last_offset().0);
+            let bytes = frame.bytes().to_vec();
+            let last_offset = frame.last_offset().0;
             batches.push(StoredBatch { bytes, last_offset, records, times });
             rest = tail;
         }
@@ -189,7 +212,7 @@ pub(crate) fn batches(log: &Log) -> Vec<StoredBatch> {
 
 /// Returns the offsets of all records, including markers.
 pub(crate) fn records(log: &Log) -> Vec<i64> {
-    batches(log).iter().flat_map(|batch| batch.records.iter().map(|record| record.0)).collect()
+    batches(log).iter().flat_map(|batch| batch.records.iter().map(|record| record.offset)).collect()
 }
 
 /// Last offsets of all batches.
@@ -229,12 +252,14 @@ pub(crate) fn last_sequences(log: &Log) -> Vec<Vec<i64>> {
 pub(crate) fn check_unclean_restart(dir: &Fixture, log: Log, context: &str) -> Log {
     // The transaction index is not compared: a rebuilt one lacks transactions that have no data left.
     let seen = |log: &Log| (batches(log), committed(log), last_sequences(log), log.offsets());
-    let (before, config) = (seen(&log), log.config());
+    let before = seen(&log);
+    let config = log.config();
     let from = LogState {
         log_start_offset: Some(log.log_start_offset()),
         high_watermark: Some(log.high_watermark()),
-        ..state(false)
+        ..state(UNCLEAN_SHUTDOWN)
     };
+
     drop(log);
     let (log, recovery) = dir.open_as(&config, &from);
     assert!(!recovery.lost_records(), "{context}: {recovery:?}");

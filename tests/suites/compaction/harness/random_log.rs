@@ -1,5 +1,7 @@
 //! The workload of the compaction tests, and helpers to compare a log with the model of the cleaner.
 
+use std::collections::BTreeMap;
+
 use redrive::compaction::CleaningRange;
 use redrive::log::{CleanupPolicy, Log, LogConfig};
 use redrive::producer_state::Isolation;
@@ -9,6 +11,8 @@ use redrive_tests::models::compaction::{AbortEntry, ParsedBatch, PassInput, Reta
 use redrive_tests::models::partition::Shown;
 use redrive_tests::naive::Header;
 use redrive_tests::workload::{Kind, Shape, Workload, consumed};
+
+use crate::harness::DELETE_RETENTION_MS;
 
 /// A follower's appends, with an occasional roll or new leader.
 pub(crate) const WRITES: [(Kind, u64); 3] = [(Kind::Follow, 60), (Kind::Roll, 4), (Kind::NextEpoch, 3)];
@@ -20,7 +24,7 @@ pub(crate) fn random_config(rng: &mut Rng) -> LogConfig {
         segment_bytes: *rng.pick(&[700, 1500, 4000]),
         segment_index_bytes: *rng.pick(&[60, 4096]),
         index_interval_bytes: *rng.pick(&[0, 300]),
-        delete_retention_ms: 50_000,
+        delete_retention_ms: DELETE_RETENTION_MS,
         producer_id_expiration_ms: 150_000,
         file_delete_delay_ms: 0,
         ..LogConfig::default()
@@ -63,6 +67,33 @@ pub(crate) fn aborted(log: &Log) -> Vec<AbortEntry> {
         [entry.producer_id.0, entry.first_offset.0, entry.last_offset.0, entry.last_stable_offset.0]
     });
     fields.collect()
+}
+
+/// The state of a producer that compaction must preserve.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct ProducerPosition {
+    pub(crate) epoch: i16,
+    pub(crate) last_batch: Option<BatchEnd>,
+}
+
+/// The last record of a batch.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct BatchEnd {
+    pub(crate) offset: i64,
+    sequence: i32,
+}
+
+/// Returns the position of each producer, by producer id.
+pub(crate) fn producers(log: &Log) -> BTreeMap<i64, ProducerPosition> {
+    let producers = log.producer_state();
+    let positions = producers.entries().map(|entry| {
+        let last_batch = entry.last_batch().map(|last| BatchEnd {
+            offset: last.metadata.last_offset.0,
+            sequence: last.metadata.last_sequence,
+        });
+        (entry.producer_id().0, ProducerPosition { epoch: entry.producer_epoch(), last_batch })
+    });
+    positions.collect()
 }
 
 /// Captures the input of a pass for the reference model.

@@ -10,6 +10,8 @@ use redrive::types::TopicPartition;
 use redrive_tests::harness::log::{NOW, state};
 use redrive_tests::logs::RandomLog;
 
+use crate::harness::UNCLEAN_SHUTDOWN;
+
 /// Opens the log in its own storage, with an empty active segment.
 pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) {
     let storage = MemoryStorage::new();
@@ -18,7 +20,8 @@ pub(crate) fn open(log: &RandomLog, config: &LogConfig) -> (MemoryStorage, Log) 
         storage.write(directory.join(segment.file_name()), segment.bytes.clone());
     }
     let partition = TopicPartition::new("__transaction_state", 0);
-    let opened = Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(false));
+    let opened =
+        Log::open(Arc::new(storage.clone()), &directory, partition, config.clone(), &state(UNCLEAN_SHUTDOWN));
     let log = opened.expect("a log").0;
     log.roll(NOW).expect("a roll");
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
