@@ -17,14 +17,20 @@ use crate::harness::NOW;
 use crate::harness::broker::Broker;
 use crate::harness::topic::value;
 
+/// Half the size of the test's only key.
+const LOW_LIMIT: usize = 1000;
+
 #[test]
 fn a_batch_over_the_limit_is_unsupported_until_the_limit_is_raised() {
-    let (mut key, mut bytes) = (Vec::new(), Vec::new());
+    let mut key = Vec::new();
+    let mut bytes = Vec::new();
     encode_key(&[b'a'; 2000], &mut key).unwrap();
     value(TransactionState::Empty, &[]).encode(ValueVersion::V1, &mut bytes).unwrap();
+
     for codec in Compression::ALL.into_iter().skip(1) {
         let broker = Broker::new(1);
-        let (log, states) = (&broker.logs[0], broker.coordinator.states());
+        let log = &broker.logs[0];
+        let states = broker.coordinator.states();
         let mut batch = BatchBuilder::new(Offset(0));
         batch
             .compression(codec)
@@ -34,13 +40,15 @@ fn a_batch_over_the_limit_is_unsupported_until_the_limit_is_raised() {
         append().unwrap();
         log.roll(NOW).unwrap();
         broker.replicate(0);
+
         let elect = |epoch| {
             states.become_leader(Election::new(Arc::clone(log), epoch, NonZero::<u32>::MIN)?)?;
             states.next_load(NOW).unwrap().run().map(drop)
         };
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(1) };
         let mut cleaner = Cleaner::new(&CleanerConfig::default()).unwrap();
-        for (epoch, limit) in [(1, 1000), (3, usize::MAX)] {
+
+        for (epoch, limit) in [(1, LOW_LIMIT), (3, usize::MAX)] {
             log.set_limits(Limits::default().with_decompressed_bytes_max(limit));
             let results = [
                 // The first election reads only the appended records. After its failure, the second loads the log.
@@ -52,15 +60,16 @@ fn a_batch_over_the_limit_is_unsupported_until_the_limit_is_raised() {
             ];
             for (reader, result) in results.into_iter().enumerate() {
                 match (limit, result) {
-                    (1000, Err(Error::Unsupported { reason, .. })) => {
+                    (LOW_LIMIT, Err(Error::Unsupported { reason, .. })) => {
                         assert!(reason.contains("max.decompressed.message.bytes"), "{reason}")
                     }
                     (usize::MAX, Ok(())) => {}
                     other => panic!("{codec}, reader {reader}: {other:?}"),
                 }
             }
+
             let rejection = append().err().and_then(|error| error.error_name());
-            assert_eq!(rejection, (limit == 1000).then_some("MESSAGE_TOO_LARGE"));
+            assert_eq!(rejection, (limit == LOW_LIMIT).then_some("MESSAGE_TOO_LARGE"));
         }
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread;
 
 use redrive::batch::BatchFrame;
@@ -24,12 +23,12 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, TRANSACTIONAL};
 
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, set_max_message_bytes};
 use crate::harness::topic::value;
-use crate::harness::{CONCURRENT, DAY_MS, IDLE_VALUES, NOW, V2};
+use crate::harness::{
+    ANY_RECORD_FITS, COMMIT, CONCURRENT, DAY_MS, EXPIRATION_MS, IDLE_VALUES, LOADED_ID, NO_RECORD_FITS, NOW,
+    TRANSACTION_TIMEOUT_MS, V2,
+};
 
-/// `transactional.id.expiration.ms`
-const EXPIRATION_MS: i64 = 7 * DAY_MS;
-
-/// Loads `ids` completed transactions into each partition.
+/// Loads `ids` completed transactions into each partition, and returns their ids by partition.
 fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker, Vec<Vec<String>>) {
     let broker = Broker::idle(partition_count, |services| services);
     let partitions = (0..partition_count as i32).map(|partition| {
@@ -67,9 +66,11 @@ fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
         for log in &broker.logs {
             log.set_config(LogConfig { max_message_bytes: 512, ..log.config() }).expect("a valid setting");
         }
+
         broker.clock.advance(EXPIRATION_MS);
         broker.coordinator.run_maintenance();
         broker.poll();
+
         for (partition, ids) in ids.iter().enumerate() {
             let batches = tombstones(&broker, partition as i32);
             assert!(batches.len() > 10 && batches.iter().all(|(bytes, _)| *bytes <= 512), "{idle_values:?}");
@@ -78,6 +79,7 @@ fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
             assert_eq!(expired.iter().collect::<BTreeSet<_>>(), ids.iter().collect());
             assert!(ids.iter().all(|id| broker.state(id).is_none()));
         }
+
         // A second check writes nothing.
         let end = broker.logs[0].log_end_offset();
         broker.clock.advance(EXPIRATION_MS);
@@ -90,8 +92,10 @@ fn each_expired_id_gets_one_tombstone_within_the_batch_size_limit() {
 fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
     for idle_values in IDLE_VALUES {
         let (broker, ids) = loaded(1, 20, idle_values);
-        let (log, config) = (&broker.logs[0], broker.logs[0].config());
-        log.set_config(LogConfig { max_message_bytes: 16, ..config }).expect("a valid setting");
+        let log = &broker.logs[0];
+        let config = broker.logs[0].config();
+        log.set_config(LogConfig { max_message_bytes: NO_RECORD_FITS, ..config }).expect("a valid setting");
+
         broker.clock.advance(EXPIRATION_MS);
         broker.coordinator.run_maintenance();
         assert_eq!(tombstones(&broker, 0), []);
@@ -101,6 +105,7 @@ fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
             (transaction.state(), transaction.pending_state()) == (CompleteCommit, None)
         };
         assert!(ids[0].iter().all(is_as_before));
+
         log.set_config(config).expect("a valid setting");
         broker.clock.advance(DAY_MS);
         broker.coordinator.run_maintenance();
@@ -120,6 +125,7 @@ fn an_id_too_long_for_a_batch_does_not_block_the_expiration_of_others() {
         let mut election = broker.election(0, 0);
         election.leadership.idle_values = idle_values;
         broker.elect_for(election);
+
         let log = &broker.logs[0];
         log.set_config(LogConfig { max_message_bytes: 500, ..log.config() }).expect("a valid setting");
         let now_ms = NOW + EXPIRATION_MS;
@@ -137,10 +143,11 @@ fn an_id_too_long_for_a_record_key_is_rejected() {
     let shard = broker.shard("a");
     for id in [vec![b'x'; 32_768], vec![0xff; 20_000]] {
         let (reply, answer) = PendingAnswer::new();
-        shard.init_producer_id(&id, &InitProducerIdRequest::new(60_000), NOW, reply);
+        shard.init_producer_id(&id, &InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS), NOW, reply);
         broker.poll();
         assert_eq!(answer.answer(), Some(Err(CoordinatorError::InvalidRequest)));
     }
+
     drop(broker.init("a"));
     broker.poll();
     assert_eq!(shard.remove_expired(NOW + EXPIRATION_MS).expect("tombstones"), 1);
@@ -150,13 +157,16 @@ fn an_id_too_long_for_a_record_key_is_rejected() {
 fn a_closed_log_is_reported_and_other_partitions_still_expire() {
     let (broker, ids) = loaded(2, 3, IdleValues::InLog);
     broker.logs[1].close().expect("a log");
+
     broker.clock.advance(EXPIRATION_MS);
     broker.coordinator.run_maintenance();
     broker.poll();
     assert!(ids[0].iter().all(|id| broker.state(id).is_none()));
-    assert_eq!((tombstones(&broker, 0).len(), tombstones(&broker, 1).len()), (1, 0));
+    assert_eq!(tombstones(&broker, 0).len(), 1);
+    assert_eq!(tombstones(&broker, 1).len(), 0);
     let events = broker.cluster.events.lock().expect("no panic");
-    assert!(events.len() == 1 && events[0].starts_with("1 maintenance failed"), "{events:?}");
+    assert_eq!(events.len(), 1, "{events:?}");
+    assert!(events[0].starts_with("1 maintenance failed"), "{events:?}");
 }
 
 #[test]
@@ -165,18 +175,21 @@ fn a_failover_before_the_tombstone_is_acknowledged_still_removes_the_id() {
         let (broker, ids) = loaded(1, 3, idle_values);
         let id = &ids[0][0];
         let old = broker.shard(id);
-        broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+
+        broker.cluster.stall_replication();
         broker.clock.advance(EXPIRATION_MS);
         broker.coordinator.run_maintenance();
         broker.poll();
         let answer = broker.init(id);
         assert_eq!(answer.try_recv(), Ok(Err(CoordinatorError::ConcurrentTransactions)));
+
         // The next coordinator has loaded the tombstones.
         broker.elect(0, 1);
-        broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+        broker.cluster.resume_replication();
         broker.poll();
         old.acknowledge(i64::MAX);
         assert_eq!(broker.state(id), None);
+
         let answer = broker.init(id);
         broker.poll();
         assert_eq!(answer.try_recv().expect("an answer").expect("a producer").producer_epoch, 0);
@@ -187,12 +200,13 @@ fn a_failover_before_the_tombstone_is_acknowledged_still_removes_the_id() {
 fn a_truncated_tombstone_leaves_the_id_usable() {
     let (broker, ids) = loaded(1, 3, IdleValues::InLog);
     let end = broker.logs[0].log_end_offset();
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+    broker.cluster.stall_replication();
     broker.clock.advance(EXPIRATION_MS);
     broker.coordinator.run_maintenance();
     assert!(broker.logs[0].log_end_offset() > end);
+
     let _ = broker.shard("a").truncate_to(end, 0).expect("a log");
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+    broker.cluster.resume_replication();
     for id in &ids[0] {
         assert_eq!(broker.state(id), Some(CompleteCommit));
         let answer = broker.init(id);
@@ -205,12 +219,14 @@ fn a_truncated_tombstone_leaves_the_id_usable() {
 fn a_second_pass_writes_no_tombstone_again() {
     let (broker, ids) = loaded(1, 600, IdleValues::InLog);
     let shard = broker.shard(&ids[0][0]);
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+    broker.cluster.stall_replication();
     let expire = || shard.remove_expired(NOW + 2 * EXPIRATION_MS).expect("tombstones");
     assert_eq!([expire(), expire()], [600, 0]);
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+
+    broker.cluster.resume_replication();
     broker.poll();
-    assert_eq!((broker.state(&ids[0][0]), expire()), (None, 0));
+    assert_eq!(broker.state(&ids[0][0]), None);
+    assert_eq!(expire(), 0);
 }
 
 #[test]
@@ -219,10 +235,12 @@ fn an_id_used_just_before_its_expiration_gets_no_tombstone() {
     let id = &ids[0][0];
     broker.clock.advance(EXPIRATION_MS - 1);
     broker.begin(id, &[1], TransactionVersion::V2);
+
     broker.clock.advance(1);
     broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [Some(Ongoing), None, None]);
+
     // A tombstone would not show in memory, but the next election would lose the id.
     let written: Vec<_> = tombstones(&broker, 0).into_iter().flat_map(|(_, ids)| ids).collect();
     assert_eq!(written, ids[0][1..]);
@@ -231,7 +249,8 @@ fn an_id_used_just_before_its_expiration_gets_no_tombstone() {
 #[test]
 fn renewal_evicts_idle_ids_from_memory_without_changing_their_state() {
     let (broker, ids) = loaded(1, 300, IdleValues::InLog);
-    let (id, ids) = (&ids[0][0], &ids[0][1..]);
+    let id = &ids[0][0];
+    let ids = &ids[0][1..];
     let shard = broker.shard(id);
     for id in ids {
         shard.describe(id.as_bytes()).expect("the leader").expect("a loaded id");
@@ -266,7 +285,7 @@ fn an_id_that_is_evicted_soon_after_a_change_keeps_its_last_epoch() {
         shard.end_transaction(
             id.as_bytes(),
             producer,
-            true,
+            COMMIT,
             version,
             broker.clock.now_ms(),
             Box::new(|_| {}),
@@ -275,10 +294,14 @@ fn an_id_that_is_evicted_soon_after_a_change_keeps_its_last_epoch() {
         broker.cluster.request().written();
         broker.poll();
     }
+
+    // Only transaction version 2 bumps the epoch with a commit, and so has a last epoch.
     let describe = || [0, 1].map(|number| broker.transaction(&ids[0][number]).expect("an id"));
     let before = describe();
     assert_eq!(before[0].last_producer_epoch(), before[0].producer().producer_epoch - 1);
     assert_eq!(before[1].last_producer_epoch(), -1);
+
+    // The ids are evicted once they have been idle for more than a second.
     for (step_ms, decoded) in [(1000, 2), (1, 0), (890_000, 0)] {
         broker.clock.advance(step_ms);
         assert!(broker.coordinator.states().renew(0, broker.clock.now_ms()).expect("a load"));
@@ -304,6 +327,7 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
     for idle_values in IDLE_VALUES {
         let broker = Broker::idle(1, |services| services);
         let ids: Vec<String> = broker.ids(0).take(9).collect();
+
         // Compaction removes this record, which shifts every other record by one position.
         broker.write_value(0, &ids[0], &value(Ongoing, &[]), 0);
         for id in &ids {
@@ -312,10 +336,12 @@ fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
         let mut election = broker.election(0, 0);
         election.leadership.idle_values = idle_values;
         broker.elect_for(election);
+
         let log = &broker.logs[0];
         let first = Arc::downgrade(&log.view().segments()[0]);
         clean(log, NOW);
         assert_eq!(broker.state(&ids[1]), Some(CompleteCommit), "{idle_values:?}");
+
         // Maintenance releases the replaced segment.
         broker.clock.advance(DAY_MS);
         broker.coordinator.run_maintenance();
@@ -331,11 +357,14 @@ fn an_expired_id_does_not_return_after_compaction_and_an_election() {
     broker.clock.advance(EXPIRATION_MS);
     broker.coordinator.run_maintenance();
     broker.poll();
+
+    // The first pass sets the tombstones' delete horizon, and the second removes them.
     for days in [7, 9] {
         clean(&broker.logs[0], NOW + days * DAY_MS);
         broker.write_value(0, "another", &value(Empty, &[]), 0);
     }
     assert!(tombstones(&broker, 0).is_empty());
+
     broker.elect(0, 1);
     assert_eq!([0, 1, 2].map(|number| broker.state(&ids[0][number])), [None; 3]);
 }
@@ -343,7 +372,8 @@ fn an_expired_id_does_not_return_after_compaction_and_an_election() {
 #[test]
 fn expired_ids_eventually_use_no_memory() {
     let broker = Broker::idle(1, |services| services);
-    let (mut keys, mut bytes) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut bytes = Vec::new();
     for number in 0..100_000 {
         let mut key = Vec::new();
         encode_key(format!("id-{number}").as_bytes(), &mut key).expect("a key");
@@ -366,36 +396,42 @@ fn expired_ids_eventually_use_no_memory() {
     });
     broker.poll();
     assert_eq!(shard.describe(b"id-0"), Ok(None));
+
     // Ids whose tombstones were replicated in time have already been evicted.
     broker.clock.advance(DAY_MS);
     broker.coordinator.run_maintenance();
-    assert_eq!((shard.decoded(), shard.removed()), (0, 0));
+    assert_eq!(shard.decoded(), 0);
+    assert_eq!(shard.removed(), 0);
     assert_eq!(shard.describe(b"id-0"), Ok(None));
 }
 
 #[test]
 fn an_id_stays_usable_after_its_tombstone_or_abort_cannot_be_written() {
     let broker = serving(&["a", "b"].map(|id| (id, value(CompleteCommit, &[]))), V2);
-    broker.clock.advance(7 * DAY_MS);
-    set_max_message_bytes(&broker, 0, 16);
-    assert!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).is_err());
-    set_max_message_bytes(&broker, 0, 1 << 20);
-    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(4, 2)));
-    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), 1);
+    broker.clock.advance(EXPIRATION_MS);
+    set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
+    assert!(broker.shard("a").remove_expired(NOW + EXPIRATION_MS).is_err());
+
+    set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
+    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(LOADED_ID, 2)));
+    assert_eq!(broker.shard("a").remove_expired(NOW + EXPIRATION_MS).expect("a log"), 1);
     broker.poll();
     assert_eq!([broker.state("a"), broker.state("b")], [Some(Empty), None]);
 
     // The same holds for an abort.
-    let answer = broker.add("a", producer(4, 2), &[1], V2);
+    let answer = broker.add("a", producer(LOADED_ID, 2), &[1], V2);
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
-    set_max_message_bytes(&broker, 0, 16);
+    set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
-    set_max_message_bytes(&broker, 0, 1 << 20);
+
+    set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), CONCURRENT);
     broker.cluster.request().written();
     broker.poll();
-    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(4, 4)));
+
+    // The abort took epoch 3.
+    assert_eq!(init_and_poll(&broker, "a"), Ok(producer(LOADED_ID, 4)));
 }
 
 #[test]
@@ -403,12 +439,14 @@ fn tombstones_of_thousands_of_ids_are_split_at_the_batch_size_limit() {
     let ids: Vec<String> = (0..12_000).map(|number| format!("{number:0200}")).collect();
     let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteAbort, &[]))).collect();
     let broker = serving(&values, V2);
-    set_max_message_bytes(&broker, 0, 1 << 20);
-    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), ids.len());
+    let batch_bytes_max = 1 << 20;
+    set_max_message_bytes(&broker, 0, batch_bytes_max);
+    assert_eq!(broker.shard("a").remove_expired(NOW + EXPIRATION_MS).expect("a log"), ids.len());
     broker.poll();
+
     let batches = broker.batches(0);
     let batches: Vec<_> = batches.iter().filter(|batch| batch.records[0].value.is_none()).collect();
-    assert!(batches.len() > 1 && batches.iter().all(|batch| batch.bytes.len() <= 1 << 20));
+    assert!(batches.len() > 1 && batches.iter().all(|batch| batch.bytes.len() <= batch_bytes_max as usize));
     assert_eq!(batches.iter().map(|batch| batch.records.len()).sum::<usize>(), ids.len());
     assert!(ids.iter().all(|id| broker.state(id).is_none()));
 }
@@ -416,10 +454,11 @@ fn tombstones_of_thousands_of_ids_are_split_at_the_batch_size_limit() {
 #[test]
 fn an_id_that_never_got_an_epoch_expires_with_the_others() {
     let broker = serving(&[("b", value(Empty, &[]))], V2);
-    set_max_message_bytes(&broker, 0, 16);
+    set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
     assert_eq!(init_and_poll(&broker, "a"), Err(CoordinatorError::RecordTooLarge));
     assert_eq!(broker.transaction("a").expect("a known id").producer().producer_epoch, -1);
-    set_max_message_bytes(&broker, 0, 1 << 20);
+
+    set_max_message_bytes(&broker, 0, ANY_RECORD_FITS);
     assert_eq!(broker.shard("a").remove_expired(NOW + 8 * DAY_MS).expect("a log"), 2);
     broker.poll();
     assert_eq!([broker.state("a"), broker.state("b")], [None, None]);
@@ -428,13 +467,15 @@ fn an_id_that_never_got_an_epoch_expires_with_the_others() {
 #[test]
 fn an_id_with_a_pending_tombstone_is_blocked_and_then_starts_afresh() {
     let broker = serving(&[("a", value(CompleteCommit, &[]))], V2);
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
-    assert_eq!(broker.shard("a").remove_expired(NOW + 7 * DAY_MS).expect("a log"), 1);
-    let answer = broker.add("a", producer(4, 1), &[1], V2);
+    broker.cluster.stall_replication();
+    assert_eq!(broker.shard("a").remove_expired(NOW + EXPIRATION_MS).expect("a log"), 1);
+    let answer = broker.add("a", producer(LOADED_ID, 1), &[1], V2);
     assert_eq!(answer.try_recv(), Ok(CONCURRENT));
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+
+    broker.cluster.resume_replication();
     broker.poll();
     assert_eq!(broker.state("a"), None);
+
     broker.elect(0, 1);
     assert_eq!(broker.state("a"), None);
     assert_eq!(init_and_poll(&broker, "a").expect("a producer").producer_epoch, 0);
@@ -443,8 +484,8 @@ fn an_id_with_a_pending_tombstone_is_blocked_and_then_starts_afresh() {
 
 #[test]
 fn only_idle_ids_that_reached_the_expiration_time_are_removed() {
-    let (now_ms, states) =
-        (NOW + 100 * DAY_MS, [Empty, CompleteCommit, CompleteAbort, Ongoing, PrepareCommit, PrepareAbort]);
+    let now_ms = NOW + 100 * DAY_MS;
+    let states = [Empty, CompleteCommit, CompleteAbort, Ongoing, PrepareCommit, PrepareAbort];
     let open = |state| !matches!(state, Empty | CompleteCommit | CompleteAbort);
     let names = states.map(|state| state.to_string());
     let mut values: Vec<_> = names
@@ -452,10 +493,11 @@ fn only_idle_ids_that_reached_the_expiration_time_are_removed() {
         .zip(states)
         .map(|(id, state)| (&**id, value(state, if open(state) { &[1] } else { &[] })))
         .collect();
-    for (id, age_ms) in [("just", 7 * DAY_MS), ("younger", 7 * DAY_MS - 1)] {
+    for (id, age_ms) in [("just", EXPIRATION_MS), ("younger", EXPIRATION_MS - 1)] {
         let last_update_timestamp_ms = now_ms - age_ms;
         values.push((id, TransactionMetadata { last_update_timestamp_ms, ..value(Empty, &[]) }));
     }
+
     let broker = serving(&values, V2);
     assert_eq!(broker.shard("a").remove_expired(now_ms).expect("a log"), 4);
     broker.poll();
@@ -465,12 +507,13 @@ fn only_idle_ids_that_reached_the_expiration_time_are_removed() {
 
 #[test]
 fn a_deposed_coordinator_writes_no_tombstone_and_its_late_acknowledgement_is_harmless() {
-    const WEEK_MS: i64 = 604_800_000;
     let broker = Broker::new(1);
     broker.write(0, CompleteCommit, &[]);
     broker.elect(0, 1);
-    let (id, old) = (broker.id(0), broker.shard(&broker.id(0)));
-    let now_ms = broker.clock.now_ms() + WEEK_MS;
+    let id = broker.id(0);
+    let old = broker.shard(&broker.id(0));
+    let now_ms = broker.clock.now_ms() + EXPIRATION_MS;
+
     // A new election happens before the tombstone is written.
     broker.elect(0, 2);
     let end = broker.logs[0].log_end_offset();
@@ -480,13 +523,14 @@ fn a_deposed_coordinator_writes_no_tombstone_and_its_late_acknowledgement_is_har
 
     // A new election happens between the append and its acknowledgement.
     let old = broker.shard(&id);
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+    broker.cluster.stall_replication();
     assert_eq!(old.remove_expired(now_ms).expect("an append"), 1);
     broker.elect(0, 3);
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+    broker.cluster.resume_replication();
     broker.poll();
     old.acknowledge(now_ms);
-    assert_eq!((broker.state(&id), broker.records(&id).last()), (None, Some(&(2, None))));
+    assert_eq!(broker.state(&id), None);
+    assert_eq!(broker.records(&id).last(), Some(&(2, None)));
 }
 
 struct PanickingObserver;
@@ -505,9 +549,10 @@ fn a_panicking_observer_does_not_stop_expiration_in_other_partitions() {
         broker.write(partition, CompleteCommit, &[]);
         broker.elect(partition, 0);
     }
+
     // No tombstone fits.
-    set_max_message_bytes(&broker, 0, 16);
-    broker.clock.advance(7 * DAY_MS);
+    set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
+    broker.clock.advance(EXPIRATION_MS);
     broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!([0, 1].map(|partition| broker.state(&broker.id(partition)).is_some()), [true, false]);
@@ -515,8 +560,8 @@ fn a_panicking_observer_does_not_stop_expiration_in_other_partitions() {
 
 #[test]
 fn a_data_partition_does_not_expire_a_producer_whose_newer_epoch_has_an_open_transaction() {
-    const EXPIRATION_MS: i64 = 1000;
-    let mut state = ProducerStateManager::new(EXPIRATION_MS);
+    const PRODUCER_EXPIRATION_MS: i64 = 1000;
+    let mut state = ProducerStateManager::new(PRODUCER_EXPIRATION_MS);
     let data = |base_offset, producer_epoch| BatchSpec {
         base_offset,
         attributes: TRANSACTIONAL,
@@ -526,14 +571,18 @@ fn a_data_partition_does_not_expire_a_producer_whose_newer_epoch_has_an_open_tra
         records: vec![RecordSpec::default()],
         ..BatchSpec::default()
     };
-    for (batch, ms) in [(data(0, 0), 0), (BatchSpec::marker(1, 1, 0, true, 0), 0), (data(2, 1), 500)] {
+
+    // Epoch 0 commits, and epoch 1 stays open.
+    for (batch, ms) in [(data(0, 0), 0), (BatchSpec::marker(1, 1, 0, COMMIT, 0), 0), (data(2, 1), 500)] {
         let batch = BatchSpec { base_timestamp: NOW + ms, ..batch }.encode();
         state.replay(&BatchFrame::new(&batch).expect("a batch")).expect("in order");
     }
-    for now_ms in [NOW + EXPIRATION_MS, NOW + 10 * EXPIRATION_MS] {
+
+    for now_ms in [NOW + PRODUCER_EXPIRATION_MS, NOW + 10 * PRODUCER_EXPIRATION_MS] {
         assert_eq!(state.remove_expired(now_ms), 0);
         let entry = state.entry(ProducerId(1)).expect("a known id");
-        assert_eq!((entry.producer_epoch(), entry.current_txn_first_offset()), (1, Some(Offset(2))));
+        assert_eq!(entry.producer_epoch(), 1);
+        assert_eq!(entry.current_txn_first_offset(), Some(Offset(2)));
     }
 }
 
@@ -542,15 +591,16 @@ fn an_id_does_not_expire_early_if_its_commit_is_acknowledged_with_an_older_time(
     let open = TransactionMetadata { producer_epoch: 2, ..value(Ongoing, &[1]) };
     let broker = serving(&[("a", open)], V2);
     let shard = broker.shard("a");
+
     // One thread reads the clock, which then steps forward, and another thread appends the commit.
     let before_step = broker.clock.now_ms();
     broker.clock.advance(EXPIRATION_MS);
     let after_step = broker.clock.now_ms();
-    let answer = broker.end("a", producer(4, 2), true, V2);
+    let answer = broker.end("a", producer(LOADED_ID, 2), COMMIT, V2);
     shard.append_waiting(after_step);
     broker.replicate(0);
     shard.acknowledge(before_step);
-    assert_eq!(answer.try_recv(), Ok(Ok(producer(4, 3))));
+    assert_eq!(answer.try_recv(), Ok(Ok(producer(LOADED_ID, 3))));
 
     let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
     shard.markers_written(decided, &decided.partitions, after_step);

@@ -16,7 +16,7 @@ use redrive::types::ProducerId;
 
 use crate::harness::broker::{Broker, orders};
 use crate::harness::topic::{ManagerFixture, value};
-use crate::harness::{IDLE_VALUES, NOW};
+use crate::harness::{DAY_MS, IDLE_VALUES, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
 
 fn served(values: &[(&str, TransactionMetadata)], idle_values: IdleValues) -> Broker {
     served_by(values, idle_values, |services| services)
@@ -66,6 +66,7 @@ fn a_coordinator_that_was_shut_down_stays_unavailable() {
     assert_eq!(broker.coordinator.describe("", b"a"), Err(CoordinatorError::CoordinatorNotAvailable));
     let list = broker.coordinator.list("", &TransactionFilter::default());
     assert_eq!(list, Err(CoordinatorError::CoordinatorNotAvailable));
+
     // A later election does not restart it.
     drop(broker.coordinator.become_leader(broker.election(0, 1)));
     assert_eq!(broker.coordinator.load_next(), None);
@@ -80,12 +81,15 @@ fn describe_returns_the_producer_state_timeout_start_and_partitions() {
     };
     let topics = vec![topic("bills", &[3, 4]), topic("orders", &[0])];
     let value = TransactionMetadata { partitions: Some(topics), ..value(Ongoing, &[]) };
+
     for idle_values in IDLE_VALUES {
         let broker = served(&[("a", value.clone())], idle_values);
         let found = broker.coordinator.describe("", b"a").expect("a known id");
-        let producer = ProducerIdAndEpoch { producer_id: ProducerId(4), producer_epoch: 1 };
-        assert_eq!((found.producer(), found.state()), (producer, Ongoing));
-        assert_eq!((found.transaction_timeout_ms(), found.start_timestamp_ms()), (60_000, NOW));
+        let producer = ProducerIdAndEpoch { producer_id: ProducerId(LOADED_ID), producer_epoch: 1 };
+        assert_eq!(found.producer(), producer);
+        assert_eq!(found.state(), Ongoing);
+        assert_eq!(found.transaction_timeout_ms(), TRANSACTION_TIMEOUT_MS);
+        assert_eq!(found.start_timestamp_ms(), NOW);
         let topics = found.partitions().topics();
         let topics: Vec<_> = topics.map(|(topic, ids)| (topic, ids.collect::<Vec<_>>())).collect();
         assert_eq!(topics, [(&b"bills"[..], vec![3, 4]), (b"orders", vec![0])]);
@@ -98,11 +102,13 @@ fn a_prepared_transaction_shows_only_the_partitions_that_still_need_markers() {
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     let _ = broker.decide("a", &[1, 2]);
     broker.poll();
+
     let [first, _second] = broker.cluster.requests().try_into().expect("two requests");
     first.written();
     broker.poll();
     let found = broker.coordinator.describe("", b"a").expect("a known id");
-    assert_eq!((found.state(), found.partitions()), (PrepareCommit, &orders(&[2])));
+    assert_eq!(found.state(), PrepareCommit);
+    assert_eq!(found.partitions(), &orders(&[2]));
 }
 
 #[test]
@@ -110,12 +116,14 @@ fn listing_fails_during_a_load_and_a_partial_listing_names_the_missing_partition
     let list = |broker: &Broker| broker.coordinator.list("", &TransactionFilter::default());
     let broker = Broker::idle(2, |services| services);
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "no election is known");
+
     broker.elect(0, 0);
     assert!(broker.coordinator.become_leader(broker.election(1, 0)).expect("a partition"));
     broker.coordinator.states().elections_known();
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress));
     let known = broker.coordinator.list_known("", &TransactionFilter::default()).expect("a list");
     assert_eq!(known.missing.into_keys().collect::<Vec<_>>(), [1]);
+
     assert_eq!(broker.coordinator.load_next(), Some(1));
     assert!(list(&broker).is_ok_and(|listing| listing.missing.is_empty()));
 }
@@ -139,6 +147,7 @@ fn listing_reports_a_load_in_progress_until_all_elections_are_known() {
     let list = || broker.coordinator.list("", &TransactionFilter::default());
     let loading = Err(CoordinatorError::CoordinatorLoadInProgress);
     assert_eq!(list(), loading);
+
     broker.elect(0, 0);
     assert_eq!(list(), loading, "more elections may follow");
     broker.coordinator.states().elections_known();
@@ -170,6 +179,7 @@ fn aged(idle_values: IdleValues) -> Broker {
 const LISTED: [TransactionState; 6] =
     [CompleteAbort, CompleteCommit, Empty, Ongoing, PrepareAbort, PrepareCommit];
 
+/// Checks that `filter` lists exactly the ids of [`aged`] with these states and ages, and reports these unknown states.
 #[track_caller]
 fn check(filter: &TransactionFilter, states: &[TransactionState], ages_ms: &[i64], unknown: &[&str]) {
     for idle_values in IDLE_VALUES {
@@ -234,6 +244,7 @@ fn a_pattern_must_be_valid_and_match_the_whole_id() {
             let id = |id: &[u8]| String::from_utf8(id.to_vec()).expect("an id");
             Ok(listing.transactions.iter().map(|row| id(&row.transactional_id)).collect::<Vec<_>>())
         };
+
         assert_eq!(list(".*special-.*").expect("a list"), ids[..2]);
         assert_eq!(list("special|x|a").expect("a list"), ids[2..], "whole ids only");
         assert_eq!(list("nothing").expect("a list"), [""; 0]);
@@ -250,10 +261,12 @@ fn a_listing_has_each_id_once_with_its_current_state() {
         let broker = served(&ids, idle_values);
         broker.begin("b", &[1], TransactionVersion::V2);
         broker.begin("d", &[1], TransactionVersion::V2);
+
         let listing = broker.coordinator.list("", &TransactionFilter::default()).expect("a list");
         let rows: Vec<_> =
             listing.transactions.iter().map(|row| (&*row.transactional_id, row.state)).collect();
-        let (old, new) = (CompleteCommit, Ongoing);
+        let old = CompleteCommit;
+        let new = Ongoing;
         assert_eq!(rows, [(&b"a"[..], old), (b"b", new), (b"c", old), (b"d", new)], "{idle_values:?}");
     }
 }
@@ -262,8 +275,10 @@ fn a_listing_has_each_id_once_with_its_current_state() {
 fn a_listing_misses_no_id_while_the_loaded_map_is_renewed() {
     let ids: Vec<String> = (0..200).map(|number| format!("{number:03}")).collect();
     let values: Vec<_> = ids.iter().map(|id| (&**id, value(CompleteCommit, &[]))).collect();
-    let (broker, is_done) = (served(&values, IdleValues::InLog), AtomicBool::new(false));
+    let broker = served(&values, IdleValues::InLog);
+    let is_done = AtomicBool::new(false);
     let shard = broker.shard("000");
+
     thread::scope(|scope| {
         scope.spawn(|| {
             while !is_done.load(Ordering::Relaxed) {
@@ -271,9 +286,10 @@ fn a_listing_misses_no_id_while_the_loaded_map_is_renewed() {
                     assert!(shard.describe(id.as_bytes()).expect("the leader").is_some());
                 }
                 let loaded = broker.election(0, 0).replay.run().expect("a load");
-                assert!(shard.renew(&loaded.partitions[0], NOW + 86_400_000));
+                assert!(shard.renew(&loaded.partitions[0], NOW + DAY_MS));
             }
         });
+
         let list = |_| {
             let listing = broker.coordinator.list("", &TransactionFilter::default()).expect("a list");
             listing.transactions.iter().map(|row| row.transactional_id.to_vec()).collect::<Vec<_>>()
@@ -313,15 +329,19 @@ fn unauthorized_ids_and_topics_are_hidden_or_refused() {
     });
     let coordinator = &broker.coordinator;
     let refused = CoordinatorError::TransactionalIdAuthorizationFailed;
+
     let listing = coordinator.list("ann", &TransactionFilter::default()).expect("a list");
     let ids: Vec<_> = listing.transactions.iter().map(|row| &*row.transactional_id).collect();
     assert_eq!(ids, [&b"ann"[..], b"bob-ann"]);
+
     assert_eq!(coordinator.describe("ann", b"bob"), Err(refused));
     let found = coordinator.describe("ann", b"bob-ann").expect("an authorized id");
     assert_eq!(*found.partitions(), PartitionSet::EMPTY, "unauthorized topics are hidden");
+
     assert_eq!(coordinator.shard("ann", Some(b"bob-ann")).err(), Some(refused));
     assert_eq!(coordinator.hold("ann", Some(b"bob-ann")).wait().err(), Some(refused));
     assert!(coordinator.hold("ann", Some(b"ann")).wait().is_ok());
+
     assert_eq!(coordinator.find_coordinator("ann", b"bob"), Err(refused));
     assert_eq!(coordinator.find_coordinator("ann", b"ann"), Ok(1));
     broker.cluster.lead(0, PartitionLeader::Unknown);
@@ -335,6 +355,7 @@ fn patterns_match_what_re2j_matches() {
     let ids = fixture["ids"].as_array().expect("ids").iter();
     let values = Vec::from_iter(ids.map(|id| (id.as_str().expect("an id"), value(Empty, &[]))));
     let broker = served(&values, IdleValues::InLog);
+
     let cases = fixture["matches"].as_object().expect("patterns");
     assert!(cases.len() > 100);
     for (pattern, expected) in cases {
@@ -374,6 +395,7 @@ fn a_state_filter_sees_changes_since_the_load() {
     let broker = served(&values, IdleValues::InLog);
     let _answer = broker.init("id-000");
     broker.poll();
+
     for (state, expected) in [("Empty", &ids[..1]), ("CompleteCommit", &ids[1..])] {
         let filter = TransactionFilter { states: vec![state.to_owned()], ..TransactionFilter::default() };
         let rows = broker.coordinator.list("", &filter).expect("a list").transactions;

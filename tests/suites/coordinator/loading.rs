@@ -20,7 +20,7 @@ use redrive_tests::harness::hooked::hooked;
 
 use crate::harness::broker::{Broker, set_max_message_bytes, with_blocking_observer};
 use crate::harness::topic::ManagerFixture;
-use crate::harness::{DAY_MS, LONG_MS, NOW, SEGMENT};
+use crate::harness::{COMMIT, EXPIRATION_MS, LONG_MS, NO_RECORD_FITS, NOW, SEGMENT};
 use crate::waiting_requests::{hold, outcome};
 
 #[test]
@@ -31,8 +31,11 @@ fn loads_are_ordered_by_demand_then_priority() {
         let election = Election { priority, ..fixture.election(partition, 0) };
         fixture.manager.become_leader(election).expect("a partition of the topic");
     }
+
+    // Partition 4 gets one request and partition 2 gets two. Partition 3 has only its priority.
     let _request = hold(&fixture, 4);
     assert_eq!([(); 2].map(|()| fixture.error(2)), [Some(CoordinatorError::CoordinatorLoadInProgress); 2]);
+
     // A load that is dropped without running returns to the queue.
     assert_eq!(fixture.manager.next_load(NOW).map(|load| load.partition()), Some(2));
     let loads: Vec<_> = std::iter::from_fn(|| fixture.manager.next_load(NOW)).collect();
@@ -46,6 +49,7 @@ fn a_load_that_fails_with_an_io_error_is_retried_with_backoff() {
     fixture.write(0, Ongoing, &[1]);
     fixture.memory.inject(SEGMENT, Fault::Open(ErrorKind::PermissionDenied));
     assert!(fixture.elect(0, 0));
+
     let mut now_ms = NOW;
     for wait_ms in [100, 200, 300, 300] {
         assert!(matches!(fixture.manager.next_load(now_ms).expect("a load").run(), Err(Error::Io { .. })));
@@ -53,10 +57,13 @@ fn a_load_that_fails_with_an_io_error_is_retried_with_backoff() {
         assert!(fixture.manager.next_load(now_ms + wait_ms - 1).is_none());
         now_ms += wait_ms;
     }
+
     // A first attempt comes before a retry, whatever the demand.
     assert!(fixture.elect(1, 0));
     let next = [(); 2].map(|()| fixture.manager.next_load(now_ms).expect("a load"));
     assert_eq!(next.each_ref().map(|load| load.partition()), [1, 0]);
+
+    // Short reads are harmless, and replace the fault.
     fixture.memory.inject(SEGMENT, Fault::ShortReads(100));
     let [_, load] = next;
     assert_eq!(fixture.state(&load.run().expect("a load").expect("a served partition"), 0), Some(Ongoing));
@@ -73,10 +80,13 @@ fn a_panicking_load_fails_its_waiting_requests_and_is_retried() {
     });
     election.replay = Replay::open(panicking, ["/logs"]).expect("a directory");
     fixture.manager.become_leader(election).expect("a partition of the topic");
-    let (load, request) = (fixture.manager.next_load(NOW).expect("a load"), hold(&fixture, 0));
+
+    let load = fixture.manager.next_load(NOW).expect("a load");
+    let request = hold(&fixture, 0);
     assert!(catch_unwind(AssertUnwindSafe(|| load.run())).is_err());
-    assert_eq!(outcome(&request, NOW), Some(Some(CoordinatorError::CoordinatorNotAvailable)));
-    assert!(fixture.manager.next_load(NOW).is_none() && fixture.manager.next_load(NOW + 100).is_some());
+    assert_eq!(outcome(&request, NOW), Some(Err(CoordinatorError::CoordinatorNotAvailable)));
+    assert!(fixture.manager.next_load(NOW).is_none());
+    assert!(fixture.manager.next_load(NOW + 100).is_some());
 }
 
 #[test]
@@ -89,7 +99,10 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
     let first = fixture.logs[0].size();
     fixture.logs[0].roll(NOW).expect("a segment");
     fixture.write(0, PrepareCommit, &wide);
+
+    // The load blocks when it opens the second segment.
     let (open_gate, gate) = mpsc::channel();
+
     // The listing opens each segment once to identify it. The scan is what blocks.
     open_gate.send(()).expect("a receiver");
     let gate = Mutex::new(gate);
@@ -101,12 +114,14 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
         }
         Ok(())
     });
+
     let mut election = fixture.election(0, 0);
     let replay = Replay::open(storage, ["/logs"]).expect("a directory");
     election.replay = replay.progress_interval(Duration::from_millis(1));
     fixture.manager.become_leader(election).expect("a partition of the topic");
     let open = || fixture.manager.windows().open;
     assert_eq!(open()[&0].progress, None, "the load has not started");
+
     thread::scope(|scope| {
         let stuck = fixture.manager.next_load(NOW).expect("a load");
         let stuck = scope.spawn(|| stuck.run().expect("a load"));
@@ -117,9 +132,12 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
                 None => thread::yield_now(),
             }
         };
-        assert_eq!((progress.bytes, progress.bytes_total), (first, fixture.logs[0].size()));
+        assert_eq!(progress.bytes, first);
+        assert_eq!(progress.bytes_total, fixture.logs[0].size());
+
         fixture.load(1, 0);
         assert_eq!(open().into_keys().collect::<Vec<_>>(), [0]);
+
         drop(open_gate);
         let shard = stuck.join().expect("no panic").expect("a served partition");
         assert_eq!(fixture.state(&shard, 0), Some(PrepareCommit));
@@ -142,12 +160,17 @@ fn a_newer_epoch_reuses_the_previous_load_unless_the_log_was_truncated() {
     }
     let epoch = |shard: &Shard| shard.take_decided(usize::MAX)[0].marker.end.coordinator_epoch;
     assert_eq!(epoch(&fixture.load(0, 0)), 0);
+
+    // From here on, a load succeeds only if it does not read the log again.
     damage(&fixture);
     assert_eq!(epoch(&fixture.load(0, 1)), 1);
+
     // An election during a load is merged into that load.
     let load = fixture.start_load(0, 2);
-    assert!(fixture.elect(0, 3) && fixture.manager.next_load(NOW).is_none());
+    assert!(fixture.elect(0, 3));
+    assert!(fixture.manager.next_load(NOW).is_none());
     assert_eq!(epoch(&load.run().expect("a load").expect("a served partition")), 3);
+
     // A truncation invalidates the previous load.
     fixture.logs[0].truncate_to(Offset(2), NOW).expect("a truncation");
     assert!(matches!(fixture.start_load(0, 4).run(), Err(Error::Corrupt(_))));
@@ -159,13 +182,16 @@ fn a_reopened_log_is_reloaded_in_the_same_epoch() {
     fixture.write(0, Ongoing, &[1]);
     let old = fixture.load(0, 0);
     fixture.logs[0].close().expect("a log that is open");
+
     // A log that rejects writes cannot be served, and waiting does not help.
     assert!(matches!(fixture.start_load(0, 1).run(), Err(Error::Closed { .. })));
     assert!(fixture.manager.next_load(i64::MAX).is_none());
+
     fixture.reopen(0);
     let shard = fixture.load(0, 1);
     assert_eq!(fixture.state(&shard, 0), Some(Ongoing));
     assert_eq!(old.describe(fixture.id(0).as_bytes()), Err(CoordinatorError::NotCoordinator));
+
     fixture.reopen(0);
     fixture.load(0, 1);
 }
@@ -179,6 +205,7 @@ fn fifty_concurrent_loads_each_serve_their_final_state() {
         }
     }
     assert!((0..50).all(|partition| fixture.elect(partition, 0)));
+
     let seen = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..4 {
@@ -204,10 +231,12 @@ fn a_waiting_load_runs_before_expiration_moves_to_the_next_partition() {
         release.send(()).expect("a receiver");
         broker.elect(partition as i32, 0);
         assert_eq!(events.recv().expect("a load"), format!("{partition} served"));
+
         // No tombstone fits.
-        set_max_message_bytes(&broker, partition, 16);
+        set_max_message_bytes(&broker, partition, NO_RECORD_FITS);
     }
-    broker.clock.advance(7 * DAY_MS);
+
+    broker.clock.advance(EXPIRATION_MS);
     thread::scope(|scope| {
         scope.spawn(|| broker.coordinator.run_maintenance());
         assert_eq!(events.recv().expect("a failure"), "0 maintenance failed");
@@ -244,14 +273,17 @@ fn a_partly_readable_log_is_loaded_completely_or_refused() {
         Fault::ShrinksWhenOpened(middle),
         Fault::ShrinksWhenRead(middle),
     ];
+
     for fault in faults {
         let broker = with_completed_commit();
         broker.memory.inject(SEGMENT, fault);
         check_refused(&broker, &format!("{fault:?}"));
+
         broker.memory.inject(SEGMENT, Fault::ShortReads(usize::MAX));
         assert_eq!(broker.coordinator.load_next(), Some(0));
         check_ended(&broker);
     }
+
     // Records that are missing from the file during the replay are read through the log.
     for left in [ends[0], ends[1], ends[2], ends[2] + 30] {
         let broker = with_completed_commit();
@@ -289,11 +321,13 @@ fn a_wrong_partition_count_fails_waiting_requests_and_shows_in_listings() {
         broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition");
         broker.coordinator.hold("", Some(id.as_bytes()))
     };
+
     let mut election = broker.election(0, 1);
     election.partition_count = 2.try_into().expect("not 0");
     assert!(matches!(broker.coordinator.become_leader(election), Err(Error::Config { .. })));
     assert_eq!(held.wait().err(), Some(CoordinatorError::CoordinatorNotAvailable));
     broker.coordinator.states().elections_known();
+
     // The partition must not report a load in progress forever.
     for _ in 0..3 {
         assert_eq!(broker.coordinator.load_next(), None);
@@ -302,6 +336,7 @@ fn a_wrong_partition_count_fails_waiting_requests_and_shows_in_listings() {
         assert_eq!(listing.missing[&0], CoordinatorError::CoordinatorNotAvailable);
         broker.poll_after(LONG_MS);
     }
+
     assert!(broker.coordinator.states().refused()[&0].contains("2 partitions"));
     broker.elect(0, 2);
     assert_eq!(refusal(&broker, 0), None);
@@ -313,17 +348,18 @@ fn a_corrupt_log_is_refused_until_a_later_load_succeeds() {
     for state in [Ongoing, PrepareCommit, Ongoing] {
         fixture.write(0, state, &[1]);
     }
-    let path = "/logs/__transaction_state-0/00000000000000000000.log";
-    let original = fixture.memory.content(path).expect("a segment");
+    let original = fixture.memory.content(SEGMENT).expect("a segment");
     let mut damaged = original.clone();
     damaged[original.len() / 2] ^= 1;
-    fixture.memory.write(path, damaged);
+    fixture.memory.write(SEGMENT, damaged);
+
     let refused = fixture.start_load(0, 0).run();
     assert!(matches!(refused, Err(Error::Corrupt(_))), "{refused:?}");
     assert_eq!(fixture.error(0), Some(CoordinatorError::CoordinatorNotAvailable));
     assert!(fixture.manager.refused()[&0].contains("CRC"), "{:?}", fixture.manager.refused());
+
     // The corruption was transient.
-    fixture.memory.write(path, original);
+    fixture.memory.write(SEGMENT, original);
     assert_eq!(fixture.state(&fixture.load(0, 0), 0), Some(Ongoing));
     assert!(fixture.manager.refused().is_empty());
 }
@@ -337,7 +373,9 @@ fn corruption_of_any_checksummed_byte_refuses_the_load_even_in_a_superseded_reco
     let original = broker.memory.content(SEGMENT).expect("a segment");
     let file = broker.memory.open_writable(Path::new(SEGMENT)).expect("a segment");
     let write = |at: usize, byte| file.write_at(at as u64, &[byte]).expect("a write");
-    let (mut start, mut damaged) = (0, 0);
+
+    let mut start = 0;
+    let mut damaged = 0;
     for batch in broker.batches(0) {
         let end = start + batch.bytes.len();
         // The CRC is at byte 17 and covers the bytes after it.
@@ -351,9 +389,12 @@ fn corruption_of_any_checksummed_byte_refuses_the_load_even_in_a_superseded_reco
         }
         start = end;
     }
-    assert!(start == original.len() && damaged > 200);
+    assert_eq!(start, original.len());
+    assert!(damaged > 200);
+
     broker.poll();
     assert!(broker.cluster.requests().is_empty());
+
     broker.elect(0, damaged);
     broker.poll();
     assert_eq!(broker.cluster.request().partitions(), [[1]]);
@@ -365,8 +406,9 @@ fn a_log_that_fails_while_served_is_unavailable_until_it_is_reopened() {
     let mut broker = Broker::new(1);
     let id = broker.id(0);
     let producer = broker.begin(&id, &[0], TransactionVersion::V2);
+
     broker.memory.refuse_from(broker.memory.operations().len(), ErrorKind::StorageFull);
-    let answer = broker.end(&id, producer, true, TransactionVersion::V2);
+    let answer = broker.end(&id, producer, COMMIT, TransactionVersion::V2);
     broker.poll();
     answer.try_recv().expect("an answer").expect_err("a failed append");
     let ask = |broker: &Broker| broker.coordinator.shard("", Some(id.as_bytes())).err();
@@ -377,6 +419,7 @@ fn a_log_that_fails_while_served_is_unavailable_until_it_is_reopened() {
     broker.memory.refuse_from(usize::MAX, ErrorKind::StorageFull);
     broker.reopen(0);
     broker.elect(0, 0);
-    assert_eq!((ask(&broker), broker.coordinator.states().refused().len()), (None, 0));
+    assert_eq!(ask(&broker), None);
+    assert_eq!(broker.coordinator.states().refused().len(), 0);
     assert_eq!(broker.state(&id), Some(Ongoing));
 }

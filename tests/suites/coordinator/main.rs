@@ -1,4 +1,6 @@
 //! The transaction coordinator.
+//!
+//! Read `harness` first: it has the fixtures that most modules use.
 
 #![deny(unsafe_code)]
 

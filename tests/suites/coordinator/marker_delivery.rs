@@ -1,7 +1,6 @@
 //! Delivery of markers to partition leaders.
 
 use std::io::ErrorKind;
-use std::sync::atomic::Ordering;
 use std::thread;
 
 use redrive::coordinator::{Ownership, PartitionLeader, TransactionVersion, Truncated};
@@ -13,7 +12,7 @@ use redrive::transaction_log::{TopicPartitions, TransactionMetadata};
 
 use crate::harness::broker::{Broker, Request, orders, producer, serving, set_max_message_bytes};
 use crate::harness::topic::value;
-use crate::harness::{CONCURRENT, MAX_BACKOFF_MS, NOW, V0, V2};
+use crate::harness::{ABORT, COMMIT, CONCURRENT, LOADED_ID, MAX_BACKOFF_MS, NO_RECORD_FITS, NOW, V0, V2};
 
 /// Returns the leader epoch of each completion record of an id.
 pub(crate) fn completions(broker: &Broker, id: &str) -> Vec<i32> {
@@ -40,6 +39,7 @@ fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker(
     let request = broker.cluster.request();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     assert_eq!(broker.add("a", producer, &[2], V2).try_recv(), Ok(CONCURRENT));
+
     // The clock does not advance between the last marker and the completion.
     request.written();
     broker.poll();
@@ -53,9 +53,13 @@ fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker(
 fn markers_are_batched_into_one_request_per_broker() {
     let broker = Broker::new(2);
     broker.cluster.lead(2, PartitionLeader::Broker(2));
-    let (x, y) = (broker.id(0), broker.id(1));
-    let producers = [(&x, &[1, 2][..]), (&y, &[1])].map(|(id, partitions)| broker.begin(id, partitions, V2));
-    let _ = [(&x, producers[0]), (&y, producers[1])].map(|(id, producer)| broker.end(id, producer, true, V2));
+    let x = broker.id(0);
+    let y = broker.id(1);
+    let x_producer = broker.begin(&x, &[1, 2], V2);
+    let y_producer = broker.begin(&y, &[1], V2);
+    drop(broker.end(&x, x_producer, COMMIT, V2));
+    drop(broker.end(&y, y_producer, COMMIT, V2));
+
     broker.poll();
     let requests = broker.cluster.requests();
     let sent: Vec<_> = requests.iter().map(|request| (request.broker, request.partitions())).collect();
@@ -79,6 +83,7 @@ fn a_deleted_partition_gets_no_marker() {
     let id = broker.id(0);
     let _ = broker.decide(&id, &[1, 2]);
     broker.poll();
+
     assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[2]));
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[2]]);
@@ -105,19 +110,23 @@ fn an_unknown_leader_delays_only_its_own_partition() {
     let id = broker.id(0);
     let _ = broker.decide(&id, &[1, 2]);
     broker.poll();
+
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[2]]);
     request.written();
     broker.poll();
-    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(PrepareCommit), 1));
+    assert_eq!(broker.state(&id), Some(PrepareCommit));
+    assert_eq!(broker.coordinator.markers().stats().delayed, 1);
 
     broker.cluster.lead(1, PartitionLeader::Broker(3));
     broker.poll_after(MAX_BACKOFF_MS);
     let request = broker.cluster.request();
-    assert_eq!((request.broker, request.partitions()), (3, vec![vec![1]]));
+    assert_eq!(request.broker, 3);
+    assert_eq!(request.partitions(), [[1]]);
     request.written();
     broker.poll();
-    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(CompleteCommit), 0));
+    assert_eq!(broker.state(&id), Some(CompleteCommit));
+    assert_eq!(broker.coordinator.markers().stats().delayed, 0);
 }
 
 #[test]
@@ -129,7 +138,9 @@ fn markers_wait_indefinitely_for_a_leader() {
     for _ in 0..1000 {
         broker.poll_after(MAX_BACKOFF_MS);
     }
-    assert_eq!((broker.state(&id), broker.coordinator.markers().stats().delayed), (Some(PrepareCommit), 1));
+    assert_eq!(broker.state(&id), Some(PrepareCommit));
+    assert_eq!(broker.coordinator.markers().stats().delayed, 1);
+
     broker.cluster.lead(1, PartitionLeader::Broker(1));
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
@@ -153,6 +164,7 @@ fn with_queued_markers() -> (Broker, [String; 2], Request) {
 #[test]
 fn resigning_drops_only_the_queued_markers_of_that_partition() {
     let (broker, [_, kept], first) = with_queued_markers();
+
     broker.coordinator.resign(0, None);
     first.written();
     broker.poll();
@@ -171,6 +183,7 @@ fn an_election_replaces_queued_markers_with_markers_of_the_new_epoch() {
     let request = broker.cluster.request();
     assert_eq!(request.transactions.len(), 1, "only those of the other partition");
     request.written();
+
     assert_eq!(broker.coordinator.load_next(), Some(0));
     broker.poll();
     let request = broker.cluster.request();
@@ -191,6 +204,7 @@ fn concurrent_responses_complete_a_transaction_once() {
         let id = broker.id(0);
         let _ = broker.decide(&id, &partitions);
         broker.poll();
+
         let requests = broker.cluster.requests();
         assert_eq!(requests.len(), partitions.len());
         thread::scope(|scope| {
@@ -201,8 +215,10 @@ fn concurrent_responses_complete_a_transaction_once() {
                 });
             }
         });
+
         broker.poll();
-        assert_eq!((broker.state(&id), completions(&broker, &id).len()), (Some(CompleteCommit), 1));
+        assert_eq!(broker.state(&id), Some(CompleteCommit));
+        assert_eq!(completions(&broker, &id).len(), 1);
     }
 }
 
@@ -222,18 +238,22 @@ fn a_response_to_an_older_coordinator_epoch_is_ignored() {
         } else {
             drop(old)
         }
+
         broker.poll();
         if !is_loaded {
             load();
         }
         broker.poll_after(MAX_BACKOFF_MS);
-        assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(PrepareCommit), vec![]));
+        assert_eq!(broker.state(&id), Some(PrepareCommit));
+        assert!(completions(&broker, &id).is_empty());
+
         let request = broker.cluster.request();
         assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 2);
         request.written();
         broker.poll();
         broker.poll_after(MAX_BACKOFF_MS);
-        assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(CompleteCommit), vec![2]));
+        assert_eq!(broker.state(&id), Some(CompleteCommit));
+        assert_eq!(completions(&broker, &id), [2]);
     }
 }
 
@@ -244,11 +264,13 @@ fn a_transaction_completes_only_after_the_last_response() {
     let id = broker.id(0);
     let _ = broker.decide(&id, &[1, 2]);
     broker.poll();
+
     let [first, second] = broker.cluster.requests().try_into().expect("two requests");
     second.written();
     broker.poll();
     assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]));
     assert!(completions(&broker, &id).is_empty());
+
     first.written();
     broker.poll();
     assert_eq!(completions(&broker, &id), [0]);
@@ -256,19 +278,27 @@ fn a_transaction_completes_only_after_the_last_response() {
 
 #[test]
 fn a_response_after_resignation_appends_nothing() {
-    // The partition has moved, is being reloaded, or is served in a newer epoch.
-    for step in 0..3 {
+    #[derive(Debug)]
+    enum Partition {
+        Moved,
+        Reloading,
+        ServedInNewerEpoch,
+    }
+
+    for partition in [Partition::Moved, Partition::Reloading, Partition::ServedInNewerEpoch] {
         let (broker, id) = decided(&[1]);
         let request = broker.cluster.request();
-        match step {
-            0 => broker.coordinator.resign(0, None),
-            1 => drop(broker.coordinator.become_leader(broker.election(0, 1))),
-            _ => broker.elect(0, 1),
+        match partition {
+            Partition::Moved => broker.coordinator.resign(0, None),
+            Partition::Reloading => drop(broker.coordinator.become_leader(broker.election(0, 1))),
+            Partition::ServedInNewerEpoch => broker.elect(0, 1),
         }
+
         let end = broker.logs[0].log_end_offset();
         request.written();
         broker.poll();
-        assert_eq!((broker.logs[0].log_end_offset(), completions(&broker, &id)), (end, vec![]), "{step}");
+        assert_eq!(broker.logs[0].log_end_offset(), end, "{partition:?}");
+        assert!(completions(&broker, &id).is_empty(), "{partition:?}");
     }
 }
 
@@ -278,21 +308,25 @@ fn a_late_marker_response_does_not_complete_the_next_transaction() {
     let broker = serving(&[("a", open)], V2);
     let shard = broker.shard("a");
     let commit = |epoch| {
-        let answer = broker.end("a", producer(4, epoch), true, V2);
+        let answer = broker.end("a", producer(LOADED_ID, epoch), COMMIT, V2);
         shard.append_waiting(NOW);
         broker.logs[0].update_high_watermark(broker.logs[0].log_end_offset()).expect("an offset");
         shard.acknowledge(NOW);
-        assert_eq!(answer.try_recv(), Ok(Ok(producer(4, epoch + 1))));
+        assert_eq!(answer.try_recv(), Ok(Ok(producer(LOADED_ID, epoch + 1))));
     };
+
     commit(2);
-    let [third] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
-    shard.markers_written(third, &third.partitions, NOW);
+    let [earlier] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
+    shard.markers_written(earlier, &earlier.partitions, NOW);
     broker.poll();
-    let answer = broker.add("a", producer(4, 3), &[1], V2);
+
+    let answer = broker.add("a", producer(LOADED_ID, 3), &[1], V2);
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
     commit(3);
-    shard.markers_written(third, &third.partitions, NOW);
+
+    // The response for the earlier transaction arrives again.
+    shard.markers_written(earlier, &earlier.partitions, NOW);
     broker.poll();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
     let request = broker.cluster.request();
@@ -311,6 +345,7 @@ fn nothing_is_sent_before_the_cluster_has_confirmed_the_election() {
     broker.poll();
     broker.poll_after(MAX_BACKOFF_MS);
     assert!(broker.cluster.requests().is_empty());
+
     broker.cluster.own(Ownership::Confirmed);
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
@@ -323,26 +358,32 @@ fn check_truncated_completion(client: TransactionVersion) {
     let broker = Broker::new(1);
     let id = broker.id(0);
     let producer = broker.begin(&id, &[1], client);
-    let _ = broker.end(&id, producer, true, client);
+    let _ = broker.end(&id, producer, COMMIT, client);
     broker.poll();
     let end = broker.logs[0].log_end_offset();
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+
+    broker.cluster.stall_replication();
     broker.cluster.request().written();
     broker.poll();
     assert_eq!(completions(&broker, &id).len(), 1);
+
     let shard = broker.shard(&id);
     assert_eq!(shard.truncate_to(end, 0).expect("a log"), Truncated::Goes);
     assert_eq!(completions(&broker, &id).len(), 0);
     let transaction = broker.transaction(&id).expect("a known id");
-    assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, Some(CompleteCommit)));
+    assert_eq!(transaction.state(), PrepareCommit);
+    assert_eq!(transaction.pending_state(), Some(CompleteCommit));
 
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+    broker.cluster.resume_replication();
     broker.poll();
     let transaction = broker.transaction(&id).expect("a known id");
-    assert_eq!((transaction.state(), transaction.pending_state()), (CompleteCommit, None));
+    assert_eq!(transaction.state(), CompleteCommit);
+    assert_eq!(transaction.pending_state(), None);
     assert_eq!(completions(&broker, &id).len(), 1);
     let stats = broker.coordinator.markers().stats();
-    assert_eq!((stats.in_flight, stats.delayed, stats.written), (0, 0, 1));
+    assert_eq!(stats.in_flight, 0);
+    assert_eq!(stats.delayed, 0);
+    assert_eq!(stats.written, 1);
 }
 
 #[test]
@@ -359,9 +400,13 @@ fn a_completion_that_fails_on_a_full_disk_is_redriven_after_reopening() {
     for _ in 0..10 {
         broker.poll_after(MAX_BACKOFF_MS);
     }
+
     let transaction = shard.describe(id.as_bytes()).expect("the leader").expect("a known id");
-    assert_eq!((transaction.state(), transaction.pending_state()), (PrepareCommit, None));
-    assert!(broker.cluster.requests().is_empty() && completions(&broker, &id).is_empty());
+    assert_eq!(transaction.state(), PrepareCommit);
+    assert_eq!(transaction.pending_state(), None);
+    assert!(broker.cluster.requests().is_empty());
+    assert!(completions(&broker, &id).is_empty());
+
     broker.memory.refuse_from(usize::MAX, ErrorKind::StorageFull);
     broker.reopen(0);
     broker.elect(0, 0);
@@ -381,11 +426,13 @@ fn a_rejected_completion_record_is_retried_without_resending_markers() {
     let broker = Broker::new(1);
     drop(broker.decide("a", &[1]));
     broker.poll();
+
     let config = broker.logs[0].config();
-    set_max_message_bytes(&broker, 0, 16);
+    set_max_message_bytes(&broker, 0, NO_RECORD_FITS);
     broker.cluster.request().written();
     broker.poll();
     assert_eq!(broker.state("a"), Some(PrepareCommit));
+
     set_max_message_bytes(&broker, 0, config.max_message_bytes);
     broker.clock.advance(10_000);
     broker.coordinator.run_maintenance();
@@ -398,14 +445,19 @@ fn a_rejected_completion_record_is_retried_without_resending_markers() {
 fn gauges_count_markers_in_flight_and_delayed_until_shutdown() {
     let broker = Broker::idle(1, |services| services);
     assert_eq!(broker.coordinator.markers().stats(), MarkerStats::default());
+
     broker.elect(0, 0);
     broker.cluster.lead(2, PartitionLeader::Unknown);
     let _ = broker.decide(&broker.id(0), &[1, 2, 3]);
     broker.poll();
-    let gauges = |stats: MarkerStats| (stats.in_flight, stats.delayed);
-    assert_eq!(gauges(broker.coordinator.markers().stats()), (2, 1));
+    let stats = broker.coordinator.markers().stats();
+    assert_eq!(stats.in_flight, 2);
+    assert_eq!(stats.delayed, 1);
+
     broker.coordinator.shut_down();
-    assert_eq!(gauges(broker.coordinator.markers().stats()), (0, 0));
+    let stats = broker.coordinator.markers().stats();
+    assert_eq!(stats.in_flight, 0);
+    assert_eq!(stats.delayed, 0);
 }
 
 #[test]
@@ -415,8 +467,10 @@ fn an_empty_abort_does_not_consume_the_marker_of_the_next_transaction() {
     let answer = broker.init(&id);
     broker.poll();
     let producer = answer.try_recv().expect("an answer").expect("a producer");
+
     // Both transactions are prepared before the first poll for markers.
-    let (shard, log) = (broker.shard(&id), &broker.logs[0]);
+    let shard = broker.shard(&id);
+    let log = &broker.logs[0];
     let append = || {
         for _ in 0..3 {
             shard.append_waiting(0);
@@ -424,17 +478,21 @@ fn an_empty_abort_does_not_consume_the_marker_of_the_next_transaction() {
             shard.acknowledge(0);
         }
     };
-    let answer = broker.end(&id, producer, false, V2);
+
+    let answer = broker.end(&id, producer, ABORT, V2);
     append();
     let producer = answer.try_recv().expect("an answer").expect("nothing is left to abort");
     assert_eq!(broker.state(&id), Some(CompleteAbort));
+
     let _ = broker.add(&id, producer, &[1], V2);
     append();
-    let _ = broker.end(&id, producer, true, V2);
+    let _ = broker.end(&id, producer, COMMIT, V2);
     append();
+
     broker.poll();
     let request = broker.cluster.request();
-    assert_eq!((request.transactions.len(), request.transactions[0].marker.producer_epoch), (1, 2));
+    assert_eq!(request.transactions.len(), 1);
+    assert_eq!(request.transactions[0].marker.producer_epoch, 2);
 }
 
 #[test]
@@ -449,6 +507,7 @@ fn a_topic_name_that_is_not_utf8_gets_no_marker() {
     let topics = vec![topic(b"a\xff", 1), topic(b"b", 2)];
     let value = TransactionMetadata { partitions: Some(topics), ..value(PrepareAbort, &[]) };
     broker.write_value(0, &id, &value, 0);
+
     broker.elect(0, 0);
     broker.poll();
     let request = broker.cluster.request();

@@ -15,8 +15,11 @@ use crate::harness::error_codes::{
     UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_FOR_MESSAGE_FORMAT, UNSUPPORTED_VERSION,
 };
 use crate::harness::topic::value;
-use crate::harness::{DAY_MS, LONG_MS, MAX_BACKOFF_MS, V2};
+use crate::harness::{COMMIT, DAY_MS, LONG_MS, MAX_BACKOFF_MS, TRANSACTION_TIMEOUT_MS, V2};
 use crate::marker_delivery::{completions, decided};
+
+/// `request.timeout.ms`
+const REQUEST_TIMEOUT_MS: i64 = 30_000;
 
 #[test]
 fn markers_for_an_unreachable_broker_are_retried_at_the_current_leaders() {
@@ -24,11 +27,13 @@ fn markers_for_an_unreachable_broker_are_retried_at_the_current_leaders() {
     drop(broker.cluster.request());
     broker.poll();
     assert!(broker.cluster.requests().is_empty(), "the retry is delayed");
+
     broker.cluster.lead(2, PartitionLeader::Broker(2));
     broker.poll_after(MAX_BACKOFF_MS);
     let requests = broker.cluster.requests();
     let sent: Vec<_> = requests.iter().map(|request| (request.broker, request.partitions())).collect();
     assert_eq!(sent, [(1, vec![vec![1]]), (2, vec![vec![2]])]);
+
     requests.into_iter().for_each(Request::written);
     broker.poll();
     assert_eq!(completions(&broker, &id), [0]);
@@ -43,9 +48,12 @@ fn partitions_missing_from_a_response_are_counted_and_retried() {
         assert_eq!(broker.state(&id), Some(PrepareCommit));
         broker.poll_after(MAX_BACKOFF_MS);
     }
-    // The last response covered partition 1.
+
+    // The responses missed two, two and one partitions. The last one covered partition 1.
     let request = broker.cluster.request();
-    assert_eq!((request.partitions(), broker.coordinator.markers().stats().unexpected), (vec![vec![2]], 5));
+    assert_eq!(request.partitions(), [[2]]);
+    assert_eq!(broker.coordinator.markers().stats().unexpected, 5);
+
     request.written();
     broker.poll();
     assert_eq!(completions(&broker, &id), [0]);
@@ -66,10 +74,13 @@ fn retriable_errors_resend_only_the_failed_partition_to_its_new_leader() {
         broker.cluster.lead(1, PartitionLeader::Broker(4));
         broker.poll();
         assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]), "{code}");
+
         broker.poll_after(100);
         let request = broker.cluster.request();
-        assert_eq!((request.broker, request.partitions()), (4, vec![vec![1]]), "{code}");
+        assert_eq!(request.broker, 4, "{code}");
+        assert_eq!(request.partitions(), [[1]], "{code}");
         assert_eq!(broker.coordinator.markers().stats().retried, 1);
+
         request.written();
         broker.poll();
         assert_eq!(completions(&broker, &id), [0], "{code}");
@@ -82,7 +93,9 @@ fn check_slow_retry(code: i16) -> MarkerStats {
     broker.cluster.request().answer(|_| code);
     broker.poll_after(1_000);
     assert!(broker.cluster.requests().is_empty(), "{code}");
-    assert_eq!((broker.state(&id), completions(&broker, &id)), (Some(PrepareCommit), vec![]), "{code}");
+    assert_eq!(broker.state(&id), Some(PrepareCommit), "{code}");
+    assert!(completions(&broker, &id).is_empty(), "{code}");
+
     broker.poll_after(MAX_BACKOFF_MS);
     let stats = broker.coordinator.markers().stats();
     broker.cluster.request().written();
@@ -94,9 +107,14 @@ fn check_slow_retry(code: i16) -> MarkerStats {
 #[test]
 fn epoch_errors_are_counted_separately_and_retried_slowly() {
     let stats = check_slow_retry(INVALID_PRODUCER_EPOCH);
-    assert_eq!((stats.invalid_producer_epoch, stats.coordinator_fenced, stats.retried), (1, 0, 0));
+    assert_eq!(stats.invalid_producer_epoch, 1);
+    assert_eq!(stats.coordinator_fenced, 0);
+    assert_eq!(stats.retried, 0);
+
     let stats = check_slow_retry(TRANSACTION_COORDINATOR_FENCED);
-    assert_eq!((stats.invalid_producer_epoch, stats.coordinator_fenced, stats.retried), (0, 1, 0));
+    assert_eq!(stats.invalid_producer_epoch, 0);
+    assert_eq!(stats.coordinator_fenced, 1);
+    assert_eq!(stats.retried, 0);
 }
 
 #[test]
@@ -131,7 +149,8 @@ fn a_fenced_coordinator_pauses_until_ownership_is_known_and_resigns_if_supersede
     broker.poll();
     broker.poll_after(2 * MAX_BACKOFF_MS);
     assert!(broker.cluster.requests().is_empty(), "ownership is unconfirmed");
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
+
+    broker.cluster.stall_replication();
     let answer = broker.init("another");
     broker.cluster.own(Ownership::Superseded);
     broker.poll_after(MAX_BACKOFF_MS);
@@ -146,7 +165,7 @@ fn a_fenced_coordinator_pauses_until_ownership_is_known_and_resigns_if_supersede
 fn decide_together(broker: &Broker, ids: &[impl AsRef<str>]) {
     let producers: Vec<_> = ids.iter().map(|id| broker.begin(id.as_ref(), &[1], V2)).collect();
     for (id, producer) in ids.iter().zip(producers) {
-        drop(broker.end(id.as_ref(), producer, true, V2));
+        drop(broker.end(id.as_ref(), producer, COMMIT, V2));
     }
     broker.poll();
 }
@@ -157,12 +176,14 @@ fn a_fenced_marker_request_resigns_every_superseded_partition() {
     let ids = [0, 1].map(|partition| broker.id(partition));
     decide_together(&broker, &ids);
     let request = broker.cluster.request();
+
     // The stale coordinator resigns and answers the waiting requests.
     let waiting = broker.init("another");
     broker.cluster.own(Ownership::Superseded);
     request.answer(|_| TRANSACTION_COORDINATOR_FENCED);
     broker.poll();
     broker.poll_after(LONG_MS);
+
     assert!(broker.cluster.requests().is_empty());
     for id in &ids {
         assert_eq!(broker.shard(id).describe(id.as_bytes()), Err(CoordinatorError::NotCoordinator));
@@ -176,14 +197,16 @@ fn a_marker_with_a_stale_producer_epoch_is_counted_and_retried_every_five_second
     let broker = Broker::new(1);
     drop(broker.decide("a", &[1]));
     broker.poll();
+
     for count in 1..=5 {
         broker.cluster.request().answer(|_| INVALID_PRODUCER_EPOCH);
         broker.poll();
         assert_eq!(broker.coordinator.markers().stats().invalid_producer_epoch, count);
-        broker.poll_after(4_999);
+        broker.poll_after(MAX_BACKOFF_MS - 1);
         assert!(broker.cluster.requests().is_empty(), "not before 5 s have passed");
         broker.poll_after(1);
     }
+
     // An operator has fixed the partition.
     broker.cluster.request().written();
     broker.poll();
@@ -214,6 +237,7 @@ fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
         let broker = Broker::new(1);
         drop(broker.decide("a", &[1, 2]));
         broker.poll();
+
         let mut request = broker.cluster.request();
         for expected_ms in EXPECTED {
             fail(request);
@@ -221,6 +245,8 @@ fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
             (pause_ms, request) = next_retry(&broker);
             assert_eq!(pause_ms, expected_ms);
         }
+
+        // Another broker gets its markers at once.
         broker.cluster.lead(3, PartitionLeader::Broker(3));
         drop(broker.decide("b", &[3]));
         broker.poll();
@@ -239,11 +265,14 @@ fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[3]]);
     request.written();
+
     for _ in 0..100 {
         broker.poll_after(LONG_MS);
         let transaction = broker.transaction("a").expect("a known id");
-        assert_eq!((transaction.state(), transaction.partitions()), (PrepareCommit, &orders(&[1])));
+        assert_eq!(transaction.state(), PrepareCommit);
+        assert_eq!(transaction.partitions(), &orders(&[1]));
     }
+
     // Now it is deleted.
     broker.cluster.lead(1, PartitionLeader::Deleted);
     broker.poll_after(LONG_MS);
@@ -255,10 +284,11 @@ fn a_partition_without_a_leader_is_not_treated_as_deleted() {
 fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
     let (broker, id) = decided(&[1]);
     let late = broker.cluster.request();
-    broker.poll_after(29_999);
+    broker.poll_after(REQUEST_TIMEOUT_MS - 1);
     assert_eq!(broker.coordinator.markers().stats().unanswered, 0);
     broker.poll_after(1);
     assert_eq!(broker.coordinator.markers().stats().unanswered, 1);
+
     let mut pauses = Vec::new();
     for _ in 0..10 {
         let mut pause_ms = 0;
@@ -274,10 +304,12 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
         broker.poll();
     }
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
+
     // A response to the request that timed out is ignored.
     late.written();
     broker.poll();
     assert_eq!(broker.state(&id), Some(PrepareCommit));
+
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
@@ -293,6 +325,7 @@ fn a_panicking_sender_counts_as_an_unanswered_request() {
     broker.poll();
     broker.poll();
     assert_eq!(broker.coordinator.markers().stats().unanswered, 1);
+
     broker.cluster.panics.store(false, Ordering::Relaxed);
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
@@ -305,8 +338,9 @@ fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transactio
     let broker = Broker::new(1);
     let ids = ["a", "b", "c"];
     decide_together(&broker, &ids);
+
     let shard = broker.shard("d");
-    let request = InitProducerIdRequest::new(60_000);
+    let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
     shard.init_producer_id(b"d", &request, 0, Box::new(|_| panic!("injected panic")));
     let last = broker.init("e");
     let polled = catch_unwind(AssertUnwindSafe(|| broker.poll()));
@@ -321,6 +355,7 @@ fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transactio
     let states = || ids.map(|id| broker.state(id).expect("a known id"));
     assert_eq!(states(), [CompleteCommit, PrepareCommit, CompleteCommit]);
     assert_eq!(broker.coordinator.markers().stats().unexpected, 1);
+
     broker.poll_after(LONG_MS);
     broker.cluster.request().written();
     broker.poll();
@@ -337,9 +372,10 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
         assert_eq!(broker.state("a"), Some(PrepareCommit));
         broker.cluster.request().answer(|_| code);
         broker.poll();
-        broker.poll_after(5_000);
+        broker.poll_after(MAX_BACKOFF_MS);
     }
-    assert_eq!((broker.state("a"), broker.coordinator.markers().stats().requests), (Some(CompleteCommit), 4));
+    assert_eq!(broker.state("a"), Some(CompleteCommit));
+    assert_eq!(broker.coordinator.markers().stats().requests, 4);
 
     broker.cluster.lead(2, PartitionLeader::Deleted);
     let _ = broker.decide("c", &[1, 2]);
@@ -348,16 +384,18 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     assert_eq!(request.partitions(), [[1]]);
     request.written();
     broker.poll();
-    assert_eq!((broker.state("c"), broker.coordinator.markers().stats().requests), (Some(CompleteCommit), 5));
+    assert_eq!(broker.state("c"), Some(CompleteCommit));
+    assert_eq!(broker.coordinator.markers().stats().requests, 5);
 
     let _ = broker.decide("b", &[1]);
     broker.poll();
     broker.cluster.own(Ownership::Superseded);
     broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     for _ in 0..10 {
-        broker.poll_after(5_000);
+        broker.poll_after(MAX_BACKOFF_MS);
     }
     assert_eq!(broker.coordinator.markers().stats().requests, 6);
+
     // The next coordinator completes it.
     broker.cluster.own(Ownership::Confirmed);
     broker.elect(0, 1);
@@ -374,8 +412,9 @@ fn a_clock_set_back_does_not_delay_a_marker_retry() {
     broker.poll();
     drop(broker.cluster.request());
     broker.poll();
+
     broker.clock.advance(-DAY_MS);
-    broker.poll_after(5_000);
+    broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
     assert_eq!(broker.state("a"), Some(CompleteCommit));

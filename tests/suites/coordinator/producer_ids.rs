@@ -33,25 +33,36 @@ impl ProducerIdBlocks for Controller {
     }
 }
 
+const FIRST_ID: i64 = 4000;
+/// The ids between two blocks, as if other brokers had taken them.
+const GAP: i64 = 7;
+
+struct NextBlock {
+    number: usize,
+    first_id: i64,
+}
+
 /// A controller that responds at once, cycling through these block sizes.
 struct ImmediateController {
     sizes: &'static [i32],
-    next: Mutex<(usize, i64)>,
+    next: Mutex<NextBlock>,
 }
 
 impl ProducerIdBlocks for ImmediateController {
     fn request(&self, response: BlockResponse) {
         let mut next = self.next.lock().expect("no panic");
-        let (size, first) = (self.sizes[next.0 % self.sizes.len()], next.1);
-        // Leave a gap, as if other brokers had taken ids.
-        *next = (next.0 + 1, first + i64::from(size) + 7);
+        let size = self.sizes[next.number % self.sizes.len()];
+        let first = next.first_id;
+        next.number += 1;
+        next.first_id += i64::from(size) + GAP;
         drop(next);
         response.grant(first, size);
     }
 }
 
 fn manager() -> (Arc<Controller>, Arc<ManualClock>, ProducerIdManager) {
-    let (controller, clock) = (Arc::<Controller>::default(), Arc::new(ManualClock::new(1000)));
+    let controller = Arc::<Controller>::default();
+    let clock = Arc::new(ManualClock::new(1000));
     let manager = ProducerIdManager::new(Arc::clone(&controller) as _, Arc::clone(&clock) as _);
     (controller, clock, manager)
 }
@@ -59,8 +70,12 @@ fn manager() -> (Arc<Controller>, Arc<ManualClock>, ProducerIdManager) {
 #[test]
 fn concurrent_threads_get_distinct_ids_from_granted_blocks() {
     for sizes in [&[1][..], &[2, 1, 5], &[10], &[1000, 3]] {
-        let blocks = Arc::new(ImmediateController { sizes, next: Mutex::new((0, 4000)) });
+        let blocks = Arc::new(ImmediateController {
+            sizes,
+            next: Mutex::new(NextBlock { number: 0, first_id: FIRST_ID }),
+        });
         let manager = ProducerIdManager::new(Arc::clone(&blocks) as _, Arc::new(ManualClock::new(0)));
+
         // While one thread requests a block, the others may get no id.
         let next = |_| std::iter::repeat_with(|| manager.next()).flatten().next().expect("an id").0;
         let take = || (0..500).map(next).collect::<Vec<_>>();
@@ -69,10 +84,12 @@ fn concurrent_threads_get_distinct_ids_from_granted_blocks() {
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
         assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), 2000, "{sizes:?}");
-        let (mut granted, mut first) = (BTreeSet::new(), 4000);
-        for size in sizes.iter().cycle().take(blocks.next.lock().expect("no panic").0) {
+
+        let mut granted = BTreeSet::new();
+        let mut first = FIRST_ID;
+        for size in sizes.iter().cycle().take(blocks.next.lock().expect("no panic").number) {
             granted.extend(first..first + i64::from(*size));
-            first += i64::from(*size) + 7;
+            first += i64::from(*size) + GAP;
         }
         assert!(ids.iter().all(|id| granted.contains(id)), "{sizes:?}");
     }
@@ -84,12 +101,14 @@ fn no_id_is_available_until_the_one_outstanding_request_is_granted() {
     for _ in 0..3 {
         assert_eq!(manager.next(), None);
     }
+
     controller.request().grant(100, 2);
     assert_eq!(manager.next(), Some(ProducerId(100)));
     assert_eq!(manager.next(), Some(ProducerId(101)));
     for _ in 0..3 {
         assert_eq!(manager.next(), None);
     }
+
     controller.request().grant(102, 1);
     assert_eq!(manager.next(), Some(ProducerId(102)));
 }
@@ -102,11 +121,13 @@ fn the_next_block_is_requested_when_ninety_percent_is_used() {
         assert_eq!(manager.next(), Some(ProducerId(id)));
     }
     assert_eq!(controller.take().len(), 0);
+
     assert_eq!(manager.next(), Some(ProducerId(89)));
     let response = controller.request();
     for id in 90..100 {
         assert_eq!(manager.next(), Some(ProducerId(id)));
     }
+
     response.grant(500, 100);
     assert_eq!(manager.next(), Some(ProducerId(500)));
 }
@@ -120,6 +141,7 @@ fn a_failed_request_is_retried_after_50_ms() {
         clock.advance(9);
     }
     assert_eq!(controller.take().len(), 0, "45 ms have passed");
+
     clock.advance(5);
     assert_eq!(manager.next(), None);
     controller.request().grant(7, 1);
@@ -143,13 +165,16 @@ fn overlapping_negative_empty_and_overflowing_blocks_are_rejected() {
     for _ in 0..9 {
         assert!(manager.next().is_some());
     }
+
     for (first, count) in [(1005, 10), (990, 10), (-5, 10), (2000, 0), (2000, -3), (i64::MAX - 3, 10)] {
         controller.request().grant(first, count);
         clock.advance(50);
+
         // Takes the last id of the block, and then none.
         manager.next();
     }
     assert_eq!(manager.next(), None);
+
     controller.request().grant(1010, 10);
     assert_eq!(manager.next(), Some(ProducerId(1010)));
 }

@@ -66,12 +66,15 @@ fn the_first_answer_of_the_second_group_coordinator_has_the_latest_offset() -> R
             Ok(())
         }
     };
+
     let storage = hooked(Arc::new(CrashStorage::new(0)), hook);
     let store = Store::options().storage(storage).replicated().open("/data")?;
     let broker = store.broker();
     let partition = store.topic(CONSUMER_OFFSETS_TOPIC, TopicConfig::consumer_offsets(1))?.partition(0)?;
     let orders = [TopicPartition::new("orders", 0)];
-    let fetch = || broker.fetch_offsets("billing", Some(&orders), true);
+    let require_stable = true;
+    let fetch = || broker.fetch_offsets("billing", Some(&orders), require_stable);
+
     partition.append_as_follower(&[commit(0, 0, 10), commit(1, 0, 20)].concat())?;
     partition.set_high_watermark(Offset(2))?;
     partition.become_leader(1)?;
@@ -81,10 +84,13 @@ fn the_first_answer_of_the_second_group_coordinator_has_the_latest_offset() -> R
     let (reached, is_loading) = mpsc::channel();
     let (release, released) = mpsc::channel();
     *stall.lock().expect("no panic") = Some((reached, released));
+
     // The truncation discards the warm state, so the election needs a load.
     partition.truncate_to(Offset(1))?;
     partition.become_leader(2)?;
     is_loading.recv_timeout(Duration::from_secs(60))?;
+
+    // While that load is stalled, another leader commits position 30, and this broker is elected again.
     partition.become_follower()?;
     partition.append_as_follower(&commit(1, 3, 30))?;
     partition.set_high_watermark(Offset(2))?;

@@ -21,7 +21,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::models::compaction::parse;
 use redrive_tests::scale::scaled;
 
-use crate::harness::{Answer, NOW, V2};
+use crate::harness::{ABORT, Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS, V2, pick_weighted};
 
 /// Allocates consecutive producer ids, and fails while the counter is negative.
 struct Counter(AtomicI64);
@@ -42,8 +42,10 @@ struct ShardFixture {
     producer_ids: Arc<Counter>,
     idle_values: IdleValues,
     epoch: i32,
+    /// The log end offset at the last election.
     elected_at: Offset,
     shard: Shard,
+    /// The responses so far, each with the number of its request.
     answers: Arc<Mutex<Vec<(usize, Answer)>>>,
     requests: usize,
     now_ms: i64,
@@ -61,8 +63,8 @@ fn load(storage: &Arc<dyn Storage>) -> Arc<ReplayedPartition> {
 }
 
 fn open_log(storage: &Arc<dyn Storage>, config: LogConfig) -> Arc<Log> {
-    let (directory, partition) =
-        (Path::new("/logs/__transaction_state-0"), TopicPartition::new("__transaction_state", 0));
+    let directory = Path::new("/logs/__transaction_state-0");
+    let partition = TopicPartition::new("__transaction_state", 0);
     let state = LogState { now_ms: NOW, ..LogState::default() };
     Arc::new(Log::open(Arc::clone(storage), directory, partition, config, &state).expect("a log").0)
 }
@@ -98,14 +100,15 @@ impl ShardFixture {
 
     /// Returns a request number and a callback that records the response under it.
     fn reply(&mut self) -> (usize, Reply) {
-        let (number, answers) = (self.requests, Arc::clone(&self.answers));
+        let number = self.requests;
+        let answers = Arc::clone(&self.answers);
         self.requests += 1;
         (number, Box::new(move |answer| answers.lock().expect("no panic").push((number, answer))))
     }
 
     fn init(&mut self, id: &str) -> usize {
         let (number, reply) = self.reply();
-        let request = InitProducerIdRequest::new(60_000);
+        let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
         self.shard.init_producer_id(id.as_bytes(), &request, self.now_ms, reply);
         number
     }
@@ -190,7 +193,7 @@ fn a_commit_passes_through_every_state_with_one_record_each() {
     let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
     assert_eq!(producer, ProducerIdAndEpoch::first(ProducerId(4000)));
     assert_eq!(fixture.get(|fixture| fixture.add("a", producer, 3)), Ok(ProducerIdAndEpoch::NONE));
-    let next = fixture.get(|fixture| fixture.end("a", producer, true)).expect("a prepared commit");
+    let next = fixture.get(|fixture| fixture.end("a", producer, COMMIT)).expect("a prepared commit");
     assert_eq!(next, ProducerIdAndEpoch { producer_epoch: 1, ..producer });
     assert_eq!(fixture.state("a"), Some(TransactionState::PrepareCommit));
     assert_eq!(
@@ -199,12 +202,16 @@ fn a_commit_passes_through_every_state_with_one_record_each() {
     );
 
     let [decided] = &fixture.shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
-    assert_eq!((decided.marker.producer_epoch, decided.marker.end.committed), (1, true));
+    assert_eq!(decided.marker.producer_epoch, 1);
+    assert!(decided.marker.end.committed);
     assert_eq!(decided.partitions.iter().collect::<Vec<_>>(), [(&b"orders"[..], 3)]);
+
+    // A marker in a partition outside the transaction does not complete it.
     let elsewhere: PartitionSet = [("orders", 4)].into_iter().collect();
     fixture.shard.markers_written(decided, &elsewhere, NOW);
     fixture.append();
     assert_eq!(fixture.state("a"), Some(TransactionState::PrepareCommit));
+
     fixture.shard.markers_written(decided, &decided.partitions, NOW);
     // A duplicate response.
     fixture.shard.markers_written(decided, &decided.partitions, NOW);
@@ -219,12 +226,15 @@ fn a_record_has_no_effect_until_it_is_acknowledged() {
     let mut fixture = ShardFixture::new();
     let number = fixture.init("a");
     assert_eq!(fixture.answer(number), None);
+
     fixture.shard.append_waiting(NOW);
-    assert_eq!((fixture.answer(number), fixture.log.log_end_offset()), (None, Offset(1)));
+    assert_eq!(fixture.answer(number), None);
+    assert_eq!(fixture.log.log_end_offset(), Offset(1));
     let epoch = |fixture: &ShardFixture| {
         fixture.shard.describe(b"a").expect("the leader").expect("a known id").producer().producer_epoch
     };
     assert_eq!(epoch(&fixture), -1);
+
     fixture.log.update_high_watermark(Offset(1)).expect("an offset");
     fixture.shard.acknowledge(NOW);
     assert!(fixture.answer(number).is_some_and(|answer| answer.is_ok()));
@@ -235,23 +245,27 @@ fn a_record_has_no_effect_until_it_is_acknowledged() {
 fn an_unreplicated_loaded_record_yields_neither_markers_nor_responses() {
     let mut fixture = ShardFixture::new();
     let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-    let _ = fixture.get(|fixture| fixture.add("a", producer, 0));
+    fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
     let other = fixture.get(|fixture| fixture.init("b")).expect("a producer");
-    let _ = fixture.get(|fixture| fixture.add("b", other, 0));
-    let number = fixture.end("a", producer, true);
+    fixture.get(|fixture| fixture.add("b", other, 0)).expect("an accepted request");
+
+    let number = fixture.end("a", producer, COMMIT);
     fixture.shard.append_waiting(NOW);
     fixture.fail_over();
     assert_eq!(fixture.answer(number), Some(Err(CoordinatorError::NotCoordinator)));
 
     assert_eq!(fixture.state("a"), Some(TransactionState::PrepareCommit));
     assert_eq!(fixture.shard.take_decided(usize::MAX), []);
+
     // The partition is already in the transaction, but the loaded log is not fully replicated.
     let number = fixture.add("b", other, 0);
     assert_eq!(fixture.answer(number), None);
+
     fixture.append();
     assert_eq!(fixture.answer(number), Some(Ok(ProducerIdAndEpoch::NONE)));
     let decided = fixture.shard.take_decided(usize::MAX);
-    assert_eq!((decided.len(), decided[0].marker.end.coordinator_epoch), (1, 1));
+    assert_eq!(decided.len(), 1);
+    assert_eq!(decided[0].marker.end.coordinator_epoch, 1);
 }
 
 #[test]
@@ -260,8 +274,10 @@ fn an_oversized_record_fails_only_its_own_request() {
     let large = "x".repeat(300);
     let numbers = [fixture.init("a"), fixture.init(&large), fixture.init("b")];
     fixture.append();
+
     let [a, refused, b] = numbers.map(|number| fixture.answer(number).expect("an answer"));
-    assert!(a.is_ok() && b.is_ok());
+    assert!(a.is_ok());
+    assert!(b.is_ok());
     assert_eq!(refused, Err(CoordinatorError::RecordTooLarge));
     assert_eq!(fixture.log.log_end_offset(), Offset(2));
 }
@@ -282,13 +298,14 @@ fn a_resigned_shard_appends_nothing_and_answers_every_request() {
     for _ in 0..200 {
         let mut fixture = ShardFixture::new();
         let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-        let _ = fixture.get(|fixture| fixture.add("a", producer, 0));
-        let _ = fixture.get(|fixture| fixture.end("a", producer, true));
+        fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+        fixture.get(|fixture| fixture.end("a", producer, COMMIT)).expect("an accepted request");
         let decided = fixture.shard.take_decided(usize::MAX);
         for id in 0..20 {
             fixture.init(&format!("id-{id}"));
         }
-        let (fixture, shard) = (&fixture, &fixture.shard);
+
+        let shard = &fixture.shard;
         std::thread::scope(|scope| {
             scope.spawn(|| shard.append_waiting(NOW));
             shard.resign();
@@ -308,6 +325,7 @@ fn a_failed_producer_id_allocation_is_retriable() {
     fixture.producer_ids.0.store(-2, Ordering::Relaxed);
     assert_eq!(fixture.get(|fixture| fixture.init("a")), Err(CoordinatorError::CoordinatorLoadInProgress));
     assert_eq!(fixture.state("a"), None);
+
     fixture.producer_ids.0.store(7, Ordering::Relaxed);
     assert!(fixture.get(|fixture| fixture.init("a")).is_ok());
 }
@@ -316,14 +334,15 @@ fn a_failed_producer_id_allocation_is_retriable() {
 fn a_loaded_open_transaction_is_aborted_after_its_timeout() {
     let mut fixture = ShardFixture::new();
     let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-    let _ = fixture.get(|fixture| fixture.add("a", producer, 0));
+    fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
     fixture.fail_over();
-    assert_eq!(fixture.shard.abort_timed_out(NOW + 60_000), 0);
-    assert_eq!(fixture.shard.abort_timed_out(NOW + 60_001), 1);
+
+    assert_eq!(fixture.shard.abort_timed_out(NOW + i64::from(TRANSACTION_TIMEOUT_MS)), 0);
+    assert_eq!(fixture.shard.abort_timed_out(NOW + i64::from(TRANSACTION_TIMEOUT_MS) + 1), 1);
     fixture.settle();
     assert_eq!(fixture.state("a"), Some(TransactionState::CompleteAbort));
     assert_eq!(
-        fixture.get(|fixture| fixture.end("a", producer, true)),
+        fixture.get(|fixture| fixture.end("a", producer, COMMIT)),
         Err(CoordinatorError::ProducerFenced)
     );
 }
@@ -338,12 +357,16 @@ fn the_producer_id_file_never_repeats_an_id_and_rejects_bad_content() {
         let ids = open().expect("a file");
         (0..count).map(|_| ids.next().expect("an id").0).collect::<Vec<_>>()
     };
+
+    // Each reopening skips the rest of the last block.
     assert_eq!(take(3), [500, 501, 502]);
     assert_eq!(take(1001), (1500..2501).collect::<Vec<_>>());
     assert_eq!(take(1), [3500]);
+
     // Blocks of 1,000, 1,000, 2,000 and 4,000 ids.
     assert_eq!(take(4001), (4500..8501).collect::<Vec<_>>());
     assert_eq!(take(1), [12_500]);
+
     for wrong in ["", "-1\n", "x", "99999999999999999999\n"] {
         memory.write("/d/producer-ids", wrong.as_bytes().to_vec());
         assert!(open().is_err(), "{wrong:?}");
@@ -416,6 +439,60 @@ fn check(fixture: &ShardFixture, context: &str) {
     }
 }
 
+#[derive(Clone, Copy)]
+enum Action {
+    Init,
+    Add,
+    End,
+    WriteMarkers,
+    AdvanceClock,
+    Expire,
+    Renew,
+    Truncate,
+    LoadForNextCoordinator,
+    FailOver,
+}
+
+/// Each action and its weight.
+const ACTIONS: [(Action, u64); 10] = [
+    (Action::Init, 5),
+    (Action::Add, 7),
+    (Action::End, 7),
+    (Action::WriteMarkers, 4),
+    (Action::AdvanceClock, 1),
+    (Action::Expire, 1),
+    (Action::Renew, 2),
+    (Action::Truncate, 1),
+    (Action::LoadForNextCoordinator, 1),
+    (Action::FailOver, 1),
+];
+
+fn write_markers_in_two_parts(fixture: &ShardFixture, rng: &mut Rng) {
+    for decided in fixture.shard.take_decided(usize::MAX) {
+        let some: PartitionSet = decided.partitions.iter().filter(|_| !rng.once_in(4)).collect();
+        fixture.shard.markers_written(&decided, &some, fixture.now_ms);
+
+        // The remaining markers succeed on retry.
+        fixture.shard.markers_written(&decided, &decided.partitions, fixture.now_ms);
+    }
+}
+
+fn truncate_at_random(fixture: &mut ShardFixture, rng: &mut Rng, counts: &mut Counts) {
+    let high_watermark = fixture.log.high_watermark().0;
+    let end = fixture.log.log_end_offset().0;
+
+    // Occasionally truncate acknowledged records.
+    let lowest = if rng.once_in(10) { (high_watermark - 3).max(0) } else { high_watermark };
+    let offset = Offset(lowest + rng.below((end - lowest) as u64 + 1) as i64);
+    counts.truncations += usize::from(offset.0 < end);
+
+    fixture.old = None;
+    if fixture.shard.truncate_to(offset, fixture.now_ms).expect("a log") == Truncated::MustLoad {
+        counts.reloads += 1;
+        fixture.fail_over();
+    }
+}
+
 /// Runs one random request, timer, truncation or failover, then replicates part of the log.
 fn step(
     fixture: &mut ShardFixture,
@@ -425,74 +502,47 @@ fn step(
 ) {
     let id = *rng.pick(&IDS);
     let producer = producers.get(id).copied().unwrap_or(ProducerIdAndEpoch::first(ProducerId(1)));
-    let number = match rng.below(30) {
-        0..=4 => Some(fixture.init(id)),
-        5..=11 => {
+    let mut request = None;
+    match pick_weighted(rng, &ACTIONS) {
+        Action::Init => request = Some(fixture.init(id)),
+        Action::Add => {
             let partition = rng.below(3) as i32;
-            Some(fixture.add(id, producer, partition))
+            request = Some(fixture.add(id, producer, partition));
         }
-        12..=18 => {
-            let committed = rng.once_in(2);
-            Some(fixture.end(id, producer, committed))
-        }
-        19..=22 => {
-            for decided in fixture.shard.take_decided(usize::MAX) {
-                let some: PartitionSet = decided.partitions.iter().filter(|_| !rng.once_in(4)).collect();
-                fixture.shard.markers_written(&decided, &some, fixture.now_ms);
-                // The remaining markers succeed on retry.
-                fixture.shard.markers_written(&decided, &decided.partitions, fixture.now_ms);
-            }
-            None
-        }
-        23 => {
+        Action::End => request = Some(fixture.end(id, producer, *rng.pick(&[COMMIT, ABORT]))),
+        Action::WriteMarkers => write_markers_in_two_parts(fixture, rng),
+        Action::AdvanceClock => {
+            // Less than the transaction timeout, more than it, or more than the expiration time.
             fixture.now_ms += *rng.pick(&[20_000, 1_000_000, 700_000_000]);
             fixture.shard.abort_timed_out(fixture.now_ms);
-            None
         }
-        24 => {
-            counts.removed += fixture.shard.remove_expired(fixture.now_ms).expect("a log");
-            None
-        }
-        25 | 26 => {
+        Action::Expire => counts.removed += fixture.shard.remove_expired(fixture.now_ms).expect("a log"),
+        Action::Renew => {
             let before = fixture.shard.decoded();
             if fixture.shard.renew(&load(&fixture.storage), fixture.now_ms) {
                 counts.evicted += before - fixture.shard.decoded();
             }
-            None
         }
-        27 => {
-            let (high_watermark, end) = (fixture.log.high_watermark().0, fixture.log.log_end_offset().0);
-            // Occasionally truncate acknowledged records.
-            let lowest = if rng.once_in(10) { high_watermark - 3 } else { high_watermark };
-            let offset = Offset(lowest.max(0) + rng.below((end - lowest.max(0)) as u64 + 1) as i64);
-            counts.truncations += usize::from(offset.0 < end);
-            fixture.old = None;
-            if fixture.shard.truncate_to(offset, fixture.now_ms).expect("a log") == Truncated::MustLoad {
-                counts.reloads += 1;
-                fixture.fail_over();
-            }
-            None
-        }
-        28 => {
-            fixture.old = Some(load(&fixture.storage));
-            None
-        }
-        _ => {
+        Action::Truncate => truncate_at_random(fixture, rng, counts),
+        Action::LoadForNextCoordinator => fixture.old = Some(load(&fixture.storage)),
+        Action::FailOver => {
             fixture.fail_over();
             counts.failovers += 1;
-            None
         }
-    };
+    }
+
     if rng.once_in(2) {
         fixture.shard.append_waiting(fixture.now_ms);
     }
     if rng.once_in(2) {
-        let (high_watermark, end) = (fixture.log.high_watermark().0, fixture.log.log_end_offset().0);
+        let high_watermark = fixture.log.high_watermark().0;
+        let end = fixture.log.log_end_offset().0;
         let offset = high_watermark + rng.below((end - high_watermark) as u64 + 1) as i64;
         fixture.log.update_high_watermark(Offset(offset)).expect("an offset");
     }
     fixture.shard.acknowledge(fixture.now_ms);
-    match number.and_then(|number| fixture.answer(number)) {
+
+    match request.and_then(|number| fixture.answer(number)) {
         Some(Ok(answer)) if answer != ProducerIdAndEpoch::NONE => {
             producers.insert(id, answer);
         }
@@ -510,10 +560,12 @@ fn the_served_state_equals_the_log_after_any_history() {
             let mut fixture = ShardFixture { idle_values, ..ShardFixture::new() };
             fixture.fail_over();
             let mut producers = BTreeMap::new();
+
             for number in 0..300 {
                 step(&mut fixture, &mut rng, &mut producers, &mut counts);
                 check(&fixture, &format!("{idle_values:?}, seed {seed}, step {number}"));
             }
+
             fixture.settle();
             for (id, metadata) in newest(&fixture, fixture.log.log_end_offset()) {
                 let served = fixture.shard.describe(&id).expect("the leader").expect("a known id");
@@ -527,16 +579,15 @@ fn the_served_state_equals_the_log_after_any_history() {
                 "one response per request"
             );
         }
+
+        // Guards against histories that do nothing.
         let Counts { completed, refused, failovers, truncations, reloads, removed, evicted } = counts;
-        let floors = [
-            completed > scaled(20, 100),
-            refused > scaled(200, 1000),
-            failovers > scaled(20, 100),
-            truncations > scaled(10, 50),
-            reloads > scaled(0, 5),
-            removed > scaled(3, 20),
-        ];
-        assert!(floors.iter().all(|reached| *reached), "{counts:?}");
+        assert!(completed > scaled(20, 100), "{counts:?}");
+        assert!(refused > scaled(200, 1000), "{counts:?}");
+        assert!(failovers > scaled(20, 100), "{counts:?}");
+        assert!(truncations > scaled(10, 50), "{counts:?}");
+        assert!(reloads > scaled(0, 5), "{counts:?}");
+        assert!(removed > scaled(3, 20), "{counts:?}");
         assert_eq!(evicted > scaled(3, 20), idle_values == IdleValues::InLog, "{counts:?}");
     }
 }

@@ -28,13 +28,36 @@ use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::harness::V2;
 use crate::harness::error_codes::{KAFKA_STORAGE_ERROR, NO_ERROR};
+use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS, V2, pick_weighted};
 
 const IDS: [&str; 2] = ["a", "b"];
 const PARTITIONS: i32 = 2;
 const STEPS: usize = 250;
 const ONE: NonZero<u32> = NonZero::<u32>::MIN;
+const FIRST_PRODUCER_ID: i64 = 4000;
+/// Longer than a transaction may be open.
+const PAST_TIMEOUT_MS: i64 = 70_000;
+
+#[derive(Clone, Copy)]
+enum Action {
+    RunClient,
+    Poll,
+    Replicate,
+    DeliverMarkers,
+    AdvanceClock,
+    MaybeFailOver,
+}
+
+/// Each action and its weight.
+const ACTIONS: [(Action, u64); 6] = [
+    (Action::RunClient, 8),
+    (Action::Poll, 4),
+    (Action::Replicate, 3),
+    (Action::DeliverMarkers, 3),
+    (Action::AdvanceClock, 1),
+    (Action::MaybeFailOver, 1),
+];
 
 /// A bug injected into the coordinator's environment, which an invariant must catch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,12 +89,16 @@ enum Violation {
     Early,
 }
 
-struct Counter(AtomicI64, bool);
+/// Allocates producer ids.
+struct Counter {
+    next: AtomicI64,
+    repeats: bool,
+}
 
 impl ProducerIds for Counter {
     fn next(&self) -> Option<ProducerId> {
-        let next = self.0.fetch_add(1, Ordering::Relaxed);
-        Some(ProducerId(if self.1 { 4000 } else { next }))
+        let next = self.next.fetch_add(1, Ordering::Relaxed);
+        Some(ProducerId(if self.repeats { FIRST_PRODUCER_ID } else { next }))
     }
 }
 
@@ -112,23 +139,33 @@ impl MarkerSender for Network {
 enum Client {
     New,
     Ready(ProducerIdAndEpoch),
-    /// Holds the index of the transaction.
-    Open(ProducerIdAndEpoch, usize),
+    /// `number` is the index in [`Simulation::transactions`].
+    Open {
+        producer: ProducerIdAndEpoch,
+        number: usize,
+    },
     /// EndTxn was sent.
-    Ending(ProducerIdAndEpoch, usize, bool),
+    Ending {
+        producer: ProducerIdAndEpoch,
+        number: usize,
+        committed: bool,
+    },
 }
 
 /// The client's view of a transaction.
 #[derive(Clone, Debug, Default)]
 struct ClientTransaction {
     partitions: Vec<i32>,
+    /// Whether the client asked for a commit, once it has sent EndTxn.
     requested: Option<bool>,
+    /// The same, once the coordinator has answered.
     acknowledged: Option<bool>,
 }
 
 struct Simulation {
     rng: Rng,
     bug: Option<Bug>,
+    /// The only partition of `__transaction_state`.
     state: Arc<Log>,
     data: Vec<Arc<Log>>,
     network: Arc<Network>,
@@ -159,12 +196,15 @@ impl Simulation {
         let state = open(&storage, TopicPartition::new("__transaction_state", 0));
         let data =
             (0..PARTITIONS).map(|number| open(&storage, TopicPartition::new("orders", number))).collect();
+
         let network = Arc::<Network>::default();
         let is_early = bug == Some(Bug::EarlyAcknowledgement);
         let followers = Arc::new(Followers { replicated: AtomicI64::new(0), is_early });
         let clock = Arc::new(ManualClock::new(1_000_000));
-        let producer_ids = Arc::new(Counter(AtomicI64::new(4000), bug == Some(Bug::RepeatedProducerIds)));
+        let repeats = bug == Some(Bug::RepeatedProducerIds);
+        let producer_ids = Arc::new(Counter { next: AtomicI64::new(FIRST_PRODUCER_ID), repeats });
         let coordinator = coordinator(&network, &followers, &clock, &producer_ids);
+
         let mut simulation = Self {
             rng: Rng::new(seed),
             bug,
@@ -192,6 +232,7 @@ impl Simulation {
         let left = replicated + self.rng.below((end - replicated) as u64 + 1) as i64;
         self.coordinator.shut_down();
         self.state.truncate_to(Offset(left), 0).expect("a truncation");
+
         self.epoch += 1;
         self.coordinator = coordinator(&self.network, &self.followers, &self.clock, &self.producer_ids);
         let election = Election::new(Arc::clone(&self.state), self.epoch, ONE).expect("a log directory");
@@ -205,33 +246,32 @@ impl Simulation {
     }
 
     fn step(&mut self) -> Result<(), Violation> {
-        match self.rng.below(20) {
-            0..8 => {
+        match pick_weighted(&mut self.rng, &ACTIONS) {
+            Action::RunClient => {
                 let id = self.rng.below(IDS.len() as u64) as usize;
                 self.client(id)?;
             }
-            8..12 => {
+            Action::Poll => {
                 self.coordinator.poll();
             }
-            12..15 => self.replicate(),
-            15..18 => self.deliver(),
-            18 => {
+            Action::Replicate => self.replicate(),
+            Action::DeliverMarkers => self.deliver(),
+            Action::AdvanceClock => {
                 self.clock.advance(200);
                 if self.rng.once_in(15) {
-                    // Longer than a transaction may be open.
-                    self.clock.advance(70_000);
+                    self.clock.advance(PAST_TIMEOUT_MS);
                     self.coordinator.run_maintenance();
                 }
             }
-            _ if self.rng.once_in(4) => self.elect(),
-            _ => {}
+            Action::MaybeFailOver if self.rng.once_in(4) => self.elect(),
+            Action::MaybeFailOver => {}
         }
         Ok(())
     }
 
     fn replicate(&mut self) {
-        let (end, before) =
-            (self.state.log_end_offset().0, self.followers.replicated.load(Ordering::Relaxed));
+        let end = self.state.log_end_offset().0;
+        let before = self.followers.replicated.load(Ordering::Relaxed);
         let more = self.rng.below((end - before).max(0) as u64 + 1) as i64;
         self.followers.replicated.store(before + more, Ordering::Relaxed);
     }
@@ -249,6 +289,7 @@ impl Simulation {
             packets.remove(number);
         }
         drop(packets);
+
         let is_lost = self.rng.once_in(6);
         let mut codes: Vec<Vec<i16>> = transactions.iter().map(|_| Vec::new()).collect();
         for (ended, codes) in transactions.iter().zip(&mut codes) {
@@ -264,6 +305,7 @@ impl Simulation {
         if self.bug == Some(Bug::LostMarkers) {
             codes.iter_mut().for_each(|codes| codes.fill(NO_ERROR));
         }
+
         // The answer may be lost as well.
         if let Some(response) = response.filter(|_| !is_lost && !self.rng.once_in(6)) {
             response.answer(codes);
@@ -274,6 +316,7 @@ impl Simulation {
         let mut ended = EndedTransaction { partitions: vec![partition.clone()], ..ended.clone() };
         ended.marker.end.committed |= self.bug == Some(Bug::Commits);
         ended.marker.end.committed ^= self.bug == Some(Bug::WrongMarker) && partition.partition == 1;
+
         let lead = |partition: &TopicPartition| {
             let log = Arc::clone(&self.data[partition.partition as usize]);
             Ok::<_, MarkerError>(LedLog { log, leader_epoch: 0 })
@@ -285,6 +328,7 @@ impl Simulation {
         }
     }
 
+    /// Lets a client take its response, or send its next request.
     fn client(&mut self, id: usize) -> Result<(), Violation> {
         if let Some(answer) = self.waiting[id].take() {
             match answer.answer() {
@@ -293,16 +337,19 @@ impl Simulation {
             }
             return Ok(());
         }
+
         if self.clients[id] != Client::New && self.rng.once_in(12) {
             // The client crashes and a new instance starts.
             self.clients[id] = Client::New;
         }
-        let (name, now_ms) = (IDS[id].as_bytes(), self.now_ms());
+
+        let name = IDS[id].as_bytes();
+        let now_ms = self.now_ms();
         let Ok(shard) = self.coordinator.shard("", Some(name)) else { return Ok(()) };
         let (reply, answer) = PendingAnswer::new();
         match self.clients[id] {
             Client::New => {
-                let request = InitProducerIdRequest::new(60_000);
+                let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
                 shard.init_producer_id(name, &request, now_ms, reply);
             }
             Client::Ready(producer) => {
@@ -310,13 +357,13 @@ impl Simulation {
                     (0..PARTITIONS).map(|partition| ("orders", partition)).collect();
                 shard.add_partitions(name, producer, &partitions, V2, now_ms, reply);
             }
-            Client::Open(producer, number) => {
-                let committed = self.rng.below(3) > 0;
-                self.clients[id] = Client::Ending(producer, number, committed);
+            Client::Open { producer, number } => {
+                let committed = *self.rng.pick(&[ABORT, COMMIT, COMMIT]);
+                self.clients[id] = Client::Ending { producer, number, committed };
                 self.transactions[number].requested = Some(committed);
                 shard.end_transaction(name, producer, committed, V2, now_ms, reply);
             }
-            Client::Ending(producer, _, committed) => {
+            Client::Ending { producer, committed, .. } => {
                 shard.end_transaction(name, producer, committed, V2, now_ms, reply);
             }
         }
@@ -324,6 +371,7 @@ impl Simulation {
         Ok(())
     }
 
+    /// Moves a client on. After a retriable error it repeats its request, and after any other it starts afresh.
     fn answered(&mut self, id: usize, answer: Answer) -> Result<(), Violation> {
         let producer = match answer {
             Ok(producer) => producer,
@@ -338,11 +386,13 @@ impl Simulation {
                 return Ok(());
             }
         };
+
         // Every acknowledged record must be replicated.
         let replicated = self.followers.replicated.load(Ordering::Relaxed);
         if self.state.high_watermark().0 > replicated.max(0) {
             return Err(Violation::Early);
         }
+
         self.clients[id] = match self.clients[id] {
             Client::New => {
                 self.check_producer(id, producer)?;
@@ -356,10 +406,10 @@ impl Simulation {
                         self.transactions[number].partitions.push(partition);
                     }
                 }
-                Client::Open(producer, number)
+                Client::Open { producer, number }
             }
-            Client::Open(..) => unreachable!("an open client has no request in flight"),
-            Client::Ending(_, number, committed) => {
+            Client::Open { .. } => unreachable!("an open client has no request in flight"),
+            Client::Ending { number, committed, .. } => {
                 self.transactions[number].acknowledged = Some(committed);
                 self.check_producer(id, producer)?;
                 Client::Ready(producer)
@@ -383,12 +433,15 @@ impl Simulation {
         Ok(())
     }
 
+    /// Writes the transaction's number to a data partition, and returns whether it was accepted.
     fn write(&self, producer: ProducerIdAndEpoch, number: usize, partition: i32) -> bool {
-        let (value, mut builder) = (number.to_string(), BatchBuilder::new(Offset(0)));
+        let value = number.to_string();
+        let mut builder = BatchBuilder::new(Offset(0));
         builder.producer(producer.producer_id, producer.producer_epoch, 0).transactional();
         let record = NewRecord { timestamp: 0, key: None, value: Some(value.as_bytes()), headers: &[] };
         builder.push(&record).expect("a record");
         let request = LeaderRequest::new(0, self.now_ms());
+
         // A fenced producer is refused.
         self.data[partition as usize]
             .append_as_leader(&mut builder.build().expect("a batch"), &request)
@@ -397,7 +450,7 @@ impl Simulation {
 
     /// Stops injecting failures and runs to completion.
     fn settle(&mut self) -> Result<(), Violation> {
-        self.clock.advance(70_000);
+        self.clock.advance(PAST_TIMEOUT_MS);
         for _ in 0..60 {
             self.clock.advance(10_000);
             self.coordinator.run_maintenance();
@@ -421,6 +474,7 @@ impl Simulation {
         IDS.iter().all(is_idle) && self.data.iter().all(|log| log.ongoing_transactions().is_empty())
     }
 
+    /// Compares the records that a read_committed consumer sees with the clients' view of each transaction.
     fn check(&self) -> Result<(), Violation> {
         let mut found: BTreeMap<usize, Vec<i32>> = BTreeMap::new();
         for (partition, log) in (0..).zip(&self.data) {
@@ -431,16 +485,18 @@ impl Simulation {
                 found.entry(value.parse().expect("a number")).or_default().push(partition);
             }
         }
+
         for (number, transaction) in self.transactions.iter().enumerate() {
             let visible = found.remove(&number).unwrap_or_default();
             if !visible.is_empty() && visible != transaction.partitions {
                 return Err(Violation::PartialCommit);
             }
+
             let committed = !visible.is_empty();
             let is_wrong = transaction
                 .acknowledged
                 .is_some_and(|acknowledged| acknowledged != committed && !transaction.partitions.is_empty());
-            if is_wrong || (committed && transaction.requested != Some(true)) {
+            if is_wrong || (committed && transaction.requested != Some(COMMIT)) {
                 return Err(Violation::Outcome);
             }
         }
@@ -483,6 +539,7 @@ fn coordinator(
     TransactionCoordinator::new(config, services)
 }
 
+/// Returns the number of acknowledged transactions, and adds the digest after each step to `states`.
 fn run(seed: u64, bug: Option<Bug>, states: &mut HashSet<u64>) -> Result<usize, Violation> {
     let mut simulation = Simulation::new(seed, bug);
     for _ in 0..STEPS {
@@ -500,7 +557,8 @@ fn seeds(default: u64) -> u64 {
 
 #[test]
 fn consumers_see_the_acknowledged_outcome_of_every_transaction() {
-    let (mut states, mut ended) = (HashSet::new(), 0);
+    let mut states = HashSet::new();
+    let mut ended = 0;
     let count = seeds(scaled(80, 1000));
     for seed in 0..count {
         match run(seed, None, &mut states) {
@@ -508,12 +566,10 @@ fn consumers_see_the_acknowledged_outcome_of_every_transaction() {
             Err(violation) => panic!("seed {seed}: {violation:?}"),
         }
     }
+
     println!("{count} runs, {ended} transactions acknowledged, {} states", states.len());
-    assert!(
-        ended as u64 > count && states.len() > scaled(400, 2000),
-        "{ended} transactions, {} states",
-        states.len()
-    );
+    assert!(ended as u64 > count, "{ended} transactions, {} states", states.len());
+    assert!(states.len() > scaled(400, 2000), "{ended} transactions, {} states", states.len());
 }
 
 #[test]

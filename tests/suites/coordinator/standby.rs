@@ -16,10 +16,10 @@ use redrive::transaction_log::TransactionState::{Ongoing, PrepareCommit};
 use redrive::types::Offset;
 use tempfile::TempDir;
 
-use crate::harness::replica::{Replica, eager, id};
-use crate::harness::{DAY_MS, NOW};
+use crate::harness::replica::{Pass, Replica, Shutdown, eager, id};
+use crate::harness::{DAY_MS, NOW, TRANSACTION_TIMEOUT_MS};
 
-/// A follower with 100 indexed ids.
+/// A follower that has indexed 100 ids, with two records each.
 fn warm() -> Replica {
     let replica = Replica::in_memory(&eager());
     replica.commit((0..100).chain(0..100));
@@ -27,9 +27,10 @@ fn warm() -> Replica {
     replica
 }
 
+/// A follower on real files, with two records for each of 200 ids.
 fn on_disk() -> (TempDir, Replica) {
     let directory = tempfile::tempdir().expect("a directory");
-    let replica = Replica::open(Arc::new(FileSystem), directory.path(), &eager(), NOW, false);
+    let replica = Replica::open(Arc::new(FileSystem), directory.path(), &eager(), NOW, Shutdown::Unclean);
     replica.commit((0..200).chain(0..200));
     (directory, replica)
 }
@@ -39,10 +40,13 @@ fn the_index_follows_the_high_watermark() {
     let replica = warm();
     replica.append(0..7, Some(Ongoing));
     replica.coordinator.catch_up();
-    assert_eq!((replica.status().lag, replica.status().indexed_offset), (7, Some(Offset(200))));
+    assert_eq!(replica.status().lag, 7);
+    assert_eq!(replica.status().indexed_offset, Some(Offset(200)));
+
     replica.replicate();
     replica.coordinator.catch_up();
-    assert_eq!((replica.status().lag, replica.status().bytes_replayed), (0, replica.log.size()));
+    assert_eq!(replica.status().lag, 0);
+    assert_eq!(replica.status().bytes_replayed, replica.log.size());
 }
 
 #[test]
@@ -54,9 +58,10 @@ fn elections_stay_warm_through_resignation_truncation_and_compaction() {
         |replica| assert!(replica.log.truncate_to(replica.log.high_watermark(), NOW).expect("a truncation")),
         |replica| {
             replica.replicate();
-            assert_eq!(replica.compact(true).records_after, 100);
+            assert_eq!(replica.compact(Pass::Indexed).records_after, 100);
         },
     ];
+
     for (number, change) in (50..).zip(changes) {
         change(&replica);
         replica.append([number], Some(Ongoing));
@@ -74,8 +79,9 @@ fn a_tombstone_compacted_away_before_it_was_indexed_still_deletes() {
     replica.commit([6]);
     for _ in 0..2 {
         replica.clock.advance(2 * DAY_MS);
-        replica.compact(true);
+        replica.compact(Pass::Indexed);
     }
+
     replica.promote();
     assert_eq!(replica.coordinator.describe("", b"id-5"), Err(CoordinatorError::TransactionalIdNotFound));
 }
@@ -85,15 +91,17 @@ fn a_restart_replays_nothing_and_redrives_markers() {
     let (_directory, replica) = on_disk();
     replica.append([3], Some(PrepareCommit));
     replica.replicate();
-    let mut replica = replica.restart(true, || {});
+
+    let mut replica = replica.restart(Shutdown::Clean, || {});
     replica.promote();
     let status = replica.status();
-    assert_eq!(
-        (status.bytes_replayed, status.checkpoint_offset, status.is_verified),
-        (0, Some(Offset(401)), false)
-    );
+    assert_eq!(status.bytes_replayed, 0);
+    assert_eq!(status.checkpoint_offset, Some(Offset(401)));
+    assert!(!status.is_verified);
+
     replica.coordinator.poll();
     assert_eq!(replica.cluster.request().partitions(), [[1]]);
+
     replica.coordinator.maintain_standby();
     assert!(replica.status().is_verified);
     assert_eq!(replica.coordinator.write_checkpoints().expect("no error"), 0);
@@ -104,19 +112,22 @@ fn a_restart_replays_nothing_and_redrives_markers() {
 fn the_crc_pass_refuses_a_corrupt_partition() {
     let (_directory, replica) = on_disk();
     let segment = replica.log.directory().join("00000000000000000000.log");
-    let mut replica = replica.restart(true, || {
+    let mut replica = replica.restart(Shutdown::Clean, || {
+        // The byte is in the first record, which is superseded.
         File::options()
             .write(true)
             .open(&segment)
             .and_then(|file| file.write_all_at(b"#", 71))
             .expect("a write");
     });
+
     replica.promote();
     let shard = replica.shard().expect("the checkpoint skips the corrupt batch");
     replica.coordinator.maintain_standby();
     assert!(shard.has_resigned());
     assert!(replica.status().error.is_some_and(|error| error.contains("00000000000000000000.log")));
     assert_eq!(replica.cluster.events.lock().expect("no panic").len(), 1);
+
     for _ in 0..2 {
         assert_eq!(replica.coordinator.describe("", b"id-9"), Err(CoordinatorError::CoordinatorNotAvailable));
         replica.promote();
@@ -127,11 +138,12 @@ fn the_crc_pass_refuses_a_corrupt_partition() {
 fn a_checkpoint_found_corrupt_while_serving_is_replaced() {
     let (_directory, replica) = on_disk();
     let path = replica.checkpoint_path();
-    let mut replica = replica.restart(true, || {
+    let mut replica = replica.restart(Shutdown::Clean, || {
         let mut bytes = std::fs::read(&path).expect("a checkpoint");
         *bytes.last_mut().expect("a table") ^= 1;
         std::fs::write(&path, bytes).expect("a write");
     });
+
     replica.promote();
     replica.replicate();
     replica.coordinator.maintain_standby();
@@ -146,28 +158,33 @@ fn checkpoints_end_at_the_high_watermark_and_follow_compaction() {
     replica.coordinator.maintain_standby();
     assert_eq!(replica.status().checkpoint_offset, Some(Offset(200)));
     assert!(replica.log.durable_offset() >= Offset(200));
+
     replica.replicate();
-    replica.compact(true);
+    replica.compact(Pass::Indexed);
     replica.coordinator.maintain_standby();
-    let replica = replica.restart(false, || {});
+
+    let replica = replica.restart(Shutdown::Unclean, || {});
     replica.coordinator.catch_up();
-    assert_eq!((replica.status().checkpoint_offset, replica.status().bytes_replayed), (Some(Offset(210)), 0));
+    assert_eq!(replica.status().checkpoint_offset, Some(Offset(210)));
+    assert_eq!(replica.status().bytes_replayed, 0);
 }
 
 #[test]
 fn checkpoint_bytes_stay_below_a_quarter_of_the_appended_bytes() {
     for (ids, compacts) in [(u64::MAX, false), (500, false), (500, true)] {
-        let (replica, mut appended) = (Replica::in_memory(&eager()), 0);
+        let replica = Replica::in_memory(&eager());
+        let mut appended = 0;
         for round in 0..30 {
             let before = replica.log.size();
             replica.commit((100 * round..100 * (round + 1)).map(|number| number % ids));
             appended += replica.log.size() - before;
             replica.coordinator.maintain_standby();
             if compacts {
-                replica.compact(true);
+                replica.compact(Pass::Indexed);
                 replica.coordinator.maintain_standby();
             }
         }
+
         let written = replica.status().checkpoint_bytes_written;
         assert!((appended / 20..appended / 4).contains(&written), "{written} of {appended}");
     }
@@ -196,10 +213,12 @@ fn a_failed_checkpoint_is_reported_and_retried() {
     replica.coordinator.maintain_standby();
     assert!(replica.status().error.is_some_and(|error| error.contains("/cache")));
     replica.check(0..100, &[]);
+
     replica.log.storage().create_dir("/cache".as_ref()).expect("a directory");
     replica.clock.advance(10_000);
     replica.coordinator.maintain_standby();
-    assert_eq!((replica.status().error, replica.status().checkpoint_offset), (None, Some(Offset(100))));
+    assert_eq!(replica.status().error, None);
+    assert_eq!(replica.status().checkpoint_offset, Some(Offset(100)));
 }
 
 #[test]
@@ -217,7 +236,8 @@ fn a_throttled_checkpoint_blocks_neither_catching_up_nor_shutdown() {
         }
         replica.coordinator.shut_down();
     });
-    assert_eq!((replica.status().checkpoint_offset, replica.status().error), (None, None));
+    assert_eq!(replica.status().checkpoint_offset, None);
+    assert_eq!(replica.status().error, None);
 }
 
 #[test]
@@ -231,6 +251,7 @@ fn misuse_is_rejected_and_unfollow_releases_the_log() {
             Err(Error::Config { .. })
         ));
     }
+
     replica.promote();
     replica.coordinator.unfollow(0);
     assert_eq!(Arc::strong_count(&replica.log), 1);
@@ -240,7 +261,7 @@ fn misuse_is_rejected_and_unfollow_releases_the_log() {
 #[test]
 fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
     for has_unknown_record in [false, true] {
-        let [by_key, indexed] = [false, true].map(|is_indexed| {
+        let [by_key, indexed] = [Pass::ByKey, Pass::Indexed].map(|pass| {
             let replica = warm();
             replica.append(20..30, None);
             if has_unknown_record {
@@ -250,8 +271,9 @@ fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
             replica.commit(25..40);
             replica.log.roll(NOW).expect("a roll");
             replica.append(0..50, Some(Ongoing));
-            let has_key_map = replica.compact(is_indexed).keys > 0;
-            assert_eq!(has_key_map, !is_indexed || has_unknown_record);
+
+            let has_key_map = replica.compact(pass).keys > 0;
+            assert_eq!(has_key_map, pass == Pass::ByKey || has_unknown_record);
             Vec::from_iter(
                 replica.log.view().segments().iter().map(|segment| segment.bytes().expect("bytes")),
             )
@@ -265,22 +287,31 @@ fn memory_stays_flat_while_ids_are_created_and_expire() {
     const IDS: u64 = 600;
     let mut replica = Replica::in_memory(&eager());
     replica.promote();
-    let (shard, request) = (replica.shard().expect("a shard"), InitProducerIdRequest::new(60_000));
+    let shard = replica.shard().expect("a shard");
+    let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
     let sizes = Vec::from_iter((0..10).map(|turnover| {
         for number in (0..IDS).map(|number| 10_000 + turnover * IDS + number) {
             shard.init_producer_id(id(number).as_bytes(), &request, replica.clock.now_ms(), Box::new(|_| {}));
         }
         replica.coordinator.poll();
+
         replica.clock.advance(8 * DAY_MS);
         replica.coordinator.run_maintenance();
         replica.coordinator.poll();
         assert_eq!(shard.removed() as u64, IDS);
-        replica.compact(true);
+
+        replica.compact(Pass::Indexed);
         replica.coordinator.maintain_standby();
-        assert_eq!((shard.decoded(), shard.removed()), (0, 0));
+        assert_eq!(shard.decoded(), 0);
+        assert_eq!(shard.removed(), 0);
         (shard.map_bytes(), replica.log.size())
     }));
-    assert!(sizes.iter().all(|size| size.0 <= 2 * sizes[1].0 && size.1 <= 2 * sizes[1].1), "{sizes:?}");
+
+    let (early_map_bytes, early_log_bytes) = sizes[1];
+    for &(map_bytes, log_bytes) in &sizes {
+        assert!(map_bytes <= 2 * early_map_bytes, "{sizes:?}");
+        assert!(log_bytes <= 2 * early_log_bytes, "{sizes:?}");
+    }
 }
 
 #[test]
@@ -292,6 +323,8 @@ fn a_promoted_standby_completes_prepared_transactions_and_aborts_timed_out_ones(
     replica.coordinator.catch_up();
     replica.append([10], Some(PrepareCommit));
     replica.commit([1]);
+
+    // Ids 2 and 10 are still prepared, and ids 11 to 14 are open.
     replica.promote();
     let shard = replica.shard().expect("a shard");
     assert_eq!(shard.decoded(), 3, "open transactions are read later");
@@ -306,26 +339,38 @@ fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
     replica.commit(0..600);
     replica.promote();
     replica.clock.advance(8 * DAY_MS);
-    let (shard, now_ms) = (replica.shard().expect("a shard"), replica.clock.now_ms());
+    let shard = replica.shard().expect("a shard");
+    let now_ms = replica.clock.now_ms();
     let init = |number| {
         let (reply, answer) = PendingAnswer::new();
-        shard.init_producer_id(id(number).as_bytes(), &InitProducerIdRequest::new(60_000), now_ms, reply);
+        shard.init_producer_id(
+            id(number).as_bytes(),
+            &InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS),
+            now_ms,
+            reply,
+        );
         answer.answer()
     };
     let expire = || shard.remove_expired(now_ms).expect("tombstones");
+
     assert_eq!([expire(), expire()], [600, 0]);
     assert_eq!([3, 300].map(init), [Some(Err(CoordinatorError::ConcurrentTransactions)); 2]);
-    // This is inside the second batch of 256.
+
+    // This is inside the second batch of 256 tombstones, so only the first batch takes effect.
     assert_eq!(shard.truncate_to(Offset(900), now_ms).expect("a truncation"), Truncated::Goes);
     replica.coordinator.poll();
-    assert_eq!(replica.replayed().len(), 344);
+    assert_eq!(replica.replayed().len(), 600 - 256);
     replica.check([3, 4, 300, 301], &[]);
+
+    // These requests are accepted, and wait for their records. That keeps id 300 from expiring again.
     assert_eq!([3, 4, 300].map(init), [None; 3]);
-    assert_eq!(expire(), 343);
+    assert_eq!(expire(), 600 - 256 - 1);
     replica.coordinator.poll();
     replica.check(0..600, &[]);
+
     assert!(replica.coordinator.states().renew(0, now_ms).expect("a load"));
-    assert_eq!((shard.removed(), replica.replayed().len()), (0, 3));
+    assert_eq!(shard.removed(), 0);
+    assert_eq!(replica.replayed().len(), 3);
     replica.check(0..600, &[]);
 }
 
@@ -335,8 +380,10 @@ fn a_new_index_does_not_end_expiry_early() {
     (0..17).for_each(|part| replica.commit(1000 * part..1000 * (part + 1)));
     replica.commit([0]);
     replica.promote();
-    replica.compact(false);
-    let (shard, end) = (replica.shard().expect("a shard"), replica.log.log_end_offset());
+    replica.compact(Pass::ByKey);
+
+    let shard = replica.shard().expect("a shard");
+    let end = replica.log.log_end_offset();
     thread::scope(|scope| {
         let expiry = scope.spawn(|| shard.remove_expired(NOW + 8 * DAY_MS).expect("tombstones"));
         while !expiry.is_finished() {

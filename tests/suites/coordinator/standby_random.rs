@@ -15,17 +15,62 @@ use redrive::types::Offset;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::harness::replica::{Replica, eager, id};
-use crate::harness::{DAY_MS, NOW};
+use crate::harness::replica::{Pass, Replica, Shutdown, eager, id};
+use crate::harness::{DAY_MS, NOW, TRANSACTION_TIMEOUT_MS, pick_weighted};
 
 const IDS: u64 = 40;
 const STEPS: usize = 200;
+
+#[derive(Clone, Copy)]
+enum Action {
+    Write,
+    Replicate,
+    Roll,
+    Compact,
+    Truncate,
+    CatchUp,
+    Maintain,
+    Checkpoint,
+    Restart,
+    Resign,
+    Promote,
+    Expire,
+}
+
+/// Each action and its weight.
+const ACTIONS: [(Action, u64); 12] = [
+    (Action::Write, 7),
+    (Action::Replicate, 3),
+    (Action::Roll, 1),
+    (Action::Compact, 2),
+    (Action::Truncate, 1),
+    (Action::CatchUp, 2),
+    (Action::Maintain, 1),
+    (Action::Checkpoint, 1),
+    (Action::Restart, 1),
+    (Action::Resign, 2),
+    (Action::Promote, 2),
+    (Action::Expire, 1),
+];
+
+/// What happens to the checkpoint while the replica is down.
+#[derive(Clone, Copy)]
+enum Damage {
+    FlippedBit,
+    Truncated,
+    Outdated,
+    Nothing,
+}
+
+const DAMAGES: [(Damage, u64); 4] =
+    [(Damage::FlippedBit, 2), (Damage::Truncated, 1), (Damage::Outdated, 1), (Damage::Nothing, 3)];
 
 struct History<'a> {
     rng: Rng,
     /// `None` on real files, where checkpoints are trusted by inode.
     crashes: Option<CrashStorage>,
     old_checkpoints: Vec<Vec<u8>>,
+    /// How often each situation that the test must cover has occurred, over all seeds.
     seen: &'a mut BTreeMap<&'static str, usize>,
 }
 
@@ -39,20 +84,21 @@ impl History<'_> {
     }
 
     fn step(&mut self, mut replica: Replica) -> Replica {
-        match self.rng.below(24) {
-            0..=6 => self.write(&replica),
-            7..=9 => replica.replicate(),
-            10 => _ = replica.log.roll(replica.clock.now_ms()).expect("a roll"),
-            11 | 12 => self.compact(&replica),
-            13 => self.truncate(&mut replica),
-            14 | 15 => replica.coordinator.catch_up(),
-            16 => replica.coordinator.maintain_standby(),
-            17 => self.checkpoint(&replica),
-            18 => replica = self.restart(replica),
-            19 | 20 => replica.resign(),
-            21 | 22 => self.promote(&mut replica),
-            _ => self.expire(&replica),
+        match pick_weighted(&mut self.rng, &ACTIONS) {
+            Action::Write => self.write(&replica),
+            Action::Replicate => replica.replicate(),
+            Action::Roll => _ = replica.log.roll(replica.clock.now_ms()).expect("a roll"),
+            Action::Compact => self.compact(&replica),
+            Action::Truncate => self.truncate(&mut replica),
+            Action::CatchUp => replica.coordinator.catch_up(),
+            Action::Maintain => replica.coordinator.maintain_standby(),
+            Action::Checkpoint => self.checkpoint(&replica),
+            Action::Restart => replica = self.restart(replica),
+            Action::Resign => replica.resign(),
+            Action::Promote => self.promote(&mut replica),
+            Action::Expire => self.expire(&replica),
         }
+
         assert_eq!(replica.status().error, None);
         if replica.shard().is_some() {
             // A full listing flattens the index, so it must be rare.
@@ -62,14 +108,16 @@ impl History<'_> {
         replica
     }
 
+    /// A follower gets another leader's records, and a leader gets requests.
     fn write(&mut self, replica: &Replica) {
         let Some(shard) = replica.shard() else {
             let state = *self.rng.pick(&[Empty, Ongoing, PrepareCommit, CompleteCommit, CompleteAbort]);
             return replica.append(self.ids(), (!self.rng.once_in(4)).then_some(state));
         };
+
         replica.clock.advance(1);
         for number in self.ids() {
-            let request = InitProducerIdRequest::new(60_000);
+            let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
             shard.init_producer_id(id(number).as_bytes(), &request, replica.clock.now_ms(), Box::new(|_| {}));
         }
         replica.cluster.requests().into_iter().for_each(|request| request.written());
@@ -81,7 +129,7 @@ impl History<'_> {
         // The second pass deletes tombstones.
         for _ in 0..=self.rng.below(2) {
             replica.clock.advance(DAY_MS);
-            let report = replica.compact(!self.rng.once_in(3));
+            let report = replica.compact(*self.rng.pick(&[Pass::ByKey, Pass::Indexed, Pass::Indexed]));
             self.count("compaction", report.bytes_after < report.bytes_before);
         }
         assert_eq!(replica.replayed(), before);
@@ -90,6 +138,7 @@ impl History<'_> {
     fn truncate(&mut self, replica: &mut Replica) {
         replica.resign();
         let end = replica.log.log_end_offset().0;
+
         // Only an unclean election truncates below the high watermark.
         let lowest = if self.rng.once_in(2) { 0 } else { replica.log.high_watermark().0 };
         let offset = Offset(lowest.max(end - self.rng.below(30) as i64));
@@ -108,22 +157,25 @@ impl History<'_> {
     }
 
     fn restart(&mut self, replica: Replica) -> Replica {
-        let (storage, path) = (replica.log.storage(), replica.checkpoint_path());
-        let mut replica = replica.restart(self.rng.once_in(2), || {
+        let storage = replica.log.storage();
+        let path = replica.checkpoint_path();
+        let shutdown = *self.rng.pick(&[Shutdown::Clean, Shutdown::Unclean]);
+        let mut replica = replica.restart(shutdown, || {
             self.crashes.as_ref().inspect(|crashes| crashes.power_loss(self.rng.draw()));
             let Some(mut bytes) = read(&*storage, &path).filter(|bytes| !bytes.is_empty()) else { return };
             let at = self.rng.below(bytes.len() as u64) as usize;
-            match self.rng.below(7) {
-                0 | 1 => bytes[at] ^= 1 << self.rng.below(8),
-                2 => bytes.truncate(at),
-                3 if !self.old_checkpoints.is_empty() => {
+            match pick_weighted(&mut self.rng, &DAMAGES) {
+                Damage::FlippedBit => bytes[at] ^= 1 << self.rng.below(8),
+                Damage::Truncated => bytes.truncate(at),
+                Damage::Outdated if !self.old_checkpoints.is_empty() => {
                     bytes.clone_from(self.rng.pick(&self.old_checkpoints))
                 }
-                _ => return,
+                Damage::Outdated | Damage::Nothing => return,
             }
             self.count("bad checkpoint", true);
             replace_file(&*storage, &path, &bytes).expect("a replaced file");
         });
+
         if self.rng.once_in(2) {
             self.promote(&mut replica)
         } else {
@@ -140,10 +192,14 @@ impl History<'_> {
             "warm election",
             before.lag > 0 && replica.status().bytes_replayed == before.bytes_replayed,
         );
+
         if self.rng.once_in(3) {
             replica.replicate();
             let decided = replica.shard().expect("a shard").take_decided(usize::MAX);
-            let prepared = replica.replayed().into_iter().filter(|(_, entry)| matches!(entry.status, 2 | 3));
+            let prepared = replica
+                .replayed()
+                .into_iter()
+                .filter(|(_, entry)| matches!(entry.state, "PrepareCommit" | "PrepareAbort"));
             assert_eq!(
                 BTreeSet::from_iter(decided.iter().map(|one| one.transactional_id.to_vec())),
                 prepared.map(|(id, _)| id.into_bytes()).collect()
@@ -178,13 +234,15 @@ fn a_standby_always_equals_a_full_replay() {
             Some(crashes) => (Arc::new(crashes.clone()), Path::new("/")),
             None => (Arc::new(FileSystem), directory.path()),
         };
+
         let mut history =
             History { rng: Rng::new(seed), crashes, old_checkpoints: Vec::new(), seen: &mut seen };
-        let first = Replica::open(storage, root, &eager(), NOW, false);
+        let first = Replica::open(storage, root, &eager(), NOW, Shutdown::Unclean);
         let mut replica = (0..STEPS).fold(first, |replica, _| history.step(replica));
         replica.promote();
         replica.check(0..IDS, &[]);
     }
+
     println!("{seen:?}");
     assert!(seen.len() == 6 && seen.values().all(|count| *count >= 15), "{seen:?}");
 }

@@ -16,9 +16,13 @@ use redrive_tests::naive::read_value;
 use serde_json::{Value, json};
 
 use crate::harness::error_codes::append_failure;
+use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS};
 use crate::state_machine_cases::{encoded, load, record};
 
 const NOW: i64 = 1000;
+
+/// The tagged field of a value that holds the last producer epoch.
+const LAST_EPOCH_TAG: u8 = 4;
 
 /// The default producer of a `given` record.
 const PRODUCER: ProducerIdAndEpoch = ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 1 };
@@ -64,8 +68,11 @@ fn states_have_kafkas_codes_and_names_and_other_codes_are_rejected() {
     ];
     for (code, name) in (0..).zip(names) {
         let state = TransactionState::from_code(code).expect("a state");
-        assert_eq!((state.name(), name.parse(), state.code()), (name, Ok(state), code));
+        assert_eq!(state.name(), name);
+        assert_eq!(name.parse(), Ok(state));
+        assert_eq!(state.code(), code);
     }
+
     for code in [8, -1] {
         let value =
             TransactionValue { status: code, partitions: Some(Vec::new()), ..TransactionValue::default() };
@@ -103,9 +110,11 @@ fn a_pending_transition_blocks_another() {
     let mut transaction = loaded(json!({ "state": "PrepareCommit" }));
     let _completion = transaction.begin_completion(NOW).expect("nothing is pending");
     let before = transaction.clone();
-    let (pending, to) = (TransactionState::CompleteCommit, TransactionState::CompleteCommit);
+    let pending = TransactionState::CompleteCommit;
+    let to = TransactionState::CompleteCommit;
     assert_eq!(transaction.begin_completion(NOW).err(), Some(IllegalTransition::Pending { pending, to }));
     assert_eq!(transaction, before);
+
     // An idle id with a record in flight does not expire.
     let mut transaction = loaded(json!({ "state": "Empty" }));
     let _transit = adding(&mut transaction, 0);
@@ -120,8 +129,9 @@ fn a_transition_that_is_not_pending_cannot_complete() {
     let transit = adding(&mut loaded(given.clone()), 0);
     let error = IllegalTransition::NotPending { appended: TransactionState::Ongoing };
     assert_refused(&mut loaded(given.clone()), transit.clone(), error);
+
     let mut other = loaded(given);
-    let step = other.end(PRODUCER, false, TransactionVersion::V2, None, NOW);
+    let step = other.end(PRODUCER, ABORT, TransactionVersion::V2, None, NOW);
     assert!(matches!(step, Ok(Step::Append(_))));
     assert_refused(&mut other, transit, error);
 }
@@ -147,6 +157,7 @@ fn only_a_prepared_transaction_accepts_markers() {
         assert_eq!(transaction.begin_completion(NOW).err(), Some(error));
         assert_eq!(transaction, before);
     }
+
     let mut transaction = loaded(json!({ "state": "PrepareAbort", "partitions": { "t": [0, 1], "u": [0] } }));
     transaction.remove_partitions(&partition(0)).expect("a prepared transaction");
     assert_eq!(format!("{:?}", transaction.partitions()), r#"{"t-1", "u-0"}"#);
@@ -166,13 +177,14 @@ fn a_transition_that_would_drop_a_partition_cannot_complete() {
 fn a_transition_of_a_different_transaction_cannot_complete() {
     let end = |client| {
         move |transaction: &mut TransactionStateMachine| {
-            let step = transaction.end(transaction.producer(), true, client, Some(ProducerId(50)), NOW);
+            let step = transaction.end(transaction.producer(), COMMIT, client, Some(ProducerId(50)), NOW);
             let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
             transit
         }
     };
     let add = |transaction: &mut TransactionStateMachine| {
-        let (producer, client) = (transaction.producer(), TransactionVersion::V2);
+        let producer = transaction.producer();
+        let client = TransactionVersion::V2;
         let step = transaction.add_partitions(producer, &partition(2), client, NOW);
         let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
         transit
@@ -182,6 +194,8 @@ fn a_transition_of_a_different_transaction_cannot_complete() {
         transaction.remove_partitions(&transaction.partitions().clone()).expect("a prepared transaction");
         completion.transit(transaction).expect("no marker is missing")
     };
+
+    // Each case has a state, an epoch, an operation, and the fields in which a difference must be refused.
     type Operation<'a> = &'a dyn Fn(&mut TransactionStateMachine) -> TransitMetadata;
     let cases: [(&str, i16, Operation<'_>, &[&str]); 5] = [
         ("Ongoing", 1, &add, &["pid", "epoch", "timeout", "partitions"]),
@@ -191,6 +205,7 @@ fn a_transition_of_a_different_transaction_cannot_complete() {
         ("PrepareCommit", 32_767, &finish, &["pid", "timeout"]),
     ];
     for (number, (state, epoch, operation, refused)) in cases.into_iter().enumerate() {
+        // An exhausted epoch needs the next producer id.
         let given = json!({ "state": state, "epoch": epoch, "next": if epoch == 1 { -1 } else { 50 } });
         let transit = operation(&mut loaded(given.clone()));
         let others = [
@@ -201,6 +216,7 @@ fn a_transition_of_a_different_transaction_cannot_complete() {
             ("start", json!(7)),
             ("update", json!(7)),
         ];
+
         for (member, value) in others {
             let mut given = given.clone();
             given[member] = value;
@@ -214,6 +230,7 @@ fn a_transition_of_a_different_transaction_cannot_complete() {
             }
         }
     }
+
     // After a rotation, the last epoch identifies the transition.
     let given = json!({ "state": "Ongoing", "epoch": 32_766 });
     let mut transaction = loaded(given);
@@ -257,6 +274,7 @@ fn only_empty_has_a_null_partition_list() {
             .expect("a known version");
         assert_eq!(read.partitions.is_none(), read.state == "Empty");
     }
+
     let topic = TopicPartitions { topic: b"t".to_vec(), partition_ids: vec![0], tags: Vec::new() };
     // Partitions in an Empty record are ignored.
     let value = TransactionValue { partitions: Some(vec![topic]), ..TransactionValue::default() };
@@ -292,6 +310,7 @@ fn every_state_round_trips_except_for_the_last_epoch() {
             assert_eq!(transaction.partitions().topics().count(), count);
         }
     }
+
     // Names that Kafka forbids take the slow path; names too long for a record are rejected.
     for length in [249, 250, 32_767, 32_768] {
         let partitions: PartitionSet = [("t".repeat(length), 0)].into_iter().collect();
@@ -301,6 +320,8 @@ fn every_state_round_trips_except_for_the_last_epoch() {
         else {
             panic!("no record")
         };
+
+        // The buffer already has a byte, which a failure must leave as it is.
         let mut value = vec![7];
         let error = transit.target().encode(ValueVersion::V1, &mut value).err();
         assert_eq!(error, (length > 32_767).then_some(EncodeError::TopicTooLong(length)));
@@ -310,9 +331,11 @@ fn every_state_round_trips_except_for_the_last_epoch() {
             assert_eq!(value, [7]);
         }
     }
+
     // The last epoch is not stored.
     let mut transaction = loaded(json!({ "state": "Ongoing" }));
-    let Ok(Step::Append(transit)) = transaction.end(PRODUCER, true, TransactionVersion::V2, None, NOW) else {
+    let Ok(Step::Append(transit)) = transaction.end(PRODUCER, COMMIT, TransactionVersion::V2, None, NOW)
+    else {
         panic!("no record")
     };
     assert!(transaction.complete(transit, NOW).is_ok());
@@ -327,13 +350,18 @@ fn a_tombstone_for_another_epoch_does_not_remove_the_id() {
         let expiry = transaction.expire(&CoordinatorConfig::default(), i64::MAX).expect("an idle id");
         (transaction, expiry)
     };
-    let ((mut transaction, expiry), (_, other)) = (expiring(1), expiring(2));
-    assert!(!transaction.end_expiry(other, true));
-    assert_eq!(transaction.pending_state(), None);
-    // The expiry is no longer pending, so the matching one fails too.
-    assert!(!transaction.end_expiry(expiry, true));
+
     let (mut transaction, expiry) = expiring(1);
-    assert!(transaction.end_expiry(expiry, true));
+    let (_, other) = expiring(2);
+    let is_acknowledged = true;
+    assert!(!transaction.end_expiry(other, is_acknowledged));
+    assert_eq!(transaction.pending_state(), None);
+
+    // The expiry is no longer pending, so the matching one fails too.
+    assert!(!transaction.end_expiry(expiry, is_acknowledged));
+
+    let (mut transaction, expiry) = expiring(1);
+    assert!(transaction.end_expiry(expiry, is_acknowledged));
 }
 
 #[test]
@@ -351,15 +379,18 @@ fn partition_sets_behave_like_sets_of_pairs() {
             let count = rng.below(8);
             (0..count).map(|_| (topics[rng.below(6) as usize], rng.below(4) as i32 - 1)).collect()
         };
-        let (a, b) = (pairs(), pairs());
+        let a = pairs();
+        let b = pairs();
         let [own, other]: [PartitionSet; 2] = [&a, &b].map(|pairs| pairs.iter().copied().collect());
         let [a, b]: [BTreeSet<(&[u8], i32)>; 2] = [a, b].map(|pairs| pairs.into_iter().collect());
+
         let same = |set: &PartitionSet, pairs: BTreeSet<(&[u8], i32)>| {
             assert!(set.iter().eq(pairs.iter().copied()), "{set:?}, not {pairs:?}");
             // Equal sets have equal encodings.
             assert_eq!(*set, pairs.iter().copied().collect());
             assert_eq!(set.is_empty(), pairs.is_empty());
         };
+
         same(&own, a.clone());
         same(&own.with(&other), &a | &b);
         same(&own.without(&other), &a - &b);
@@ -376,14 +407,16 @@ fn partition_sets_behave_like_sets_of_pairs() {
 fn loaded_with_last_epoch(state: TransactionState, has_last_epoch: bool) -> TransactionStateMachine {
     let mut metadata = loaded(json!({ "state": state.name() })).to_metadata(ValueVersion::V1);
     metadata.start_timestamp_ms = NOW;
-    metadata.unknown_tagged_fields.extend(has_last_epoch.then(|| TaggedField { tag: 4, data: vec![0, 0] }));
+    metadata
+        .unknown_tagged_fields
+        .extend(has_last_epoch.then(|| TaggedField { tag: LAST_EPOCH_TAG.into(), data: vec![0, 0] }));
     TransactionStateMachine::from(&metadata)
 }
 
 #[test]
 fn a_retried_init_is_answered_after_a_load_only_if_the_record_had_the_last_epoch() {
     let producer = ProducerIdAndEpoch { producer_epoch: 0, ..PRODUCER };
-    let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(60_000) };
+    let request = InitProducerIdRequest { producer, ..InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS) };
     let request = InitProducerId::new(b"id", &request, &CoordinatorConfig::default()).expect("a request");
     let retry = |has_last_epoch| {
         let mut transaction = loaded_with_last_epoch(TransactionState::Empty, has_last_epoch);
@@ -401,7 +434,10 @@ fn the_next_record_of_an_id_has_the_last_epoch_only_if_the_loaded_one_had() {
         let transit = adding(&mut transaction, 0);
         let mut value = Vec::new();
         transit.target().encode(ValueVersion::V1, &mut value).expect("a value");
-        assert_eq!(value.ends_with(&[4, 2, 0, 0]), has_last_epoch);
+
+        // The field is its tag, its size of two bytes, and the epoch 0.
+        assert_eq!(value.ends_with(&[LAST_EPOCH_TAG, 2, 0, 0]), has_last_epoch);
+
         let mut by_metadata = Vec::new();
         let metadata = transit.target().to_metadata(ValueVersion::V1);
         metadata.encode(ValueVersion::V1, &mut by_metadata).expect("a value");

@@ -67,6 +67,8 @@ use crate::harness::error_codes::{NO_ERROR, append_failure, code_of};
 
 /// Partitions of the offsets topic.
 const OFFSETS_PARTITIONS: NonZero<u32> = NonZero::new(50).unwrap();
+/// The epoch that the cases expect in markers.
+const COORDINATOR_EPOCH: i32 = 7;
 
 /// A record that is being appended.
 enum InFlight {
@@ -98,9 +100,13 @@ fn flag(step: &Value, member: &str) -> bool {
     step.get(member).is_some_and(|value| value.as_bool().expect("a boolean"))
 }
 
-fn producer(step: &Value, default: (i64, i64)) -> ProducerIdAndEpoch {
-    let (producer_id, producer_epoch) =
-        (number_or(step, "pid", default.0), number_or(step, "epoch", default.1));
+/// The producer of a request that names none, except for InitProducerId.
+const DEFAULT_PRODUCER: ProducerIdAndEpoch =
+    ProducerIdAndEpoch { producer_id: ProducerId(10), producer_epoch: 1 };
+
+fn producer(step: &Value, default: ProducerIdAndEpoch) -> ProducerIdAndEpoch {
+    let producer_id = number_or(step, "pid", default.producer_id.0);
+    let producer_epoch = number_or(step, "epoch", default.producer_epoch.into());
     ProducerIdAndEpoch { producer_id: ProducerId(producer_id), producer_epoch: producer_epoch as i16 }
 }
 
@@ -151,12 +157,14 @@ pub(crate) fn record(given: &Value) -> Vec<u8> {
         partition_ids,
         tags: Vec::new(),
     });
+
     let pid = number_or(given, "pid", 10);
     let tags = [
         (0, number_or(given, "previous", pid).to_be_bytes().to_vec()),
         (1, number_or(given, "next", -1).to_be_bytes().to_vec()),
         (2, (number_or(given, "clientVersion", 2) as i16).to_be_bytes().to_vec()),
     ];
+
     let is_empty = state == TransactionState::Empty;
     TransactionValue {
         version: 1,
@@ -183,7 +191,8 @@ pub(crate) fn load(value: &[u8]) -> TransactionStateMachine {
 
 /// Encodes a transaction, and checks that the fast and slow paths agree.
 pub(crate) fn encoded(transaction: &TransactionStateMachine, version: ValueVersion) -> Vec<u8> {
-    let (mut value, mut slow_path) = (Vec::new(), Vec::new());
+    let mut value = Vec::new();
+    let mut slow_path = Vec::new();
     transaction.encode(version, &mut value).expect("a value");
     transaction.to_metadata(version).encode(version, &mut slow_path).expect("a value");
     assert_eq!(value, slow_path);
@@ -211,7 +220,8 @@ impl Machine {
     /// Reloads the state from the log, as after a failover.
     fn restart(&mut self) {
         self.transaction = self.value.as_deref().map(load);
-        (self.completion, self.in_flight) = (None, None);
+        self.completion = None;
+        self.in_flight = None;
         if let Some(transaction) = self.transaction.as_mut().filter(|t| t.state().is_pending_completion()) {
             self.completion =
                 Some(transaction.begin_completion(self.now_ms).expect("a prepared transaction"));
@@ -222,7 +232,8 @@ impl Machine {
         if self.allocator_fails {
             return Err(CoordinatorError::CoordinatorLoadInProgress);
         }
-        (self.next_producer_id, self.allocated) = (self.next_producer_id + 1, self.allocated + 1);
+        self.next_producer_id += 1;
+        self.allocated += 1;
         Ok(ProducerId(self.next_producer_id - 1))
     }
 
@@ -244,15 +255,18 @@ impl Machine {
         if step.get("id") == Some(&Value::Null) {
             return self.allocate().map(|id| Step::Answer(ProducerIdAndEpoch::first(id)));
         }
+
         let request = InitProducerIdRequest {
             transaction_timeout_ms: number_or(step, "timeout", 60_000) as i32,
-            producer: producer(step, (-1, -1)),
+            producer: producer(step, ProducerIdAndEpoch::NONE),
             enable_two_phase_commit: flag(step, "twoPhaseCommit"),
             keep_prepared_transaction: flag(step, "keepPrepared"),
         };
         let id = step.get("id").map_or("x", |id| id.as_str().expect("an id"));
         let request = InitProducerId::new(id.as_bytes(), &request, &self.config)?;
-        let (now_ms, feature_level) = (self.now_ms, self.feature_level);
+
+        let now_ms = self.now_ms;
+        let feature_level = self.feature_level;
         if self.transaction.is_none() {
             let fresh = self.allocate()?;
             self.transaction = Some(TransactionStateMachine::new(fresh, &request, now_ms));
@@ -261,7 +275,8 @@ impl Machine {
     }
 
     fn add(&mut self, step: &Value) -> Result<Step, CoordinatorError> {
-        let (mut added, mut client) = (partitions(step), TransactionVersion::V0);
+        let mut added = partitions(step);
+        let mut client = TransactionVersion::V0;
         match step.get("group") {
             Some(group) => {
                 let partition =
@@ -274,7 +289,7 @@ impl Machine {
         }
         let now_ms = self.now_ms;
         self.apply(|transaction, _| {
-            transaction.add_partitions(producer(step, (10, 1)), &added, client, now_ms)
+            transaction.add_partitions(producer(step, DEFAULT_PRODUCER), &added, client, now_ms)
         })
     }
 
@@ -282,7 +297,7 @@ impl Machine {
         let transaction = self.transaction.as_mut().expect("a transaction");
         let completion = self.completion.as_ref().expect("a completion that has begun");
         if let Some(expected) = step.get("marker") {
-            let marker = completion.marker(7);
+            let marker = completion.marker(COORDINATOR_EPOCH);
             let marker = json!({
                 "pid": marker.producer_id.0, "epoch": marker.producer_epoch, "commit": marker.end.committed,
                 "coordinatorEpoch": marker.end.coordinator_epoch,
@@ -291,6 +306,7 @@ impl Machine {
             });
             compare(&marker, expected, "the marker");
         }
+
         let done = step.get("partitions").map_or(transaction.partitions().clone(), |_| partitions(step));
         transaction.remove_partitions(&done).expect("a transaction that waits for markers");
         completion.transit(transaction).map_or(Step::Answer(ProducerIdAndEpoch::NONE), Step::Append)
@@ -298,7 +314,8 @@ impl Machine {
 
     /// Applies a request or an event.
     fn decide(&mut self, kind: &str, step: &Value) -> Result<Step, CoordinatorError> {
-        let (now_ms, feature_level) = (self.now_ms, self.feature_level);
+        let now_ms = self.now_ms;
+        let feature_level = self.feature_level;
         if matches!(kind, "add" | "verify" | "commit" | "abort") {
             let id = step.get("id").map_or(Some("x"), Value::as_str);
             transactional_id(id.map(str::as_bytes))?;
@@ -308,13 +325,14 @@ impl Machine {
             "add" => self.add(step),
             "verify" => {
                 let transaction = known(self.transaction.as_ref())?;
-                let missing = transaction.verify_partitions(producer(step, (10, 1)), &partitions(step))?;
+                let missing =
+                    transaction.verify_partitions(producer(step, DEFAULT_PRODUCER), &partitions(step))?;
                 assert_eq!(show(&missing), *step.get("missing").unwrap_or(&json!({})), "missing partitions");
                 Ok(Step::Answer(ProducerIdAndEpoch::NONE))
             }
             "commit" | "abort" => {
                 let client = TransactionVersion::of_end_txn(number_or(step, "version", 5) as i16);
-                let producer = producer(step, (10, 1));
+                let producer = producer(step, DEFAULT_PRODUCER);
                 self.apply(|transaction, fresh| {
                     transaction.end(producer, kind == "commit", client, fresh, now_ms)
                 })
@@ -336,7 +354,8 @@ impl Machine {
         match self.in_flight.take().expect("a record in flight") {
             InFlight::Tombstone(expiry) => {
                 if transaction.end_expiry(expiry, failure.is_none()) {
-                    (self.transaction, self.value) = (None, None);
+                    self.transaction = None;
+                    self.value = None;
                 }
                 Ok(ProducerIdAndEpoch::NONE)
             }
@@ -344,11 +363,13 @@ impl Machine {
                 if let Some(name) = failure {
                     let error =
                         transaction.fail(&transit, append_failure(name.as_str().expect("an error name")));
+
                     // Only a retriable error keeps the completion pending.
                     self.completion =
                         self.completion.take().filter(|_| transaction.pending_state().is_some());
                     return Err(error);
                 }
+
                 let version = self.feature_level.value_version();
                 let value = encoded(transit.target(), version);
                 self.value = Some(value);
@@ -397,6 +418,13 @@ impl Machine {
             self.value = (!given.is_null()).then(|| record(given));
             self.restart();
         }
+
+        let (appended, answer) = self.perform(step);
+        self.check(step, &appended, answer);
+    }
+
+    /// Runs a step's action. Returns the record that it appended, or null, and its response.
+    fn perform(&mut self, step: &Value) -> (Value, Answer) {
         let mut appended = Value::Null;
         let answer = match step.get("do").map(|kind| kind.as_str().expect("a step")) {
             None => Ok(ProducerIdAndEpoch::NONE),
@@ -427,19 +455,26 @@ impl Machine {
                 Err(error) => Err(error),
             },
         };
-        compare(&appended, step.get("record").unwrap_or(&Value::Null), "the record");
+        (appended, answer)
+    }
+
+    fn check(&self, step: &Value, appended: &Value, answer: Answer) {
+        compare(appended, step.get("record").unwrap_or(&Value::Null), "the record");
+
         let code = answer.as_ref().err().map_or(NO_ERROR, CoordinatorError::error_code);
         let expected = step.get("error").map_or("NO_ERROR", |name| name.as_str().expect("an error name"));
         assert_eq!(code, code_of(expected), "expected {expected}, got {answer:?}");
         let given = answer.unwrap_or(ProducerIdAndEpoch::NONE);
         let given = json!([given.producer_id.0, given.producer_epoch]);
         assert_eq!(given, *step.get("returns").unwrap_or(&json!([-1, -1])), "the producer in the answer");
+
         if let Some(allocated) = step.get("allocated") {
             assert_eq!(self.allocated, rows::number(allocated), "producer ids allocated");
         }
         if let Some(state) = step.get("state") {
             compare(&self.state(), state, "the state");
         }
+
         let pending = self.transaction.as_ref().and_then(TransactionStateMachine::pending_state);
         let is_in_flight = self.in_flight.is_some() || self.completion.is_some();
         assert!(pending.is_none() || is_in_flight, "{pending:?} is pending, but nothing is in flight");

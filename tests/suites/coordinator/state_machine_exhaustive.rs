@@ -18,6 +18,7 @@ use redrive_tests::scale::scaled;
 use serde_json::json;
 
 use crate::harness::error_codes::{MESSAGE_TOO_LARGE, NOT_ENOUGH_REPLICAS, REQUEST_TIMED_OUT};
+use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS};
 use crate::state_machine_cases::{load, record};
 
 const NOW: i64 = 1000;
@@ -90,12 +91,14 @@ struct State {
     next_producer_id: i64,
     /// The outcome of the last transaction as seen by clients and partitions: whether it committed.
     outcome: Option<bool>,
-    /// The newest producer that a client has, and whether that client was a new one.
-    newest: (ProducerIdAndEpoch, bool),
+    /// The newest producer that a client has.
+    newest: ProducerIdAndEpoch,
+    /// Whether that client got it as a new instance, which fences all older ones.
+    is_new_instance: bool,
 }
 
 /// Newer producers are larger: producer ids are allocated in order.
-fn age(producer: ProducerIdAndEpoch) -> (i64, i16) {
+fn recency(producer: ProducerIdAndEpoch) -> (i64, i16) {
     (producer.producer_id.0, producer.producer_epoch)
 }
 
@@ -111,8 +114,11 @@ enum Event {
     /// A request, the client's version, and the index of the partition to add.
     Request(Request, TransactionVersion, usize),
     Acknowledged,
-    /// The append fails with this error. The flag says whether the record reached the log.
-    Failed(i16, bool),
+    /// The append fails with this error code, although its record may have reached the log.
+    Failed {
+        code: i16,
+        is_in_log: bool,
+    },
     OneMarker,
     AllMarkers,
     /// The id expires.
@@ -130,7 +136,7 @@ struct Counts {
 impl Search {
     fn init(&self, expected: Option<ProducerIdAndEpoch>) -> InitProducerId {
         let request = InitProducerIdRequest {
-            transaction_timeout_ms: 60_000,
+            transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
             producer: expected.unwrap_or(ProducerIdAndEpoch::NONE),
             enable_two_phase_commit: false,
             keep_prepared_transaction: false,
@@ -164,6 +170,7 @@ impl Search {
             },
             (None, _) => return Ok(None),
         };
+
         let mut operation = |fresh| match request {
             Request::Init(expected) => {
                 transaction.init_producer_id(&self.init(expected), self.feature_level, fresh, NOW)
@@ -182,12 +189,14 @@ impl Search {
             let Some(fresh) = allocate() else { return Ok(None) };
             step = operation(Some(fresh));
         }
+
         match step {
             Ok(Step::Append(transit)) => {
                 let transaction = Some(transaction);
                 let state = State { transaction, next_producer_id: allocated, ..state.clone() };
                 self.send(state, transit, request).map(Some)
             }
+
             // Only a record may change the state.
             _ if state.transaction.as_ref() != Some(&transaction) => Err(Violation::Transition),
             Ok(Step::Answer(answer)) => {
@@ -202,6 +211,7 @@ impl Search {
         }
     }
 
+    /// Starts the append of a transition's record.
     fn send(&self, mut state: State, transit: TransitMetadata, request: Request) -> Result<State, Violation> {
         let target = transit.target();
         let from = state.transaction.as_ref().map(TransactionStateMachine::state);
@@ -224,7 +234,9 @@ impl Search {
                 if !transaction.end_expiry(expiry, true) {
                     return Err(Violation::Transition);
                 }
-                (state.transaction, state.log, state.outcome) = (None, vec![None], None);
+                state.transaction = None;
+                state.log = vec![None];
+                state.outcome = None;
             }
             InFlight::Transit(transit, request) => {
                 let record = self.logged(transit.target());
@@ -238,6 +250,7 @@ impl Search {
                 if self.bug == Some(Bug::StoredProducer) {
                     completed.answer = completed.answer.map(|_| transaction.producer());
                 }
+
                 if begun {
                     state.outcome = None;
                 }
@@ -246,6 +259,7 @@ impl Search {
                 if self.bug == Some(Bug::LostRecord) {
                     state.log = before.into_iter().collect();
                 }
+
                 state.completion = None;
                 if let Some(completion) = completed.completion {
                     state.send_markers(completion)?;
@@ -274,6 +288,7 @@ impl Search {
                 Some(self.logged(transit.target()))
             }
         };
+
         if transaction.pending_state().is_none() {
             state.completion = None;
         }
@@ -286,6 +301,8 @@ impl Search {
     /// Fails over, keeping `survivors` unacknowledged records.
     fn restart(&self, state: &State, survivors: usize) -> Result<State, Violation> {
         let mut state = state.clone();
+
+        // The outcome is forgotten if a surviving record starts another transaction or removes the id.
         for pair in state.log[..=survivors].windows(2) {
             let state_of = |record: &Option<TransactionStateMachine>| {
                 record.as_ref().map(TransactionStateMachine::state)
@@ -297,9 +314,11 @@ impl Search {
             }
             state.outcome = None;
         }
+
         state.transaction = state.log[survivors].clone();
         state.log = vec![state.transaction.clone()];
-        (state.completion, state.flight) = (None, None);
+        state.completion = None;
+        state.flight = None;
         state.complete_decided()?;
         Ok(state)
     }
@@ -317,8 +336,8 @@ impl Search {
         let mut events = vec![Event::Request(Request::Init(None), self.feature_level, 0)];
         for producer in state.producers() {
             for &client in self.clients() {
-                events.push(Event::Request(Request::End(producer, true), client, 0));
-                events.push(Event::Request(Request::End(producer, false), client, 0));
+                events.push(Event::Request(Request::End(producer, COMMIT), client, 0));
+                events.push(Event::Request(Request::End(producer, ABORT), client, 0));
                 events.extend(
                     [0, 1].map(|partition| Event::Request(Request::Add(producer), client, partition)),
                 );
@@ -328,12 +347,12 @@ impl Search {
         if state.transaction.as_ref().is_some_and(|transaction| transaction.is_timed_out(i64::MAX)) {
             events.push(Event::Request(Request::Timeout, self.feature_level, 0));
         }
+
         if state.flight.is_some() {
             events.push(Event::Acknowledged);
-            events.extend(
-                [(NOT_ENOUGH_REPLICAS, false), (REQUEST_TIMED_OUT, true), (MESSAGE_TOO_LARGE, false)]
-                    .map(|(code, logged)| Event::Failed(code, logged)),
-            );
+            events.push(Event::Failed { code: NOT_ENOUGH_REPLICAS, is_in_log: false });
+            events.push(Event::Failed { code: REQUEST_TIMED_OUT, is_in_log: true });
+            events.push(Event::Failed { code: MESSAGE_TOO_LARGE, is_in_log: false });
         } else if state.transaction.as_ref().is_some_and(|t| t.state().is_pending_completion()) {
             events.extend([Event::OneMarker, Event::AllMarkers]);
         } else {
@@ -350,7 +369,7 @@ impl Search {
                 return self.apply(state, request, client, partition);
             }
             Event::Acknowledged => self.acknowledge(state)?,
-            Event::Failed(code, is_in_log) => self.fail(state, code, is_in_log)?,
+            Event::Failed { code, is_in_log } => self.fail(state, code, is_in_log)?,
             Event::OneMarker => self.markers(state, Some(&self.partitions[0]))?,
             Event::AllMarkers => self.markers(state, None)?,
             Event::Restart(survivors) => self.restart(state, survivors)?,
@@ -374,13 +393,14 @@ impl Search {
         let done = done.unwrap_or(transaction.partitions()).clone();
         transaction.remove_partitions(&done).map_err(|_| Violation::Transition)?;
         match state.completion.as_ref().expect("a completion").transit(transaction) {
+            // No client waits for a completion record, as with a timeout.
             Some(transit) => self.send(state, transit, Request::Timeout),
             None => Ok(state),
         }
     }
 
-    /// Visits every reachable state, stopping at the first violation.
-    fn search(&self) -> Result<Counts, Violation> {
+    /// An unknown id, and one whose epoch is nearly exhausted.
+    fn initial_states() -> [State; 2] {
         let absent = State {
             transaction: None,
             completion: None,
@@ -388,21 +408,29 @@ impl Search {
             log: vec![None],
             next_producer_id: 10,
             outcome: None,
-            newest: (ProducerIdAndEpoch::NONE, true),
+            newest: ProducerIdAndEpoch::NONE,
+            is_new_instance: true,
         };
         let given = json!({ "state": "Empty", "pid": 10, "epoch": EPOCHS_HIGH_MIN, "update": NOW });
         let old = load(&record(&given));
-        let newest = (old.producer(), true);
+        let newest = old.producer();
         let log = vec![Some(old.clone())];
         let old = State { transaction: Some(old), log, next_producer_id: 11, newest, ..absent.clone() };
+        [absent, old]
+    }
 
+    /// Visits every reachable state, stopping at the first violation.
+    fn search(&self) -> Result<Counts, Violation> {
         // The search is breadth-first, so a short run covers the shortest histories.
         let states_max = if self.bug.is_some() { usize::MAX } else { scaled(QUICK_STATES, usize::MAX) };
         let mut counts = Counts::default();
         let mut seen: HashSet<Rc<State>> = HashSet::new();
-        // Each state has the event that produced it and the index of its predecessor.
-        let mut states = vec![(Rc::new(absent), None), (Rc::new(old), None)];
-        while let Some((state, _)) = states.get(counts.states).filter(|_| counts.states <= states_max) {
+        let mut states =
+            Vec::from(Self::initial_states().map(|state| Reached { state: Rc::new(state), origin: None }));
+
+        while let Some(Reached { state, .. }) =
+            states.get(counts.states).filter(|_| counts.states <= states_max)
+        {
             let state = Rc::clone(state);
             for event in self.events(&state) {
                 let next = self.next(&state, event).and_then(|next| match next {
@@ -411,22 +439,34 @@ impl Search {
                 });
                 let next = next.inspect_err(|violation| {
                     println!("{violation:?} by {event:?}, after, last first:");
-                    let mut at = Some(counts.states);
-                    while let Some((state, Some((event, before)))) = at.map(|at| &states[at]) {
-                        println!("  {event:?}: {:?}", state.transaction);
-                        at = Some(*before);
-                    }
+                    print_history(&states, counts.states);
                 })?;
+
                 counts.events += usize::from(next.is_some());
                 if let Some(next) = next.filter(State::is_small).map(Rc::new)
                     && seen.insert(Rc::clone(&next))
                 {
-                    states.push((next, Some((event, counts.states))));
+                    states.push(Reached { state: next, origin: Some((event, counts.states)) });
                 }
             }
             counts.states += 1;
         }
         Ok(counts)
+    }
+}
+
+/// A state in the queue of the search.
+struct Reached {
+    state: Rc<State>,
+    /// The event that produced the state, and the index of its predecessor.
+    origin: Option<(Event, usize)>,
+}
+
+/// Prints the events that led to the state at this index, last first.
+fn print_history(states: &[Reached], mut index: usize) {
+    while let Reached { state, origin: Some((event, predecessor)) } = &states[index] {
+        println!("  {event:?}: {:?}", state.transaction);
+        index = *predecessor;
     }
 }
 
@@ -439,7 +479,7 @@ fn begins(from: TransactionState, to: TransactionState) -> bool {
 impl State {
     /// Returns the producers that clients may send.
     fn producers(&self) -> HashSet<ProducerIdAndEpoch> {
-        let (newest, _) = self.newest;
+        let newest = self.newest;
         let stored = self.transaction.as_ref().map_or(newest, TransactionStateMachine::producer);
         let near = [newest, stored].into_iter().flat_map(|producer| {
             let epochs =
@@ -484,22 +524,26 @@ impl State {
         has_record: bool,
     ) -> Result<(), Violation> {
         let Ok(answer) = answer else { return Ok(()) };
-        let (newest, is_new) = self.newest;
+        let newest = self.newest;
         let is_repeated = !has_record;
         match request {
-            Request::Add(producer) if age(producer) < age(newest) => return Err(Violation::Fenced),
-            Request::End(producer, _) if !is_repeated && age(producer) < age(newest) => {
+            Request::Add(producer) if recency(producer) < recency(newest) => return Err(Violation::Fenced),
+            Request::End(producer, _) if !is_repeated && recency(producer) < recency(newest) => {
                 return Err(Violation::Fenced);
             }
+
             // A new instance owns the producer id, so older ones must be fenced.
             Request::Init(Some(expected))
-                if is_new && age(expected) < age(newest) && answer.producer_id == newest.producer_id =>
+                if self.is_new_instance
+                    && recency(expected) < recency(newest)
+                    && answer.producer_id == newest.producer_id =>
             {
                 return Err(Violation::Fenced);
             }
             Request::End(_, committed) => self.observe_outcome(committed)?,
             _ => {}
         }
+
         if answer == ProducerIdAndEpoch::NONE {
             return Ok(());
         }
@@ -507,11 +551,12 @@ impl State {
             return Err(Violation::LastEpoch);
         }
         let is_new = request == Request::Init(None);
-        if age(answer) < age(newest) || (is_new && age(answer) == age(newest)) {
+        if recency(answer) < recency(newest) || (is_new && recency(answer) == recency(newest)) {
             return Err(Violation::EpochWentBack);
         }
         if answer != newest {
-            self.newest = (answer, is_new);
+            self.newest = answer;
+            self.is_new_instance = is_new;
         }
         Ok(())
     }

@@ -9,20 +9,26 @@ use redrive::types::Offset;
 
 use crate::harness::broker::{Broker, serving};
 use crate::harness::topic::value;
-use crate::harness::{DAY_MS, NOW, V2};
+use crate::harness::{COMMIT, DAY_MS, NOW, TRANSACTION_TIMEOUT_MS, V2};
+
+const TIMEOUT_MS: i64 = TRANSACTION_TIMEOUT_MS as i64;
+const CHECK_INTERVAL_MS: i64 = 10_000;
 
 #[test]
 fn timeouts_are_checked_every_ten_seconds() {
     let broker = Broker::new(1);
     let id = broker.id(0);
     broker.begin(&id, &[1], TransactionVersion::V2);
+
     // At the first check, the transaction is exactly at its timeout.
-    broker.clock.advance(60_000);
+    broker.clock.advance(TIMEOUT_MS);
     broker.coordinator.run_maintenance();
     assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
-    broker.clock.advance(9_999);
+
+    broker.clock.advance(CHECK_INTERVAL_MS - 1);
     broker.coordinator.run_maintenance();
     assert_eq!(broker.transaction(&id).expect("a known id").pending_state(), None);
+
     broker.clock.advance(1);
     broker.coordinator.run_maintenance();
     assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
@@ -35,9 +41,10 @@ fn a_clock_set_back_does_not_delay_the_timeout_check() {
     broker.clock.advance(DAY_MS);
     broker.coordinator.run_maintenance();
     broker.clock.advance(-DAY_MS);
+
     broker.begin(&id, &[1], TransactionVersion::V2);
     broker.coordinator.run_maintenance();
-    broker.clock.advance(70_000);
+    broker.clock.advance(TIMEOUT_MS + CHECK_INTERVAL_MS);
     broker.coordinator.run_maintenance();
     assert!(broker.transaction(&id).expect("a known id").pending_state().is_some());
     assert!(broker.logs[0].high_watermark() > Offset(0));
@@ -64,7 +71,8 @@ fn a_clock_set_back_affects_neither_loading_nor_updates_nor_timeouts() {
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
     assert_eq!(broker.transaction("b").expect("a known id").last_update_timestamp_ms(), NOW - 1000);
-    broker.clock.advance(1000 + 60_001);
+
+    broker.clock.advance(1000 + TIMEOUT_MS + 1);
     broker.coordinator.run_maintenance();
     broker.poll();
     assert_eq!(broker.state("b"), Some(PrepareAbort));
@@ -76,13 +84,15 @@ fn commits_racing_the_timeout_check_each_get_exactly_one_outcome() {
     let broker = Broker::new(1);
     let ids: Vec<_> = broker.ids(0).take(IDS).collect();
     let producers: Vec<_> = ids.iter().map(|id| broker.begin(id, &[1], V2)).collect();
-    broker.clock.advance(60_001);
-    let (shard, now_ms) = (broker.shard(&ids[0]), broker.clock.now_ms());
+    broker.clock.advance(TIMEOUT_MS + 1);
+
+    let shard = broker.shard(&ids[0]);
+    let now_ms = broker.clock.now_ms();
     let aborted = thread::scope(|scope| {
         let sweep = scope.spawn(|| shard.abort_timed_out(now_ms));
         // Reverse order, so that the two threads cross.
         let ends = ids.iter().zip(&producers).rev();
-        let answers: Vec<_> = ends.map(|(id, producer)| broker.end(id, *producer, true, V2)).collect();
+        let answers: Vec<_> = ends.map(|(id, producer)| broker.end(id, *producer, COMMIT, V2)).collect();
         let aborted = sweep.join().expect("no panic");
         broker.poll();
         let answers = answers.into_iter().map(|answer| answer.recv().expect("an answer"));
@@ -90,6 +100,7 @@ fn commits_racing_the_timeout_check_each_get_exactly_one_outcome() {
         assert_eq!(committed + aborted, IDS);
         aborted
     });
+
     let decided = |id: &String| {
         let records = broker.records(id).into_iter().filter_map(|(_, state)| state);
         records.filter(|state| state.is_pending_completion()).collect::<Vec<_>>()

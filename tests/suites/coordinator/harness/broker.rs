@@ -21,7 +21,7 @@ use redrive_tests::models::compaction::{ParsedBatch, ParsedRecord, parse};
 
 use crate::harness::error_codes::NO_ERROR;
 use crate::harness::topic::{Counter, Topic};
-use crate::harness::{Answer, NOW};
+use crate::harness::{Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS};
 
 /// A WriteTxnMarkers request awaiting its response. Dropping it simulates an unreachable broker.
 #[derive(Debug)]
@@ -44,6 +44,7 @@ impl Request {
         self.response.answer(codes.collect());
     }
 
+    /// Responds that every marker was written.
     pub(crate) fn written(self) {
         self.answer(|_| NO_ERROR);
     }
@@ -58,6 +59,7 @@ pub(crate) struct Cluster {
     requests: Mutex<Vec<Request>>,
     /// Whether marker requests succeed at once instead of being queued.
     pub(crate) writes_markers_at_once: AtomicBool,
+    /// Whether sending a marker request panics.
     pub(crate) panics: AtomicBool,
     /// Whether replication is stalled, so that the high watermark does not advance.
     pub(crate) followers_lag: AtomicBool,
@@ -66,6 +68,15 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// Holds the high watermark, so that no new record is acknowledged.
+    pub(crate) fn stall_replication(&self) {
+        self.followers_lag.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn resume_replication(&self) {
+        self.followers_lag.store(false, Ordering::Relaxed);
+    }
+
     /// Sets the leader of this partition number in every topic.
     pub(crate) fn lead(&self, partition: i32, leader: PartitionLeader) {
         self.leaders.lock().expect("no panic").insert(partition, leader);
@@ -158,7 +169,8 @@ impl Broker {
     /// Creates a broker that leads no partition yet.
     pub(crate) fn idle(partition_count: u32, change: impl FnOnce(Services) -> Services) -> Self {
         let topic = Topic::new(partition_count);
-        let (clock, cluster) = (Arc::new(ManualClock::new(NOW)), Arc::<Cluster>::default());
+        let clock = Arc::new(ManualClock::new(NOW));
+        let cluster = Arc::<Cluster>::default();
         let services = Services {
             replication: Arc::clone(&cluster) as _,
             clock: Arc::clone(&clock) as _,
@@ -205,13 +217,15 @@ impl Broker {
 
     // ---- client requests ----
 
+    /// Sends the InitProducerId of a new producer instance. A request that needs a record is answered in a later poll.
     pub(crate) fn init(&self, id: &str) -> Receiver<Answer> {
         self.init_again(id, ProducerIdAndEpoch::NONE)
     }
 
+    /// Sends the InitProducerId of an instance that already has this producer.
     pub(crate) fn init_again(&self, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
         let request = InitProducerIdRequest {
-            transaction_timeout_ms: 60_000,
+            transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
             producer,
             enable_two_phase_commit: false,
             keep_prepared_transaction: false,
@@ -221,6 +235,7 @@ impl Broker {
         answer
     }
 
+    /// Sends AddPartitionsToTxn for these partitions of `orders`.
     pub(crate) fn add(
         &self,
         id: &str,
@@ -235,6 +250,7 @@ impl Broker {
         answer
     }
 
+    /// Sends EndTxn.
     pub(crate) fn end(
         &self,
         id: &str,
@@ -258,6 +274,7 @@ impl Broker {
         let answer = self.init(id);
         self.poll();
         let producer = answer.try_recv().expect("an answer").expect("a producer");
+
         let answer = self.add(id, producer, partitions, client);
         self.poll();
         answer.try_recv().expect("an answer").expect("a transaction");
@@ -267,7 +284,7 @@ impl Broker {
     /// Opens a transaction and requests its commit, which the next poll appends.
     pub(crate) fn decide(&self, id: &str, partitions: &[i32]) -> Receiver<Answer> {
         let producer = self.begin(id, partitions, TransactionVersion::V2);
-        self.end(id, producer, true, TransactionVersion::V2)
+        self.end(id, producer, COMMIT, TransactionVersion::V2)
     }
 
     // ---- inspection ----
@@ -283,6 +300,8 @@ impl Broker {
     /// Returns the leader epoch and state of each record of an id, in log order. A tombstone has no state.
     pub(crate) fn records(&self, id: &str) -> Vec<(i32, Option<TransactionState>)> {
         let partition = partition_for(id.as_bytes(), self.partition_count());
+
+        // In a key, the id follows two bytes of version and two of length.
         let is_of = |record: &ParsedRecord| record.key.as_ref().is_some_and(|key| key[4..] == *id.as_bytes());
         let state = |record: ParsedRecord| match Value::parse(&record.value?).expect("a value") {
             Value::Known(fields) => fields.state(),
@@ -337,7 +356,7 @@ pub(crate) fn init_and_poll(broker: &Broker, id: &str) -> Answer {
     answer.try_recv().expect("an answer")
 }
 
-/// Sets `max.message.bytes`. No record fits in 16 bytes.
+/// Sets `max.message.bytes`.
 pub(crate) fn set_max_message_bytes(broker: &Broker, partition: usize, max_message_bytes: u32) {
     let log = &broker.logs[partition];
     log.set_config(LogConfig { max_message_bytes, ..log.config() }).expect("a valid setting");
@@ -373,7 +392,8 @@ impl CoordinatorObserver for BlockingObserver {
 
 /// Returns an idle broker, its observer's events, and the sender that releases the observer.
 pub(crate) fn with_blocking_observer(partition_count: u32) -> (Broker, Receiver<String>, Sender<()>) {
-    let ((notify, events), (release, resume)) = (mpsc::channel(), mpsc::channel());
+    let (notify, events) = mpsc::channel();
+    let (release, resume) = mpsc::channel();
     let observer = Arc::new(BlockingObserver { events: Mutex::new(notify), resume: Mutex::new(resume) });
     (Broker::idle(partition_count, |services| Services { observer, ..services }), events, release)
 }

@@ -1,4 +1,13 @@
 //! Brokers, topics and constants shared by the coordinator's tests.
+//!
+//! | fixture | runs |
+//! |---|---|
+//! | [`topic::ManagerFixture`] | elections and loads, each of which the test starts and finishes itself |
+//! | [`broker::Broker`] | a whole coordinator, which appends, answers and sends markers when the test polls it |
+//! | [`replica::Replica`] | a coordinator that follows its log as a standby until it is promoted |
+//!
+//! Calls such as `elect(0, 1)` and `load(0, 1)` take a partition of `__transaction_state`, then a leader epoch. A list such
+//! as `&[1, 2]` names the partitions of the topic `orders` that are in a transaction.
 
 pub(crate) mod broker;
 pub(crate) mod error_codes;
@@ -6,9 +15,14 @@ pub(crate) mod replica;
 pub(crate) mod topic;
 
 use redrive::coordinator::{CoordinatorError, IdleValues, ProducerIdAndEpoch, TransactionVersion};
+use redrive_tests::logs::Rng;
 
 pub(crate) const NOW: i64 = 1_700_000_000_000;
 pub(crate) const DAY_MS: i64 = 86_400_000;
+/// `transactional.id.expiration.ms`
+pub(crate) const EXPIRATION_MS: i64 = 7 * DAY_MS;
+/// The timeout that the tests' producers request.
+pub(crate) const TRANSACTION_TIMEOUT_MS: i32 = 60_000;
 /// The longest delay before a marker is retried.
 pub(crate) const MAX_BACKOFF_MS: i64 = 5_000;
 /// At least as long as the delay before any retry, of markers or of a load.
@@ -19,6 +33,29 @@ pub(crate) const IDLE_VALUES: [IdleValues; 2] = [IdleValues::InLog, IdleValues::
 /// The first segment of partition 0.
 pub(crate) const SEGMENT: &str = "/logs/__transaction_state-0/00000000000000000000.log";
 
+/// The producer id in the records of [`topic::value`].
+pub(crate) const LOADED_ID: i64 = 4;
+
+// The outcomes of EndTxn.
+pub(crate) const COMMIT: bool = true;
+pub(crate) const ABORT: bool = false;
+
+// Values of `max.message.bytes`, with which tests make appends fail and succeed.
+pub(crate) const NO_RECORD_FITS: u32 = 16;
+pub(crate) const ANY_RECORD_FITS: u32 = 1 << 20;
+
 /// The response to a client's request.
 pub(crate) type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
 pub(crate) const CONCURRENT: Answer = Err(CoordinatorError::ConcurrentTransactions);
+
+/// Picks one of the choices, each with a chance in proportion to its weight.
+pub(crate) fn pick_weighted<T: Copy>(rng: &mut Rng, choices: &[(T, u64)]) -> T {
+    let mut rest = rng.below(choices.iter().map(|(_, weight)| weight).sum());
+    for &(choice, weight) in choices {
+        if rest < weight {
+            return choice;
+        }
+        rest -= weight;
+    }
+    unreachable!("the number is below the sum of the weights")
+}

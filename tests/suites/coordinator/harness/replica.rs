@@ -24,6 +24,19 @@ use crate::harness::NOW;
 use crate::harness::broker::Cluster;
 use crate::harness::topic::{Counter, value};
 
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Shutdown {
+    Clean,
+    Unclean,
+}
+
+/// How a compaction pass finds the newest record of each id.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Pass {
+    Indexed,
+    ByKey,
+}
+
 pub(crate) struct Replica {
     pub(crate) log: Arc<Log>,
     pub(crate) coordinator: TransactionCoordinator,
@@ -35,7 +48,8 @@ pub(crate) struct Replica {
 /// Checkpoints even small logs, at full speed.
 pub(crate) fn eager() -> StandbyConfig {
     let mut config = StandbyConfig::default();
-    (config.checkpoint_bytes_min, config.io_max_bytes_per_second) = (1, f64::INFINITY);
+    config.checkpoint_bytes_min = 1;
+    config.io_max_bytes_per_second = f64::INFINITY;
     config
 }
 
@@ -47,7 +61,7 @@ impl Replica {
     pub(crate) fn in_memory(config: &StandbyConfig) -> Self {
         let memory = MemoryStorage::new();
         memory.create_directory("/logs");
-        Self::open(Arc::new(memory), Path::new("/logs"), config, NOW, false)
+        Self::open(Arc::new(memory), Path::new("/logs"), config, NOW, Shutdown::Unclean)
     }
 
     pub(crate) fn open(
@@ -55,7 +69,7 @@ impl Replica {
         root: &Path,
         config: &StandbyConfig,
         now_ms: i64,
-        clean_shutdown: bool,
+        last_shutdown: Shutdown,
     ) -> Self {
         let partition = TopicPartition::new("__transaction_state", 0);
         let directory = root.join(partition.to_string());
@@ -64,9 +78,12 @@ impl Replica {
             segment_index_bytes: 4096,
             ..LogConfig::default()
         };
+        let clean_shutdown = last_shutdown == Shutdown::Clean;
         let state = LogState { now_ms, clean_shutdown, ..LogState::default() };
         let log = Arc::new(Log::open(storage, &directory, partition, settings, &state).expect("a log").0);
-        let (cluster, clock) = (Arc::<Cluster>::default(), Arc::new(ManualClock::new(now_ms)));
+
+        let cluster = Arc::<Cluster>::default();
+        let clock = Arc::new(ManualClock::new(now_ms));
         let services = Services {
             clock: Arc::clone(&clock) as _,
             observer: Arc::clone(&cluster) as _,
@@ -80,16 +97,19 @@ impl Replica {
     }
 
     /// Stops, cleanly or not, and runs `while_down` before it starts again as a follower.
-    pub(crate) fn restart(self, is_clean: bool, while_down: impl FnOnce()) -> Self {
-        let (storage, directory, now_ms) = (self.log.storage(), self.log.directory(), self.clock.now_ms());
+    pub(crate) fn restart(self, shutdown: Shutdown, while_down: impl FnOnce()) -> Self {
+        let storage = self.log.storage();
+        let directory = self.log.directory();
+        let now_ms = self.clock.now_ms();
         self.coordinator.shut_down();
-        if is_clean {
+        if shutdown == Shutdown::Clean {
             self.coordinator.write_checkpoints().expect("checkpoints");
             self.log.close().expect("a closed log");
         }
         drop(self);
+
         while_down();
-        Self::open(storage, directory.parent().expect("a log directory"), &eager(), now_ms, is_clean)
+        Self::open(storage, directory.parent().expect("a log directory"), &eager(), now_ms, shutdown)
     }
 
     pub(crate) fn status(&self) -> StandbyStatus {
@@ -105,7 +125,8 @@ impl Replica {
         self.clock.advance(1);
         let timestamp_ms = self.clock.now_ms();
         let bytes = state.map(|state| {
-            let (mut bytes, producer_id) = (Vec::new(), ProducerId(timestamp_ms));
+            let mut bytes = Vec::new();
+            let producer_id = ProducerId(timestamp_ms);
             let value = TransactionMetadata {
                 producer_id,
                 last_update_timestamp_ms: timestamp_ms,
@@ -114,6 +135,7 @@ impl Replica {
             value.encode(ValueVersion::V1, &mut bytes).expect("a value");
             bytes
         });
+
         let keys = Vec::from_iter(ids.into_iter().map(|number| {
             let mut key = Vec::new();
             encode_key(id(number).as_bytes(), &mut key).expect("a key");
@@ -134,12 +156,13 @@ impl Replica {
     }
 
     /// Rolls the log and compacts it up to the high watermark.
-    pub(crate) fn compact(&self, is_indexed: bool) -> CleaningReport {
-        let (log, now_ms) = (&*self.log, self.clock.now_ms());
+    pub(crate) fn compact(&self, pass: Pass) -> CleaningReport {
+        let log = &*self.log;
+        let now_ms = self.clock.now_ms();
         log.roll(now_ms).expect("a roll");
         let range = LogToClean::new(&log.view(), &log.config(), None, now_ms).expect("a range").range;
         let mut cleaner = Cleaner::new(&CleanerConfig::default()).expect("a cleaner");
-        let clean = if is_indexed { Cleaner::clean_indexed } else { Cleaner::clean };
+        let clean = if pass == Pass::Indexed { Cleaner::clean_indexed } else { Cleaner::clean };
         clean(&mut cleaner, log, range, now_ms, &|_| ControlFlow::Continue(())).expect("a compaction pass")
     }
 
@@ -183,6 +206,7 @@ impl Replica {
         let expected = self.replayed();
         let shard =
             self.shard().unwrap_or_else(|| panic!("refused: {:?}", self.coordinator.states().refused()));
+
         for id in ids.into_iter().map(id) {
             let found = shard.describe(id.as_bytes()).expect("the leader");
             let found = found.map(|found| {
@@ -194,6 +218,7 @@ impl Replica {
                 "{id}"
             );
         }
+
         let filter = TransactionFilter {
             states: states.iter().map(ToString::to_string).collect(),
             ..Default::default()

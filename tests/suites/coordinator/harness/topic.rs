@@ -22,7 +22,7 @@ use redrive::transaction_log::{
 };
 use redrive::types::{ProducerId, TopicPartition};
 
-use crate::harness::{Answer, NOW};
+use crate::harness::{Answer, LOADED_ID, NOW, TRANSACTION_TIMEOUT_MS};
 
 /// Allocates producer ids from 10 upwards.
 pub(crate) struct Counter(AtomicI64);
@@ -109,7 +109,8 @@ impl Topic {
         value: &TransactionMetadata,
         leader_epoch: i32,
     ) {
-        let (mut key, mut bytes) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut bytes = Vec::new();
         encode_key(id.as_bytes(), &mut key).expect("a key");
         value.encode(ValueVersion::V1, &mut bytes).expect("a value");
         let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: Some(&bytes) };
@@ -175,6 +176,7 @@ impl ManagerFixture {
         self.start_load(partition, epoch).run().expect("a load").expect("a served partition")
     }
 
+    /// Returns the error that a request for this partition gets, or `None` if the partition is served.
     pub(crate) fn error(&self, partition: i32) -> Option<CoordinatorError> {
         self.manager.shard(Some(self.id(partition).as_bytes())).err()
     }
@@ -190,7 +192,7 @@ impl ManagerFixture {
 pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Receiver<Answer> {
     let (sender, receiver) = mpsc::channel();
     let request = InitProducerIdRequest {
-        transaction_timeout_ms: 60_000,
+        transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
         producer,
         enable_two_phase_commit: false,
         keep_prepared_transaction: false,
@@ -204,7 +206,7 @@ pub(crate) fn init(shard: &Shard, id: &str, producer: ProducerIdAndEpoch) -> Rec
     receiver
 }
 
-/// Returns a record value with these partitions of `orders`.
+/// Returns a record value of the producer [`LOADED_ID`] in epoch 1, with these partitions of `orders`.
 pub(crate) fn value(state: TransactionState, partitions: &[i32]) -> TransactionMetadata {
     let topics = TopicPartitions {
         topic: b"orders".to_vec(),
@@ -213,9 +215,9 @@ pub(crate) fn value(state: TransactionState, partitions: &[i32]) -> TransactionM
     };
     let topics = if partitions.is_empty() { Vec::new() } else { vec![topics] };
     TransactionMetadata {
-        producer_id: ProducerId(4),
+        producer_id: ProducerId(LOADED_ID),
         producer_epoch: 1,
-        transaction_timeout_ms: 60_000,
+        transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
         state,
         partitions: (state != TransactionState::Empty).then_some(topics),
         last_update_timestamp_ms: NOW,
