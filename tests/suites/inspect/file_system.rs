@@ -32,6 +32,7 @@ fn batch(offset: i64, id: &str) -> Vec<u8> {
     BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value.encode())).encode()
 }
 
+/// One segment with a record for each id.
 fn log(ids: &[&str]) -> [SegmentFile; 1] {
     let batches = ids.iter().enumerate().map(|(offset, id)| batch(offset as i64, id));
     [SegmentFile { base_offset: 0, bytes: batches.flatten().collect() }]
@@ -51,6 +52,7 @@ fn ids(loaded: &Loaded) -> Vec<String> {
     ids
 }
 
+/// A request to lock a whole file.
 fn lock(kind: i32) -> libc::flock {
     libc::flock {
         l_type: kind as libc::c_short,
@@ -79,6 +81,7 @@ impl Holder {
             .spawn()
             .expect("a child process");
         drop(fork);
+
         let mut output = BufReader::new(child.stdout.take().expect("its output"));
         let held = output.by_ref().lines().map_while(Result::ok).any(|line| line.ends_with("held"));
         assert!(held, "the child process took no lock");
@@ -111,15 +114,19 @@ fn a_lock_of_another_open_file_is_seen() {
         io::stdin().read_to_end(&mut Vec::new()).expect("the end of the input");
         return;
     }
+
     let _fork = FORK.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(".lock");
     assert!(!FileSystem.is_locked(&path).expect("no file is no lock"));
+
     let file = File::create(&path).expect("created");
     assert!(!FileSystem.is_locked(&path).expect("not locked"));
+
     fcntl(&file, FcntlArg::F_OFD_SETLK(&lock(libc::F_WRLCK))).expect("locked");
     assert!(FileSystem.is_locked(&path).expect("locked"));
     assert!(FileSystem.is_locked(&path).expect("a check changes nothing"));
+
     drop(file);
     assert!(!FileSystem.is_locked(&path).expect("free again"));
 }
@@ -130,22 +137,31 @@ fn a_locked_directory_is_not_mapped_and_is_reported_as_moving() {
     Root::of(&log(&["a", "b"])).file(".lock", &b""[..]).on_disk(dir.path());
     let lock = dir.path().join(".lock");
     let holder = Holder::of(&lock);
+
     for (io, used) in [(IoChoice::Auto, IoUsed::Pread), (IoChoice::Pread, IoUsed::Pread)] {
         let loaded = replay(&[dir.path()]).io(io).run().expect("a load");
-        assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (used, true, 2));
+        assert_eq!(loaded.io, used);
+        assert!(loaded.is_moving);
+        assert_eq!(ids(&loaded).len(), 2);
     }
+
     // The lock also covers a partition that is given alone.
     let loaded = replay(&[&dir.path().join(PARTITION)]).run().expect("a load");
-    assert_eq!((loaded.io, loaded.is_moving), (IoUsed::Pread, true));
+    assert_eq!(loaded.io, IoUsed::Pread);
+    assert!(loaded.is_moving);
+
     match replay(&[dir.path()]).io(IoChoice::Mmap).run() {
         Err(Error::HeldByBroker { path }) => assert_eq!(path, dir.path().canonicalize().expect("a path")),
         other => panic!("{other:?}"),
     }
+
     // One locked directory of several is enough.
     let other = tempfile::tempdir().unwrap();
     Root::default().partition("__transaction_state-1", &log(&["c"])).on_disk(other.path());
     let loaded = replay(&[other.path(), dir.path()]).run().expect("a load");
-    assert_eq!((loaded.io, loaded.is_moving, ids(&loaded).len()), (IoUsed::Pread, true, 3));
+    assert_eq!(loaded.io, IoUsed::Pread);
+    assert!(loaded.is_moving);
+    assert_eq!(ids(&loaded).len(), 3);
     assert!(FileSystem.is_locked(&lock).unwrap(), "the checks must not release the lock");
 
     holder.end();
@@ -165,7 +181,8 @@ fn io_uring_reads_a_locked_directory_and_follows_a_link_inside_it() {
 
     let holder = Holder::of(&root.join(".lock"));
     let loaded = replay(&[root]).io(IoChoice::Uring).run().expect("a load");
-    assert_eq!((loaded.io, loaded.is_moving), (IoUsed::Uring, true));
+    assert_eq!(loaded.io, IoUsed::Uring);
+    assert!(loaded.is_moving);
     assert_eq!(ids(&loaded), ["a", "inside"]);
     holder.end();
 }
@@ -183,7 +200,8 @@ fn an_flock_lock_is_ignored() {
 
 #[test]
 fn several_directories_load_together_unless_they_share_a_partition() {
-    let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let first = tempfile::tempdir().unwrap();
+    let second = tempfile::tempdir().unwrap();
     Root::of(&log(&["a"])).partition("__transaction_state-2", &log(&["c"])).on_disk(first.path());
     Root::default().partition("__transaction_state-1", &log(&["b"])).clean().on_disk(second.path());
     let loaded = replay(&[first.path(), second.path()]).run().expect("a load");
@@ -204,7 +222,8 @@ fn several_directories_load_together_unless_they_share_a_partition() {
     match loaded.partitions[2].error() {
         Some(Error::DuplicatePartition { partition, first: one, second: other }) => {
             assert_eq!(partition.to_string(), "__transaction_state-2");
-            assert!(one.starts_with(first.path()) && other.starts_with(second.path()));
+            assert!(one.starts_with(first.path()));
+            assert!(other.starts_with(second.path()));
         }
         other => panic!("{other:?}"),
     }
@@ -216,15 +235,18 @@ fn a_path_that_is_not_a_log_directory_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let open = |path: &Path| Replay::open(Arc::new(FileSystem), [path]).expect_err("no log directory");
     assert!(matches!(open(&dir.path().join("missing")), Error::Io { .. }));
+
     let file = dir.path().join("file");
     fs::write(&file, b"x").expect("written");
     assert!(matches!(open(&file), Error::Io { .. }));
     fs::remove_file(&file).expect("removed");
+
     assert!(matches!(open(dir.path()), Error::NotALogDirectory { .. }));
     fs::create_dir(dir.path().join("sub")).expect("created");
     let error = open(dir.path());
     assert!(matches!(error, Error::NotALogDirectory { .. }), "{error}");
     assert!(error.to_string().contains(&dir.path().display().to_string()));
+
     // A single partition is accepted.
     Root::of(&log(&["a"])).on_disk(dir.path());
     assert_eq!(ids(&replay(&[&dir.path().join(PARTITION)]).run().expect("a load")), ["a"]);
@@ -233,19 +255,24 @@ fn a_path_that_is_not_a_log_directory_is_refused() {
 /// The log would be incomplete without such a segment. No pipe may block the load.
 #[test]
 fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
-    let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     let name = |base: i64| format!("{base:020}.log");
     let mode = nix::sys::stat::Mode::S_IRWXU;
+
+    // A link to a file inside the log directory is followed.
     let root = dir.path();
     Root::of(&log(&["a"])).partition("__transaction_state-1", &log(&["b"])).on_disk(root);
     let partition = root.join(PARTITION);
     fs::write(root.join("elsewhere"), batch(1, "inside")).expect("written");
     symlink(root.join("elsewhere"), partition.join(name(1))).expect("a link");
+
     // Files that hold no records are reported and skipped.
     symlink(outside.path(), partition.join("00000000000000000001.index")).expect("a link");
     symlink(outside.path(), root.join("lost+found")).expect("a link");
     fs::write(outside.path().join("points"), "0\n1\n__transaction_state 0 99\n").expect("written");
     symlink(outside.path().join("points"), root.join("log-start-offset-checkpoint")).expect("a link");
+
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let loaded = replay(&[root]).io(io).run().expect("a load");
         assert_eq!(ids(&loaded), ["a", "b", "inside"]);
@@ -254,6 +281,7 @@ fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
         assert_eq!(loaded.notices.iter().filter(|notice| notice.kind == NoticeKind::Link).count(), 2);
     }
 
+    // Anything else in the place of a segment refuses that partition only.
     fs::write(outside.path().join("file"), batch(2, "outside")).expect("written");
     nix::unistd::mkfifo(&outside.path().join("pipe"), mode).expect("a pipe");
     let bad = partition.join(name(2));
@@ -273,6 +301,7 @@ fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
         assert!(matches!(error, Error::NotRead { .. } | Error::Io { .. }), "{what}: {error}");
         fs::remove_file(&bad).or_else(|_| fs::remove_dir(&bad)).expect("removed");
     }
+
     // A symlinked partition is followed.
     Root::default().partition("__transaction_state-9", &log(&["z"])).on_disk(outside.path());
     symlink(outside.path().join("__transaction_state-9"), root.join("__transaction_state-9"))
@@ -287,6 +316,7 @@ fn a_segment_that_is_not_a_regular_file_in_the_log_directory_is_refused() {
         nix::unistd::mkfifo(&root.join(name), mode).expect("a pipe");
     }
     assert_eq!(ids(&replay(&[root]).run().expect("a load")), ["a", "b", "inside"]);
+
     // The directory itself may be given by a link.
     let link = outside.path().join("link");
     symlink(root, &link).expect("a link");
@@ -324,6 +354,7 @@ fn a_read_error_or_truncation_at_any_byte_refuses_the_load() {
     let len = log[0].bytes.len() as u64;
     let root = Root::of(&log);
     let path = format!("{ROOT}/{PARTITION}/{:020}.log", 0);
+
     for at in 0..len {
         for (fault, io) in [
             (Fault::ReadAt(at), IoChoice::Pread),
@@ -338,6 +369,7 @@ fn a_read_error_or_truncation_at_any_byte_refuses_the_load() {
                 let replay =
                     redrive_tests::harness::replay::open(storage).io(io).chunk_bytes(100).lenient(lenient);
                 let outcome = run_one(&replay);
+
                 match (fault, outcome.error()) {
                     (Fault::ReadAt(_), Some(Error::Io { path: named, source, .. })) => {
                         assert!(named.ends_with(format!("{:020}.log", 0)));

@@ -1,4 +1,7 @@
 //! Verification gives the same report whether or not batches qualify for the fast path.
+//!
+//! The fast path checks runs of plain single-record batches. Each random log is written twice, with and without a detail
+//! that rules it out.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,47 +14,120 @@ use redrive::producer_state::ProducerStateManager;
 use redrive::testing::MemoryStorage;
 use redrive_tests::logs::BatchSpec;
 
-/// Each step adds a batch; low numbers also add an irregularity or an entry in another file.
-fn report(steps: &[u8], is_fast: bool) -> Vec<String> {
+use super::orders::{index, time_index};
+
+/// An irregularity of one batch, or an entry that another file gets for it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Plain,
+    OffsetGap,
+    OffsetGoesBack,
+    EpochRises,
+    EpochGoesBack,
+    TimeGoesBack,
+    EpochEntry,
+    IndexEntry,
+    IndexEntryWithWrongOffset,
+    IndexEntryWithWrongPosition,
+    TimeIndexEntry,
+    Snapshot,
+    WrongMaxTimestamp,
+    BadCrc,
+}
+
+/// Most steps are plain, so that the fast path has runs to take.
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        76 => Just(Step::Plain),
+        1 => Just(Step::OffsetGap),
+        1 => Just(Step::OffsetGoesBack),
+        1 => Just(Step::EpochRises),
+        1 => Just(Step::EpochGoesBack),
+        1 => Just(Step::TimeGoesBack),
+        1 => Just(Step::EpochEntry),
+        1 => Just(Step::IndexEntry),
+        1 => Just(Step::IndexEntryWithWrongOffset),
+        1 => Just(Step::IndexEntryWithWrongPosition),
+        2 => Just(Step::TimeIndexEntry),
+        1 => Just(Step::Snapshot),
+        1 => Just(Step::WrongMaxTimestamp),
+        1 => Just(Step::BadCrc),
+    ]
+}
+
+#[derive(Clone, Copy)]
+enum CodePath {
+    Fast,
+    Slow,
+}
+
+/// Writes a partition with one batch for each step.
+fn write(steps: &[Step], path: CodePath) -> MemoryStorage {
+    // A timestamp delta rules out the fast path and changes nothing else.
+    let timestamp_delta = match path {
+        CodePath::Fast => 0,
+        CodePath::Slow => 1,
+    };
+
     let storage = MemoryStorage::new();
-    let (mut log, mut index, mut times, mut epochs) = (vec![], vec![], vec![], vec!["0 0\n".to_owned()]);
-    let (mut offset, mut epoch, mut time) = (0_i32, 0, 1000_i64);
+    let mut log = vec![];
+    let mut offset_entries = vec![];
+    let mut time_entries = vec![];
+    let mut epochs = vec!["0 0\n".to_owned()];
+    let mut offset = 0_i32;
+    let mut epoch = 0;
+    let mut time = 1000_i64;
     for &step in steps {
+        let position = log.len() as i32;
+        let mut max_timestamp_error = 0;
+        let mut crc_flip = 0;
         match step {
-            0 => offset += 3,
-            1 => offset = (offset - 2).max(0),
-            2 => epoch += 1,
-            3 => epoch -= 1,
-            4 => time -= 9,
-            5 => epochs.push(format!("{} {offset}\n", epochs.len())),
-            6..=8 => index.extend(
-                [offset + 2 * i32::from(step == 7), log.len() as i32 + i32::from(step == 8)]
-                    .map(i32::to_be_bytes)
-                    .concat(),
-            ),
-            9 | 10 => times.extend([&time.to_be_bytes()[..], &offset.to_be_bytes()].concat()),
-            11 => storage.write(
+            Step::Plain => {}
+            Step::OffsetGap => offset += 3,
+            Step::OffsetGoesBack => offset = (offset - 2).max(0),
+            Step::EpochRises => epoch += 1,
+            Step::EpochGoesBack => epoch -= 1,
+            Step::TimeGoesBack => time -= 9,
+            Step::EpochEntry => epochs.push(format!("{} {offset}\n", epochs.len())),
+            Step::IndexEntry => offset_entries.push((offset, position)),
+            Step::IndexEntryWithWrongOffset => offset_entries.push((offset + 2, position)),
+            Step::IndexEntryWithWrongPosition => offset_entries.push((offset, position + 1)),
+            Step::TimeIndexEntry => time_entries.push((time, offset)),
+            Step::Snapshot => storage.write(
                 format!("/d/t-0/{offset:020}.snapshot"),
                 ProducerStateManager::new(1).snapshot().encode().unwrap(),
             ),
-            _ => {}
+            Step::WrongMaxTimestamp => max_timestamp_error = 1,
+            Step::BadCrc => crc_flip = 1,
         }
-        let mut batch = BatchSpec::single(offset.into(), vec![1; 20], Some(vec![2; 20]));
-        // A timestamp delta rules out the fast path and changes nothing else.
-        let delta = i64::from(!is_fast);
-        (batch.base_timestamp, batch.records[0].timestamp_delta) = (time - delta, delta);
-        (batch.partition_leader_epoch, batch.max_timestamp) = (epoch, Some(time + i64::from(step == 12)));
-        batch.crc_flip = (step == 13).into();
+
+        let mut batch = BatchSpec {
+            base_timestamp: time - timestamp_delta,
+            max_timestamp: Some(time + max_timestamp_error),
+            partition_leader_epoch: epoch,
+            crc_flip,
+            ..BatchSpec::single(offset.into(), vec![1; 20], Some(vec![2; 20]))
+        };
+        batch.records[0].timestamp_delta = timestamp_delta;
         log.extend(batch.encode());
-        (offset, time) = (offset + 1, time + 1);
+        offset += 1;
+        time += 1;
     }
-    for (extension, bytes) in [("log", log), ("index", index), ("timeindex", times)] {
+
+    for (extension, bytes) in
+        [("log", log), ("index", index(&offset_entries)), ("timeindex", time_index(&time_entries))]
+    {
         storage.write(format!("/d/t-0/{:020}.{extension}", 0), bytes);
     }
     storage.write(
         "/d/t-0/leader-epoch-checkpoint",
         format!("0\n{}\n{}", epochs.len(), epochs.concat()).into_bytes(),
     );
+    storage
+}
+
+/// The place and kind of each finding, then the counts and the log end offset.
+fn report(storage: MemoryStorage) -> Vec<String> {
     let report =
         Verify::open(Arc::new(storage), ["/d"]).unwrap().run(&AtomicBool::new(false), &mut |_| {}).unwrap();
     let findings = report
@@ -64,7 +140,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn fast_and_slow_paths_give_the_same_report(steps in vec(0..90_u8, 1..120)) {
-        prop_assert_eq!(report(&steps, true), report(&steps, false));
+    fn fast_and_slow_paths_give_the_same_report(steps in vec(step(), 1..120)) {
+        prop_assert_eq!(report(write(&steps, CodePath::Fast)), report(write(&steps, CodePath::Slow)));
     }
 }

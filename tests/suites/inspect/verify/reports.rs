@@ -17,15 +17,13 @@ fn run(storage: Arc<dyn Storage>, root: &Path) -> VerifyReport {
     verify.run(&AtomicBool::new(false), &mut |_| {}).expect("a report")
 }
 
-/// File name, with the partition's directory, and kind of each finding.
+/// The path, relative to `/logs`, and the kind of each finding.
 fn found(report: &VerifyReport) -> Vec<(String, &'static str)> {
     report
         .all_findings()
         .map(|finding| {
-            let mut tail = finding.path.iter().rev();
-            let name = tail.next().unwrap_or_default().to_string_lossy();
-            let dir = tail.next().unwrap_or_default().to_string_lossy();
-            (format!("{dir}/{name}"), finding.kind.name())
+            let path = finding.path.strip_prefix("/logs").expect("below the root");
+            (path.display().to_string(), finding.kind.name())
         })
         .collect()
 }
@@ -42,6 +40,7 @@ fn files_under(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) {
     }
 }
 
+/// Whether the file is an index whose last entry is all zeros.
 fn is_padded(path: &Path, bytes: &[u8]) -> bool {
     let entry = match path.extension().and_then(|suffix| suffix.to_str()) {
         Some("index") => 8,
@@ -54,13 +53,16 @@ fn is_padded(path: &Path, bytes: &[u8]) -> bool {
 /// Cleanly stopped brokers have no findings. Crashed ones have preallocated indexes, and two have a torn tail.
 #[test]
 fn directories_of_real_brokers_have_no_errors() {
-    let (mut clean, mut unclean, mut torn) = (0, 0, 0);
+    let mut clean = 0;
+    let mut unclean = 0;
+    let mut torn = 0;
     let mut compared = 0;
     for case in corpus::cases() {
         for root in &case.data_dirs {
             let report = run(Arc::new(FileSystem), root);
             let mut files = BTreeMap::new();
             files_under(root, &mut files);
+
             let mut expected: BTreeSet<(PathBuf, &str)> = files
                 .iter()
                 .filter(|(path, bytes)| is_padded(path, bytes))
@@ -81,16 +83,19 @@ fn directories_of_real_brokers_have_no_errors() {
                 expected.insert((path, "torn-tail"));
                 torn += 1;
             }
+
             let found: BTreeSet<(PathBuf, &str)> =
                 report.all_findings().map(|finding| (finding.path.clone(), finding.kind.name())).collect();
             assert_eq!(found, expected, "{}", case.name);
             assert_eq!(report.errors(), 0, "{}", case.name);
             assert!(report.all_findings().all(|finding| finding.is_repaired_at_start), "{}", case.name);
+
             let logs = files.keys().filter(|path| path.extension().is_some_and(|suffix| suffix == "log"));
             assert_eq!(report.counts().segments, logs.count() as u64, "{}", case.name);
             compared += report.counts().snapshots_compared;
         }
     }
+
     println!("{clean} clean, {unclean} unclean, {torn} torn, {compared} snapshots compared");
     assert!(
         clean >= 20 && unclean >= 10 && torn == 2 && compared >= 500,
@@ -105,6 +110,7 @@ fn a_torn_tail_is_reported_where_the_broker_truncated() {
         let log = case.oracle_text("restart-log.txt").expect("the broker's log");
         let line = log.lines().find(|line| line.contains("Corruption found")).expect("a truncation");
         let (_, offset) = line.trim().rsplit_once(' ').expect("an offset");
+
         let report = run(Arc::new(FileSystem), &case.data_dirs[0]);
         let tails: Vec<_> =
             report.all_findings().filter(|finding| finding.kind.name() == "torn-tail").collect();
@@ -112,6 +118,7 @@ fn a_torn_tail_is_reported_where_the_broker_truncated() {
         assert_eq!(tail.offset.map(|offset| offset.to_string()).as_deref(), Some(offset), "{name}");
         let partition = tail.topic_partition.as_ref().expect("a partition").to_string();
         assert!(line.contains(&format!("partition={partition},")), "{name}: {line}");
+
         let FindingKind::TornTail { bytes, .. } = tail.kind else { panic!("{tail}") };
         let position = tail.position.expect("a position");
         let file = tail.path.file_name().and_then(|name| name.to_str()).expect("a name");
@@ -123,33 +130,43 @@ fn a_torn_tail_is_reported_where_the_broker_truncated() {
     }
 }
 
+/// The indexes in `root` about which kafka-dump-log complained. `dir` has its output, in which a complaint about
+/// `t-0/N.timeindex` is a file such as `t-0/N.timeindex.err.txt`.
+fn indexes_rejected_by_dump_log(dir: &Path, root: &Path) -> BTreeSet<PathBuf> {
+    let mut texts = BTreeMap::new();
+    files_under(dir, &mut texts);
+
+    // The tool also rejects a valid entry for an emptied batch, in which it finds no timestamp.
+    let is_about_no_record = |text: &[u8]| {
+        let text = String::from_utf8_lossy(text);
+        let mut times = text.lines().filter(|line| line.contains("Index timestamp:")).peekable();
+        times.peek().is_some() && times.all(|line| line.ends_with("log timestamp: -1"))
+    };
+
+    let mut rejected = BTreeSet::new();
+    for (path, text) in &texts {
+        let name = path.strip_prefix(dir).expect("inside").to_str().expect("text");
+        let Some((stem, suffix)) = name.split_once("index.") else { continue };
+        if suffix.contains("err.txt") && !is_about_no_record(text) {
+            rejected.insert(root.join(format!("{stem}index")));
+        }
+    }
+    rejected
+}
+
 #[test]
 fn indexes_that_kafka_dump_log_rejects_are_reported_as_preallocated() {
-    let (mut complaints, mut preallocated) = (0, 0);
+    let mut complaints = 0;
+    let mut preallocated = 0;
     for case in corpus::cases() {
         for (root, dump) in case.data_dirs.iter().zip(["dump", "dump-broker-2"]) {
-            let mut texts: BTreeMap<PathBuf, Vec<u8>> = BTreeMap::new();
             let dir = case.oracle.join(dump);
             if !dir.is_dir() {
                 continue;
             }
-            files_under(&dir, &mut texts);
-            // The tool also rejects a valid entry for an emptied batch, in which it finds no timestamp.
-            let is_about_no_record = |text: &[u8]| {
-                let text = String::from_utf8_lossy(text);
-                let mut times = text.lines().filter(|line| line.contains("Index timestamp:")).peekable();
-                times.peek().is_some() && times.all(|line| line.ends_with("log timestamp: -1"))
-            };
-            let expected: BTreeSet<PathBuf> = texts
-                .iter()
-                .filter(|(_, text)| !is_about_no_record(text))
-                .filter_map(|(path, _)| {
-                    let path = path.strip_prefix(&dir).expect("inside").to_str().expect("text");
-                    let index = path.split_once("index.").filter(|(_, rest)| rest.contains("err.txt"))?.0;
-                    Some(root.join(format!("{index}index")))
-                })
-                .collect();
+            let expected = indexes_rejected_by_dump_log(&dir, root);
             complaints += expected.len();
+
             let report = run(Arc::new(FileSystem), root);
             let found: BTreeSet<PathBuf> = report
                 .all_findings()
@@ -158,6 +175,7 @@ fn indexes_that_kafka_dump_log_rejects_are_reported_as_preallocated() {
                 .collect();
             preallocated += found.len();
             assert!(found.is_superset(&expected), "{}: {:?}", case.name, expected.difference(&found));
+
             // It rejects a preallocated offset index only if that has no entries.
             let silent: Vec<_> = found.difference(&expected).collect();
             let is_offset_index = |path: &&PathBuf| path.extension().is_some_and(|suffix| suffix == "index");
@@ -204,6 +222,7 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
     .into();
     let cases = vectors::list("recovery_cases");
     assert_eq!(cases.len(), expected.len());
+
     let mut wrong = Vec::new();
     for vector in cases {
         let name = vector["name"].as_str().expect("a name");
@@ -212,6 +231,7 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
         let log = vectors::bytes(vector, "hex").expect("a segment");
         storage.write(format!("/logs/orders-0/{segment}"), log);
         let report = run(Arc::new(storage), Path::new("/logs"));
+
         let kinds: Vec<_> = report
             .all_findings()
             .map(|finding| finding.kind.name())
@@ -223,6 +243,7 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
         if vector["loads"] == false && report.errors() == 0 {
             wrong.push(format!("{name}: {:?}", report.partitions[0].findings));
         }
+
         // The recovered files have errors only if recovery kept an invalid batch.
         let Some(after) = vector["files_after"].as_object() else { continue };
         let storage = MemoryStorage::new();
@@ -231,9 +252,16 @@ fn segments_that_kafka_truncates_or_refuses_are_reported() {
         }
         storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
         let report = run(Arc::new(storage), Path::new("/logs"));
-        let is_kept = ["codec_5", "count_negative", "magic_3", "first_offset_below_base"].contains(&name)
-            || name == "offsets_repeat_twice"
-            || name == "leader_epochs";
+
+        let is_kept = [
+            "codec_5",
+            "count_negative",
+            "magic_3",
+            "first_offset_below_base",
+            "offsets_repeat_twice",
+            "leader_epochs",
+        ]
+        .contains(&name);
         if (report.errors() > 0) != is_kept {
             wrong.push(format!("{name}, recovered: {:?}", found(&report)));
         }
@@ -247,16 +275,17 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
         (
             "orphan_indexes_and_missing_index",
             &[
-                ("/orders-0", "missing-indexes"),
+                ("orders-0", "missing-indexes"),
                 ("orders-0/00000000000000000050.index", "no-segment"),
                 ("orders-0/00000000000000000060.txnindex", "no-segment"),
             ][..],
         ),
-        ("missing_timeindex", &[("logs/orders-0", "missing-indexes")]),
+        ("missing_timeindex", &[("orders-0", "missing-indexes")]),
         ("zero_tail_clean", &[("orders-0/00000000000000000000.log", "longer-than-data")]),
         ("foreign_log_name", &[("orders-0/foo.log", "misleading-name")]),
     ]
     .into();
+
     let mut seen = 0;
     for vector in vectors::list("directory_cases") {
         let name = vector["name"].as_str().expect("a name");
@@ -267,17 +296,16 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
         if vector["clean_shutdown"] == true {
             storage.write("/logs/.kafka_cleanshutdown", &b"{\"version\":0,\"brokerEpoch\":1}"[..]);
         }
+
         let report = run(Arc::new(storage), Path::new("/logs"));
         let found = found(&report);
         match expected.get(name) {
             Some(expected) => {
-                let kinds: Vec<_> = found.iter().map(|(_, kind)| *kind).collect();
-                assert_eq!(kinds, expected.iter().map(|(_, kind)| *kind).collect::<Vec<_>>(), "{name}");
-                for ((path, _), (end, _)) in found.iter().zip(*expected) {
-                    assert!(path.ends_with(end.trim_start_matches("logs")), "{name}: {path}");
-                }
+                let found = Vec::from_iter(found.iter().map(|(path, kind)| (path.as_str(), *kind)));
+                assert_eq!(found, *expected, "{name}");
                 seen += 1;
             }
+            // The other cases are interrupted swaps.
             None => {
                 assert!(found.iter().any(|(_, kind)| *kind == "leftover"), "{name}: {found:?}");
                 let errors: Vec<_> =
@@ -285,6 +313,7 @@ fn interrupted_swaps_and_odd_names_are_errors_only_if_kafka_cannot_load_them() {
                 assert!(errors.is_empty(), "{name}: {errors:?}");
             }
         }
+
         assert_eq!(report.errors() > 0, vector["loads"] == false, "{name}: {found:?}");
         if vector["loads"] == true {
             let end = Some(report.partitions[0].log_end_offset.0);
@@ -312,6 +341,7 @@ fn preallocated_indexes_are_errors_only_after_a_clean_shutdown() {
         }
         Arc::new(storage)
     };
+
     let report = run(storage(&closed, true), Path::new("/logs"));
     assert_eq!(found(&report), []);
     let counts = report.counts();
@@ -345,6 +375,7 @@ fn verifying_a_crashed_directory_changes_no_file() {
             .collect();
         (files, times)
     };
+
     let before = state();
     assert!(run(Arc::new(FileSystem), &roots[0]).notes() > 0);
     assert!(before == state());
@@ -361,8 +392,10 @@ fn a_locked_directory_can_be_verified_filtered_and_cancelled() {
     storage.write("/logs/.lock", &b""[..]);
     storage.lock("/logs/.lock");
     let storage: Arc<dyn Storage> = Arc::new(storage);
+
     let report = run(Arc::clone(&storage), Path::new("/logs"));
-    assert!(report.is_moving && report.errors() == 0);
+    assert!(report.is_moving);
+    assert_eq!(report.errors(), 0);
     assert_eq!(report.partitions.len(), 3);
 
     let open =
@@ -381,6 +414,7 @@ fn a_locked_directory_can_be_verified_filtered_and_cancelled() {
     assert_eq!(names(open()), ["a-0", "a-1", "b-0"], "a directory that is given twice is checked once");
     assert_eq!(names(open().topic("a")), ["a-0", "a-1"]);
     assert_eq!(names(open().partitions(&[0])), ["a-0", "b-0"]);
+
     let cancelled = open().run(&AtomicBool::new(true), &mut |_| {});
     assert!(matches!(cancelled, Err(Error::Cancelled)));
 }
