@@ -14,6 +14,8 @@ use redrive_tests::harness::replay as harness;
 use redrive_tests::naive::{self, NaiveOptions};
 use redrive_tests::scale::scaled;
 
+use super::support::HEADER_BYTES;
+
 /// The one case whose transaction log ends within a batch.
 const TORN: &str = "unclean-torn-txn-state";
 
@@ -31,6 +33,7 @@ fn as_oracle(loaded: &Loaded) -> Vec<MapEntry> {
             lines.push(MapEntry::new(outcome.topic_partition.partition, &id, &entry));
         }
     }
+    // Java orders strings by their UTF-16 units.
     lines.sort_by_key(|line| (line.id.encode_utf16().collect::<Vec<_>>(), line.partition));
     lines
 }
@@ -42,6 +45,7 @@ fn assert_equals_oracle(case: &Case, expected: &[MapEntry], loaded: &Loaded, how
         assert_eq!(found, expected, "{}, {how}", case.name);
     }
     assert_eq!(found.len(), expected.len(), "{}, {how}", case.name);
+
     for line in expected {
         let entry = loaded.get(&line.id).expect("complete").unwrap_or_else(|| panic!("{}", line.id));
         assert_eq!(entry.offset().0, line.offset, "{}, {how}: look-up of {}", case.name, line.id);
@@ -53,7 +57,8 @@ fn cases_with_map() -> Vec<(Case, Vec<MapEntry>)> {
     let cases: Vec<_> =
         corpus::cases().into_iter().filter_map(|case| case.map().map(|map| (case, map))).collect();
     let ids: usize = cases.iter().map(|(_, map)| map.len()).sum();
-    assert_eq!((cases.len(), ids), (23, 6660), "cases with a map and ids in them");
+    assert_eq!(cases.len(), 23, "cases with a map");
+    assert_eq!(ids, 6660, "ids in their maps");
     cases
 }
 
@@ -68,31 +73,37 @@ fn every_map_equals_kafkas_for_every_number_of_threads_with_io_uring() {
     assert_maps_equal_kafkas(&[IoChoice::Uring]);
 }
 
+/// One of the choices, by turn, or all of them in a deep run.
+fn by_turn<T>(choices: &[T], turn: usize) -> &[T] {
+    scaled(std::slice::from_ref(&choices[turn % choices.len()]), choices)
+}
+
 fn assert_maps_equal_kafkas(modes: &[IoChoice]) {
+    let settings = [
+        (Identity::Exact, Order::LargestFirst, 256 << 10),
+        (Identity::Exact, Order::SmallestFirst, HEADER_BYTES),
+        (Identity::Hash, Order::AsGiven, HEADER_BYTES),
+        (Identity::Hash, Order::LargestFirst, 5000),
+    ];
     for (number, (case, expected)) in cases_with_map().into_iter().enumerate() {
         for &io in modes {
             if io == IoChoice::Uring {
                 harness::require_uring(&case.data_dirs[0]);
             }
+
             // A short run rotates the thread counts and settings over the cases.
-            for threads in [1, 2, 3, 8].into_iter().skip(scaled(number % 4, 0)).step_by(scaled(4, 1)) {
-                for (identity, order, chunk_bytes) in [
-                    (Identity::Exact, Order::LargestFirst, 256 << 10),
-                    (Identity::Exact, Order::SmallestFirst, 61),
-                    (Identity::Hash, Order::AsGiven, 61),
-                    (Identity::Hash, Order::LargestFirst, 5000),
-                ]
-                .into_iter()
-                .skip(scaled((number / 4 + io as usize) % 4, 0))
-                .step_by(scaled(4, 1))
-                {
+            for &threads in by_turn(&[1, 2, 3, 8], number) {
+                for &(identity, order, chunk_bytes) in by_turn(&settings, number / 4 + io as usize) {
                     let replay = open(&case.data_dirs[0], threads, io).order(order).chunk_bytes(chunk_bytes);
                     let loaded = replay.identity(identity).run().expect("a load");
+
                     let how =
                         format!("{io:?}, {threads} threads, {identity:?}, {order:?}, {chunk_bytes} bytes");
                     assert_equals_oracle(&case, &expected, &loaded, &how);
                     assert!((threads.min(loaded.partitions.len())..=threads).contains(&loaded.threads));
-                    assert!(!loaded.is_moving && !loaded.lenient && loaded.is_complete());
+                    assert!(!loaded.is_moving);
+                    assert!(!loaded.lenient);
+                    assert!(loaded.is_complete());
                     assert_eq!(loaded.identity, identity);
                 }
             }
@@ -103,7 +114,7 @@ fn assert_maps_equal_kafkas(modes: &[IoChoice]) {
 #[test]
 fn every_map_equals_kafkas_with_a_small_buffer() {
     for (case, expected) in cases_with_map() {
-        for buffer_bytes in [61, 4096] {
+        for buffer_bytes in [HEADER_BYTES, 4096] {
             let replay = open(&case.data_dirs[0], 2, IoChoice::Pread).chunk_bytes(buffer_bytes);
             let loaded = replay.run().expect("a load");
             assert_equals_oracle(&case, &expected, &loaded, &format!("buffer of {buffer_bytes}"));
@@ -128,6 +139,7 @@ fn counts_equal_the_reference_model() {
         let references = naive::load_root(&case.data_dirs[0], TRANSACTION_STATE, &options).expect("a root");
         let loaded = open(&case.data_dirs[0], 2, IoChoice::Auto).run().expect("a load");
         assert_eq!(loaded.partitions.len(), references.len());
+
         for outcome in &loaded.partitions {
             let what = format!("{} {}", case.name, outcome.topic_partition);
             let reference = references[&outcome.topic_partition.partition]
@@ -139,12 +151,15 @@ fn counts_equal_the_reference_model() {
                 &reference.entries,
                 &what,
             );
+
             if let Some(tail) = &stats.tail {
                 // The engine counts the tail's bytes, and the reference model does not.
                 let reference_tail = reference.tail.as_ref().expect("a tail");
-                assert_eq!((&tail.path, tail.position), (&reference_tail.path, reference_tail.position));
+                assert_eq!(&tail.path, &reference_tail.path);
+                assert_eq!(tail.position, reference_tail.position);
                 assert!(matches!(tail.reason, Reason::Frame(_)), "{:?}", tail.reason);
-                assert_eq!((stats.batches, stats.records), (reference.batches, reference.records));
+                assert_eq!(stats.batches, reference.batches);
+                assert_eq!(stats.records, reference.records);
                 assert_eq!(tail.offset, stats.log_end_offset);
                 tails += 1;
             } else {
@@ -188,6 +203,7 @@ fn pending_completions_are_the_prepared_ids() {
         let prepared: BTreeSet<String> =
             expected.iter().filter(prepared).map(|line| line.id.clone()).collect();
         assert_eq!(pending, prepared, "{}", case.name);
+
         let counted: u64 = loaded
             .partitions
             .iter()
@@ -214,6 +230,7 @@ fn one_partition_loads_the_same_by_its_path_or_by_its_number() {
         let dir = case.data_dirs[0].join(format!("{TRANSACTION_STATE}-{partition}"));
         let loaded = open(&dir, 8, IoChoice::Auto).run().expect("a load");
         assert_eq!(as_oracle(&loaded), wanted);
+
         let loaded =
             open(&case.data_dirs[0], 8, IoChoice::Auto).partitions([partition]).run().expect("a load");
         assert_eq!(as_oracle(&loaded), wanted);

@@ -11,11 +11,14 @@
 use std::ops::Range;
 
 use redrive::Error;
+use redrive::error::Corruption;
 use redrive::replay::{IoChoice, PartitionStats, Tail};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ReferenceDir, Root};
 use redrive_tests::logs::{Rng, SegmentFile, Shape, random_log};
 use redrive_tests::naive::{NaiveMap, next_batch};
 use redrive_tests::scale::scaled;
+
+use super::support::{HEADER_BYTES, LENGTH, MAGIC, WHOLE_LOG};
 
 /// Logs that are drawn; each is damaged several times.
 const LOGS: u64 = 250;
@@ -80,6 +83,7 @@ fn garbage(rng: &mut Rng, bytes_max: u64) -> Vec<u8> {
     (0..1 + rng.below(bytes_max)).map(|_| rng.below(256) as u8 & rng.below(256) as u8).collect()
 }
 
+/// Applies one random kind of corruption. Returns `None` if that kind does not apply to this log.
 fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
     let kind = *rng.pick(&KINDS);
     let mut segments = original.to_vec();
@@ -90,6 +94,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
     let mut others = Vec::new();
     let mut touched = None;
     let random_position = |rng: &mut Rng| rng.below(len as u64 + 1) as usize;
+
     match kind {
         Kind::BitFlip if len > 0 => {
             let at = rng.below(len as u64) as usize;
@@ -98,7 +103,7 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
         }
         Kind::HeaderFlip if len > 0 => {
             let ranges = batches_of(&original[index].bytes);
-            let at = rng.pick(&ranges).range.start + rng.below(61) as usize;
+            let at = rng.pick(&ranges).range.start + rng.below(HEADER_BYTES as u64) as usize;
             bytes[at] ^= 1 << rng.below(8);
             touched = Some((index, at..at + 1));
         }
@@ -151,13 +156,16 @@ fn damage(rng: &mut Rng, original: &[SegmentFile]) -> Option<Damaged> {
             touched = Some((index, at..at));
         }
         Kind::Removed => {
-            let (a, b) = (random_position(rng), random_position(rng));
+            let a = random_position(rng);
+            let b = random_position(rng);
             let range = a.min(b)..a.max(b);
             bytes.drain(range.clone());
             touched = Some((index, range));
         }
         Kind::Copied => {
-            let (a, b, at) = (random_position(rng), random_position(rng), random_position(rng));
+            let a = random_position(rng);
+            let b = random_position(rng);
+            let at = random_position(rng);
             let piece = bytes[a.min(b)..a.max(b)].to_vec();
             bytes.splice(at..at, piece);
         }
@@ -174,7 +182,8 @@ struct Written {
 
 /// The whole batches at the front of a segment.
 fn batches_of(bytes: &[u8]) -> Vec<Written> {
-    let (mut batches, mut at) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut at = 0;
     while let Ok(Some(batch)) = next_batch(&bytes[at..], (bytes.len() - at) as u64) {
         let end = at + batch.bytes.len();
         let Ok(last) = batch.header.last_offset() else { break };
@@ -189,7 +198,8 @@ fn bodies(segments: &[SegmentFile]) -> Vec<Vec<u8>> {
     let of_segment = |segment: &SegmentFile| {
         let batches = batches_of(&segment.bytes);
         let body = |batch: &Written| {
-            [&segment.bytes[batch.range.clone()][8..12], &segment.bytes[batch.range.clone()][16..]].concat()
+            let bytes = &segment.bytes[batch.range.clone()];
+            [&bytes[LENGTH], &bytes[MAGIC..]].concat()
         };
         batches.iter().map(body).collect::<Vec<_>>()
     };
@@ -216,9 +226,11 @@ fn assert_tolerable(tail: &Tail, damaged: &Damaged, shutdown: Shutdown, referenc
         shutdown.recovery_point.is_none_or(|point| tail.offset.0 >= point),
         "{what}: below the recovery point"
     );
+
     let last = damaged.segments.last().expect("a segment");
     assert!(tail.path.ends_with(last.file_name()), "{what}: not the last segment");
     assert_eq!(tail.position + tail.bytes, last.bytes.len() as u64, "{what}");
+
     let error = reference.tail.as_ref().unwrap_or_else(|| panic!("{what}: the reference model sees no tail"));
     assert_eq!(tail.position, error.position, "{what}");
     for at in tail.position as usize + 1..last.bytes.len() {
@@ -230,13 +242,41 @@ fn assert_tolerable(tail: &Tail, damaged: &Damaged, shutdown: Shutdown, referenc
     }
 }
 
+/// How often each outcome has occurred for one kind of corruption.
 #[derive(Default)]
 struct Seen {
     refused: u64,
     tails: u64,
+    /// Loads that lost batches without a trace in the files.
     silent: u64,
     lossless: u64,
+    /// The intact ids that lenient loads have kept.
     lenient_ids: u64,
+}
+
+/// A log directory with the damaged log and this record of its shutdown.
+fn root_of(damaged: &Damaged, shutdown: Shutdown) -> Root {
+    let mut root = Root::of(&damaged.segments);
+    for (name, bytes) in &damaged.others {
+        root = root.file(name, bytes.clone());
+    }
+    if shutdown.clean {
+        root = root.clean();
+    }
+    if let Some(point) = shutdown.recovery_point {
+        root = root.recovery_point(point);
+    }
+    root
+}
+
+/// Asserts that a refusal names a position in one of the segments.
+#[track_caller]
+fn assert_names_its_place(corruption: &Corruption, damaged: &Damaged, what: &str) {
+    assert!(damaged.kind != Kind::CorruptAuxiliaryFiles, "{what}: {corruption}");
+    let name = corruption.path.file_name().expect("a file").to_str().expect("text");
+    let file = damaged.segments.iter().find(|segment| segment.file_name() == name);
+    let file = file.unwrap_or_else(|| panic!("{what}: {corruption}"));
+    assert!(corruption.position <= file.bytes.len() as u64, "{what}: {corruption}");
 }
 
 #[test]
@@ -246,8 +286,9 @@ fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
     for seed in 0..scaled(LOGS / 3, LOGS) {
         let log = random_log(seed, &shape());
         let reference =
-            reference_dir.load(&log.segments, false).expect("the reference model loads what was written");
+            reference_dir.load(&log.segments, WHOLE_LOG).expect("the reference model loads what was written");
         let written = bodies(&log.segments);
+
         let mut rng = Rng::new(seed ^ 0xda3a_6e00);
         for round in 0..DAMAGES_PER_LOG {
             let Some(damaged) = damage(&mut rng, &log.segments) else { continue };
@@ -256,36 +297,21 @@ fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
                 recovery_point: rng.once_in(2).then(|| rng.below(log.log_end_offset as u64 + 2) as i64),
             };
             let what = format!("seed {seed}, round {round}, {:?}, {shutdown:?}", damaged.kind);
-            let mut root = Root::of(&damaged.segments);
-            for (name, bytes) in &damaged.others {
-                root = root.file(name, bytes.clone());
-            }
-            if shutdown.clean {
-                root = root.clean();
-            }
-            if let Some(point) = shutdown.recovery_point {
-                root = root.recovery_point(point);
-            }
+            let root = root_of(&damaged, shutdown);
             let (io, buffer_bytes) = harness::ways().nth(rng.below(4) as usize).expect("an I/O mode");
             let replay = root.replay().io(io).chunk_bytes(buffer_bytes);
+
             let seen = seen.entry(damaged.kind).or_default();
             let outcome = harness::run_one(&replay);
             match &outcome.result {
                 Err(Error::Corrupt(corruption)) => {
-                    assert!(damaged.kind != Kind::CorruptAuxiliaryFiles, "{what}: {corruption}");
-                    let name = corruption.path.file_name().expect("a file").to_str().expect("text");
-                    let file = damaged.segments.iter().find(|segment| segment.file_name() == name);
-                    let file = file.unwrap_or_else(|| panic!("{what}: {corruption}"));
-                    assert!(corruption.position <= file.bytes.len() as u64, "{what}: {corruption}");
+                    assert_names_its_place(corruption, &damaged, &what);
                     seen.refused += 1;
                 }
                 Err(Error::MissingRecords(missing)) => {
-                    let end = reference_dir.load(&damaged.segments, false).expect(&what).log_end_offset;
-                    assert_eq!(
-                        (missing.offsets.start.0, Some(missing.offsets.end.0)),
-                        (end, shutdown.recovery_point),
-                        "{what}"
-                    );
+                    let end = reference_dir.load(&damaged.segments, WHOLE_LOG).expect(&what).log_end_offset;
+                    assert_eq!(missing.offsets.start.0, end, "{what}");
+                    assert_eq!(Some(missing.offsets.end.0), shutdown.recovery_point, "{what}");
                 }
                 Err(other) => panic!("{what}: {other}"),
                 Ok((map, stats)) => {
@@ -293,6 +319,7 @@ fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
                     let left = left.unwrap_or_else(|error| panic!("{what}: loaded in spite of {error}"));
                     harness::assert_same_entries(&harness::entries(map), &left.entries, &what);
                     assert!(!stats.skipped.any(), "{what}");
+
                     if let Some(tail) = &stats.tail {
                         assert_tolerable(tail, &damaged, shutdown, &left, &what);
                         assert_eq!(stats.gaps, left.offset_gaps, "{what}");
@@ -304,8 +331,9 @@ fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
                             is_subsequence(&left_over, &written),
                             "{what}: batches that were never written"
                         );
-                        if left_over.len() == written.len() && left.log_end_offset == reference.log_end_offset
-                        {
+                        let is_lossless = left_over.len() == written.len()
+                            && left.log_end_offset == reference.log_end_offset;
+                        if is_lossless {
                             seen.lossless += 1;
                         } else {
                             seen.silent += 1;
@@ -313,9 +341,11 @@ fn corruption_is_refused_or_reported_unless_it_is_undetectable() {
                     }
                 }
             }
+
             seen.lenient_ids += assert_lenient(&replay, &damaged, &log.segments, &reference, &what);
         }
     }
+
     // Each kind of corruption occurred, and is detected where that is possible.
     assert_eq!(seen.len(), KINDS.len());
     for (kind, Seen { refused, tails, silent, lossless, lenient_ids }) in &seen {
@@ -343,6 +373,7 @@ fn assert_lenient(
     let outcome = harness::run_one(&replay.clone().lenient(true).io(IoChoice::Mmap));
     let Ok((map, stats)) = &outcome.result else { panic!("{what}: lenient, yet {:?}", outcome.error()) };
     assert_counted(stats, what);
+
     let Some((segment, touched)) = &damaged.touched else { return 0 };
     let loaded = harness::entries(map);
     let mut ids = 0;
@@ -368,5 +399,8 @@ fn assert_lenient(
 fn assert_counted(stats: &PartitionStats, what: &str) {
     let skipped = &stats.skipped;
     assert_eq!(skipped.any(), !skipped.places.is_empty(), "{what}: {skipped:?}");
-    assert!(skipped.batches == 0 || skipped.bytes >= skipped.batches * 61, "{what}: {skipped:?}");
+    assert!(
+        skipped.batches == 0 || skipped.bytes >= skipped.batches * HEADER_BYTES as u64,
+        "{what}: {skipped:?}"
+    );
 }

@@ -10,9 +10,11 @@ use redrive::segment::{Access, Frame, Next, SegmentReader};
 use redrive::testing::MemoryStorage;
 use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
-use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
+use redrive_tests::logs::{BatchSpec, TransactionValue, encode_key};
 use redrive_tests::vectors;
 use serde_json::Value;
+
+use super::support::{batch, segment};
 
 fn name(vector: &Value) -> &str {
     vector["name"].as_str().expect("a name")
@@ -29,15 +31,6 @@ fn notices(notices: &[redrive::log_dir::Notice]) -> Vec<(String, NoticeKind)> {
         (name, notice.kind.clone())
     };
     notices.iter().map(shown).collect()
-}
-
-fn batch(offset: i64, id: &str) -> Vec<u8> {
-    let value = TransactionValue { producer_id: offset, ..TransactionValue::default() };
-    BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value.encode())).encode()
-}
-
-fn segment(base_offset: i64, batches: &[Vec<u8>]) -> SegmentFile {
-    SegmentFile { base_offset, bytes: batches.concat() }
 }
 
 #[test]
@@ -96,13 +89,14 @@ fn the_listing_after_an_interrupted_swap_has_the_segments_that_a_broker_keeps() 
         if vector["clean_shutdown"] == true {
             root = root.clean();
         }
-        let before = root.0.clone();
+
         let storage = root.in_memory();
         let dir = open(&storage);
         let partition =
             dir.partitions().iter().find(|dir| dir.topic_partition.topic == "orders").expect("orders-0");
         let (snapshot, found) = dir.listing(partition).expect("a snapshot");
         let found = notices(&found);
+
         match name(vector) {
             "foreign_log_name" => {
                 assert_eq!(found, [("foo.log".to_owned(), NoticeKind::Foreign)]);
@@ -124,17 +118,20 @@ fn the_listing_after_an_interrupted_swap_has_the_segments_that_a_broker_keeps() 
                 let seen: Vec<_> =
                     snapshot.segments.iter().map(|segment| (segment.base_offset.0, segment.len)).collect();
                 assert_eq!(seen, expected, "{case}");
+
                 let last = snapshot.segments.last().expect("a segment");
                 let end = end_offset(&storage, last).expect("whole");
                 assert_eq!(Some(end.0), vector["log_end_offset"].as_i64(), "{case}");
+
                 let foreign = ["00000000000000000003.foo", "junk.txt"];
                 let foreign = foreign.map(|name| (name.to_owned(), NoticeKind::Foreign));
                 assert_eq!(found, if case == "swap_complete" { &foreign[..] } else { &[] }, "{case}");
                 loaded += 1;
             }
         }
+
         assert_eq!(dir.is_clean_shutdown(), vector["clean_shutdown"] == true);
-        assert_eq!(root.0, before, "nothing is changed");
+        assert_eq!(storage.operations(), [], "nothing is changed");
     }
     assert_eq!(loaded, 4);
 }
@@ -146,6 +143,8 @@ fn an_interrupted_swap_loads_as_after_a_brokers_recovery() {
     let active = segment(4, &[batch(4, "d")]);
     let file = |base: i64, suffix: &str| format!("{PARTITION}/{base:020}.log{suffix}");
     let base = Root::of(&[old[0].clone(), old[1].clone(), active.clone()]);
+
+    // Checks the map, and returns the numbers of segments and batches that were read.
     let load = |root: &Root| {
         let outcome = run_one(&root.replay());
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{error}"));
@@ -154,20 +153,26 @@ fn an_interrupted_swap_loads_as_after_a_brokers_recovery() {
         assert_eq!(offsets, [Some(2), Some(1), Some(3), Some(4)]);
         (stats.segments, stats.batches)
     };
-    assert_eq!(load(&base), (3, 5), "untouched");
+
+    let original = (3, 5);
+    let compacted = (2, 4);
+    assert_eq!(load(&base), original, "untouched");
+
     // A `.cleaned` file is ignored.
-    assert_eq!(load(&base.clone().file(&file(0, ".cleaned"), &b"junk"[..])), (3, 5));
+    assert_eq!(load(&base.clone().file(&file(0, ".cleaned"), &b"junk"[..])), original);
+
     // A `.swap` file replaces both segments, even if one is already deleted.
     let swapped = base.clone().file(&file(0, ".swap"), merged.clone());
-    assert_eq!(load(&swapped), (2, 4));
+    assert_eq!(load(&swapped), compacted);
     let mut half = swapped.clone();
     half.0.remove(&file(2, ""));
-    assert_eq!(load(&half), (2, 4));
+    assert_eq!(load(&half), compacted);
     let mut renamed = half.clone();
     renamed.0.remove(&file(0, ""));
-    assert_eq!(load(&renamed.file(&file(0, ".deleted"), &b"old"[..])), (2, 4));
+    assert_eq!(load(&renamed.file(&file(0, ".deleted"), &b"old"[..])), compacted);
+
     // A `.cleaned` file at or below its offset invalidates it.
-    assert_eq!(load(&swapped.file(&file(0, ".cleaned"), merged)), (3, 5));
+    assert_eq!(load(&swapped.file(&file(0, ".cleaned"), merged)), original);
 }
 
 #[test]
@@ -184,6 +189,7 @@ fn stray_deleted_and_future_directories_are_reported_and_not_read() {
         .file("remote-log-index-cache/x", &b""[..])
         .file("__cluster_metadata-0/00000000000000000000.log", &b""[..])
         .file("a-plain-file", &b""[..]);
+
     let loaded = root.replay().run().expect("a load");
     assert_eq!(loaded.partitions.len(), 1);
     assert!(loaded.get("elsewhere").expect("complete").is_none());
@@ -215,14 +221,24 @@ fn only_unknown_files_in_a_partition_are_reported() {
     ] {
         root = root.file(&format!("{PARTITION}/{quiet}"), &b"\xff\xff"[..]);
     }
+
     let foreign = ["0000000000000000007.log", "7.log", "foo.log", "x"];
     for name in foreign {
         root = root.file(&format!("{PARTITION}/{name}"), &b"\xff\xff"[..]);
     }
+
     let outcome = run_one(&root.replay());
     assert_eq!(outcome.map().expect("loaded").len(), 1);
     let expected: Vec<_> = foreign.iter().map(|name| ((*name).to_owned(), NoticeKind::Foreign)).collect();
     assert_eq!(notices(&outcome.notices), expected);
+}
+
+/// The result of a load with some log start checkpoint.
+#[derive(Debug, PartialEq)]
+struct Started {
+    ids: usize,
+    log_start: i64,
+    notices: Vec<NoticeKind>,
 }
 
 #[test]
@@ -235,41 +251,49 @@ fn the_log_start_checkpoint_skips_earlier_batches_unless_it_is_malformed() {
         let outcome = run_one(&replay);
         let stats = outcome.stats().unwrap_or_else(|| panic!("{text:?}: {:?}", outcome.error()));
         let notices = notices(&replay.run().expect("a load").notices);
-        (
-            outcome.map().expect("loaded").len(),
-            stats.log_start_offset.0,
-            notices.into_iter().map(|n| n.1).collect(),
-        )
+        Started {
+            ids: outcome.map().expect("loaded").len(),
+            log_start: stats.log_start_offset.0,
+            notices: notices.into_iter().map(|(_, kind)| kind).collect(),
+        }
     };
-    let quiet: Vec<NoticeKind> = Vec::new();
+    let everything = Started { ids: 4, log_start: 0, notices: vec![] };
     let line = |offset: i64| format!("0\n1\n__transaction_state 0 {offset}\n");
-    assert_eq!(load(""), (4, 0, quiet.clone()));
-    assert_eq!(load("0\n0\n"), (4, 0, quiet.clone()));
-    assert_eq!(load(&line(0)), (4, 0, quiet.clone()));
+
+    assert_eq!(load(""), everything);
+    assert_eq!(load("0\n0\n"), everything);
+    assert_eq!(load(&line(0)), everything);
+
     // A batch that ends below is not applied; a segment that is below is not read.
-    assert_eq!(load(&line(1)), (3, 1, quiet.clone()));
-    assert_eq!(load(&line(2)), (2, 2, quiet.clone()));
-    assert_eq!(load(&line(4)), (0, 4, quiet.clone()));
-    assert_eq!(load(&line(-1)), (4, 0, quiet.clone()), "a negative offset is none");
-    assert_eq!(load("0\n1\nother 0 3\n"), (4, 0, quiet));
-    let (ids, start, reported) = load("0\n2\n__transaction_state 0 3\n__transaction_state 0 1\n");
+    assert_eq!(load(&line(1)), Started { ids: 3, log_start: 1, notices: vec![] });
+    assert_eq!(load(&line(2)), Started { ids: 2, log_start: 2, notices: vec![] });
+    assert_eq!(load(&line(4)), Started { ids: 0, log_start: 4, notices: vec![] });
+
+    assert_eq!(load(&line(-1)), everything, "a negative offset is none");
+    assert_eq!(load("0\n1\nother 0 3\n"), everything);
+
+    let repeated = load("0\n2\n__transaction_state 0 3\n__transaction_state 0 1\n");
     let partition = TopicPartition::new("__transaction_state", 0);
     assert_eq!(
-        (ids, start, reported),
-        (3, 1, vec![NoticeKind::RepeatedPartition(partition)]),
+        repeated,
+        Started { ids: 3, log_start: 1, notices: vec![NoticeKind::RepeatedPartition(partition)] },
         "the last line counts"
     );
+
     for malformed in
         ["1\n0\n", "0\n2\n__transaction_state 0 3\n", "0\n1\n__transaction_state 0 x\n", "garbage"]
     {
-        let (ids, start, reported) = load(malformed);
-        assert_eq!((ids, start), (4, 0), "{malformed:?}");
+        let Started { ids, log_start: start, notices: reported } = load(malformed);
+        assert_eq!(ids, 4, "{malformed:?}");
+        assert_eq!(start, 0, "{malformed:?}");
         assert!(matches!(reported[..], [NoticeKind::Checkpoint(_)]), "{malformed:?}: {reported:?}");
     }
+
     // A broker would empty a log that ends before its log start offset, losing its ids.
     let outcome = run_one(&root.clone().file(name, line(5)).replay());
     let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("loaded") };
     assert_eq!(corruption.reason, Reason::EndsBelowStart { end: Offset(4), start: Offset(5) });
+
     // A segment below the log start is about to be deleted, so its corruption is ignored.
     let mut damaged = root.clone().file(name, line(2));
     damaged.0.get_mut(&format!("{PARTITION}/{:020}.log", 0)).expect("a segment").fill(0xff);
@@ -285,8 +309,10 @@ fn a_batch_that_spans_the_log_start_is_applied_whole() {
     let over = BatchSpec { records: vec![record(0, "a"), record(1, "b")], ..BatchSpec::default() }.encode();
     let root = Root::of(&[segment(0, &[over, batch(2, "c")])])
         .file("log-start-offset-checkpoint", "0\n1\n__transaction_state 0 1\n");
+
     let outcome = run_one(&root.replay());
-    assert_eq!((outcome.map().expect("loaded").len(), outcome.stats().expect("loaded").records), (3, 3));
+    assert_eq!(outcome.map().expect("loaded").len(), 3);
+    assert_eq!(outcome.stats().expect("loaded").records, 3);
 }
 
 #[test]
@@ -294,10 +320,9 @@ fn a_partition_without_segments_is_empty_and_a_missing_topic_is_an_error() {
     let root = Root::default().file("meta.properties", "version=1\n");
     let outcome = run_one(&root.replay());
     let stats = outcome.stats().expect("loaded");
-    assert_eq!(
-        (stats.segments, stats.log_end_offset, outcome.map().expect("loaded").len()),
-        (0, Offset(0), 0)
-    );
+    assert_eq!(stats.segments, 0);
+    assert_eq!(stats.log_end_offset, Offset(0));
+    assert_eq!(outcome.map().expect("loaded").len(), 0);
 
     let storage = MemoryStorage::new();
     storage.write(format!("{ROOT}/meta.properties"), &b"version=1\n"[..]);

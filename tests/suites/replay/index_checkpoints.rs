@@ -19,45 +19,56 @@ use redrive_tests::scale::scaled;
 
 use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run_one};
 
+use super::support::{LENGTH, TORN_TAIL};
+
 const FILE: &str = "__transaction_state-0/redrive-checkpoint";
 
 fn unpaced(_: u64) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
-fn write(replay: &Replay) {
+fn write_checkpoint(replay: &Replay) {
     run_one(replay).write_checkpoint(&Checkpoints::Auto, &unpaced).unwrap();
 }
 
+/// Loads from the checkpoint, without the counts that would read more of the log.
 fn resumed(replay: &Replay) -> Arc<ReplayedPartition> {
     run_one(&replay.clone().checkpoints(Checkpoints::Auto).counts_states(false).counts_live_bytes(false))
 }
 
-/// Compares the queries that the layers answer themselves. `others` are more ids to look up.
+/// Compares the queries that a checkpoint answers without a full replay. `others` are more ids to look up.
 #[track_caller]
 fn assert_same(found: &ReplayedPartition, full: &ReplayedPartition, others: &BTreeSet<String>) {
     assert_eq!(found.error().map(Error::to_string), full.error().map(Error::to_string));
     let (Ok((map, stats)), Ok((expected, full_stats))) = (&found.result, &full.result) else { return };
+
     for id in harness::entries(expected).keys().chain(others) {
         assert_eq!(map.get(id).unwrap(), expected.get(id).unwrap(), "{id:?}");
     }
+
     let states = [PrepareAbort, Ongoing, PrepareCommit];
     assert!(map.in_states(&states).map(Result::unwrap).eq(expected.in_states(&states).map(Result::unwrap)));
     let [open, expected_open] =
         [map, expected].map(|map| map.select(&states, |one| one.offset().0 % 2 == 0).unwrap());
     assert!(open.range(0..usize::MAX).eq(expected_open.range(0..usize::MAX)));
+
+    // The statistics are equal, apart from times and memory. The states are counted on demand.
     let mut stats = stats.clone();
-    (stats.wait, stats.elapsed, stats.phases) = (full_stats.wait, full_stats.elapsed, full_stats.phases);
-    (stats.map_bytes, stats.by_state) = (full_stats.map_bytes, map.try_by_state().unwrap());
+    stats.wait = full_stats.wait;
+    stats.elapsed = full_stats.elapsed;
+    stats.phases = full_stats.phases;
+    stats.map_bytes = full_stats.map_bytes;
+    stats.by_state = map.try_by_state().unwrap();
     assert_eq!(&stats, full_stats);
 }
 
 /// The log up to a random batch boundary.
 fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
     let mut segments = segments[..=rng.below(segments.len() as u64) as usize].to_vec();
-    let (bytes, mut boundaries) = (&mut segments.last_mut().unwrap().bytes, vec![0]);
-    while let Some(length) = bytes.get(boundaries[0] + 8..).and_then(<[u8]>::first_chunk) {
-        boundaries.insert(0, boundaries[0] + 12 + u32::from_be_bytes(*length) as usize);
+    let bytes = &mut segments.last_mut().unwrap().bytes;
+    let mut boundaries = vec![0];
+    while let Some(length) = bytes.get(boundaries[0] + LENGTH.start..).and_then(<[u8]>::first_chunk) {
+        boundaries.insert(0, boundaries[0] + LENGTH.end + u32::from_be_bytes(*length) as usize);
     }
     bytes.truncate(*rng.pick(&boundaries));
     segments
@@ -65,7 +76,7 @@ fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
 
 fn checkpoint_of(segments: &[SegmentFile]) -> Vec<u8> {
     let storage = Root::of(segments).in_memory();
-    write(&harness::open(storage.clone()));
+    write_checkpoint(&harness::open(storage.clone()));
     storage.open(&Path::new(ROOT).join(FILE)).unwrap().map().unwrap().to_vec()
 }
 
@@ -75,32 +86,35 @@ fn a_checkpoint_of_any_prefix_gives_the_map_of_a_full_replay() {
     let mut refused = 0;
     for seed in 0..scaled(60, 3000) {
         let shape = if seed % 2 == 0 { Shape::broker_like() } else { Shape::default() };
-        let (mut log, rng) =
-            (random_log(seed, &Shape { unknown_versions: false, ..shape }), &mut Rng::new(seed));
+        let mut log = random_log(seed, &Shape { unknown_versions: false, ..shape });
+        let rng = &mut Rng::new(seed);
         let covered = prefix(&log.segments, rng);
         let ids =
             harness::entries(run_one(&Root::of(&covered).replay()).map().unwrap()).into_keys().collect();
         if rng.once_in(4) {
-            log.segments.last_mut().unwrap().bytes.extend([7; 30]);
+            log.segments.last_mut().unwrap().bytes.extend(TORN_TAIL);
         }
+
         let root = Root::of(&log.segments).file(FILE, checkpoint_of(&covered));
         let replay = if rng.once_in(2) { root.clean() } else { root }.replay().cpu(*rng.pick(&cpus));
         let replay = replay.io(*rng.pick(&[IoChoice::Mmap, IoChoice::Pread])).chunk_bytes(1 << rng.below(16));
         let replay = replay.threads(NonZero::new(1 + seed as usize % 3).unwrap());
-        let (found, full) = (resumed(&replay), run_one(&replay));
+
+        let found = resumed(&replay);
+        let full = run_one(&replay);
         assert_same(&found, &full, &ids);
         let Some(map) = found.map() else {
             refused += 1;
             continue;
         };
+
         assert!(found.checkpoint().is_used, "seed {seed}: {:?}", found.checkpoint());
         assert_eq!(map.sorted().unwrap(), full.map().unwrap().sorted().unwrap());
         assert_eq!(map.tombstones(), full.map().unwrap().tombstones());
+
         let counted = run_one(&replay.checkpoints(Checkpoints::Auto));
-        assert_eq!(
-            (counted.live_bytes(), counted.stats().unwrap().by_state),
-            (full.live_bytes(), map.by_state())
-        );
+        assert_eq!(counted.live_bytes(), full.live_bytes());
+        assert_eq!(counted.stats().unwrap().by_state, map.by_state());
     }
     assert!(refused > 0, "a torn tail after a clean shutdown is refused");
 }
@@ -132,10 +146,14 @@ fn batched_tombstones_in_the_tail_hide_covered_ids() {
         );
     }
     log[1].bytes.extend(segment(60, 8..12, 0).bytes);
+
     let replay = Root::of(&log).file(FILE, file).replay();
     let found = resumed(&replay);
     assert_same(&found, &run_one(&replay), &ids());
-    assert_eq!((found.map().unwrap().len(), found.checkpoint().is_used), (24, true));
+
+    // Of 40 ids, 20 were deleted, and four of those came back.
+    assert_eq!(found.map().unwrap().len(), 24);
+    assert!(found.checkpoint().is_used);
 }
 
 /// Enough ids in the tail for the radix sort and the mapped reads, and few enough that lookups beat a replay.
@@ -145,7 +163,7 @@ fn counts_after_a_long_scattered_tail_are_exact_without_a_replay() {
     let mut log = vec![segment(0, 0..9_000, 0), segment(9_000, 9_000..COVERED, 0)];
     let dir = tempfile::tempdir().unwrap();
     Root::of(&log).clean().on_disk(dir.path());
-    write(&redrive::replay(dir.path()).unwrap());
+    write_checkpoint(&redrive::replay(dir.path()).unwrap());
     let file = fs::read(dir.path().join(FILE)).unwrap();
 
     let rng = &mut Rng::new(1);
@@ -184,13 +202,15 @@ fn counts_after_a_long_scattered_tail_are_exact_without_a_replay() {
 #[test]
 fn damage_anywhere_in_the_file_is_reported_and_changes_no_answer() {
     let log = [segment(0, 0..10, 0), segment(10, 5..12, 0)];
-    let (file, full) = (checkpoint_of(&log[..1]), run_one(&Root::of(&log).replay()));
+    let file = checkpoint_of(&log[..1]);
+    let full = run_one(&Root::of(&log).replay());
     let mut while_serving = 0;
     for at in (0..file.len()).step_by(scaled(13, 1)) {
         let mut flipped = file.clone();
         flipped[at] ^= 1 << (at % 8);
         let is_padding =
             file.get(at..file.len() - 512).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
+
         for damaged in [&flipped[..], &file[..at]] {
             let found = resumed(&Root::of(&log).file(FILE, damaged).replay());
             while_serving += u32::from(found.checkpoint().is_used && !is_padding);
@@ -203,10 +223,11 @@ fn damage_anywhere_in_the_file_is_reported_and_changes_no_answer() {
 
 /// Two segments of 100 ids on disk, with a checkpoint.
 fn on_disk() -> (tempfile::TempDir, Replay, [PathBuf; 2]) {
-    let (dir, log) = (tempfile::tempdir().unwrap(), [segment(0, 0..100, 1), segment(100, 100..200, 1)]);
+    let dir = tempfile::tempdir().unwrap();
+    let log = [segment(0, 0..100, 1), segment(100, 100..200, 1)];
     Root::of(&log).clean().on_disk(dir.path());
     let replay = redrive::replay(dir.path()).unwrap();
-    write(&replay);
+    write_checkpoint(&replay);
     let paths = log.map(|segment| dir.path().join(PARTITION).join(segment.file_name()));
     (dir, replay, paths)
 }
@@ -221,6 +242,7 @@ fn swap(path: &Path, bytes: &[u8]) {
 
 #[test]
 fn a_stale_checkpoint_is_rejected_with_the_reason() {
+    /// Changes a log directory, given its path and those of its segments.
     type Change = fn(&Path, &[PathBuf; 2]);
     let changes: [(&str, Change); 8] = [
         ("0 has different content", |_, paths| swap(&paths[0], &segment(0, 300..400, 1).bytes)),
@@ -237,6 +259,7 @@ fn a_stale_checkpoint_is_rejected_with_the_reason() {
             fs::write(root.join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 0 7\n").unwrap();
         }),
     ];
+
     for (reason, change) in changes {
         let (dir, replay, paths) = on_disk();
         change(dir.path(), &paths);
@@ -255,7 +278,9 @@ fn a_copy_is_verified_by_content() {
     let (_dir, replay, paths) = on_disk();
     paths.iter().for_each(|path| swap(path, &fs::read(path).unwrap()));
     let status = resumed(&replay).checkpoint();
-    assert_eq!((status.is_used, status.is_verified, status.end_offset.0), (true, true, 200));
+    assert!(status.is_used);
+    assert!(status.is_verified);
+    assert_eq!(status.end_offset.0, 200);
 }
 
 #[test]
@@ -274,12 +299,16 @@ fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
     assert!(matches!(intact.verify_skipped(&|_| ControlFlow::Break(())), Err(Error::Cancelled)));
     assert!(!intact.checkpoint().is_verified, "these queries need no replay");
     intact.verify_skipped(&unpaced).unwrap();
-    assert!(intact.checkpoint().is_verified && intact.checkpoint().is_used);
+    assert!(intact.checkpoint().is_verified);
+    assert!(intact.checkpoint().is_used);
 
-    let (earlier, file) = (run_one(&replay), File::options().write(true).open(&paths[0]).unwrap());
+    // Damage the first segment as a disk would, without a new modification time.
+    let earlier = run_one(&replay);
+    let file = File::options().write(true).open(&paths[0]).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(b"rot", 80).and_then(|()| file.set_modified(modified)).unwrap();
     assert!(matches!(earlier.write_checkpoint(&Checkpoints::Auto, &unpaced), Err(Error::Changed { .. })));
+
     let expected = run_one(&replay).error().unwrap().to_string();
     for by_lookup in [true, false] {
         let found = resumed(&replay);
@@ -287,8 +316,10 @@ fn corruption_in_a_skipped_segment_refuses_the_partition_once_it_is_read() {
         assert!(map.get("0150").unwrap().is_some());
         let error = if by_lookup { map.get("0000").map(drop) } else { found.verify_skipped(&unpaced) };
         assert_eq!(error.unwrap_err().to_string(), expected);
-        assert!(map.get("0150").is_err() && map.try_by_state().is_err());
-        assert!(map.pending_completion().next().unwrap().is_err() && !found.checkpoint().is_verified);
+        assert!(map.get("0150").is_err());
+        assert!(map.try_by_state().is_err());
+        assert!(map.pending_completion().next().unwrap().is_err());
+        assert!(!found.checkpoint().is_verified);
     }
 }
 
@@ -297,14 +328,16 @@ fn only_exact_maps_and_durable_records_are_written() {
     let mut log = [segment(0, 0..10, 0), segment(10, 10..20, 0)];
     let replicated = Root::of(&log).file("replication-offset-checkpoint", "0\n1\n__transaction_state 0 15\n");
     let flushed = replicated.clone().recovery_point(7);
+
+    // A checkpoint ends at the high watermark, or after a crash at the recovery point if that is lower.
     for (root, end) in [(Root::of(&log), 20), (replicated, 15), (flushed.clone(), 7), (flushed.clean(), 15)] {
         let replay = root.replay();
-        write(&replay.clone().durable_only(true));
-        assert_eq!(
-            (resumed(&replay).checkpoint().end_offset.0, resumed(&replay).map().unwrap().len()),
-            (end, 20)
-        );
+        write_checkpoint(&replay.clone().durable_only(true));
+        assert_eq!(resumed(&replay).checkpoint().end_offset.0, end);
+        assert_eq!(resumed(&replay).map().unwrap().len(), 20);
     }
+
+    // A map by hash, one with an unknown key version, and one that has skipped damage are not exact.
     let by_hash = Root::of(&log).replay().identity(Identity::Hash);
     let unknown =
         SegmentFile { base_offset: 0, bytes: BatchSpec::single(0, encode_key(9, b"a"), None).encode() };
@@ -323,5 +356,6 @@ fn the_fixture_of_format_version_1_opens() {
     let replay = Replay::open(Arc::new(FileSystem), [fixtures.join("txn-state-50")]).unwrap().partitions([1]);
     let found = run_one(&replay.clone().checkpoints(Checkpoints::In(fixtures.join("checkpoint-v1"))));
     assert_same(&found, &run_one(&replay), &ids());
-    assert!(found.checkpoint().is_used && !found.map().unwrap().is_empty());
+    assert!(found.checkpoint().is_used);
+    assert!(!found.map().unwrap().is_empty());
 }

@@ -27,11 +27,12 @@ fn segment(offsets: Range<i64>, partition_leader_epoch: i32) -> SegmentFile {
     SegmentFile { base_offset: offsets.start, bytes: offsets.flat_map(batch).collect() }
 }
 
-/// Segments of ten records each.
+/// Segments of ten records each, at these base offsets.
 fn log(bases: &[i64]) -> Root {
     Root::of(&bases.iter().map(|&base| segment(base..base + 10, 0)).collect::<Vec<_>>())
 }
 
+/// An offset checkpoint file with this offset for the partition.
 fn entry(offset: i64) -> String {
     format!("0\n1\n__transaction_state 0 {offset}\n")
 }
@@ -40,6 +41,7 @@ fn name(offset: i64, suffix: &str) -> String {
     format!("{PARTITION}/{offset:020}.{suffix}")
 }
 
+/// One storage with all these log directories, and their paths.
 fn storage_of(roots: &[Root]) -> (Arc<MemoryStorage>, Vec<PathBuf>) {
     let storage = MemoryStorage::new();
     let paths: Vec<PathBuf> = (0..roots.len()).map(|n| format!("/backup/day-1/broker-{n}").into()).collect();
@@ -66,6 +68,8 @@ fn broker(node: i32, epochs: &[(i32, Range<i64>)]) -> Root {
 #[test]
 fn each_kind_of_evidence_proves_a_loss() {
     let index = "entry-in-use".to_owned();
+
+    // Each row has a log, the name and content of the file that proves the loss, and the lost offsets.
     for (root, evidence, content, offsets) in [
         (log(&[0]), "recovery-point-offset-checkpoint", entry(20), 10..20),
         (log(&[]), "recovery-point-offset-checkpoint", entry(20), 0..20),
@@ -87,6 +91,7 @@ fn each_kind_of_evidence_proves_a_loss() {
         let Some(Error::MissingRecords(missing)) = outcome.error() else { panic!("{evidence}: {outcome:?}") };
         assert_eq!(missing.offsets, Offset(offsets.start)..Offset(offsets.end), "{evidence}");
         assert_eq!(missing.evidence, Path::new(ROOT).join(evidence));
+
         let lenient = root.replay().lenient(true).run().unwrap();
         assert!(lenient.refused().count() == 0 && !lenient.is_complete(), "{evidence}");
     }
@@ -119,10 +124,13 @@ fn compaction_retention_and_truncation_are_not_losses() {
     ] {
         assert!(root.replay().run().unwrap().is_complete(), "{what}");
     }
+
+    // A running broker may have truncated its log since it wrote the high watermark.
     let truncated = log(&[0]).file(HIGH_WATERMARKS, entry(20)).file(".lock", "").in_memory();
     truncated.lock(format!("{ROOT}/.lock"));
     assert!(harness::open(truncated).run().unwrap().is_complete());
 
+    // With tiered storage, the checkpointed log start offset is below the first local segment.
     let tiered = Root::default()
         .partition("t-0", &[segment(10..20, 0)])
         .file("t-0/leader-epoch-checkpoint", "0\n1\n0 0\n");
@@ -150,10 +158,14 @@ fn the_highest_epoch_wins_then_the_longest_log() {
         ];
         assert_eq!(outcome.notices.iter().map(|notice| notice.kind.clone()).collect::<Vec<_>>(), expected);
     }
+
+    // A higher epoch wins even if it has no records.
     let idle_leader = run_one(&replay_of(&[broker(1, &[(0, 0..30)]), broker(2, &[(0, 0..10), (1, 10..10)])]));
     assert_eq!(idle_leader.map().unwrap().len(), 10);
+
     let in_sync = run_one(&replay_of(&[broker(2, &[(0, 0..5)]), broker(1, &[(0, 0..5)])]));
-    assert!(in_sync.notices.is_empty() && in_sync.directory.starts_with("/backup/day-1/broker-1"));
+    assert!(in_sync.notices.is_empty());
+    assert!(in_sync.directory.starts_with("/backup/day-1/broker-1"));
 }
 
 #[test]
@@ -162,6 +174,7 @@ fn only_an_up_to_date_replica_replaces_an_incomplete_one() {
     let outcome = run_one(&replay_of(&[incomplete.clone(), broker(2, &[(0, 0..20)])]));
     assert_eq!(outcome.map().unwrap().len(), 20);
     assert!(matches!(outcome.notices[0].kind, NoticeKind::ReplicaDamaged(_)));
+
     let outcome = run_one(&replay_of(&[incomplete, broker(2, &[(0, 0..15)])]));
     assert!(matches!(outcome.error(), Some(Error::MissingRecords(_))));
 }
@@ -171,8 +184,10 @@ fn replicas_need_one_cluster_one_topic_and_different_brokers() {
     let node = |id| broker(id, &[(0, 0..5)]);
     let other = node(2).file("meta.properties", "version=1\nnode.id=2\ncluster.id=two\n");
     assert!(matches!(replay_of(&[node(1), other]).run(), Err(Error::ClusterMismatch { .. })));
+
     let kind = |roots: &[Root]| run_one(&replay_of(roots)).error().map(Error::kind);
     assert_eq!(kind(&[node(1), node(2), node(1)]), Some("duplicate-partition"));
+
     let of_topic = |id: i32| {
         node(id).file(&format!("{PARTITION}/partition.metadata"), format!("version: 0\ntopic_id: {id:A<22}"))
     };
@@ -193,10 +208,12 @@ fn a_parent_directory_is_refused() {
 #[test]
 fn a_symlinked_partition_belongs_to_the_directory_with_the_link() {
     let temp = tempfile::tempdir().unwrap();
-    let (root, moved) = (temp.path().join("data"), temp.path().join("elsewhere"));
+    let root = temp.path().join("data");
+    let moved = temp.path().join("elsewhere");
     log(&[0]).file("log-start-offset-checkpoint", entry(4)).on_disk(&root);
     std::fs::rename(root.join(PARTITION), &moved).unwrap();
     std::os::unix::fs::symlink(&moved, root.join(PARTITION)).unwrap();
+
     for path in [root.join(PARTITION), root] {
         assert_eq!(run_one(&redrive::replay(&path).unwrap()).map().unwrap().len(), 6);
         let dir = LogDir::open(Arc::new(FileSystem), &path).unwrap();

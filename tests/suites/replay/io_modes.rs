@@ -20,6 +20,8 @@ use redrive_tests::logs::{
 };
 use redrive_tests::scale::scaled;
 
+use super::support::{HEADER_BYTES, WHOLE_LOG};
+
 fn value(producer_id: i64) -> Option<Vec<u8>> {
     Some(TransactionValue { producer_id, ..TransactionValue::default() }.encode())
 }
@@ -65,7 +67,7 @@ fn assert_uring_equals_pread(root: &Path, lenient: bool, what: &str) {
     };
     let expected = describe(&run(IoChoice::Pread, 1, 256 << 10, Identity::Exact));
     for (threads, chunk_bytes, identity) in [
-        (1, 61, Identity::Exact),
+        (1, HEADER_BYTES, Identity::Exact),
         (1, 5000, Identity::Hash),
         (3, 1000, Identity::Exact),
         (2, 256 << 10, Identity::Exact),
@@ -89,7 +91,8 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
         let mut offset = number * 100_000;
         let mut bytes = Vec::new();
         // Up to three blocks of the largest size, and more than fits in front of a block of the smallest.
-        for size in [1, 1000, 3, 60_000, 70_000, 1, 3_100_000, 5, 200_000, 2, 2, 1_048_576 - 61, 9] {
+        for size in [1, 1000, 3, 60_000, 70_000, 1, 3_100_000, 5, 200_000, 2, 2, 1_048_576 - HEADER_BYTES, 9]
+        {
             let mut records = Vec::new();
             let mut filled = 0;
             while filled < size {
@@ -104,14 +107,22 @@ fn io_uring_reads_batches_of_any_size_across_block_boundaries() {
         }
         segments.push(SegmentFile { base_offset: number * 100_000, bytes });
     }
+
     Root::of(&segments).on_disk(disk.path());
     kernel_probe::require_uring();
-    let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
+    let reference = reference_dir.load(&segments, WHOLE_LOG).expect("loaded by the reference model");
     let outcome = harness::run_one(&replay(Arc::new(FileSystem), disk.path(), 1).io(IoChoice::Uring));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
     harness::assert_same_entries(&harness::entries(map), &reference.entries, "by io_uring");
     harness::assert_same_counts(stats, &reference, "by io_uring");
     assert_uring_equals_pread(disk.path(), false, "all sizes");
+}
+
+#[derive(Clone, Copy)]
+enum Damage {
+    FlippedBit,
+    Truncation,
+    Nothing,
 }
 
 #[test]
@@ -128,12 +139,13 @@ fn io_uring_and_pread_report_corruption_alike() {
         let damaged = rng.below(log.len() as u64) as usize;
         let bytes = &mut log[damaged].bytes;
         let at = rng.below(bytes.len().max(1) as u64) as usize;
-        match (seed % 3, bytes.get_mut(at)) {
-            (0, Some(byte)) => *byte ^= 1 << rng.below(8),
-            (1, Some(_)) => bytes.truncate(at),
-            // None.
-            _ => {}
+        let damage = [Damage::FlippedBit, Damage::Truncation, Damage::Nothing][seed as usize % 3];
+        match (damage, bytes.get_mut(at)) {
+            (Damage::FlippedBit, Some(byte)) => *byte ^= 1 << rng.below(8),
+            (Damage::Truncation, Some(_)) => bytes.truncate(at),
+            (Damage::Nothing, _) | (_, None) => {}
         }
+
         fs::remove_dir_all(disk.path().join(PARTITION)).expect("removed");
         Root::of(&log).on_disk(disk.path());
         for lenient in [false, true] {
@@ -145,8 +157,11 @@ fn io_uring_and_pread_report_corruption_alike() {
     assert!(scaled(3..12, 10..40).contains(&refused), "{refused} refused");
 }
 
-/// Injects a fault when a segment is opened for direct I/O the second time. The first is the load's
-/// probe.
+// A load opens a segment for direct I/O twice: to probe it, and then to read it.
+const PROBE: u32 = 1;
+const READ: u32 = 2;
+
+/// Injects a fault when a segment is opened for direct I/O.
 struct ChangingSegment {
     path: PathBuf,
     change: Change,
@@ -177,8 +192,8 @@ impl Hooks for ChangingSegment {
         let writable = || File::options().append(true).open(path).expect("the segment");
         match self.change {
             Change::Refused(kind, from) if *opened >= from => return Err(kind.into()),
-            Change::Len(len) if *opened == 2 => writable().set_len(len).expect("another length"),
-            Change::Appended if *opened == 2 => writable().write_all(&[7; 9000]).expect("appended"),
+            Change::Len(len) if *opened == READ => writable().set_len(len).expect("another length"),
+            Change::Appended if *opened == READ => writable().write_all(&[7; 9000]).expect("appended"),
             _ => {}
         }
         file
@@ -194,7 +209,8 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
     root.on_disk(disk.path());
     kernel_probe::require_uring();
     let whole = describe(&replay(Arc::new(FileSystem), disk.path(), 1).run().expect("a load").partitions[0]);
-    // The next partition follows the last one.
+
+    // `changed` is a base offset. After the last segment, at 600, the reads go on to the next partition.
     for (threads, lenient, changed) in
         [(1, false, 300), (1, true, 600), (3, false, 600), (3, true, 300), (1, false, 0)]
     {
@@ -208,6 +224,7 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
             assert_eq!(loaded.partitions[1].map().expect("not touched").len(), 5);
             loaded.partitions[0].clone()
         };
+
         for kept in [0, 1, 511, 512, 4095, 4096, 4097, 20_000, len - 1] {
             match run(Change::Len(kept)).error() {
                 Some(Error::Corrupt(corruption)) => {
@@ -219,13 +236,13 @@ fn a_segment_that_shrinks_is_refused_and_appended_bytes_are_ignored() {
         }
         assert_eq!(describe(&run(Change::Appended)), whole);
 
-        match run(Change::Refused(io::ErrorKind::NotFound, 2)).error() {
+        match run(Change::Refused(io::ErrorKind::NotFound, READ)).error() {
             Some(Error::Io { operation: "open", path: named, .. }) => {
                 assert_eq!(*named, path(disk.path(), changed));
             }
             other => panic!("{other:?}"),
         }
-        match run(Change::Refused(io::ErrorKind::Unsupported, 2)).error() {
+        match run(Change::Refused(io::ErrorKind::Unsupported, READ)).error() {
             Some(Error::IoUnavailable { io: "uring", path: Some(named), .. }) => {
                 assert_eq!(*named, path(disk.path(), changed));
             }
@@ -252,15 +269,18 @@ fn a_segment_without_direct_reads_rules_out_io_uring() {
     let disk = tempfile::tempdir().expect("a temporary directory");
     Root::of(&[segment(0, 3), segment(3, 3)]).on_disk(disk.path());
     kernel_probe::require_uring();
+
     // One segment on a file system without direct reads is enough.
-    let change = Change::Refused(io::ErrorKind::Unsupported, 1);
+    let change = Change::Refused(io::ErrorKind::Unsupported, PROBE);
     let loads = |io| replay(changing(path(disk.path(), 3), change), disk.path(), 1).io(io).run();
     match loads(IoChoice::Uring) {
         Err(Error::IoUnavailable { io: "uring", path: Some(named), source }) => {
-            assert_eq!((named, source.kind()), (path(disk.path(), 3), io::ErrorKind::Unsupported));
+            assert_eq!(named, path(disk.path(), 3));
+            assert_eq!(source.kind(), io::ErrorKind::Unsupported);
         }
         other => panic!("{other:?}"),
     }
+
     evict(disk.path());
     let loaded = loads(IoChoice::Auto).expect("a load");
     assert_ne!(loaded.io, IoUsed::Uring);
@@ -287,6 +307,7 @@ fn auto_mode_is_chosen_by_page_cache_residency() {
         assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 1009);
         (loaded.cache, loaded.io)
     };
+
     kernel_probe::require_eviction();
     evict(disk.path());
     assert_eq!(run(IoChoice::Pread).0, Cache::Cold);
@@ -309,6 +330,8 @@ fn auto_mode_follows_the_residency_that_the_storage_reports() {
     let root = Root::of(&[segment(0, 30), segment(30, 1), segment(31, 0)]);
     let names = [path(Path::new(ROOT), 0), path(Path::new(ROOT), 30)];
     use Cache::{Cold, Mixed, Warm};
+
+    // Each row has the residency of two segments, the load's view of it, and the mode that it chooses.
     for (caches, found, used) in [
         ([None, None], Mixed, IoUsed::Pread),
         ([Some(Warm), Some(Warm)], Warm, IoUsed::Mmap),
@@ -325,14 +348,19 @@ fn auto_mode_follows_the_residency_that_the_storage_reports() {
             if is_locked {
                 storage.lock(Path::new(ROOT).join(".lock"));
             }
+
             let loaded: Loaded = harness::open(storage).run().expect("a load");
             let used = if is_locked { IoUsed::Pread } else { used };
-            assert_eq!((loaded.cache, loaded.io, loaded.is_moving), (found, used, is_locked), "{caches:?}");
+            assert_eq!(loaded.cache, found, "{caches:?}");
+            assert_eq!(loaded.io, used, "{caches:?}");
+            assert_eq!(loaded.is_moving, is_locked, "{caches:?}");
             assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 31);
         }
     }
+
     let loaded = Root::of(&[segment(0, 0)]).replay().run().expect("a load");
-    assert_eq!((loaded.cache, loaded.io), (Warm, IoUsed::Mmap), "an empty log counts as cached");
+    assert_eq!(loaded.cache, Warm, "an empty log counts as cached");
+    assert_eq!(loaded.io, IoUsed::Mmap, "an empty log counts as cached");
 }
 
 #[test]
@@ -344,7 +372,8 @@ fn many_small_cached_segments_are_read_by_position() {
             storage.set_cached(path(Path::new(ROOT), segment.base_offset), Cache::Warm);
         }
         let loaded = harness::open(storage).run().expect("a load");
-        assert_eq!((loaded.cache, loaded.io), (Cache::Warm, used), "{count} segments of {batches} batches");
+        assert_eq!(loaded.cache, Cache::Warm, "{count} segments of {batches} batches");
+        assert_eq!(loaded.io, used, "{count} segments of {batches} batches");
         assert_eq!(loaded.partitions[0].stats().expect("loaded").records, (count * batches) as u64);
     }
 }

@@ -1,7 +1,15 @@
-//! Replay of the transaction log and of the offsets log.
+//! Replay of the transaction log, of the offsets log ([`offsets`]) and of keyed topics ([`table`]).
+//!
+//! Most tests build a log directory with `redrive_tests::harness::replay::Root`, and compare its load with that of the
+//! reference model in `redrive_tests::naive`. [`records`] has the simplest cases.
 
 #![deny(unsafe_code)]
 
+// Helpers.
+mod support;
+mod weighted;
+
+// Tests.
 mod corpus;
 mod corruption;
 mod cpu_paths;

@@ -16,6 +16,7 @@ use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encod
 use redrive_tests::scale::scaled;
 
 use super::parallel::with_dense_indexes;
+use super::support::WHOLE_LOG;
 
 fn threads(count: usize) -> NonZero<usize> {
     NonZero::new(count).expect("threads")
@@ -31,7 +32,7 @@ fn log_of(ids: impl Iterator<Item = i64>) -> [SegmentFile; 1] {
 }
 
 fn assert_any_threads_equal_the_model(log: &[SegmentFile], chunk_bytes: usize) {
-    let reference = ReferenceDir::new().load(log, false).expect("loaded by the reference model");
+    let reference = ReferenceDir::new().load(log, WHOLE_LOG).expect("loaded by the reference model");
     let replay = with_dense_indexes(log).replay().chunk_bytes(chunk_bytes);
     for count in [1, 2, 16, 64] {
         for io in [IoChoice::Mmap, IoChoice::Pread] {
@@ -113,9 +114,11 @@ fn a_log_that_fits_the_budget_of_one_thread_loads_on_many_and_is_announced_once(
     let replay = (1..12).fold(Root::of(&log_of(0..6000)), add).replay().io(IoChoice::Pread).chunk_bytes(4000);
     let within = |bytes, count| replay.clone().memory_budget(Some(bytes)).threads(threads(count));
 
+    // Find the smallest budget with which one thread loads everything.
     let budgets = Vec::from_iter((1..200).map(|step| step * 10_000));
     let least =
         budgets[budgets.partition_point(|bytes| !within(*bytes, 1).run().expect("a load").is_complete())];
+
     for count in [2, 16, 64] {
         let mut events = Events::default();
         let loaded = within(least, count).run_with(&mut events, &Cancel::new()).expect("a load");
@@ -154,6 +157,8 @@ fn io_uring_that_fails_during_a_load_is_replaced_unless_it_was_requested() {
     };
 
     let automatic = load(IoChoice::Auto);
-    assert_eq!((automatic.cache, automatic.io, automatic.is_complete()), (Cache::Cold, IoUsed::Pread, true));
+    assert_eq!(automatic.cache, Cache::Cold);
+    assert_eq!(automatic.io, IoUsed::Pread);
+    assert!(automatic.is_complete());
     assert!(matches!(load(IoChoice::Uring).partitions[0].error(), Some(Error::IoUnavailable { .. })));
 }

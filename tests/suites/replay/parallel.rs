@@ -1,6 +1,7 @@
 //! One partition on several threads: the map equals the reference model's, whatever the offset index holds.
 
 use std::num::NonZero;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,16 +19,20 @@ use redrive_tests::logs::{
 use redrive_tests::scale::scaled;
 use redrive_tests::thread_probe::{ThreadProbe, eventually};
 
+use super::support::{
+    BASE_OFFSET, HEADER_BYTES, LAST_OFFSET_DELTA, LENGTH, READABLE_PREFIX, TORN_TAIL, WHOLE_LOG,
+};
+
 /// Byte positions at which batches of a segment begin, with their last offsets.
 fn batches(segment: &SegmentFile) -> Vec<(u64, i64)> {
     let mut found = Vec::new();
     let mut at = 0;
     while at < segment.bytes.len() {
-        let field = |from: usize, len: usize| {
-            segment.bytes[at + from..at + from + len].iter().fold(0i64, |n, byte| n << 8 | i64::from(*byte))
+        let field = |range: Range<usize>| {
+            segment.bytes[at..][range].iter().fold(0i64, |n, byte| n << 8 | i64::from(*byte))
         };
-        found.push((at as u64, field(0, 8) + field(23, 4)));
-        at += 12 + field(8, 4) as usize;
+        found.push((at as u64, field(BASE_OFFSET) + field(LAST_OFFSET_DELTA)));
+        at += LENGTH.end + field(LENGTH) as usize;
     }
     found
 }
@@ -53,25 +58,20 @@ pub(super) fn with_dense_indexes(log: &[SegmentFile]) -> Root {
     with_indexes(log, |segment| index(segment.base_offset, batches(segment).into_iter()))
 }
 
-/// The combinations of I/O mode, chunk size, thread count and id comparison.
-fn settings() -> impl Iterator<Item = (IoChoice, usize, usize, Identity)> {
-    let io = [IoChoice::Mmap, IoChoice::Pread];
-    let chunks = [61, 700, 4096];
-    io.into_iter().flat_map(move |io| {
-        chunks.into_iter().flat_map(move |chunk| {
-            [(2, Identity::Exact), (5, Identity::Hash)]
-                .map(|(threads, identity)| (io, chunk, threads, identity))
-        })
-    })
-}
-
-fn outcomes(root: &Root) -> impl Iterator<Item = (String, Arc<ReplayedPartition>)> {
-    settings().map(|(io, chunk, threads, identity)| {
-        let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
-        let threads = NonZero::new(threads).expect("threads");
-        let what = format!("{io:?}, chunks of {chunk}, {threads} threads, {identity:?}");
-        (what, harness::run_one(&replay.threads(threads)))
-    })
+/// Loads the log in each combination of I/O mode, chunk size, thread count and id comparison, with a label for each.
+fn outcomes(root: &Root) -> Vec<(String, Arc<ReplayedPartition>)> {
+    let mut outcomes = Vec::new();
+    for io in [IoChoice::Mmap, IoChoice::Pread] {
+        for chunk in [HEADER_BYTES, 700, 4096] {
+            for (threads, identity) in [(2, Identity::Exact), (5, Identity::Hash)] {
+                let replay = root.replay().io(io).chunk_bytes(chunk).identity(identity);
+                let threads = NonZero::new(threads).expect("threads");
+                let what = format!("{io:?}, chunks of {chunk}, {threads} threads, {identity:?}");
+                outcomes.push((what, harness::run_one(&replay.threads(threads))));
+            }
+        }
+    }
+    outcomes
 }
 
 fn random(seed: u64) -> RandomLog {
@@ -80,7 +80,7 @@ fn random(seed: u64) -> RandomLog {
 
 #[track_caller]
 fn assert_matches_reference(root: &Root, log: &[SegmentFile], dir: &ReferenceDir, what: &str) {
-    let reference = dir.load(log, false).unwrap_or_else(|error| panic!("{what}: {error}"));
+    let reference = dir.load(log, WHOLE_LOG).unwrap_or_else(|error| panic!("{what}: {error}"));
     for (how, outcome) in outcomes(root) {
         let what = format!("{what}, {how}");
         let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
@@ -136,6 +136,7 @@ fn an_index_entry_that_points_at_a_batch_inside_a_value_is_ignored() {
     let inner = |id: &str, offset| {
         BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value(666).encode())).encode()
     };
+
     let mut bytes = Vec::new();
     let mut hidden = Vec::new();
     for offset in 0..40i64 {
@@ -149,6 +150,7 @@ fn an_index_entry_that_points_at_a_batch_inside_a_value_is_ignored() {
         hidden.push(((bytes.len() + at) as u64, offset));
         bytes.extend(batch);
     }
+
     let log = [SegmentFile { base_offset: 0, bytes }];
     for step in [1, 3] {
         let root = with_indexes(&log, |segment| {
@@ -169,11 +171,12 @@ fn truncation_in_any_chunk_gives_the_result_of_a_sequential_load() {
                 let kept = (kept as usize).min(last.bytes.len().saturating_sub(1));
                 let bytes = last.bytes[..kept].to_vec();
                 let segments = [earlier, &[SegmentFile { base_offset: last.base_offset, bytes }]].concat();
-                let whole = with_indexes(&log.segments, |s| index(s.base_offset, batches(s).into_iter()));
+                let whole = with_dense_indexes(&log.segments);
                 let root = whole.partition(PARTITION, &segments);
-                let reference = dir.load(&segments, true).expect("a readable prefix");
+
+                let reference = dir.load(&segments, READABLE_PREFIX).expect("a readable prefix");
                 for root in [root.clone(), root.clean()] {
-                    let sequential = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
+                    let sequential = load_sequentially(&root);
                     for (how, outcome) in outcomes(&root) {
                         let what = format!("seed {seed}, truncated at {kept}, {how}");
                         assert_same_outcome(&outcome, &sequential, &what);
@@ -195,11 +198,12 @@ fn corruption_in_any_chunk_gives_the_result_of_a_sequential_load() {
         for number in 0..log.segments.len() {
             for (at, _) in batches(&log.segments[number]).into_iter().step_by(scaled(7, 1)) {
                 let mut segments = log.segments.clone();
-                let within = rng.below(61) as usize;
+                let within = rng.below(HEADER_BYTES as u64) as usize;
                 segments[number].bytes[at as usize + within] ^= 1 << rng.below(8);
-                let indexed = with_indexes(&log.segments, |s| index(s.base_offset, batches(s).into_iter()));
+                let indexed = with_dense_indexes(&log.segments);
                 let root = indexed.partition(PARTITION, &segments).clean();
-                let sequential = harness::run_one(&Root(without_indexes(&root)).indexed().replay());
+
+                let sequential = load_sequentially(&root);
                 for (how, outcome) in outcomes(&root) {
                     let what = format!("seed {seed}, segment {number}, byte {at} + {within}, {how}");
                     assert_same_outcome(&outcome, &sequential, &what);
@@ -209,8 +213,11 @@ fn corruption_in_any_chunk_gives_the_result_of_a_sequential_load() {
     }
 }
 
-fn without_indexes(root: &Root) -> std::collections::BTreeMap<String, Vec<u8>> {
-    root.0.clone().into_iter().filter(|(name, _)| !name.ends_with(".index")).collect()
+/// Loads the log without index entries, at which it could be divided into chunks.
+fn load_sequentially(root: &Root) -> Arc<ReplayedPartition> {
+    let mut root = root.clone();
+    root.0.retain(|name, _| !name.ends_with(".index"));
+    harness::run_one(&root.indexed().replay())
 }
 
 /// Fails unless both were refused for the same reason, or loaded to the same end.
@@ -220,11 +227,13 @@ fn assert_same_outcome(one: &ReplayedPartition, other: &ReplayedPartition, what:
         (Ok((map, stats)), Ok((other_map, other_stats))) => {
             harness::assert_same_entries(&harness::entries(map), &harness::entries(other_map), what);
             assert_eq!(stats.tail, other_stats.tail, "{what}");
-            let counts = |stats: &redrive::replay::PartitionStats| {
-                let offsets = (stats.log_start_offset, stats.log_end_offset);
-                (offsets, stats.batches, stats.records, stats.bytes, stats.gaps, stats.gap_offsets)
-            };
-            assert_eq!(counts(stats), counts(other_stats), "{what}");
+            assert_eq!(stats.log_start_offset, other_stats.log_start_offset, "{what}");
+            assert_eq!(stats.log_end_offset, other_stats.log_end_offset, "{what}");
+            assert_eq!(stats.batches, other_stats.batches, "{what}");
+            assert_eq!(stats.records, other_stats.records, "{what}");
+            assert_eq!(stats.bytes, other_stats.bytes, "{what}");
+            assert_eq!(stats.gaps, other_stats.gaps, "{what}");
+            assert_eq!(stats.gap_offsets, other_stats.gap_offsets, "{what}");
         }
         (Err(Error::Corrupt(one)), Err(Error::Corrupt(other))) => assert_eq!(one, other, "{what}"),
         (Err(one), Err(other)) => assert_eq!(one.to_string(), other.to_string(), "{what}"),
@@ -245,10 +254,12 @@ fn a_partition_above_one_tebibyte_is_refused() {
     }
     // Otherwise the last segment would count as preallocated.
     std::fs::write(disk.path().join(".kafka_cleanshutdown"), "").expect("written");
+
     let loaded = redrive::replay(disk.path()).expect("a log directory").run().expect("a load");
     match loaded.partitions[0].error() {
         Some(Error::LogTooLong { bytes, most, .. }) => {
-            assert_eq!((*bytes, *most), (segments * i32::MAX as u64, 1 << 40));
+            assert_eq!(*bytes, segments * i32::MAX as u64);
+            assert_eq!(*most, 1 << 40);
         }
         other => panic!("{other:?}"),
     }
@@ -262,14 +273,16 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
     };
     let many = SegmentFile { base_offset: 0, bytes: (0..5000).flat_map(batch).collect() };
     let few = SegmentFile { base_offset: 0, bytes: (0..3).flat_map(batch).collect() };
+
     // A later torn tail does not hide the memory error.
-    let torn = SegmentFile { base_offset: 0, bytes: [&many.bytes[..], &[7; 30]].concat() };
+    let torn = SegmentFile { base_offset: 0, bytes: [&many.bytes[..], &TORN_TAIL].concat() };
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let outcome = harness::run_one(
             &Root::of(std::slice::from_ref(&torn)).replay().io(io).memory_budget(Some(40_000)),
         );
         assert!(matches!(outcome.error(), Some(Error::Memory { .. })), "{io:?}: {:?}", outcome.error());
     }
+
     let root = Root::of(&[many]).partition("__transaction_state-1", &[few]);
     for io in [IoChoice::Mmap, IoChoice::Pread] {
         let loaded = root.replay().io(io).memory_budget(Some(40_000)).run().expect("a load");
@@ -281,6 +294,7 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
         }
         assert_eq!(loaded.partitions[1].map().expect("loaded").len(), 3);
         assert!(loaded.peak_map_bytes <= 40_000);
+
         let loaded = root.replay().io(io).memory_budget(Some(2_000_000)).run().expect("a load");
         assert_eq!(loaded.partitions[0].map().expect("loaded").len(), 5000);
         // Every id has one record, so all bytes are live; there are enough of them for every check on the way.
@@ -291,8 +305,10 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
             "{:?}",
             outcome.decode_error()
         );
+
         let bytes: usize = loaded.maps().map(|map| map.bytes()).sum();
-        assert!(loaded.peak_map_bytes >= bytes as u64 && loaded.peak_map_bytes <= 2_000_000);
+        assert!(loaded.peak_map_bytes >= bytes as u64);
+        assert!(loaded.peak_map_bytes <= 2_000_000);
     }
 }
 
@@ -300,6 +316,8 @@ fn a_partition_above_the_memory_budget_is_refused_and_the_others_load() {
 fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     let value = || Some(TransactionValue::default().encode());
     let record = |n: i32, delta| RecordSpec::new(delta, encode_key(0, format!("id-{n}").as_bytes()), value());
+
+    // 6,000 ids in a few compressed bytes, then 40,000 updates of one of them.
     let dense = (0..60).map(|batch: i32| BatchSpec {
         codec: Codec::Gzip,
         records: (0..100).map(|delta| record(batch * 100 + delta, delta)).collect(),
@@ -310,6 +328,7 @@ fn many_ids_at_the_start_of_a_log_do_not_inflate_the_map() {
     let same = |offset: i64| BatchSpec::single(6000 + offset, encode_key(0, b"id-7"), value()).encode();
     bytes.extend((0..40_000).flat_map(same));
     assert!(bytes.len() > 40 * begun, "{begun} of {} bytes", bytes.len());
+
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
     let outcome =
         harness::run_one(&root.replay().io(IoChoice::Mmap).identity(Identity::Hash).chunk_bytes(2000));
@@ -369,12 +388,13 @@ fn corruption_on_the_first_read_only_does_not_lose_later_segments() {
     let mut longer = 0;
     for seed in 400..410 {
         let log = random(seed);
-        let reference = dir.load(&log.segments, false).expect("a whole log");
+        let reference = dir.load(&log.segments, WHOLE_LOG).expect("a whole log");
         let replay = replay_with_hook(&Root::of(&log.segments), |_, _, bytes, before| {
             if let (0, Some(byte)) = (before, bytes.get_mut(30)) {
                 *byte ^= 1;
             }
         });
+
         for threads in [1, 3] {
             let replay = replay.clone().threads(NonZero::new(threads).expect("threads"));
             let outcome = harness::run_one(&replay);
@@ -394,7 +414,8 @@ fn a_workers_panic_reaches_the_caller_without_a_hang() {
         BatchSpec::single(offset, key, Some(TransactionValue::default().encode())).encode()
     };
     let log = [SegmentFile { base_offset: 0, bytes: (0..2000).flat_map(batch).collect() }];
-    let root = with_indexes(&log, |segment| index(segment.base_offset, batches(segment).into_iter()));
+    let root = with_dense_indexes(&log);
+
     let later_worker = Arc::new(OnceLock::<ThreadProbe>::new());
     let shared = Arc::clone(&later_worker);
     let replay = replay_with_hook(&root, move |path, position, _, _| {
@@ -410,6 +431,7 @@ fn a_workers_panic_reaches_the_caller_without_a_hang() {
         shared.get().expect("a worker").wait_until_blocked();
         std::panic::resume_unwind(Box::new("of the storage"));
     });
+
     let replay = replay.threads(NonZero::new(3).expect("threads")).chunk_bytes(1000);
     let run = std::panic::AssertUnwindSafe(|| replay.run());
     assert!(std::panic::catch_unwind(run).is_err());

@@ -9,26 +9,28 @@ use redrive_tests::harness::replay::{self as harness, ReferenceDir, Root};
 use redrive_tests::logs::{BatchSpec, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::scaled;
 
+use super::support::{HEADER_BYTES, WHOLE_LOG};
+
 const SEEDS: u64 = 300;
 
 /// Shapes from what brokers write to everything at once.
 fn shape(seed: u64) -> Shape {
-    match seed % 4 {
-        0 => Shape::broker_like(),
-        1 => Shape { records_per_batch_max: 40, ids: 200, ..Shape::default() },
-        2 => Shape { segments_max: 12, batches_per_segment_max: 4, ..Shape::default() },
-        _ => Shape::default(),
-    }
+    let many_records = Shape { records_per_batch_max: 40, ids: 200, ..Shape::default() };
+    let many_segments = Shape { segments_max: 12, batches_per_segment_max: 4, ..Shape::default() };
+    let shapes = [Shape::broker_like(), many_records, many_segments, Shape::default()];
+    shapes[seed as usize % shapes.len()].clone()
 }
 
 #[test]
 fn random_logs_load_as_the_reference_model_loads_them() {
     let reference_dir = ReferenceDir::new();
-    let (seeds, mut ids) = (scaled(SEEDS / 3, SEEDS), 0);
+    let seeds = scaled(SEEDS / 3, SEEDS);
+    let mut ids = 0;
     for seed in 0..seeds {
         let log = random_log(seed, &shape(seed));
-        let reference = reference_dir.load(&log.segments, false);
+        let reference = reference_dir.load(&log.segments, WHOLE_LOG);
         let reference = reference.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+
         let root = Root::of(&log.segments);
         for (io, buffer_bytes) in harness::ways() {
             let what = format!("seed {seed}, {io:?}, buffer of {buffer_bytes}");
@@ -36,6 +38,7 @@ fn random_logs_load_as_the_reference_model_loads_them() {
             let (map, stats) = outcome.result.as_ref().unwrap_or_else(|error| panic!("{what}: {error}"));
             harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
             harness::assert_same_counts(stats, &reference, &what);
+
             let stored: u64 = map.iter().map(|entry| u64::from(entry.expect("there").stored_bytes())).sum();
             assert_eq!(outcome.live_bytes(), Some(stored), "{what}");
             let counted =
@@ -62,7 +65,7 @@ fn random_logs_load_alike_from_real_files_in_any_number_of_threads() {
 fn random_logs_load_alike_through_io_uring() {
     assert_real_files_load_alike(&[
         (1, IoChoice::Uring, 256 << 10),
-        (1, IoChoice::Uring, 61),
+        (1, IoChoice::Uring, HEADER_BYTES),
         (3, IoChoice::Uring, 1500),
     ]);
 }
@@ -80,6 +83,7 @@ fn assert_real_files_load_alike(loads: &[(usize, IoChoice, usize)]) {
         // A corrupt index must not affect the result.
         root = root.file("__transaction_state-0/00000000000000000000.index", vec![0xff; 77]);
         root.on_disk(disk.path());
+
         for &(threads, io, chunk_bytes) in loads {
             if io == IoChoice::Uring {
                 harness::require_uring(disk.path());
@@ -89,10 +93,11 @@ fn assert_real_files_load_alike(loads: &[(usize, IoChoice, usize)]) {
             let loaded = replay.chunk_bytes(chunk_bytes).run().expect("a load");
             assert_eq!(loaded.partitions.len(), 5);
             assert!((threads.min(5)..=threads).contains(&loaded.threads));
+
             for (outcome, log) in loaded.partitions.iter().zip(&logs) {
                 let what = format!("seed {seed}, {}, {io:?}, {threads} threads", outcome.topic_partition);
                 let reference =
-                    reference_dir.load(&log.segments, false).expect("loaded by the reference model");
+                    reference_dir.load(&log.segments, WHOLE_LOG).expect("loaded by the reference model");
                 let map = outcome.map().unwrap_or_else(|| panic!("{what}: {:?}", outcome.error()));
                 harness::assert_same_entries(&harness::entries(map), &reference.entries, &what);
             }
@@ -106,6 +111,7 @@ fn invalid_utf8_keys_that_decode_to_the_same_text_are_one_id() {
     let forms: [&[u8]; 4] = [b"\xff", b"\xed\xa0\x80", b"\xf0\x9f\x98", "\u{fffd}".as_bytes()];
     let reference_dir = ReferenceDir::new();
     for (last, stored) in forms.iter().enumerate() {
+        // Rotate the forms, so that `stored` is written last.
         let order = (0..forms.len()).map(|n| forms[(last + 1 + n) % forms.len()]);
         let mut bytes = Vec::new();
         for (offset, id) in order.enumerate() {
@@ -113,15 +119,17 @@ fn invalid_utf8_keys_that_decode_to_the_same_text_are_one_id() {
             bytes.extend(BatchSpec::single(offset as i64, encode_key(0, id), Some(value.encode())).encode());
         }
         let mut segments = vec![SegmentFile { base_offset: 0, bytes }];
+
         let outcome = harness::run_one(&Root::of(&segments).replay());
         let map = outcome.map().expect("loaded");
         assert_eq!(map.len(), 1);
         for form in forms {
             let entry = map.get(form).expect("a look-up").expect("each form finds it");
-            assert_eq!((entry.offset().0, entry.id().as_ref()), (3, "\u{fffd}"));
+            assert_eq!(entry.offset().0, 3);
+            assert_eq!(entry.id().as_ref(), "\u{fffd}");
             assert_eq!(entry.stored_id(), *stored);
         }
-        let reference = reference_dir.load(&segments, false).expect("loaded by the reference model");
+        let reference = reference_dir.load(&segments, WHOLE_LOG).expect("loaded by the reference model");
         harness::assert_same_entries(&harness::entries(map), &reference.entries, "collapsed");
 
         // A tombstone under another form removes it.

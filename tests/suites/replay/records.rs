@@ -26,6 +26,12 @@ use redrive_tests::logs::{
 use redrive_tests::scale::scaled;
 use redrive_tests::vectors::{hex, to_hex};
 
+use super::support::HEADER_BYTES;
+
+const STRICT: bool = false;
+const LENIENT: bool = true;
+
+/// A value in the state Empty.
 fn empty() -> TransactionValue {
     TransactionValue::default()
 }
@@ -49,6 +55,7 @@ fn tombstone(id: &str) -> RecordSpec {
     RecordSpec::new(0, encode_key(0, id.as_bytes()), None)
 }
 
+/// A record whose key and value are given in hex. Each starts with a version of two bytes.
 fn raw(key: &str, value: Option<&str>) -> RecordSpec {
     RecordSpec::new(0, hex(key), value.map(hex))
 }
@@ -95,7 +102,8 @@ impl Log {
 
     /// Loads the log in every I/O mode and shutdown state.
     fn outcomes(&self, lenient: bool) -> Vec<(String, Arc<ReplayedPartition>)> {
-        let (root, mut outcomes) = (Root::of(&self.segments), Vec::new());
+        let root = Root::of(&self.segments);
+        let mut outcomes = Vec::new();
         for root in [root.clone(), root.clone().clean(), root.recovery_point(1)] {
             for (io, buffer_bytes) in harness::ways() {
                 let replay = root.replay().io(io).chunk_bytes(buffer_bytes).lenient(lenient);
@@ -109,7 +117,7 @@ impl Log {
     /// Asserts the result of both a strict and a lenient load.
     #[track_caller]
     fn loads(&self, expected: &Expected<'_>) {
-        for (what, outcome) in [self.outcomes(false), self.outcomes(true)].concat() {
+        for (what, outcome) in [self.outcomes(STRICT), self.outcomes(LENIENT)].concat() {
             expected.check(&outcome, &what);
         }
     }
@@ -117,13 +125,13 @@ impl Log {
     /// Asserts that a strict load is refused at the batch with this offset, and the result of a lenient load.
     #[track_caller]
     fn is_refused(&self, offset: i64, reason: &str, lenient: &Expected<'_>) {
-        for (what, outcome) in self.outcomes(false) {
+        for (what, outcome) in self.outcomes(STRICT) {
             let Some(Error::Corrupt(corruption)) = outcome.error() else { panic!("{what}: not refused") };
             assert_eq!(corruption.offset.0, offset, "{what}");
             assert!(corruption.reason.to_string().contains(reason), "{what}: {corruption}");
             assert!(outcome.map().is_none(), "{what}: a partial map");
         }
-        for (what, outcome) in self.outcomes(true) {
+        for (what, outcome) in self.outcomes(LENIENT) {
             lenient.check(&outcome, &what);
         }
     }
@@ -163,12 +171,12 @@ impl Expected<'_> {
                 });
                 topics.collect::<Vec<_>>()
             });
-            assert_eq!(
-                (entry.offset().0, found.state.code(), found.producer_id.0, &topics),
-                (*offset, value.status, value.producer_id, &value.partitions),
-                "{what}: {id}"
-            );
+            assert_eq!(entry.offset().0, *offset, "{what}: {id}");
+            assert_eq!(found.state.code(), value.status, "{what}: {id}");
+            assert_eq!(found.producer_id.0, value.producer_id, "{what}: {id}");
+            assert_eq!(&topics, &value.partitions, "{what}: {id}");
         }
+
         assert_eq!(stats.log_end_offset.0, self.end, "{what}");
         assert_eq!(stats.empty_batches, self.empty_batches, "{what}: empty batches");
         assert_eq!(stats.control_batches, self.control_batches, "{what}: control batches");
@@ -293,6 +301,15 @@ fn records_with_an_unknown_value_version_are_reported_and_leave_the_earlier_valu
     log.loads(&Expected { unknown, ..ends_at(4, &[("x", 0, empty()), ("z", 3, empty())]) });
 }
 
+/// The decoded tagged fields of a value.
+#[derive(Debug, PartialEq)]
+struct Tags {
+    previous_producer_id: i64,
+    next_producer_id: i64,
+    transaction_version: i16,
+    unknown: Vec<(u32, Vec<u8>)>,
+}
+
 #[test]
 fn tagged_fields_are_decoded_or_default_and_unknown_ones_are_kept() {
     let untagged = value(CompleteCommit, &[]);
@@ -300,20 +317,29 @@ fn tagged_fields_are_decoded_or_default_and_unknown_ones_are_kept() {
     let tagged =
         TransactionValue { tags: tags.map(|(tag, bytes)| (tag, hex(bytes))).into(), ..untagged.clone() };
     let version_0 = TransactionValue { version: 0, ..untagged.clone() };
-    // The previous and next producer id, the client's transaction version, and the unknown tags.
-    for (value, expected) in [
-        (tagged, (900, 1200, 2, vec![(9, hex("0a0b0c"))])),
-        (untagged, (-1, -1, 0, vec![])),
-        (version_0, (-1, -1, 0, vec![])),
-    ] {
+    let decoded = Tags {
+        previous_producer_id: 900,
+        next_producer_id: 1200,
+        transaction_version: 2,
+        unknown: vec![(9, hex("0a0b0c"))],
+    };
+    let defaults =
+        Tags { previous_producer_id: -1, next_producer_id: -1, transaction_version: 0, unknown: vec![] };
+
+    for (value, expected) in [(tagged, &decoded), (untagged, &defaults), (version_0, &defaults)] {
         let log = Log::new().each([put("a", value.clone())]);
         log.loads(&ends_at(1, &[("a", 0, value)]));
-        for (what, outcome) in [log.outcomes(false), log.outcomes(true)].concat() {
+        for (what, outcome) in [log.outcomes(STRICT), log.outcomes(LENIENT)].concat() {
             let found = outcome.map().unwrap().get("a").unwrap().unwrap().metadata().unwrap();
             let unknown =
                 found.unknown_tagged_fields.into_iter().map(|field| (field.tag, field.data)).collect();
-            let (previous, next) = (found.previous_producer_id.0, found.next_producer_id.0);
-            assert_eq!((previous, next, found.client_transaction_version, unknown), expected, "{what}");
+            let tags = Tags {
+                previous_producer_id: found.previous_producer_id.0,
+                next_producer_id: found.next_producer_id.0,
+                transaction_version: found.client_transaction_version,
+                unknown,
+            };
+            assert_eq!(&tags, expected, "{what}");
         }
     }
 }
@@ -323,7 +349,8 @@ fn an_undecodable_value_refuses_only_its_partition() {
     let state_9 = "000000000000000003e800050000ea600900000000000000018bcfe568320000018bcfe56800";
     let truncated = &state_9[..20];
     for bad in [state_9, truncated] {
-        let (log, map) = (Log::new().each(around(put_hex("bad", bad))), neighbours());
+        let log = Log::new().each(around(put_hex("bad", bad)));
+        let map = neighbours();
         log.is_refused(
             1,
             "value of the record at offset 1",
@@ -333,7 +360,8 @@ fn an_undecodable_value_refuses_only_its_partition() {
         let other = Log::new().each([put("x", value(Ongoing, &[0])), tombstone("x"), put("x", empty())]);
         let root = Root::of(&log.segments).partition("__transaction_state-1", &other.segments);
         let loaded = root.replay().run().expect("a load");
-        assert!(loaded.partitions[0].error().is_some() && !loaded.is_complete());
+        assert!(loaded.partitions[0].error().is_some());
+        assert!(!loaded.is_complete());
         ends_at(3, &[("x", 2, empty())]).check(&loaded.partitions[1], "the other partition");
         // An id that is not found may be in the refused partition.
         assert!(matches!(loaded.get("txn-a"), Err(Error::Incomplete { .. })));
@@ -344,7 +372,8 @@ fn an_undecodable_value_refuses_only_its_partition() {
 #[test]
 fn an_open_transaction_with_a_null_partition_array_is_refused() {
     let null = TransactionValue { partitions: None, ..value(Ongoing, &[]) };
-    let (log, map) = (Log::new().each([put("x", empty()), put("y", null.clone())]), [("x", 0, empty())]);
+    let log = Log::new().each([put("x", empty()), put("y", null.clone())]);
+    let map = [("x", 0, empty())];
     log.is_refused(
         1,
         "value of the record at offset 1",
@@ -357,7 +386,8 @@ fn an_open_transaction_with_a_null_partition_array_is_refused() {
 
 #[test]
 fn a_record_without_a_key_is_refused() {
-    let (log, map) = (Log::new().batch(around(RecordSpec { key: None, ..put("", empty()) })), neighbours());
+    let log = Log::new().batch(around(RecordSpec { key: None, ..put("", empty()) }));
+    let map = neighbours();
     log.is_refused(0, "record at offset 1 has no key", &Expected { skipped_records: 1, ..ends_at(3, &map) });
 }
 
@@ -384,6 +414,7 @@ fn codecs_and_batch_sizes_do_not_change_the_map() {
         });
         SegmentFile { base_offset: 0, bytes: batches.collect::<Vec<_>>().concat() }
     };
+
     let logs = [
         log(1, &|_| Codec::None),
         log(100, &|_| Codec::None),
@@ -393,6 +424,7 @@ fn codecs_and_batch_sizes_do_not_change_the_map() {
         log(20, &|_| Codec::Zstd),
         log(5, &|batch| Codec::ALL[batch as usize % Codec::ALL.len()]),
     ];
+
     let mut dumps = BTreeSet::new();
     for log in logs {
         for (io, buffer_bytes) in harness::ways() {
@@ -403,6 +435,7 @@ fn codecs_and_batch_sizes_do_not_change_the_map() {
         }
     }
     assert_eq!(dumps.len(), 1, "seven identical maps");
+    // Three of the 37 ids end with a tombstone.
     assert!(dumps.first().is_some_and(|dump| dump.lines().count() == 34), "{dumps:?}");
 }
 
@@ -417,15 +450,17 @@ fn log_with_large_batch() -> (SegmentFile, usize) {
 fn a_batch_larger_than_the_read_buffer_is_loaded() {
     let (segment, large) = log_with_large_batch();
     assert!((12_000..13_000).contains(&large), "{large} bytes");
+
     let root = Root::of(&[segment]);
     let reference = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(5 << 20));
-    for buffer_bytes in [1, 61, 1 << 10, large - 1, large, large + 1] {
+    for buffer_bytes in [1, HEADER_BYTES, 1 << 10, large - 1, large, large + 1] {
         let outcome = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(buffer_bytes));
         assert_eq!(dump(&outcome), dump(&reference), "buffer of {buffer_bytes}");
         let map = outcome.map().expect("loaded");
         let metadata = map.get("txn-a").expect("a look-up").expect("txn-a").metadata().expect("decoded");
         let partitions = metadata.partitions.expect("partitions");
-        assert_eq!((metadata.state.name(), partitions[0].partition_ids.len()), ("Ongoing", 3000));
+        assert_eq!(metadata.state.name(), "Ongoing");
+        assert_eq!(partitions[0].partition_ids.len(), 3000);
         assert_eq!(map.get("txn-b").expect("a look-up").expect("txn-b").state().name(), "Empty");
     }
 }
@@ -435,10 +470,9 @@ fn the_read_buffer_grows_and_no_record_is_read_twice() {
     let (segment, large) = log_with_large_batch();
     let outcome = run_one(&Root::of(&[segment]).replay().io(IoChoice::Pread).chunk_bytes(large / 12));
     let stats = outcome.stats().expect("loaded");
-    assert_eq!(
-        (stats.records, stats.log_end_offset, outcome.map().expect("loaded").len()),
-        (3, Offset(3), 2)
-    );
+    assert_eq!(stats.records, 3);
+    assert_eq!(stats.log_end_offset, Offset(3));
+    assert_eq!(outcome.map().expect("loaded").len(), 2);
 }
 
 #[test]
@@ -449,14 +483,25 @@ fn every_record_is_read_once_wherever_the_buffer_ends() {
     });
     let bytes: Vec<u8> = batches.flatten().collect();
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
+
     for buffer_bytes in 1..=bytes.len() + 1 {
         let outcome = run_one(&root.replay().io(IoChoice::Pread).chunk_bytes(buffer_bytes));
         let stats = outcome.stats().expect("loaded");
-        let counts = (stats.records, stats.batches, stats.bytes, stats.log_end_offset);
-        assert_eq!(counts, (7, 7, bytes.len() as u64, Offset(7)), "buffer of {buffer_bytes}");
+        assert_eq!(stats.records, 7, "buffer of {buffer_bytes}");
+        assert_eq!(stats.batches, 7, "buffer of {buffer_bytes}");
+        assert_eq!(stats.bytes, bytes.len() as u64, "buffer of {buffer_bytes}");
+        assert_eq!(stats.log_end_offset, Offset(7), "buffer of {buffer_bytes}");
+
         let entry = outcome.map().expect("loaded").get("x").expect("a look-up").expect("x");
-        assert_eq!((entry.offset(), entry.metadata().expect("decoded").producer_id.0), (Offset(6), 6));
+        assert_eq!(entry.offset(), Offset(6));
+        assert_eq!(entry.metadata().expect("decoded").producer_id.0, 6);
     }
+}
+
+enum Delay {
+    Nothing,
+    Yield,
+    Micros(u64),
 }
 
 /// Delays the opening of files at random, so that threads finish in varying order.
@@ -464,10 +509,11 @@ fn with_delays(storage: MemoryStorage) -> Arc<dyn Storage> {
     let seed = AtomicU64::new(1);
     hooked(Arc::new(storage), move |call, _| {
         if call == "open" {
-            match Rng::new(seed.fetch_add(1, Ordering::Relaxed)).below(4) {
-                0 => {}
-                1 => thread::yield_now(),
-                micros => thread::sleep(Duration::from_micros(micros * 20)),
+            let delays = [Delay::Nothing, Delay::Yield, Delay::Micros(40), Delay::Micros(60)];
+            match Rng::new(seed.fetch_add(1, Ordering::Relaxed)).pick(&delays) {
+                Delay::Nothing => {}
+                Delay::Yield => thread::yield_now(),
+                Delay::Micros(micros) => thread::sleep(Duration::from_micros(*micros)),
             }
         }
         Ok(())
@@ -480,7 +526,8 @@ fn the_map_does_not_depend_on_thread_count_or_timing() {
     let log = Log::new().each([put("a", empty()), put("b", empty())]);
     let log = log.roll_at(2).each([tombstone("a"), tombstone("zzz")]);
     let log = log.roll_at(4).each([put("b", open.clone()), tombstone("b")]);
-    let (log, map) = (log.roll_at(6).each([put("a", open.clone())]), [("a", 6, open)]);
+    let log = log.roll_at(6).each([put("a", open.clone())]);
+    let map = [("a", 6, open)];
     log.loads(&ends_at(7, &map));
 
     let mut root = Root::default();
@@ -495,7 +542,8 @@ fn the_map_does_not_depend_on_thread_count_or_timing() {
             let replay = replay.threads(NonZero::new(workers).expect("workers"));
             let io = if repetition % 2 == 0 { IoChoice::Mmap } else { IoChoice::Pread };
             let loaded = replay.io(io).run().expect("a load");
-            assert_eq!((loaded.partitions.len(), loaded.threads), (8, workers));
+            assert_eq!(loaded.partitions.len(), 8);
+            assert_eq!(loaded.threads, workers);
             for outcome in &loaded.partitions {
                 dumps.insert(dump(outcome));
                 ends_at(7, &map).check(outcome, &format!("{workers} workers, {repetition}"));
@@ -516,6 +564,7 @@ fn a_read_error_gives_no_partial_map_and_a_later_load_succeeds() {
         Some(Fault::Open(io::ErrorKind::PermissionDenied)),
         Some(Fault::ShrinksWhenOpened(middle)),
         Some(Fault::ShrinksWhenRead(middle)),
+        // No fault of the storage, but a flipped bit.
         None,
     ];
     for fault in faults {
@@ -533,6 +582,7 @@ fn a_read_error_gives_no_partial_map_and_a_later_load_succeeds() {
                     storage.write(path.clone(), damaged);
                 }
             }
+
             let what = format!("{fault:?}, {io:?}");
             let loaded = harness::open(storage).io(io).chunk_bytes(64).run().expect("a load");
             let outcome = &loaded.partitions[0];
@@ -552,6 +602,7 @@ fn a_read_error_gives_no_partial_map_and_a_later_load_succeeds() {
                 }
                 (_, other) => panic!("{what}: {other}"),
             }
+
             ends_at(20, &map).check(&loaded.partitions[1], &what);
             assert!(
                 loaded.pending_completion().all(|entry| entry.expect("still there").offset() == Offset(9)),
@@ -559,5 +610,6 @@ fn a_read_error_gives_no_partial_map_and_a_later_load_succeeds() {
             );
         }
     }
+
     ends_at(20, &map).check(&root.replay().run().expect("a load").partitions[0], "again");
 }

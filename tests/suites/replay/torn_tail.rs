@@ -8,15 +8,7 @@ use redrive::types::Offset;
 use redrive_tests::harness::replay::{self as harness, Root, run_one};
 use redrive_tests::logs::{BatchSpec, RecordSpec, SegmentFile, TransactionValue, encode_key, reseal};
 
-/// A batch with the newest state of one id.
-fn batch(offset: i64, id: &str) -> Vec<u8> {
-    let value = TransactionValue { producer_id: offset, ..TransactionValue::default() };
-    BatchSpec::single(offset, encode_key(0, id.as_bytes()), Some(value.encode())).encode()
-}
-
-fn segment(base_offset: i64, batches: &[Vec<u8>]) -> SegmentFile {
-    SegmentFile { base_offset, bytes: batches.concat() }
-}
+use super::support::{BASE_OFFSET, CRC, HEADER_BYTES, LENGTH, MAGIC, batch, segment};
 
 /// Two whole segments of two batches each, then a third with one whole batch and half of another at offset 5.
 fn torn() -> Vec<SegmentFile> {
@@ -73,14 +65,17 @@ fn a_torn_tail_is_tolerated_and_reported() {
     ] {
         let tail = tail_of(&root);
         let first = batch(4, "e").len() as u64;
-        assert_eq!((tail.position, tail.offset), (first, Offset(5)));
+        assert_eq!(tail.position, first);
+        assert_eq!(tail.offset, Offset(5));
         assert_eq!(tail.bytes, batch(5, "f").len() as u64 - 30);
         assert!(tail.path.ends_with("__transaction_state-0/00000000000000000004.log"));
         assert_eq!(tail.reason, Reason::Frame(FrameError::Incomplete { left: tail.bytes, missing: 30 }));
+
         let outcome = run_one(&root.replay());
         let map = outcome.map().expect("loaded");
         assert_eq!(map.len(), 5);
-        assert!(map.get("e").expect("a look-up").is_some() && map.get("f").expect("a look-up").is_none());
+        assert!(map.get("e").expect("a look-up").is_some());
+        assert!(map.get("f").expect("a look-up").is_none());
         assert_eq!(outcome.stats().expect("loaded").log_end_offset, Offset(5));
     }
 }
@@ -91,18 +86,22 @@ fn truncation_zeros_or_a_changed_byte_in_the_last_batch_is_a_torn_tail() {
     let first = batch(0, "a").len();
     let assert_tolerated = |bytes: Vec<u8>, what: &str| {
         let tail = tail_of(&Root::of(&[SegmentFile { base_offset: 0, bytes }]));
-        assert_eq!((tail.position, tail.offset), (first as u64, Offset(1)), "{what}");
+        assert_eq!(tail.position, first as u64, "{what}");
+        assert_eq!(tail.offset, Offset(1), "{what}");
     };
+
     for kept in first + 1..whole.len() {
         assert_tolerated(whole[..kept].to_vec(), &format!("truncated at {kept}"));
     }
-    for zeros in [1, 16, 17, 18, 61, 4096] {
+
+    for zeros in [1, 16, 17, 18, HEADER_BYTES, 4096] {
         let mut bytes = whole[..first].to_vec();
         bytes.resize(first + zeros, 0);
         assert_tolerated(bytes, &format!("{zeros} zeros"));
     }
+
     // Each byte of the length field, and each byte from the CRC on.
-    for at in (first + 8..first + 12).chain(first + 17..whole.len()) {
+    for at in (first + LENGTH.start..first + LENGTH.end).chain(first + CRC.start..whole.len()) {
         let mut bytes = whole.clone();
         bytes[at] ^= 0x80;
         assert_tolerated(bytes, &format!("byte {at} changed"));
@@ -113,19 +112,21 @@ fn truncation_zeros_or_a_changed_byte_in_the_last_batch_is_a_torn_tail() {
 fn a_complete_batch_with_a_changed_magic_or_offset_is_refused() {
     let whole = [batch(3, "a"), batch(4, "b")].concat();
     let first = batch(3, "a").len();
+
     // Kafka's recovery reads a magic below 2 as a legacy message with a bad CRC, and one above 2 as 2. An offset below
     // the segment's base stops it from loading the log.
     for (at, to, expected) in [
-        (16, 0, "truncate"),
-        (16, 1, "truncate"),
-        (16, 0xff, "truncate"),
-        (16, 3, "overlook"),
-        (16, 0x7f, "overlook"),
-        (7, 0, "not load"),
-        (0, 0x80, "not load"),
+        (MAGIC, 0, "truncate"),
+        (MAGIC, 1, "truncate"),
+        (MAGIC, 0xff, "truncate"),
+        (MAGIC, 3, "overlook"),
+        (MAGIC, 0x7f, "overlook"),
+        (BASE_OFFSET.end - 1, 0, "not load"),
+        (BASE_OFFSET.start, 0x80, "not load"),
     ] {
         let mut bytes = whole.clone();
         bytes[first + at] = to;
+
         let refusal = refusal_of(&Root::of(&[SegmentFile { base_offset: 3, bytes }]));
         assert_eq!(refusal.position, first as u64, "byte {at} is {to}");
         let found = match refusal.broker {
@@ -148,7 +149,8 @@ fn violating_any_condition_for_a_torn_tail_refuses_the_partition() {
 
     // A clean shutdown.
     let refusal = refusal_of(&Root::of(&torn()).recovery_point(5).clean());
-    assert_eq!((refusal.offset, refusal.position), (Offset(5), batch(4, "e").len() as u64));
+    assert_eq!(refusal.offset, Offset(5));
+    assert_eq!(refusal.position, batch(4, "e").len() as u64);
 
     // Below the recovery point.
     let refusal = refusal_of(&Root::of(&torn()).recovery_point(6));
@@ -161,7 +163,7 @@ fn violating_any_condition_for_a_torn_tail_refuses_the_partition() {
     assert!(refusal.path.ends_with("00000000000000000004.log"));
 
     // A whole batch follows, wherever it begins, with any gap in offsets.
-    for (between, offset) in [(0, 6), (1, 6), (61, 900)] {
+    for (between, offset) in [(0, 6), (1, 6), (HEADER_BYTES, 900)] {
         let mut segments = torn();
         segments[2].bytes.extend(vec![0x5a; between]);
         segments[2].bytes.extend(batch(offset, "g"));
@@ -210,6 +212,7 @@ fn bad_content(offset: i64) -> Vec<(&'static str, Vec<u8>)> {
 
 #[test]
 fn a_refusal_says_what_a_brokers_recovery_would_do() {
+    // Three whole segments. The second batch of the middle one has a wrong CRC.
     let mut middle = torn();
     middle.truncate(2);
     middle.push(segment(4, &[batch(4, "e"), batch(5, "f")]));
@@ -220,7 +223,8 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
 
     let truncates = refusal_of(&Root::of(&middle));
     let expected = BrokerView::Cuts { bytes: left_in_segment, later_segments: 1, later_bytes };
-    assert_eq!((&truncates.broker, truncates.offset), (&expected, Offset(3)));
+    assert_eq!(&truncates.broker, &expected);
+    assert_eq!(truncates.offset, Offset(3));
     let sentence = format!(
         "a broker's recovery would truncate the last {left_in_segment} bytes of this segment and delete 1 later segments \
          with {later_bytes} bytes"
@@ -235,6 +239,7 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
     assert_eq!(serves.broker, BrokerView::Serves);
     assert!(serves.to_string().ends_with("a broker would skip recovery here and serve the log as is"));
     assert_eq!(refusal_of(&Root::of(&middle).indexed().clean()).broker, BrokerView::Serves);
+
     // A segment without an index is recovered anyway, and later segments stay.
     let alone = BrokerView::Cuts { bytes: left_in_segment, later_segments: 0, later_bytes: 0 };
     assert_eq!(refusal_of(&Root::of(&middle).clean()).broker, alone);
@@ -259,12 +264,14 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
     );
     assert!(truncates.to_string().ends_with("bytes of this segment"), "{truncates}");
 
+    // A log that ends before its log start offset.
     let ends_below =
         Root::of(&torn()[..2]).file("log-start-offset-checkpoint", "0\n1\n__transaction_state 0 5\n");
     let drops = refusal_of(&ends_below);
     assert_eq!(drops.reason, Reason::EndsBelowStart { end: Offset(4), start: Offset(5) });
     assert_eq!(drops.broker, BrokerView::DropsLog);
 
+    // Invalid content under a valid CRC.
     let mut content = torn();
     content[2] = segment(4, &[bad_content(4).remove(0).1]);
     let overlooks = refusal_of(&Root::of(&content));
@@ -279,72 +286,72 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
 #[test]
 fn a_batch_inside_a_value_is_not_loaded() {
     let hidden = batch(40, "hidden");
-    let carrier = |offset: i64| {
+    let container = |offset: i64| {
         let value = TransactionValue { tags: vec![(9, hidden.clone())], ..TransactionValue::default() };
         BatchSpec::single(offset, encode_key(0, b"carrier"), Some(value.encode())).encode()
     };
+
     // An intact container, in the middle and at the end.
-    for bytes in [[carrier(0), batch(1, "b")].concat(), [batch(0, "b"), carrier(1)].concat()] {
+    for bytes in [[container(0), batch(1, "b")].concat(), [batch(0, "b"), container(1)].concat()] {
         for lenient in [false, true] {
             let replay = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]).replay();
             let outcome = run_one(&replay.lenient(lenient));
             let map = outcome.map().expect("loaded");
-            assert_eq!((map.len(), map.get("hidden").expect("a look-up").is_none()), (2, true));
+            assert_eq!(map.len(), 2);
+            assert!(map.get("hidden").expect("a look-up").is_none());
         }
     }
+
     // After a corrupt batch, the load resumes at the container, not inside it.
-    let mut bytes = [batch(0, "a"), batch(1, "bad"), carrier(2), batch(3, "c")].concat();
+    let mut bytes = [batch(0, "a"), batch(1, "bad"), container(2), batch(3, "c")].concat();
     let bad = batch(0, "a").len();
-    bytes[bad + 11] ^= 0x40; // its length
+    bytes[bad + LENGTH.end - 1] ^= 0x40;
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
     assert_eq!(refusal_of(&root).position, bad as u64);
     let outcome = run_one(&root.replay().lenient(true));
     let map = outcome.map().expect("loaded");
-    assert_eq!(
-        (
-            map.len(),
-            map.get("hidden").expect("a look-up").is_none(),
-            map.get("c").expect("a look-up").is_some()
-        ),
-        (3, true, true)
-    );
+    assert_eq!(map.len(), 3);
+    assert!(map.get("hidden").expect("a look-up").is_none());
+    assert!(map.get("c").expect("a look-up").is_some());
+
     // A container with a corrupt payload is skipped whole.
-    let mut bytes = [batch(0, "a"), carrier(1), batch(2, "c")].concat();
-    let carrier_at = batch(0, "a").len();
-    bytes[carrier_at + 70] ^= 1;
+    let mut bytes = [batch(0, "a"), container(1), batch(2, "c")].concat();
+    let container_at = batch(0, "a").len();
+    bytes[container_at + 70] ^= 1;
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes: bytes.clone() }]);
     let outcome = run_one(&root.replay().lenient(true));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!(
-        (
-            map.len(),
-            map.get("hidden").expect("a look-up").is_none(),
-            map.get("c").expect("a look-up").is_some()
-        ),
-        (2, true, true)
-    );
-    assert_eq!((stats.skipped.batches, stats.skipped.bytes), (1, carrier(1).len() as u64));
+    assert_eq!(map.len(), 2);
+    assert!(map.get("hidden").expect("a look-up").is_none());
+    assert!(map.get("c").expect("a look-up").is_some());
+    assert_eq!(stats.skipped.batches, 1);
+    assert_eq!(stats.skipped.bytes, container(1).len() as u64);
+
     // At the end of the log, the inner batch looks like one that survived, so the tail is not tolerated.
-    bytes.truncate(carrier_at + carrier(1).len());
+    bytes.truncate(container_at + container(1).len());
     let refusal = refusal_of(&Root::of(&[SegmentFile { base_offset: 0, bytes }]));
-    assert_eq!(refusal.position, carrier_at as u64);
+    assert_eq!(refusal.position, container_at as u64);
 }
 
 #[test]
 fn a_lenient_load_skips_only_the_batch_with_a_corrupt_base_offset() {
     let whole: Vec<Vec<u8>> = (0..6).map(|n| batch(n, &format!("id-{n}"))).collect();
+
+    // Each pair is a byte of the base offset, and its new value.
     for (at, to) in [(2, 0x01), (5, 0x01), (7, 0xff), (6, 0x10)] {
-        for last_of_first in [false, true] {
+        // The damaged batch is in the middle of the first segment, or at its end.
+        for wrong in [1, 2] {
             let mut batches = whole.clone();
-            let wrong = if last_of_first { 2 } else { 1 };
             batches[wrong][at] = to;
             let segments = [segment(0, &batches[..3]), segment(3, &batches[3..])];
             let root = Root::of(&segments);
+
             let refusal = refusal_of(&root);
             assert!(
                 matches!(refusal.reason, Reason::OffsetGoesBack { .. } | Reason::OffsetTooLarge { .. }),
                 "{refusal}"
             );
+
             let outcome = run_one(&root.replay().lenient(true));
             let (map, stats) = outcome.result.as_ref().expect("loaded");
             for n in (0..6).filter(|n| *n != wrong) {
@@ -367,16 +374,24 @@ fn a_lenient_load_counts_all_skips_and_lists_the_first_hundred() {
     }
     let bytes_bad: usize = batches.iter().step_by(2).map(Vec::len).sum();
     let root = Root::of(&[segment(0, &batches)]);
+
     let outcome = run_one(&root.replay().lenient(true).io(IoChoice::Pread));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!((map.len(), stats.batches, stats.records), (150, 150, 150));
-    assert_eq!((stats.skipped.batches, stats.skipped.bytes), (150, bytes_bad as u64));
+    assert_eq!(map.len(), 150);
+    assert_eq!(stats.batches, 150);
+    assert_eq!(stats.records, 150);
+    assert_eq!(stats.skipped.batches, 150);
+    assert_eq!(stats.skipped.bytes, bytes_bad as u64);
     assert_eq!(stats.skipped.places.len(), 100);
     assert_eq!(stats.skipped.places[1].offset, Offset(2));
-    let loaded = root.replay().lenient(true).run().expect("a load");
-    assert!(loaded.lenient && !loaded.is_complete());
 
-    // Only the unusable record is skipped, not its batch.
+    let loaded = root.replay().lenient(true).run().expect("a load");
+    assert!(loaded.lenient);
+    assert!(!loaded.is_complete());
+}
+
+#[test]
+fn a_lenient_load_skips_an_unusable_record_and_keeps_the_rest_of_its_batch() {
     let key = |id: &str| encode_key(0, id.as_bytes());
     let good = || Some(TransactionValue::default().encode());
     let records = vec![
@@ -387,10 +402,14 @@ fn a_lenient_load_counts_all_skips_and_lists_the_first_hundred() {
     let mut bytes = BatchSpec { records, ..BatchSpec::default() }.encode();
     reseal(&mut bytes);
     let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
+
     assert!(matches!(refusal_of(&root).reason, Reason::Value { offset: Offset(1), .. }));
     assert_eq!(refusal_of(&root).transactional_id.as_deref(), Some(&b"y"[..]));
+
     let outcome = run_one(&root.replay().lenient(true));
     let (map, stats) = outcome.result.as_ref().expect("loaded");
-    assert_eq!((map.len(), stats.skipped.records, stats.skipped.batches), (2, 1, 0));
+    assert_eq!(map.len(), 2);
+    assert_eq!(stats.skipped.records, 1);
+    assert_eq!(stats.skipped.batches, 0);
     assert_eq!(stats.skipped.places[0].offset, Offset(1));
 }

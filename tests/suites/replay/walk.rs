@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::Arc;
 
 use redrive::Error;
+use redrive::Offset;
 use redrive::inspect::IdHistory;
 use redrive::internals::{LogWalk, ValueOutline};
 use redrive::io::FileSystem;
@@ -14,6 +15,8 @@ use redrive::transaction_log::{Key, Value, decode_utf8};
 use redrive_tests::harness::replay::{PARTITION, Root, run_one};
 use redrive_tests::logs::{BatchSpec, Rng, SegmentFile, Shape, TransactionValue, encode_key, random_log};
 use redrive_tests::scale::{scaled, scratch_dir};
+
+use super::support::TORN_TAIL;
 
 const MODES: [(IoChoice, IoUsed); 2] = [(IoChoice::Mmap, IoUsed::Mmap), (IoChoice::Pread, IoUsed::Pread)];
 
@@ -28,17 +31,31 @@ fn parsed_outline(value: &[u8]) -> Option<ValueOutline> {
     })
 }
 
-/// Returns the number of live records.
+/// A record, as the walk or the plain reader reports it.
+#[derive(PartialEq)]
+struct Visited {
+    position: u64,
+    offset: Offset,
+    timestamp: i64,
+    size: usize,
+    id: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+    outline: Option<ValueOutline>,
+}
+
+/// Asserts that a walk visits the records of a plain reader, and marks those of the map. Returns the number of live records.
 fn assert_walk_is_right(root: &Root, what: &str) -> usize {
     let dir = scratch_dir().unwrap();
     root.on_disk(dir.path());
     let log_dir = LogDir::open(Arc::new(FileSystem), dir.path()).unwrap();
     let (listing, _) = log_dir.listing(&log_dir.partitions()[0]).unwrap();
     let cancel = Cancel::new();
+
     let mut live = 0;
     for (choice, io) in MODES {
         let outcome = run_one(&redrive::replay(dir.path()).unwrap().io(choice));
         let map = outcome.map().unwrap_or_else(|| panic!("{what}: {:?}", outcome.error()));
+
         let mut expected = Vec::new();
         let read =
             IdHistory::new(&FileSystem, &listing).until(&outcome).each_record(|record, _, position| {
@@ -48,7 +65,15 @@ fn assert_walk_is_right(root: &Root, what: &str) -> usize {
                 };
                 let value = record.value.map(<[u8]>::to_vec);
                 let outline = record.value.filter(|_| id.is_some()).and_then(parsed_outline);
-                expected.push((position, record.offset, record.timestamp, record.size, id, value, outline));
+                expected.push(Visited {
+                    position,
+                    offset: record.offset,
+                    timestamp: record.timestamp,
+                    size: record.size,
+                    id,
+                    value,
+                    outline,
+                });
                 Ok::<_, Error>(())
             });
         read.unwrap();
@@ -65,19 +90,20 @@ fn assert_walk_is_right(root: &Root, what: &str) -> usize {
                 let id = record.id.map(<[u8]>::to_vec);
                 let value = record.value.map(<[u8]>::to_vec);
                 let outline = record.id.and(record.value).and_then(ValueOutline::of);
-                found.push((
-                    record.position,
-                    record.offset,
-                    record.timestamp,
-                    record.size,
+                found.push(Visited {
+                    position: record.position,
+                    offset: record.offset,
+                    timestamp: record.timestamp,
+                    size: record.size,
                     id,
                     value,
                     outline,
-                ));
+                });
                 entries.extend(record.entry().map(|entry| entry.to_entry()));
             }
         });
         walked.unwrap_or_else(|error| panic!("{what}: {error}"));
+
         assert!(found == expected, "{what}, {io:?}");
         assert!(entries == map.iter().map(Result::unwrap).collect::<Vec<_>>(), "{what}, {io:?}");
         let (ids, hashes): (BTreeSet<_>, BTreeSet<_>) = hashed.iter().cloned().unzip();
@@ -96,7 +122,7 @@ fn a_walk_of_a_random_log_visits_every_record_and_marks_the_entries_of_the_map()
         let shape = if seed % 2 == 0 { Shape::broker_like() } else { Shape::default() };
         let mut log = random_log(seed, &shape);
         if rng.once_in(4) {
-            log.segments.last_mut().unwrap().bytes.extend([7; 30]);
+            log.segments.last_mut().unwrap().bytes.extend(TORN_TAIL);
         }
         let mut root = Root::of(&log.segments);
         if rng.once_in(4) {
@@ -133,9 +159,11 @@ fn a_walk_by_positioned_reads_fails_on_new_damage_and_on_cancellation() {
     let outcome = run_one(&redrive::replay(dir.path()).unwrap().io(IoChoice::Pread));
     let cancel = Cancel::new();
     let walk = LogWalk::new(outcome.map().unwrap(), IoUsed::Pread, &cancel);
+
     segment.bytes[500] ^= 1;
     fs::write(dir.path().join(PARTITION).join(segment.file_name()), &segment.bytes).unwrap();
     assert!(matches!(walk.for_each(&mut |_| {}), Err(Error::Changed { position: 0, .. })));
+
     cancel.cancel();
     assert!(matches!(walk.for_each(&mut |_| {}), Err(Error::Cancelled)));
 }
@@ -151,6 +179,7 @@ fn an_iterator_over_a_log_that_has_changed_gives_the_entries_before_the_change_a
             .extend(BatchSpec::single(number, key, Some(TransactionValue::default().encode())).encode());
         batch_ends.push(segment.bytes.len());
     }
+
     let dir = scratch_dir().unwrap();
     Root::of(std::slice::from_ref(&segment)).on_disk(dir.path());
     let outcome = run_one(&redrive::replay(dir.path()).unwrap());

@@ -1,6 +1,7 @@
 //! The logs of real brokers, against the answers of those brokers.
 
 use std::fs;
+use std::path::PathBuf;
 
 use redrive::batch::{BatchFrame, Decompressor, Limits};
 use redrive::offsets_log::{ClassicGroup, Key, OffsetCommit, encode_group_key, partition_for};
@@ -9,6 +10,7 @@ use redrive_tests::corpus::{Case, offsets_cases};
 use serde_json::{Value, json};
 
 use super::support::cpu_paths;
+use super::writer::CLASSIC_GROUP;
 
 fn oracle(case: &Case, name: &str) -> Vec<Value> {
     let text = case.oracle_text(name).expect("an oracle");
@@ -21,6 +23,7 @@ fn offsets_groups_and_pending_commits_equal_the_brokers_answers() {
         let loaded =
             redrive::replay(&case.data_dirs[0]).expect("opened").cpu(cpu).run_offsets().expect("loaded");
         assert!(loaded.is_complete());
+
         let count = (loaded.partitions.len() as u32).try_into().expect("partitions");
         let mut groups: Vec<Group> = Vec::new();
         for (partition, map) in (0..).zip(loaded.maps()) {
@@ -30,7 +33,10 @@ fn offsets_groups_and_pending_commits_equal_the_brokers_answers() {
             );
         }
         groups.sort_by(|a, b| a.id.cmp(&b.id));
-        let (mut offsets, mut unstable, mut listed) = (Vec::new(), Vec::new(), Vec::new());
+
+        let mut offsets = Vec::new();
+        let mut unstable = Vec::new();
+        let mut listed = Vec::new();
         for group in &groups {
             offsets.extend(group.offsets.iter().map(|found| {
                 let OffsetCommit { offset, leader_epoch, metadata, .. } = &found.commit;
@@ -46,6 +52,7 @@ fn offsets_groups_and_pending_commits_equal_the_brokers_answers() {
             let group_type = group.group_type.filter(|_| !is_empty || case.info["loader"] == "4.x");
             listed.extend(group_type.map(|found| json!({"group": group.id, "type": found.name()})));
         }
+
         unstable.dedup();
         assert_eq!(offsets, oracle(case, "offsets.jsonl"), "{}, {cpu}", case.name);
         assert_eq!(unstable, oracle(case, "unstable.jsonl"), "{}, {cpu}", case.name);
@@ -60,7 +67,9 @@ fn record_counts_equal_those_that_the_broker_logged() {
     for partition in
         redrive::replay(&case.data_dirs[0]).expect("opened").run_offsets().expect("loaded").partitions
     {
-        let (stats, name) = (partition.stats().expect("loaded"), &partition.topic_partition);
+        // The broker counts a marker as a record.
+        let stats = partition.stats().expect("loaded");
+        let name = &partition.topic_partition;
         let line =
             log.lines().find(|line| line.contains(&format!("Finished loading of metadata from {name} ")));
         let counts = format!("Loaded {} records", stats.records + stats.control_batches);
@@ -68,13 +77,21 @@ fn record_counts_equal_those_that_the_broker_logged() {
     }
 }
 
+/// The segment files of all cases.
+fn segment_paths() -> impl Iterator<Item = PathBuf> {
+    let list = |path| fs::read_dir(path).into_iter().flatten().map(|entry| entry.expect("an entry").path());
+    let files =
+        offsets_cases().into_iter().flat_map(move |case| list(case.data_dirs[0].clone())).flat_map(list);
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+}
+
 #[test]
 fn encoding_a_decoded_record_gives_the_brokers_bytes() {
-    let (mut commits, mut members) = (0, 0);
-    let list = |path| fs::read_dir(path).into_iter().flatten().map(|entry| entry.expect("an entry").path());
-    let files = offsets_cases().into_iter().flat_map(|case| list(case.data_dirs[0].clone())).flat_map(list);
-    for path in files.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
-        let (bytes, mut decompressor) = (fs::read(&path).expect("a segment"), Decompressor::new());
+    let mut commits = 0;
+    let mut members = 0;
+    for path in segment_paths() {
+        let bytes = fs::read(&path).expect("a segment");
+        let mut decompressor = Decompressor::new();
         let mut rest = &bytes[..];
         while let Ok((frame, after)) = BatchFrame::parse(rest) {
             rest = after;
@@ -82,7 +99,8 @@ fn encoding_a_decoded_record_gives_the_brokers_bytes() {
                 frame.without_crc_check().records(&mut decompressor, &Limits::default()).expect("records");
             for record in records.map(|record| record.expect("a record")).filter(|_| !frame.is_control()) {
                 let (Some(key), Some(value)) = (record.key, record.value) else { continue };
-                let (mut new_key, mut new_value) = (Vec::new(), Vec::new());
+                let mut new_key = Vec::new();
+                let mut new_value = Vec::new();
                 match Key::parse(key).expect("a key") {
                     Key::Offset(found) => {
                         found.encode(&mut new_key).expect("encoded");
@@ -92,7 +110,7 @@ fn encoding_a_decoded_record_gives_the_brokers_bytes() {
                             .expect("encoded");
                         commits += 1;
                     }
-                    Key::Group { record_type: 2, group } => {
+                    Key::Group { record_type: CLASSIC_GROUP, group } => {
                         encode_group_key(group, &mut new_key).expect("encoded");
                         let group = ClassicGroup::parse(value).expect("a group");
                         group.encode(&mut new_value).expect("encoded");
@@ -100,9 +118,11 @@ fn encoding_a_decoded_record_gives_the_brokers_bytes() {
                     }
                     _ => continue,
                 }
+
                 assert_eq!(new_key, key);
                 // Kafka 4.4 also uses version 4 for a commit without a topic id.
-                if value[1] == 4 && new_value[1] == 3 {
+                let version = |value: &[u8]| i16::from_be_bytes([value[0], value[1]]);
+                if version(value) == 4 && version(&new_value) == 3 {
                     assert_eq!(OffsetCommit::parse(&new_value), OffsetCommit::parse(value));
                 } else {
                     assert_eq!(new_value, value, "{} at {}", path.display(), record.offset);

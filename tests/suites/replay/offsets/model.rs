@@ -19,6 +19,7 @@ pub(super) struct Value {
 /// The meaning of a record.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
+    /// A commit, or its tombstone.
     Offset(Key, Option<Value>),
     /// A value of a record type that describes this type of group.
     Group(String, &'static str),
@@ -37,6 +38,7 @@ pub(super) struct State {
     pub(super) pending: BTreeMap<(i64, Key), (i64, Value)>,
     /// The type of each group, or `simple`.
     pub(super) groups: BTreeMap<String, &'static str>,
+    /// The number of commit records of each group.
     pub(super) commits: BTreeMap<String, u64>,
     pub(super) open_producers: BTreeSet<i64>,
 }

@@ -1,4 +1,4 @@
-//! Neighbouring partitions of one topic, which share their names and topic id in the map.
+//! Neighbouring partitions of one topic, which share a row of the map, with their names and topic id.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,24 @@ use redrive_tests::scale::scaled;
 
 use super::model::{Key, Step, Value};
 use super::support::{assert_state, load_one, outcomes, root};
-use super::writer::{Written, commits, expected, marker, of_producer, offset_key, offset_value, segments};
+use super::writer::{
+    NO_PRODUCER, OFFSET_COMMIT, Written, commits, expected, marker, of_producer, offset_key, offset_value,
+    segments,
+};
 
 /// Partitions on both sides of the ends of a row, of a byte and of the range.
 const FIRST_PARTITIONS: [i32; 8] = [0, 0, 0, 9, 250, 4090, -20, i32::MAX - 30];
 /// With the topic `t`, keys have 11 more bytes: around each block of 64, and the longest on the fast path.
 const GROUP_LENGTHS: [usize; 14] = [1, 12, 13, 52, 53, 54, 55, 117, 118, 181, 182, 244, 245, 246];
+
+/// How a value differs from the usual one.
+enum Change {
+    OtherTopicId,
+    NoTopicId,
+    Metadata,
+    Version3,
+    Version3WithMetadata,
+}
 
 /// A value in version 3 or 4. Where it has metadata, some have the same size as one with a topic id.
 fn value(rng: &mut Rng, changes_once_in: u64) -> (Vec<u8>, Value) {
@@ -23,20 +35,32 @@ fn value(rng: &mut Rng, changes_once_in: u64) -> (Vec<u8>, Value) {
         topic_id: Some([1; 16]),
         ..Value::default()
     };
+
     let mut version = 4;
     if rng.once_in(changes_once_in) {
-        match rng.below(5) {
-            0 => value.topic_id.iter_mut().for_each(|id| id[rng.below(16) as usize] = 2),
-            1 => value.topic_id = None,
-            2 => value.metadata = "m".repeat(*rng.pick(&[1, 12, 12, 30, 100, 250])),
-            kind => {
+        let changes = [
+            Change::OtherTopicId,
+            Change::NoTopicId,
+            Change::Metadata,
+            Change::Version3,
+            Change::Version3WithMetadata,
+        ];
+        match rng.pick(&changes) {
+            Change::OtherTopicId => value.topic_id.as_mut().expect("a topic id")[rng.below(16) as usize] = 2,
+            Change::NoTopicId => value.topic_id = None,
+            Change::Metadata => value.metadata = "m".repeat(*rng.pick(&[1, 12, 12, 30, 100, 250])),
+            Change::Version3 => {
                 version = 3;
                 value.topic_id = None;
-                value.metadata = if kind == 3 { String::new() } else { format!("{:018}", rng.below(2)) };
+            }
+            Change::Version3WithMetadata => {
+                version = 3;
+                value.topic_id = None;
+                value.metadata = format!("{:018}", rng.below(2));
             }
         }
     }
-    (offset_value(version, &value, false), value)
+    (offset_value(version, &value), value)
 }
 
 /// Batches of runs of partitions, with the stored size of each record's key and value by log offset.
@@ -44,17 +68,19 @@ fn runs(seed: u64, count: usize) -> (Vec<Written>, BTreeMap<i64, usize>) {
     let mut rng = Rng::new(seed);
     let changes_once_in = *rng.pick(&[1, 4, 60]);
     let deletes_once_in = *rng.pick(&[5, 200]);
-    // The groups differ only in one byte, anywhere.
     let length = GROUP_LENGTHS[seed as usize % GROUP_LENGTHS.len()];
+
     let mut sizes = BTreeMap::new();
     let mut batches: Vec<Written> = Vec::new();
     for _ in 0..count {
         let base_offset = batches.last().map_or(0, |(batch, _)| batch.last_offset() + 1);
-        let producer_id = if rng.once_in(4) { rng.below(3) as i64 } else { -1 };
+        let producer_id = if rng.once_in(4) { rng.below(3) as i64 } else { NO_PRODUCER };
         if producer_id >= 0 && rng.once_in(2) {
             batches.push(marker(base_offset, producer_id, !rng.once_in(3)));
             continue;
         }
+
+        // The groups differ only in one byte, anywhere.
         let mut group = "g".repeat(length);
         let at = *rng.pick(&[0, length / 2, length - 1]);
         group.replace_range(at..=at, "h");
@@ -64,11 +90,12 @@ fn runs(seed: u64, count: usize) -> (Vec<Written>, BTreeMap<i64, usize>) {
         if rng.once_in(4) {
             partitions.reverse();
         }
+
         let codec = if rng.once_in(15) { Codec::Snappy } else { Codec::None };
         let mut batch = BatchSpec { base_offset, codec, ..of_producer(producer_id) };
         let mut steps = Vec::new();
         for (partition, delta) in partitions.into_iter().zip(0..) {
-            let key = offset_key(1, group.as_bytes(), topic, partition);
+            let key = offset_key(OFFSET_COMMIT, group.as_bytes(), topic, partition);
             let is_live = !rng.once_in(deletes_once_in);
             let (bytes, value) = is_live.then(|| value(&mut rng, changes_once_in)).unzip();
             sizes.insert(base_offset + i64::from(delta), key.len() + bytes.as_ref().map_or(0, Vec::len));
@@ -86,11 +113,14 @@ fn runs_of_partitions_with_changing_values_equal_the_model_on_every_cpu_path() {
         let (batches, sizes) = runs(seed, 200);
         let model = expected(&batches);
         let live_bytes: usize = model.committed.values().map(|(log_offset, _)| sizes[log_offset]).sum();
+
         for (how, outcome) in outcomes(root(&segments(&batches, 50)).replay()) {
             let what = format!("seed {seed}, {how}");
             assert_state(&outcome, &model, &what);
             let map = outcome.map().expect("loaded");
             assert_eq!(map.counts().live_bytes, live_bytes as u64, "{what}");
+
+            // A nearby partition is found only if the model has it.
             for (group, topic, partition) in model.committed.keys() {
                 let neighbour: Key = (group.clone(), topic.clone(), partition ^ 5);
                 let found = map.get(group, topic, neighbour.2).map(|found| found.log_offset.0);
@@ -104,7 +134,7 @@ fn runs_of_partitions_with_changing_values_equal_the_model_on_every_cpu_path() {
 fn rounds_of_groups(groups: i64, rounds: i64) -> Vec<Written> {
     let batch = |number: i64| {
         let offsets = Vec::from_iter((0..10).map(|partition| (partition, number)));
-        commits(10 * number, -1, &format!("consumers-{:012}", number % groups), &offsets)
+        commits(10 * number, NO_PRODUCER, &format!("consumers-{:012}", number % groups), &offsets)
     };
     (0..groups * rounds).map(batch).collect()
 }
@@ -126,8 +156,8 @@ fn memory_does_not_grow_while_values_change_their_size_and_are_deleted() {
         let batch = |base_offset| {
             let partition = rng.below(4) as i32;
             let bytes = (!rng.once_in(5)).then(|| value(&mut rng, 2).0);
-            let records = vec![RecordSpec::new(0, offset_key(1, b"g", "t", partition), bytes)];
-            (BatchSpec { base_offset, records, ..of_producer(-1) }, Vec::new())
+            let records = vec![RecordSpec::new(0, offset_key(OFFSET_COMMIT, b"g", "t", partition), bytes)];
+            (BatchSpec { base_offset, records, ..of_producer(NO_PRODUCER) }, Vec::new())
         };
         let batches = Vec::from_iter((0..count).map(batch));
         let replay = root(&segments(&batches, 10_000)).replay().threads(1.try_into().expect("a thread"));
@@ -141,7 +171,7 @@ fn a_marker_with_a_timestamp_delta_ends_its_transaction() {
     for commits_it in [true, false] {
         let mut end = marker(2, 8, commits_it);
         end.0.records[0].timestamp_delta = -86_400_000;
-        let batches = [commits(0, -1, "g", &[(0, 5)]), commits(1, 8, "g", &[(0, 6)]), end];
+        let batches = [commits(0, NO_PRODUCER, "g", &[(0, 5)]), commits(1, 8, "g", &[(0, 6)]), end];
         for (how, outcome) in outcomes(root(&segments(&batches, 3)).replay()) {
             assert_state(&outcome, &expected(&batches), &how);
         }

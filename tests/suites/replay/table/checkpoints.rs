@@ -1,4 +1,4 @@
-//! A table's checkpoint is a cache.
+//! A table's checkpoint is a cache: a valid one shortens the load, and a stale or damaged one changes no answer.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -17,6 +17,10 @@ use super::model::{Model, append, key, keyed, settings};
 
 const FILE: &str = "redrive-table-checkpoint";
 
+// The outcomes of a marker.
+const COMMIT: bool = true;
+const ABORT: bool = false;
+
 /// Two segments, with updates, a tombstone, a long key, and an aborted transaction whose marker is last.
 fn batches() -> Vec<BatchSpec> {
     let aborted = BatchSpec {
@@ -32,7 +36,7 @@ fn batches() -> Vec<BatchSpec> {
         BatchSpec::single(40, key(5), None),
         BatchSpec::single(41, vec![b'k'; 1200], Some(b"long".to_vec())),
         aborted,
-        BatchSpec::marker(45, 7, 0, false, 0),
+        BatchSpec::marker(45, 7, 0, ABORT, 0),
     ]
 }
 
@@ -42,6 +46,7 @@ fn written(dir: &Fixture, batches: &[BatchSpec]) -> (Log, TableSettings) {
     append(&log, &batches[..1]);
     log.roll(NOW).expect("a roll");
     append(&log, &batches[1..]);
+
     let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
     let mut settings = settings(1);
     TableSnapshot::load(&log, &settings)
@@ -60,9 +65,11 @@ fn a_load_after_a_checkpoint_scans_only_the_tail() {
         for base_offset in [46, 56] {
             let tail = keyed(base_offset, Codec::Lz4, base_offset - 21..base_offset - 11);
             append(&log, std::slice::from_ref(&tail));
+
             let table = TableSnapshot::load(&log, &settings).expect("a table");
             assert_eq!(table.checkpoint().end_offset, Offset(base_offset));
             assert_eq!(table.scanned_bytes(), tail.encode().len() as u64);
+
             batches.push(tail);
             Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "resumed");
             table.write_checkpoint(settings.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
@@ -84,15 +91,17 @@ fn a_checkpoint_of_another_log_is_rejected() {
         }),
         ("was rewritten", |log, _, batches| {
             log.truncate_to(Offset(45), NOW).expect("a truncation");
-            batches[5] = BatchSpec::marker(45, 7, 0, true, 0);
+            batches[5] = BatchSpec::marker(45, 7, 0, COMMIT, 0);
             append(log, &batches[5..]);
         }),
     ];
+
     for (reason, change) in rows {
         for dir in places() {
             let mut batches = batches();
             let (log, mut settings) = written(&dir, &batches);
             change(&log, &mut settings, &mut batches);
+
             let table = TableSnapshot::load(&log, &settings).expect(reason);
             assert!(
                 table.checkpoint().rejected.as_ref().is_some_and(|found| found.contains(reason)),
@@ -108,11 +117,13 @@ fn a_checkpoint_of_another_log_is_rejected() {
 fn a_marker_that_changes_after_the_covered_bytes_rejects_the_checkpoint() {
     let mut batches = batches();
     batches[5] = BatchSpec { base_offset: 45, producer_id: 8, ..batches[4].clone() };
-    batches.push(BatchSpec::marker(48, 7, 0, false, 0));
+    batches.push(BatchSpec::marker(48, 7, 0, ABORT, 0));
     let dir = memory().0;
     let (log, settings) = written(&dir, &batches);
+
+    // Replace the abort marker with a commit marker.
     log.truncate_to(Offset(48), NOW).expect("a truncation");
-    batches[6] = BatchSpec::marker(48, 7, 0, true, 0);
+    batches[6] = BatchSpec::marker(48, 7, 0, COMMIT, 0);
     append(&log, &batches[6..]);
 
     let table = TableSnapshot::load(&log, &settings).expect("a table");
@@ -127,6 +138,7 @@ fn a_damaged_or_truncated_file_changes_no_answer() {
     let (log, settings) = written(&dir, &batches);
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
     let good = dir.file(FILE);
+
     let mut used = 0;
     for at in (0..good.len()).step_by(11) {
         let mut flipped = good.clone();
@@ -147,6 +159,8 @@ fn damage_that_a_checkpoint_skips_is_found_by_the_lookup() {
     let (log, settings) = written(&dir, &batches());
     log.close().expect("a clean shutdown");
     drop(log);
+
+    // Damage the first record as a disk would, without a new modification time.
     let file = fs::File::options().write(true).open(dir.path(log_name(0))).expect("a segment");
     let modified = file.metadata().and_then(|metadata| metadata.modified()).expect("a time");
     file.write_all_at(b"X", 70).expect("a write");
@@ -173,6 +187,7 @@ fn the_fixture_of_version_3_is_used_and_that_of_version_1_is_replaced() {
         let mut with_fixture = own.clone();
         with_fixture.checkpoint =
             Some(TableCheckpoint { storage: Arc::new(FileSystem), path: fixtures().join(name) });
+
         for (settings, is_used) in [(&with_fixture, is_current), (&own, true)] {
             let table = TableSnapshot::load(&log, settings).expect("a table");
             model.check(&table, name);

@@ -11,10 +11,15 @@ use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec};
 
 use super::model::{Model, append, key, keyed, settings};
+use crate::support::{BASE_OFFSET, HEADER_BYTES, LENGTH};
 
 const FILE: &str = "redrive-table-checkpoint";
 const KEYS: i64 = 4000;
 const BLOCK: usize = 4096;
+
+// The last bytes of two fields that a batch's CRC does not cover.
+const IN_BASE_OFFSET: usize = BASE_OFFSET.end - 1;
+const IN_LEADER_EPOCH: usize = 15;
 
 /// Two segments with two batches each, and a checkpoint whose index has 16 blocks.
 fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
@@ -23,6 +28,7 @@ fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
     append(&log, &batches[..2]);
     log.roll(NOW).expect("a roll");
     append(&log, &batches[2..]);
+
     let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
     let mut settings = settings(1);
     let table = TableSnapshot::load(&log, &settings).expect("a table");
@@ -39,6 +45,13 @@ fn overwrite(dir: &Fixture, base_offset: i64, position: usize, bytes: &[u8]) {
     file.set_modified(modified).expect("a time");
 }
 
+#[derive(Clone, Copy)]
+enum Read {
+    Iteration,
+    NextCheckpoint,
+    Lookup,
+}
+
 #[test]
 fn damage_in_any_block_of_the_checkpoint_is_found_on_use_and_changes_no_answer() {
     let dir = memory().0;
@@ -46,23 +59,29 @@ fn damage_in_any_block_of_the_checkpoint_is_found_on_use_and_changes_no_answer()
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
     let good = dir.file(FILE);
     assert_eq!(good.len().div_ceil(BLOCK), 18, "the header, the index, and the checksums of the log");
+
     for block in 1..18 {
         let mut damaged = good.clone();
         damaged[block * BLOCK + 5] ^= 1;
         dir.put(FILE, &damaged);
+
         let table = TableSnapshot::load(&log, &settings).expect("a table");
-        assert_eq!((table.checkpoint().is_used, table.scanned_bytes()), (true, 0));
+        assert!(table.checkpoint().is_used);
+        assert_eq!(table.scanned_bytes(), 0);
+
         // Each kind of read is the first to meet the damage in some round.
-        match block % 3 {
-            0 => assert_eq!(table.records().expect("records").count(), KEYS as usize),
-            1 => {
+        match [Read::Iteration, Read::NextCheckpoint, Read::Lookup][block % 3] {
+            Read::Iteration => assert_eq!(table.records().expect("records").count(), KEYS as usize),
+            Read::NextCheckpoint => {
                 table.write_checkpoint(settings.checkpoint.as_ref().expect("a path")).expect("a checkpoint");
                 let next = TableSnapshot::load(&log, &settings).expect("a table");
                 model.check(&next, "the next checkpoint");
                 assert!(next.checkpoint().is_used, "block {block} was copied");
             }
-            _ => {}
+            // The model's check below starts with lookups.
+            Read::Lookup => {}
         }
+
         model.check(&table, &format!("block {block}"));
         let rejected = table.checkpoint().rejected.as_deref();
         assert_eq!(rejected, Some("the file is corrupt: a checksum is wrong"), "block {block}");
@@ -76,6 +95,7 @@ fn an_index_that_is_rebuilt_late_has_the_records_of_its_checkpoint_whatever_the_
     dir.edit(FILE, |bytes| bytes[3 * BLOCK] ^= 1);
     let loaded = TableSnapshot::load(&log, &settings).expect("a table");
     let model_of_loaded = Model::of(&batches, &log, Isolation::ReadCommitted);
+
     batches.push(keyed(KEYS, Codec::None, 990..1010));
     append(&log, &batches[4..]);
     let caught_up = loaded.catch_up(&log).expect("a table");
@@ -97,7 +117,7 @@ fn damage_in_the_log_fails_exactly_the_records_that_touch_its_block() {
     let damaged_block = second_batch / BLOCK + 2;
     overwrite(&dir, 0, damaged_block * BLOCK + 2000, b"X");
 
-    let mut position = second_batch + 61;
+    let mut position = second_batch + HEADER_BYTES;
     let mut failed = 0;
     for (number, record) in (1000..).zip(&batches[1].records) {
         let end = position + redrive_tests::logs::encode_record(record).len();
@@ -111,15 +131,16 @@ fn damage_in_the_log_fails_exactly_the_records_that_touch_its_block() {
         }
         position = end;
     }
+
     assert!(failed > 10, "{failed} records");
     assert!(table.checkpoint().is_used, "the checkpoint is not at fault");
-    // This one gives access to the whole batch.
+    // Unlike `get`, `record` gives access to the whole batch, so it fails for any of its keys.
     assert!(matches!(table.record(&key(1000)), Err(Error::Corrupt(_))));
 }
 
 #[test]
 fn a_change_that_no_batch_crc_shows_fails_only_the_lookups_in_its_block() {
-    for (field, position) in [("base offset", 7), ("leader epoch", 15)] {
+    for (field, position) in [("base offset", IN_BASE_OFFSET), ("leader epoch", IN_LEADER_EPOCH)] {
         let dir = on_disk();
         let (log, _, settings) = written(&dir);
         let table = TableSnapshot::load(&log, &settings).expect("a table");
@@ -137,11 +158,15 @@ fn a_base_offset_that_has_dropped_below_the_log_start_fails_the_load() {
     for has_checkpoint in [false, true] {
         let dir = on_disk();
         let (log, _, mut settings) = written(&dir);
-        settings.checkpoint.take_if(|_| !has_checkpoint);
+        if !has_checkpoint {
+            settings.checkpoint = None;
+        }
         log.increment_log_start_offset(Offset(1500)).expect("a log start offset");
+
         // The second batch now seems to have the offsets 488 to 1,487.
         let bytes = dir.file(log_name(0));
-        let second = 12 + u32::from_be_bytes(*bytes[8..].first_chunk().expect("a length")) as usize;
+        let second =
+            LENGTH.end + u32::from_be_bytes(*bytes[LENGTH].first_chunk().expect("a length")) as usize;
         overwrite(&dir, 0, second, &488_i64.to_be_bytes());
 
         let found = TableSnapshot::load(&log, &settings).and_then(|table| table.get(&key(1700)));
@@ -155,13 +180,15 @@ fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
         let dir = on_disk();
         let log = dir.open(&LogConfig::default());
         append(&log, &[keyed(0, codec, 0..KEYS), keyed(KEYS + 10, codec, KEYS..KEYS + 1)]);
+
         let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
         let mut settings = settings(1);
         let table = TableSnapshot::load(&log, &settings).expect("a table");
         table.write_checkpoint(&checkpoint).expect("a checkpoint");
         settings.checkpoint = Some(checkpoint);
+
         let table = TableSnapshot::load(&log, &settings).expect("a table");
-        overwrite(&dir, 0, 7, &[1]);
+        overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
 
         let found = table.record(&key(900)).map(|record| record.map(|record| record.offset()));
         assert!(matches!(found, Err(Error::Changed { .. })), "{codec:?}: {found:?}");
@@ -174,9 +201,11 @@ fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
 fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
     let dir = on_disk();
     let (log, _, settings) = written(&dir);
+    // The last block has the checksums of the log.
     dir.edit(FILE, |bytes| bytes[17 * BLOCK] ^= 1);
     let table = TableSnapshot::load(&log, &settings).expect("a table");
-    overwrite(&dir, 0, 7, &[1]);
+    overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
+
     let written = table.write_checkpoint(settings.checkpoint.as_ref().expect("a path"));
     assert!(matches!(written, Err(Error::Changed { .. })), "{written:?}");
 }

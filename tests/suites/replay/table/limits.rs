@@ -38,6 +38,7 @@ fn memory_follows_the_keys_and_not_the_records() {
             assert_eq!(table.scanned_bytes(), batch.encode().len() as u64, "only the new batch is read");
             assert!(table.memory_bytes() <= 3000 * 20, "{} bytes", table.memory_bytes());
         }
+
         assert_eq!(table.len().expect("a count"), 3000);
         assert_eq!(TableSnapshot::load(&log, &settings(1)).expect("a table").memory_bytes(), 32 << 10);
     }
@@ -49,6 +50,7 @@ fn a_value_of_an_uncompressed_batch_is_not_copied() {
     let log = dir.open(&every_batch());
     append(&log, &[keyed(0, Codec::None, 0..3)]);
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
+
     let mapped = log.read(Offset(0), 1 << 20, ReadUpTo::LastStable, true).expect("a read").bytes;
     let value = table.get(&key(1)).expect("a lookup").expect("a value");
     assert!(mapped.as_ptr_range().contains(&value.as_ptr()));
@@ -72,6 +74,7 @@ fn dense_batches_and_huge_keys_are_compared_exactly() {
         huge(3003, Codec::None, 2),
     ];
     append(&log, &batches);
+
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
     assert_eq!(table.len().expect("a count"), 5);
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "huge keys");
@@ -86,6 +89,7 @@ fn keys_of_compressed_batches_are_copied_only_when_updates_are_frequent() {
         (0..30).map(|number| keyed(100 * number, Codec::Lz4, 100 * number..100 * (number + 1))).collect();
     batches.push(keyed(3000, Codec::Lz4, [5, 1500]));
     append(&log, &batches);
+
     let mut limited = settings(1);
     limited.memory_budget = Some(60_000);
     let table = TableSnapshot::load(&log, &limited).expect("a table without copies");
@@ -104,13 +108,14 @@ fn an_estimate_of_the_keys_changes_neither_the_answers_nor_the_memory() {
     let dir = memory().0;
     let log = dir.open(&LogConfig { segment_bytes: 300_000, ..every_batch() });
     let batch = |number: i64| {
-        let mut batch =
-            keyed(20_000 * number, Codec::ALL[4 * (number as usize % 2)], 10 * number..10 * number + 20);
+        let codec = if number % 2 == 0 { Codec::None } else { Codec::Lz4 };
+        let mut batch = keyed(20_000 * number, codec, 10 * number..10 * number + 20);
         batch.records[0].value = Some(vec![1; 20_000]);
         batch
     };
     let batches: Vec<BatchSpec> = (0..100).map(batch).collect();
     append(&log, &batches);
+
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
     assert!(table.log_bytes() > 1_000_000);
     assert_eq!(table.memory_bytes(), 16 << 10);

@@ -39,21 +39,33 @@ impl Seen {
     }
 }
 
+/// The model's version of `TableCounts`.
+#[derive(Clone, Debug, Default)]
+struct Counts {
+    records: u64,
+    tombstones: u64,
+    keyless: u64,
+    bytes: u64,
+    aborted: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     latest: BTreeMap<Vec<u8>, Seen>,
     /// Keys of any batch that the table does not have.
     hidden: Vec<Vec<u8>>,
-    /// In the order of `TableCounts`.
-    counts: [u64; 5],
+    counts: Counts,
 }
+
+/// The key of an abort marker: version 0 and type 0.
+const ABORT_KEY: [u8; 4] = [0; 4];
 
 /// Whether the next marker of a batch's producer aborts it.
 fn is_aborted(batch: &BatchSpec, later: &[BatchSpec]) -> bool {
     let marker =
         later.iter().find(|other| other.attributes & CONTROL != 0 && other.producer_id == batch.producer_id);
     batch.attributes & TRANSACTIONAL != 0
-        && marker.is_some_and(|marker| marker.records[0].key == Some(vec![0, 0, 0, 0]))
+        && marker.is_some_and(|marker| marker.records[0].key == Some(ABORT_KEY.to_vec()))
 }
 
 impl Model {
@@ -61,8 +73,8 @@ impl Model {
     pub(super) fn of(batches: &[BatchSpec], log: &Log, isolation: Isolation) -> Self {
         let is_committed = isolation == Isolation::ReadCommitted;
         let end = if is_committed { log.last_stable_offset() } else { log.high_watermark() };
+
         let mut model = Self::default();
-        let [records, tombstones, keyless, bytes, aborted] = &mut model.counts;
         for (number, batch) in batches.iter().enumerate().filter(|(_, batch)| batch.attributes & CONTROL == 0)
         {
             let is_hidden = is_committed && is_aborted(batch, &batches[number..]);
@@ -73,22 +85,24 @@ impl Model {
                     continue;
                 }
                 if is_hidden {
-                    *aborted += 1;
+                    model.counts.aborted += 1;
                     continue;
                 }
+
                 let size = encode_record(record).len();
-                *records += 1;
-                *bytes += size as u64;
+                model.counts.records += 1;
+                model.counts.bytes += size as u64;
                 let RecordSpec { key: Some(key), value, headers, timestamp_delta, .. } = record.clone()
                 else {
-                    *keyless += 1;
+                    model.counts.keyless += 1;
                     continue;
                 };
-                *tombstones += u64::from(value.is_none());
+                model.counts.tombstones += u64::from(value.is_none());
                 let timestamp = batch.base_timestamp + timestamp_delta;
                 model.latest.insert(key.clone(), Seen { offset, timestamp, key, value, headers, size });
             }
         }
+
         model.hidden.retain(|key| !model.latest.contains_key(key));
         model
     }
@@ -113,7 +127,7 @@ impl Model {
 
         let mut all: Vec<&Seen> = self.latest.values().collect();
         all.sort_by_key(|seen| seen.offset);
-        let mut live: Vec<Seen> = all.iter().copied().filter(|seen| seen.value.is_some()).cloned().collect();
+        let live: Vec<Seen> = all.iter().copied().filter(|seen| seen.value.is_some()).cloned().collect();
         let found: Vec<Seen> =
             table.records().expect(what).map(|record| Seen::of(&record.expect(what))).collect();
         assert_eq!(found, live, "{what}");
@@ -127,22 +141,27 @@ impl Model {
             "{what}: changes"
         );
 
+        self.check_summary(table, live, what);
+    }
+
+    /// `live` has the latest records without the tombstones, in log order.
+    #[track_caller]
+    fn check_summary(&self, table: &TableSnapshot, mut live: Vec<Seen>, what: &str) {
         let summary = table.summary(3).expect(what);
         let counts = summary.counts;
-        let counts = [
-            counts.records,
-            counts.tombstones,
-            counts.keyless_records,
-            counts.record_bytes,
-            counts.aborted_records,
-        ];
-        assert_eq!(counts, self.counts, "{what}");
+        assert_eq!(counts.records, self.counts.records, "{what}");
+        assert_eq!(counts.tombstones, self.counts.tombstones, "{what}");
+        assert_eq!(counts.keyless_records, self.counts.keyless, "{what}");
+        assert_eq!(counts.record_bytes, self.counts.bytes, "{what}");
+        assert_eq!(counts.aborted_records, self.counts.aborted, "{what}");
+
         let sum = |size: fn(&Seen) -> usize| live.iter().map(size).sum::<usize>() as u64;
         assert_eq!(summary.live_keys, live.len() as u64, "{what}");
         assert_eq!(summary.live_bytes, sum(|seen| seen.size), "{what}");
-        assert_eq!(summary.dead_bytes, self.counts[3] - summary.live_bytes, "{what}");
+        assert_eq!(summary.dead_bytes, self.counts.bytes - summary.live_bytes, "{what}");
         assert_eq!(summary.key_bytes, sum(|seen| seen.key.len()), "{what}");
         assert_eq!(summary.value_bytes, sum(|seen| seen.value.as_ref().map_or(0, Vec::len)), "{what}");
+
         live.sort_by_key(|seen| std::cmp::Reverse(seen.size));
         live.truncate(3);
         assert_eq!(summary.largest.iter().map(Seen::of).collect::<Vec<_>>(), live, "{what}");

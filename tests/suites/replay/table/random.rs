@@ -18,6 +18,41 @@ use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::{corpus, vectors};
 
 use super::model::{Model, append, key, keyed, settings};
+use crate::support::HEADER_BYTES;
+use crate::weighted::pick_weighted;
+
+#[derive(Clone, Copy)]
+enum BatchKind {
+    Marker,
+    SometimesEmptied,
+    Transactional,
+    Plain,
+}
+
+/// What happens to the log after some appends.
+#[derive(Clone, Copy)]
+enum LogEvent {
+    Roll,
+    Truncation,
+    NewLogStart,
+    Nothing,
+}
+
+/// What happens to the table after it has caught up.
+#[derive(Clone, Copy)]
+enum TableEvent {
+    Checkpoint,
+    Load,
+    Nothing,
+}
+
+/// When a snapshot is compared with the model.
+#[derive(Clone, Copy)]
+enum Check {
+    AtTheEnd,
+    Now,
+    Never,
+}
 
 /// A log, and the batches that it holds.
 struct History {
@@ -35,11 +70,8 @@ impl History {
         let log =
             dir.open(&LogConfig { index_interval_bytes, segment_index_bytes: 1 << 16, ..every_batch() });
         let keys = *rng.pick(&[5, 200, 5000]);
-        let codecs = match seed % 3 {
-            0 => vec![Codec::None],
-            1 => vec![Codec::None, Codec::Lz4],
-            _ => Codec::ALL.to_vec(),
-        };
+        let codec_sets: [&[Codec]; 3] = [&[Codec::None], &[Codec::None, Codec::Lz4], &Codec::ALL];
+        let codecs = codec_sets[seed as usize % 3].to_vec();
         Self { rng, log, batches: Vec::new(), keys, codecs }
     }
 
@@ -67,31 +99,37 @@ impl History {
         }
     }
 
+    fn data_batch(&mut self, base_offset: i64) -> BatchSpec {
+        let step = *self.rng.pick(&[1, 1, 1, 3, 5000, 1 << 20]);
+        let count = *self.rng.pick(&[1, 1, 2, 10, 80]);
+        let records = (0..count).map(|number| self.record(number * step)).collect();
+        BatchSpec { base_offset, codec: *self.rng.pick(&self.codecs), records, ..BatchSpec::default() }
+    }
+
     fn append(&mut self) {
         let gap = if self.rng.once_in(10) { *self.rng.pick(&[1, 100, 1 << 31]) } else { 0 };
         let base_offset = self.log.log_end_offset().0 + gap;
         let producer_id = self.rng.below(3) as i64;
-        let batch = match self.rng.below(12) {
-            0..4 => BatchSpec::marker(base_offset, producer_id, 0, !self.rng.once_in(3), 0),
-            4 if self.rng.once_in(3) => BatchSpec::emptied(base_offset, 3),
-            kind => {
-                let step = *self.rng.pick(&[1, 1, 1, 3, 5000, 1 << 20]);
-                let count = *self.rng.pick(&[1, 1, 2, 10, 80]);
-                let records = (0..count).map(|number| self.record(number * step)).collect();
-                let batch = BatchSpec {
-                    base_offset,
-                    codec: *self.rng.pick(&self.codecs),
-                    records,
-                    ..BatchSpec::default()
-                };
-                let attributes = TRANSACTIONAL;
-                if kind < 8 {
-                    BatchSpec { attributes, producer_id, producer_epoch: 0, base_sequence: 0, ..batch }
-                } else {
-                    batch
-                }
-            }
+
+        let kinds = [
+            (BatchKind::Marker, 4),
+            (BatchKind::SometimesEmptied, 1),
+            (BatchKind::Transactional, 3),
+            (BatchKind::Plain, 4),
+        ];
+        let batch = match pick_weighted(&mut self.rng, &kinds) {
+            BatchKind::Marker => BatchSpec::marker(base_offset, producer_id, 0, !self.rng.once_in(3), 0),
+            BatchKind::SometimesEmptied if self.rng.once_in(3) => BatchSpec::emptied(base_offset, 3),
+            BatchKind::SometimesEmptied | BatchKind::Transactional => BatchSpec {
+                attributes: TRANSACTIONAL,
+                producer_id,
+                producer_epoch: 0,
+                base_sequence: 0,
+                ..self.data_batch(base_offset)
+            },
+            BatchKind::Plain => self.data_batch(base_offset),
         };
+
         follow(&self.log, std::slice::from_ref(&batch));
         self.batches.push(batch);
     }
@@ -112,21 +150,29 @@ impl History {
         for _ in 0..*self.rng.pick(&[1, 2, 4, 25]) {
             self.append();
         }
-        match self.rng.below(16) {
-            0..3 => drop(self.log.roll(NOW).expect("a roll")),
-            3 => {
+
+        let events = [
+            (LogEvent::Roll, 3),
+            (LogEvent::Truncation, 1),
+            (LogEvent::NewLogStart, 1),
+            (LogEvent::Nothing, 11),
+        ];
+        match pick_weighted(&mut self.rng, &events) {
+            LogEvent::Roll => drop(self.log.roll(NOW).expect("a roll")),
+            LogEvent::Truncation => {
                 let end = self.boundary();
                 self.log.truncate_to(end, NOW).expect("a truncation");
                 self.batches.retain(|batch| batch.base_offset < end.0);
             }
-            4 => {
-                // It may be inside a batch.
+            LogEvent::NewLogStart => {
+                // The new log start offset may be inside a batch.
                 let start = self.log.log_start_offset().0 + self.rng.below(100) as i64;
                 let start = Offset(start).min(self.log.last_stable_offset());
                 self.log.increment_log_start_offset(start).expect("a log start offset");
             }
-            _ => {}
+            LogEvent::Nothing => {}
         }
+
         let replicated = if self.rng.once_in(4) { self.boundary() } else { self.log.log_end_offset() };
         self.log.update_high_watermark(replicated.max(self.log.high_watermark())).expect("a high watermark");
     }
@@ -137,7 +183,7 @@ impl History {
         settings.cpu = *self.rng.pick(&paths);
         settings.io = *self.rng.pick(&[IoChoice::Auto, IoChoice::Pread]);
         settings.isolation = *self.rng.pick(&[Isolation::ReadCommitted, Isolation::ReadUncommitted]);
-        settings.chunk_bytes = *self.rng.pick(&[61, 2000, 1 << 20]);
+        settings.chunk_bytes = *self.rng.pick(&[HEADER_BYTES, 2000, 1 << 20]);
         settings.cache_bytes = *self.rng.pick(&[0, 20_000, 1 << 24]);
         settings
     }
@@ -154,6 +200,7 @@ fn random_histories_give_the_tables_of_the_model() {
         let mut settings = history.settings();
         settings.checkpoint = Some(checkpoint.clone());
         let mut table = TableSnapshot::load(&history.log, &settings).expect("an empty table");
+
         let mut kept = Vec::new();
         for step in 0..24 {
             let what = format!("seed {seed}, step {step}");
@@ -163,25 +210,32 @@ fn random_histories_give_the_tables_of_the_model() {
             if table.is_current(log) {
                 model.check(&table, &what);
             }
+
             reloaded += usize::from(table.is_outdated(log));
             table = table.catch_up(log).expect(&what);
             assert!(table.is_current(log), "{what}");
-            match history.rng.below(6) {
-                0 => drop(table.write_checkpoint(&checkpoint).expect(&what)),
-                1 => {
+
+            let events = [(TableEvent::Checkpoint, 1), (TableEvent::Load, 1), (TableEvent::Nothing, 4)];
+            match pick_weighted(&mut history.rng, &events) {
+                TableEvent::Checkpoint => drop(table.write_checkpoint(&checkpoint).expect(&what)),
+                TableEvent::Load => {
                     table = TableSnapshot::load(log, &settings).expect(&what);
                     resumed += usize::from(table.checkpoint().is_used);
                 }
-                _ => {}
+                TableEvent::Nothing => {}
             }
+
             // Some snapshots are first read after everything else has happened to their log.
-            match history.rng.below(6) {
-                0 => kept.push((table.clone(), model, what)),
-                1 | 2 => model.check(&table, &what),
-                _ => {}
+            match pick_weighted(&mut history.rng, &[(Check::AtTheEnd, 1), (Check::Now, 2), (Check::Never, 3)])
+            {
+                Check::AtTheEnd => kept.push((table.clone(), model, what)),
+                Check::Now => model.check(&table, &what),
+                Check::Never => {}
             }
         }
         kept.iter().for_each(|(table, model, what)| model.check(table, what));
+
+        // Loads with other settings, and without the checkpoint, also equal the model.
         for _ in 0..2 {
             let settings = history.settings();
             let table = TableSnapshot::load(&history.log, &settings).expect("a table");
@@ -204,6 +258,7 @@ fn threads_that_grow_one_table_lose_no_update() {
         };
         let batches: Vec<BatchSpec> = (0..200).map(batch).collect();
         append(&log, &batches);
+
         let mut settings = settings(4);
         settings.chunk_bytes = 4000;
         // The first table takes a small part of the budget, so it grows several times.
@@ -224,19 +279,36 @@ fn compaction_outdates_a_snapshot_and_changes_no_value() {
         append(&log, pair);
         log.roll(NOW).expect("a roll");
     }
+
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
     let before = TableSnapshot::load(&log, &settings(1)).expect("a table");
     let mut cleaner = Cleaner::new(&with_map_for(100)).expect("a cleaner");
     cleaner.clean(&log, cleanable_from(&log, 0), NOW, &|_| ControlFlow::Continue(())).expect("a pass");
     log.remove_deleted(i64::MAX).expect("the old segments are removed");
 
-    assert!(before.is_outdated(&log) && !before.is_current(&log));
+    assert!(before.is_outdated(&log));
+    assert!(!before.is_current(&log));
     model.check(&before, "the old snapshot");
+
     let after = before.catch_up(&log).expect("a table");
     assert_eq!(after.counts().records, 21);
     for number in 0..21 {
         assert_eq!(after.get(&key(number)).expect("a lookup"), before.get(&key(number)).expect("a lookup"));
     }
+}
+
+/// The last value of each key that a consumer reads, without deleted keys. `None` if the consumer fails.
+fn last_values(log: &Log, isolation: Isolation) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
+    let mut values = BTreeMap::new();
+    let mut records = log.records(Offset(0), isolation);
+    while let Some(record) = records.next().ok()? {
+        let Some(key) = record.key else { continue };
+        match record.value {
+            Some(value) => values.insert(key.to_vec(), value.to_vec()),
+            None => values.remove(key),
+        };
+    }
+    Some(values)
 }
 
 #[test]
@@ -246,27 +318,16 @@ fn every_partition_of_the_corpus_gives_the_last_values_of_a_consumer() {
         let Ok(dir) = LogDir::open(Arc::new(FileSystem), path) else { continue };
         for partition in dir.partitions().iter().step_by(scaled(5, 1)) {
             let Ok(copy) = dir.open_log(partition) else { continue };
-            'isolation: for isolation in [Isolation::ReadCommitted, Isolation::ReadUncommitted] {
-                let mut expected = BTreeMap::new();
-                let mut records = copy.log.records(Offset(0), isolation);
-                loop {
-                    match records.next() {
-                        Ok(Some(record)) => drop(
-                            expected.insert(record.key.map(<[u8]>::to_vec), record.value.map(<[u8]>::to_vec)),
-                        ),
-                        Ok(None) => break,
-                        Err(_) => continue 'isolation,
-                    }
-                }
-                expected.retain(|key, value| key.is_some() && value.is_some());
+            for isolation in [Isolation::ReadCommitted, Isolation::ReadUncommitted] {
+                let Some(expected) = last_values(&copy.log, isolation) else { continue };
+
                 let mut settings = settings(1);
                 settings.isolation = isolation;
                 let what = format!("{}, {isolation:?}", partition.path.display());
                 let records = TableSnapshot::load(&copy.log, &settings).expect(&what).records().expect(&what);
                 let entries = records.map(|record| record.expect(&what));
-                let found: BTreeMap<_, _> = entries
-                    .map(|record| (Some(record.key().to_vec()), Some(record.value().to_vec())))
-                    .collect();
+                let found: BTreeMap<_, _> =
+                    entries.map(|record| (record.key().to_vec(), record.value().to_vec())).collect();
                 assert!(found == expected, "{what}");
                 keys += found.len();
             }
@@ -284,6 +345,7 @@ fn messages_of_old_formats_give_the_records_that_kafka_decodes() {
         log.append_as_follower(&vectors::bytes(vector, "hex").expect("a message"), 0, NOW)
             .expect("an append");
         log.update_high_watermark(log.log_end_offset()).expect("a high watermark");
+
         let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path("table") };
         let mut settings = settings(1);
         TableSnapshot::load(&log, &settings)
@@ -291,6 +353,7 @@ fn messages_of_old_formats_give_the_records_that_kafka_decodes() {
             .write_checkpoint(&checkpoint)
             .expect("a checkpoint");
         settings.checkpoint = Some(checkpoint);
+
         let table = TableSnapshot::load(&log, &settings).expect("a table");
         assert_eq!(table.checkpoint().rejected, None);
         let records = vector["decoded"]["records"].as_array().expect("records");

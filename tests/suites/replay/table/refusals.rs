@@ -8,6 +8,7 @@ use redrive_tests::harness::log::{Fixture, NOW, every_batch, index_name, log_nam
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, encode_record, reseal};
 
 use super::model::{Model, append, keyed, settings};
+use crate::support::HEADER_BYTES;
 
 /// The batches of a sealed segment. The fast path starts at the second.
 fn three(codec: Codec) -> [BatchSpec; 3] {
@@ -24,6 +25,7 @@ fn with_second(codec: Codec, second: &[u8]) -> (Fixture, Log) {
     append(&log, &[keyed(15, codec, 0..1)]);
     log.close().expect("a clean shutdown");
     drop(log);
+
     dir.edit(log_name(0), |bytes| *bytes = [&batches[0].encode(), second, &batches[2].encode()].concat());
     let log = dir.open(&every_batch());
     log.update_high_watermark(Offset(16)).expect("a high watermark");
@@ -41,6 +43,7 @@ fn a_bad_batch_is_refused_at_its_position() {
         };
         let records: Vec<u8> = good.records.iter().flat_map(encode_record).collect();
         let with_bytes = |bytes: &[u8]| BatchSpec { payload: Some(codec.compress(bytes)), ..good.clone() };
+
         let rows = [
             ("a wrong CRC", BatchSpec { crc_flip: 1, ..good.clone() }),
             ("a base offset that goes back", BatchSpec { base_offset: 4, ..good.clone() }),
@@ -53,12 +56,13 @@ fn a_bad_batch_is_refused_at_its_position() {
             ("a trailing byte", with_bytes(&[&records[..], &[0]].concat())),
             ("an undefined codec", BatchSpec { attributes: 7, ..good.clone() }),
         ];
+
         for (what, batch) in rows {
             let (_dir, log) = with_second(codec, &batch.encode());
             for (io, threads) in [(IoChoice::Auto, 1), (IoChoice::Pread, 1), (IoChoice::Auto, 3)] {
                 let mut settings = settings(threads);
                 settings.io = io;
-                settings.chunk_bytes = if threads > 1 { 61 } else { 1 << 20 };
+                settings.chunk_bytes = if threads > 1 { HEADER_BYTES } else { 1 << 20 };
                 let Err(Error::Corrupt(found)) = TableSnapshot::load(&log, &settings) else {
                     panic!("{what} is not refused with {settings:?}");
                 };
@@ -77,14 +81,16 @@ fn both_paths_agree_on_every_changed_byte_of_a_batch() {
     batch.records[2].value = Some(vec![1; 70]);
     batch.records[3].headers = vec![(b"h".to_vec(), None)];
     let good = batch.encode();
+
     let mut accepted = 0;
     let mut refused = 0;
-    for at in 61..good.len() {
+    for at in HEADER_BYTES..good.len() {
         for byte in [0, 1, 3, 0x80, 0xff, good[at].wrapping_add(2)] {
             let mut bytes = good.clone();
             bytes[at] = byte;
             reseal(&mut bytes);
             let (_dir, log) = with_second(Codec::None, &bytes);
+
             let changed = || {
                 let table = TableSnapshot::load(&log, &settings(1)).map_err(|error| error.to_string())?;
                 let records =
@@ -94,13 +100,20 @@ fn both_paths_agree_on_every_changed_byte_of_a_batch() {
                     .collect())
             };
             let fast: Result<Vec<_>, String> = changed();
+
             // The consumer's reader shares no code with the fast path.
             let mut consumer = log.records(Offset(5), Isolation::ReadCommitted);
             let is_readable = (0..5).all(|_| consumer.next().is_ok());
             assert!(is_readable || fast.is_err(), "byte {at} = {byte} is accepted");
+
+            // This makes the changed batch the first of the scan.
             log.increment_log_start_offset(Offset(5)).expect("a log start offset");
             assert_eq!(fast, changed(), "byte {at} = {byte}");
-            *(if fast.is_ok() { &mut accepted } else { &mut refused }) += 1;
+            if fast.is_ok() {
+                accepted += 1;
+            } else {
+                refused += 1;
+            }
         }
     }
     assert!(accepted > 100 && refused > 100, "{accepted} accepted, {refused} refused");
@@ -123,6 +136,7 @@ fn a_wrong_offset_index_changes_no_answer() {
         log.close().expect("a clean shutdown");
         drop(log);
         batches.push(keyed(15, codec, 0..1));
+
         // Offset 1 is said to be in the last batch, or in the middle of the first.
         for position in [third, 30] {
             dir.put(index_name(0), &[1_u32.to_be_bytes(), position.to_be_bytes()].concat());

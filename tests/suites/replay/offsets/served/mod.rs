@@ -21,7 +21,11 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::scaled;
 
 use super::model::{Key, State, Step};
-use super::writer::{Written, commits, expected, marker, of_producer, offset_key, random_batches};
+use super::writer::{
+    CLASSIC_GROUP, COMMIT, NO_PRODUCER, OFFSET_COMMIT, Written, commits, empty_classic_group, expected,
+    group_key, marker, of_producer, offset_key, random_batches,
+};
+use crate::weighted::pick_weighted;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -33,17 +37,23 @@ const NOW_MS: i64 = 1_900_000_000_000;
 const ALWAYS: i64 = 1;
 const NEVER: i64 = i64::MAX;
 
+// The values of OffsetFetch's `require_stable`.
+const STABLE_ONLY: bool = true;
+const LAST_COMMITTED: bool = false;
+
+/// The calls that a store has made to its storage, and the faults to inject into them.
 #[derive(Default)]
 struct Observed {
     /// Each load starts by opening the checkpoint.
     loads: AtomicUsize,
+    /// The checkpoints that were written as whole files.
     checkpoints: AtomicUsize,
     has_read_first_segment: AtomicBool,
     /// Whether a read by any thread counts as that of a load.
     loads_on_any_thread: AtomicBool,
     fails_checkpoints: AtomicBool,
     checkpoint_bytes_read: AtomicUsize,
-    /// Each update takes two.
+    /// An update appends to the checkpoint, and syncs it twice.
     update_syncs: AtomicUsize,
     /// The writes and syncs of updates.
     update_steps: AtomicUsize,
@@ -58,12 +68,14 @@ impl Observed {
             .is_some_and(|name| name == "redrive-offsets" || name.starts_with("redrive-load-"));
         let is_loading = is_loader || self.loads_on_any_thread.load(SeqCst);
         let is_temporary = path == Path::new(CHECKPOINT).with_extension("tmp");
+
         if matches!(method, "write_at" | "sync_data") && path == Path::new(CHECKPOINT) {
             let step = self.update_steps.fetch_add(1, SeqCst);
             if let Some((disk, _)) = self.crash.get().filter(|(_, crash_step)| *crash_step == step) {
                 disk.set_fault(disk.operations(), CrashFault::Stop);
             }
         }
+
         match method {
             "open" if path == Path::new(CHECKPOINT) => _ = self.loads.fetch_add(1, SeqCst),
             "rename" if is_temporary => _ = self.checkpoints.fetch_add(1, SeqCst),
@@ -134,6 +146,7 @@ impl Replica {
         Ok(batches.iter().try_for_each(|(batch, _)| self.partition.append_as_follower(&batch.encode()))?)
     }
 
+    /// Appends the batches, and raises the high watermark to the log end.
     fn replicate(&self, batches: &[Written]) -> Outcome {
         self.append(batches)?;
         Ok(self.partition.set_high_watermark(self.partition.offsets().log_end_offset)?)
@@ -153,27 +166,34 @@ impl Replica {
         self.partition.become_leader(1000)?;
         let served = block_on(self.store.broker().group_partition(""))?;
         let model = expected(history);
+
+        // Every key and group that the history mentions, including deleted ones.
         let mut keys = BTreeSet::new();
         let mut ids = BTreeSet::new();
         for step in history.iter().flat_map(|(_, steps)| steps) {
             match step {
-                Step::Offset(key, _) => _ = (keys.insert(key), ids.insert(&key.0)),
+                Step::Offset(key, _) => {
+                    keys.insert(key);
+                    ids.insert(&key.0);
+                }
                 Step::Group(id, _) => _ = ids.insert(id),
                 _ => {}
             }
         }
+
         let pending = BTreeSet::from_iter(model.pending.keys().map(|(_, key)| key));
         let mut existing = Vec::new();
         for id in ids {
             let keys = Vec::from_iter(keys.iter().copied().filter(|key| key.0 == *id));
             let mut all = Vec::from_iter(keys.iter().map(|key| committed(&model, key)));
             let names = Vec::from_iter(all.iter().map(|(name, _)| name.clone()));
-            assert_eq!(block_on(served.fetch(id, Some(&names), false))?, all, "{context}");
-            for (key, (_, fetched)) in keys.iter().zip(block_on(served.fetch(id, Some(&names), true))?) {
+            assert_eq!(block_on(served.fetch(id, Some(&names), LAST_COMMITTED))?, all, "{context}");
+            for (key, (_, fetched)) in keys.iter().zip(block_on(served.fetch(id, Some(&names), STABLE_ONLY))?)
+            {
                 assert_eq!(fetched == FetchedOffset::Unstable, pending.contains(key), "{context}: {key:?}");
             }
             all.retain(|(_, fetched)| *fetched != FetchedOffset::None);
-            assert_eq!(block_on(served.fetch(id, None, false))?, all, "{context}");
+            assert_eq!(block_on(served.fetch(id, None, LAST_COMMITTED))?, all, "{context}");
 
             let is_classic = model.groups.get(id) == Some(&"classic");
             let exists = is_classic || !all.is_empty() || keys.iter().any(|key| pending.contains(key));
@@ -181,6 +201,7 @@ impl Replica {
             assert_eq!(found.as_ref().map(Option::is_some), exists.then_some(is_classic), "{context}: {id}");
             existing.extend(found.map(|metadata| (id.clone(), metadata)));
         }
+
         assert_eq!(block_on(served.groups())?, existing, "{context}");
         Ok(self.partition.become_follower()?)
     }
@@ -211,35 +232,59 @@ fn after(history: &[Written], (mut batch, steps): Written) -> Written {
 
 fn single(offset: i64, key: Vec<u8>, value: Option<Vec<u8>>, step: Step) -> Written {
     let records = vec![RecordSpec::new(0, key, value)];
-    (BatchSpec { base_offset: offset, records, ..of_producer(-1) }, vec![step])
+    (BatchSpec { base_offset: offset, records, ..of_producer(NO_PRODUCER) }, vec![step])
 }
+
+/// What happens to a follower before it gets more batches.
+#[derive(Clone, Copy)]
+enum Event {
+    Restart,
+    Truncation,
+    Roll,
+    SometimesReset,
+    PowerLoss,
+    Nothing,
+}
+
+const EVENT_WEIGHTS: [(Event, u64); 6] = [
+    (Event::Restart, 2),
+    (Event::Truncation, 1),
+    (Event::Roll, 1),
+    (Event::SometimesReset, 1),
+    (Event::PowerLoss, 1),
+    (Event::Nothing, 6),
+];
 
 #[test]
 fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Outcome {
-    let (mut checkpoints, mut warm_elections) = (0, 0);
+    let mut checkpoints = 0;
+    let mut warm_elections = 0;
     for seed in 0..scaled(4, 200) {
-        let (disk, mut rng, mut history) = (CrashStorage::new(seed), Rng::new(seed), Vec::new());
+        let disk = CrashStorage::new(seed);
+        let mut rng = Rng::new(seed);
+        let mut history = Vec::new();
         let mut batches =
             random_batches(seed, 400).into_iter().filter(|(batch, _)| batch.records.len() <= 10);
         let mut replica = Replica::open(&disk, ALWAYS)?;
+
         for step in 0..30 {
             let loads = replica.observed.loads.load(SeqCst);
-            match rng.below(12) {
-                0 | 1 => {
+            match pick_weighted(&mut rng, &EVENT_WEIGHTS) {
+                Event::Restart => {
                     replica.store.close()?;
                     checkpoints += replica.observed.checkpoints.load(SeqCst);
                     replica = Replica::open(&disk, *rng.pick(&[ALWAYS, ALWAYS, 2000, NEVER]))?;
                 }
-                2 => {
+                Event::Truncation => {
                     history.truncate(history.len().saturating_sub(rng.below(6) as usize));
                     replica.partition.truncate_to(Offset(end_of(&history)))?;
                 }
-                3 => _ = replica.partition.log().roll(NOW_MS)?,
-                4 if rng.once_in(3) => {
+                Event::Roll => _ = replica.partition.log().roll(NOW_MS)?,
+                Event::SometimesReset if rng.once_in(3) => {
                     history.clear();
                     replica.partition.reset(Offset(0))?;
                 }
-                5 => {
+                Event::PowerLoss => {
                     replica.partition.log().sync()?;
                     disk.set_fault(disk.operations(), CrashFault::Stop);
                     drop(replica.store.close());
@@ -247,14 +292,16 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
                     disk.clear_fault();
                     replica = Replica::open(&disk, ALWAYS)?;
                 }
-                _ => {}
+                Event::SometimesReset | Event::Nothing => {}
             }
+
             for batch in batches.by_ref().take(rng.below(6) as usize) {
                 let (mut batch, steps) = after(&history, batch);
                 batch.base_offset += i64::from(!history.is_empty() && rng.once_in(20));
                 history.push((batch, steps));
                 replica.append(&history[history.len() - 1..])?;
             }
+
             replica.check(&history, &format!("seed {seed}, step {step}"))?;
             warm_elections += usize::from(replica.observed.loads.load(SeqCst) == loads);
         }
@@ -265,14 +312,18 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
 
 /// A group with metadata, plain and transactional offsets, and an open transaction. It ends at offset 8.
 fn history() -> Vec<Written> {
-    let classic = [&[0, 3, 0, 0][..], &[0; 4], &[0xff; 4], &[0; 12]].concat();
     vec![
-        commits(0, -1, "g", &[(0, 10), (1, 11)]),
-        single(2, b"\0\x02\0\x01g".to_vec(), Some(classic), Step::Group("g".into(), "classic")),
+        commits(0, NO_PRODUCER, "g", &[(0, 10), (1, 11)]),
+        single(
+            2,
+            group_key(CLASSIC_GROUP, b"g"),
+            Some(empty_classic_group()),
+            Step::Group("g".into(), "classic"),
+        ),
         commits(3, 7, "h", &[(0, 20)]),
-        marker(4, 7, true),
+        marker(4, 7, COMMIT),
         commits(5, 8, "g", &[(1, 30), (2, 31)]),
-        commits(7, -1, "g", &[(1, 40)]),
+        commits(7, NO_PRODUCER, "g", &[(1, 40)]),
     ]
 }
 
@@ -305,13 +356,15 @@ fn put_checkpoint(disk: &CrashStorage, bytes: &[u8]) -> io::Result<()> {
 fn a_follower_that_drops_only_unreplicated_records_is_elected_without_a_load() -> Outcome {
     let replica = Replica::open(&written(NEVER)?, NEVER)?;
     replica.wait_until_warm();
-    replica.append(&[commits(8, -1, "g", &[(0, 99)])])?;
+    replica.append(&[commits(8, NO_PRODUCER, "g", &[(0, 99)])])?;
     replica.partition.truncate_to(Offset(8))?;
-    let tail = vec![marker(8, 8, true), commits(9, -1, "g", &[(5, 50), (6, 60)])];
+
+    let tail = vec![marker(8, 8, COMMIT), commits(9, NO_PRODUCER, "g", &[(5, 50), (6, 60)])];
     replica.append(&tail)?;
-    // It divides the last batch.
+    // This high watermark is inside the last batch.
     replica.partition.set_high_watermark(Offset(10))?;
     replica.wait_until_warm();
+
     replica.check(&[history(), tail].concat(), "after the election")?;
     assert_eq!(replica.observed.loads.load(SeqCst), 1);
     Ok(())
@@ -321,8 +374,9 @@ fn a_follower_that_drops_only_unreplicated_records_is_elected_without_a_load() -
 fn a_follower_that_restarts_its_log_at_a_later_offset_forgets_the_old_offsets() -> Outcome {
     let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
     replica.wait_until_warm();
+
     replica.partition.reset(Offset(8))?;
-    let snapshot = [commits(8, -1, "g", &[(3, 1)])];
+    let snapshot = [commits(8, NO_PRODUCER, "g", &[(3, 1)])];
     replica.append(&snapshot)?;
     replica.check(&snapshot, "after the reset")
 }
@@ -333,7 +387,8 @@ fn a_long_backlog_is_replayed_and_checkpointed_by_a_follower_that_closes() -> Ou
     let replica = Replica::open(&disk, ALWAYS)?;
     replica.wait_until_warm();
     let offsets = Vec::from_iter((0..1000).map(|number| (number % 40, number.into())));
-    let backlog = Vec::from_iter((0..30).map(|n| commits(8 + 1000 * n, -1, &format!("group-{n}"), &offsets)));
+    let backlog =
+        Vec::from_iter((0..30).map(|n| commits(8 + 1000 * n, NO_PRODUCER, &format!("group-{n}"), &offsets)));
 
     // On one core, a load starts no pool, and runs on the thread that has found the backlog.
     let has_one_core = thread::available_parallelism()?.get() == 1;
@@ -350,11 +405,13 @@ fn a_leader_keeps_its_state_through_a_burst_of_commits() -> Outcome {
     let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
     replica.partition.become_leader(1)?;
     let served = block_on(replica.store.broker().group_partition(""))?;
+
     let offsets =
         Vec::from_iter((0..1000).map(|n| (TopicPartition::new("orders", n), OffsetCommit::new(1, 1))));
     (0..20).try_for_each(|_| served.commit("burst", &offsets, None).map(drop))?;
     replica.replicate(&[])?;
-    assert_eq!(block_on(served.fetch("burst", None, true))?.len(), 1000);
+
+    assert_eq!(block_on(served.fetch("burst", None, STABLE_ONLY))?.len(), 1000);
     assert_eq!(replica.observed.loads.load(SeqCst), 1);
     Ok(())
 }
@@ -364,9 +421,11 @@ fn the_fixture_is_used_and_its_open_transaction_commits() -> Outcome {
     let name = "offsets-checkpoint-v3.bin";
     let disk = written(NEVER)?;
     assert!(is_replayed(&disk, &history(), "without a checkpoint")?);
+
     put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
     assert!(!is_replayed(&disk, &history(), name)?);
-    let tail = vec![marker(8, 8, true)];
+
+    let tail = vec![marker(8, 8, COMMIT)];
     Replica::open(&disk, NEVER)?.replicate(&tail)?;
     assert!(!is_replayed(&disk, &[history(), tail].concat(), "with a tail")?);
     Ok(())
@@ -377,10 +436,13 @@ fn earlier_versions_are_replaced_without_an_append() -> Outcome {
     for name in ["offsets-checkpoint-v1.bin", "offsets-checkpoint-v2.bin"] {
         let disk = written(NEVER)?;
         put_checkpoint(&disk, &fs::read(fixtures().join(name))?)?;
+
         let replica = Replica::open(&disk, ALWAYS)?;
         replica.check(&history(), name)?;
         replica.store.close()?;
-        assert_eq!(disk.content(CHECKPOINT).ok_or("no checkpoint")?[8..12], [0, 0, 0, 3]);
+
+        let version = &disk.content(CHECKPOINT).ok_or("no checkpoint")?[8..12];
+        assert_eq!(version, 3_u32.to_be_bytes());
     }
     Ok(())
 }
@@ -390,15 +452,16 @@ fn written_in_blocks(groups: i64) -> Outcome<(CrashStorage, Vec<Written>)> {
     let mut history = Vec::new();
     for number in 0..groups {
         let own = Vec::from_iter((0..10).map(|partition| (partition, number)));
-        history.push(commits(end_of(&history), -1, &format!("group-{number}"), &own));
+        history.push(commits(end_of(&history), NO_PRODUCER, &format!("group-{number}"), &own));
         let of_large = Vec::from_iter((0..10).map(|part| (10 * number as i32 + part, number)));
-        history.push(commits(end_of(&history), -1, "large", &of_large));
+        history.push(commits(end_of(&history), NO_PRODUCER, "large", &of_large));
     }
+
     let disk = CrashStorage::new(0);
     let replica = Replica::open(&disk, ALWAYS)?;
     replica.append(&history)?;
     replica.partition.log().roll(NOW_MS)?;
-    history.push(commits(end_of(&history), -1, "last", &[(0, 1)]));
+    history.push(commits(end_of(&history), NO_PRODUCER, "last", &[(0, 1)]));
     replica.replicate(&history[history.len() - 1..])?;
     replica.wait_until_warm();
     replica.store.close()?;
@@ -409,18 +472,21 @@ fn written_in_blocks(groups: i64) -> Outcome<(CrashStorage, Vec<Written>)> {
 fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
     let (disk, _) = written_in_blocks(1000)?;
     assert!(disk.content(CHECKPOINT).ok_or("no checkpoint")?.len() > 800_000);
+
     let replica = Replica::open(&disk, NEVER)?;
     replica.replicate(&[])?;
     replica.partition.become_leader(1)?;
     let served = block_on(replica.store.broker().group_partition(""))?;
     let bytes_read = || replica.observed.checkpoint_bytes_read.swap(0, SeqCst);
     assert!(bytes_read() < 4096);
+
     for (group, partition, expected) in [("group-500", 3, 500), ("large", 7771, 777)] {
-        let fetched = block_on(served.fetch(group, Some(&[TopicPartition::new("orders", partition)]), true))?;
+        let fetched =
+            block_on(served.fetch(group, Some(&[TopicPartition::new("orders", partition)]), STABLE_ONLY))?;
         assert!(matches!(&fetched[0].1, FetchedOffset::Committed(commit) if commit.offset == expected));
         assert!((1..15_000).contains(&bytes_read()));
     }
-    assert_eq!(block_on(served.fetch("large", None, true))?.len(), 10_000);
+    assert_eq!(block_on(served.fetch("large", None, STABLE_ONLY))?.len(), 10_000);
     assert!(!replica.observed.has_read_first_segment.load(SeqCst));
     Ok(())
 }
@@ -429,16 +495,20 @@ fn a_load_and_a_fetch_each_read_a_few_pages_of_a_large_checkpoint() -> Outcome {
 fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer() -> Outcome {
     let (disk, history) = written_in_blocks(50)?;
     let intact = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
+
     // The headers are at both ends.
     for (position, number) in (100..intact.len() - 1000).step_by(scaled(4001, 499)).zip(0..) {
         let mut damaged = intact.clone();
         damaged[position] ^= 1;
         put_checkpoint(&disk, &damaged)?;
+
         let replica = Replica::open(&disk, NEVER)?;
         replica.replicate(&[])?;
         replica.wait_until_warm();
         let bytes_read = replica.observed.checkpoint_bytes_read.load(SeqCst);
         assert!(bytes_read < 1000, "the load has not read the damage");
+
+        // In every second round, a listing of the groups meets the damage before a fetch does.
         if number % 2 == 0 {
             replica.partition.become_leader(1000)?;
             let served = block_on(replica.store.broker().group_partition(""))?;
@@ -455,22 +525,28 @@ fn damage_that_a_request_finds_in_any_block_gives_a_replay_and_the_right_answer(
 #[test]
 fn damage_that_a_new_record_or_a_close_finds_is_replaced_by_an_intact_checkpoint() -> Outcome {
     // Both groups are in the damaged blocks. A commit reads its block at once, but new metadata only in the merge.
-    let metadata = history()[1].0.records[0].value.clone();
     let changes = [
-        commits(0, -1, "group-2", &[(0, 99)]),
-        single(0, b"\0\x02\0\x07group-1".to_vec(), metadata, Step::Group("group-1".into(), "classic")),
+        commits(0, NO_PRODUCER, "group-2", &[(0, 99)]),
+        single(
+            0,
+            group_key(CLASSIC_GROUP, b"group-1"),
+            Some(empty_classic_group()),
+            Step::Group("group-1".into(), "classic"),
+        ),
     ];
     for change in changes {
         let (disk, mut history) = written_in_blocks(50)?;
         let mut damaged = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
         damaged[1000..9000].fill(0);
         put_checkpoint(&disk, &damaged)?;
+
         let replica = Replica::open(&disk, ALWAYS)?;
         replica.wait_until_warm();
         history.push(after(&history, change));
         replica.replicate(&history[history.len() - 1..])?;
         replica.store.close()?;
         assert_eq!(replica.observed.checkpoints.load(SeqCst), 1);
+
         let replica = Replica::open(&disk, NEVER)?;
         replica.check(&history, "after the damage")?;
         let size = disk.content(CHECKPOINT).ok_or("no checkpoint")?.len();
@@ -484,6 +560,7 @@ fn a_damaged_checkpoint_gives_a_replay() -> Outcome {
     let disk = written(ALWAYS)?;
     let intact = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
     assert!(!is_replayed(&disk, &history(), "intact")?);
+
     for position in (0..intact.len()).step_by(scaled(23, 1)) {
         let mut flipped = intact.clone();
         flipped[position] ^= 1;
@@ -499,7 +576,8 @@ fn a_damaged_checkpoint_gives_a_replay() -> Outcome {
 fn a_checkpoint_of_records_that_were_replaced_is_not_used() -> Outcome {
     let disk = written(ALWAYS)?;
     let mut history = history();
-    history[5] = commits(7, -1, "g", &[(1, 41)]);
+    history[5] = commits(7, NO_PRODUCER, "g", &[(1, 41)]);
+
     let replica = Replica::open(&disk, NEVER)?;
     replica.wait_until_warm();
     replica.partition.truncate_to(Offset(7))?;
@@ -521,7 +599,7 @@ fn rewrite_first_segment(disk: &CrashStorage, batches: &[Written]) -> io::Result
 fn a_checkpoint_outlasts_the_compaction_of_earlier_segments() -> Outcome {
     let disk = written(ALWAYS)?;
     let mut kept = history();
-    kept[0] = commits(0, -1, "g", &[(0, 10)]);
+    kept[0] = commits(0, NO_PRODUCER, "g", &[(0, 10)]);
     rewrite_first_segment(&disk, &kept[..4])?;
     assert!(!is_replayed(&disk, &history(), "after the compaction")?);
     Ok(())
@@ -530,9 +608,11 @@ fn a_checkpoint_outlasts_the_compaction_of_earlier_segments() -> Outcome {
 #[test]
 fn a_tombstone_that_was_compacted_away_after_the_checkpoint_still_deletes() -> Outcome {
     let disk = written(ALWAYS)?;
-    let key = offset_key(1, b"g", "orders", 0);
+    let key = offset_key(OFFSET_COMMIT, b"g", "orders", 0);
     let tombstone = single(8, key, None, Step::Offset(("g".into(), "orders".into(), 0), None));
-    let tail = vec![tombstone, commits(9, -1, "h", &[(0, 21)])];
+    let tail = vec![tombstone, commits(9, NO_PRODUCER, "h", &[(0, 21)])];
+
+    // Compaction has removed the tombstone, and the commit that it deletes.
     Replica::open(&disk, NEVER)?.replicate(&tail[1..])?;
     rewrite_first_segment(&disk, &history()[1..4])?;
     assert!(is_replayed(&disk, &[history(), tail].concat(), "after the compaction")?);
@@ -543,7 +623,7 @@ fn a_tombstone_that_was_compacted_away_after_the_checkpoint_still_deletes() -> O
 fn a_checkpoint_whose_segment_is_compacted_is_written_again_and_passes_verify() -> Outcome {
     let disk = written(ALWAYS)?;
     let replica = Replica::open(&disk, ALWAYS)?;
-    let tail = vec![marker(8, 8, true)];
+    let tail = vec![marker(8, 8, COMMIT)];
     replica.append(&tail)?;
     let history = [history(), tail].concat();
     replica.check(&history, "before the compaction")?;
@@ -554,13 +634,15 @@ fn a_checkpoint_whose_segment_is_compacted_is_written_again_and_passes_verify() 
     replica.topic.compact()?;
     replica.check(&history, "after the compaction")?;
     replica.store.close()?;
-    assert_eq!([&replica.observed.loads, &replica.observed.checkpoints].map(|it| it.load(SeqCst)), [1, 1]);
+    assert_eq!(replica.observed.loads.load(SeqCst), 1);
+    assert_eq!(replica.observed.checkpoints.load(SeqCst), 1);
 
     // The log has one segment now. A store that had replayed it would write another checkpoint.
     let replica = Replica::open(&disk, ALWAYS)?;
     replica.check(&history, "after a restart")?;
     replica.store.close()?;
     assert_eq!(replica.observed.checkpoints.load(SeqCst), 0);
+
     let report = Verify::open(Arc::new(disk), [DIR])?.run(&AtomicBool::new(false), &mut |_| {})?;
     let findings = format!("{:?}", Vec::from_iter(report.all_findings()));
     assert!(!findings.contains("redrive-offsets"), "{findings}");

@@ -1,4 +1,4 @@
-//! Updates of the offsets checkpoint.
+//! Updates of the offsets checkpoint, which append blocks and a header to the file, and then point a link at that header.
 
 use std::ops::Range;
 
@@ -15,11 +15,11 @@ fn checkpoint_len(disk: &CrashStorage) -> usize {
 fn commit(replica: &Replica, history: &mut Vec<Written>, group: &str, count: i32) -> Outcome {
     let end = end_of(history);
     history.push(commits(end, 5, group, &Vec::from_iter((0..count).map(|partition| (partition, end)))));
-    history.push(marker(end_of(history), 5, true));
+    history.push(marker(end_of(history), 5, COMMIT));
     replica.replicate(&history[history.len() - 2..])
 }
 
-/// A store leaves that to the log's next sync of its directory.
+/// Makes the checkpoint's name durable. A store leaves that to the log's next sync of its directory.
 fn sync_checkpoint_name(disk: &CrashStorage) -> io::Result<()> {
     disk.sync_directory(Path::new(CHECKPOINT).parent().expect("a partition"))
 }
@@ -39,6 +39,7 @@ fn a_small_change_reads_and_appends_a_few_blocks() -> Outcome {
     replica.wait_until_warm();
     commit(&replica, &mut history, "group-300", 10)?;
     replica.store.close()?;
+
     assert_eq!(replica.observed.checkpoints.load(SeqCst), 0);
     assert!((1000..16_000).contains(&(checkpoint_len(&disk) - before)));
     assert!(replica.observed.checkpoint_bytes_read.load(SeqCst) < 20_000);
@@ -51,20 +52,24 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
     let (disk, mut history) = written_in_blocks(80)?;
     let live_bytes = checkpoint_len(&disk);
     let replica = Replica::open(&disk, ALWAYS)?;
-    let writes =
-        || [&replica.observed.update_syncs, &replica.observed.checkpoints].map(|count| count.load(SeqCst));
+    let update_syncs = || replica.observed.update_syncs.load(SeqCst);
+    let replacements = || replica.observed.checkpoints.load(SeqCst);
     replica.wait_until_warm();
+
     for round in 1..=7 {
         commit(&replica, &mut history, "large", 400)?;
         let started = Instant::now();
-        while writes()[0] / 2 + writes()[1] < round {
+        while update_syncs() / 2 + replacements() < round {
             assert!(started.elapsed() < Duration::from_secs(60), "no checkpoint in round {round}");
             thread::sleep(Duration::from_millis(1));
         }
         assert!(checkpoint_len(&disk) < 2 * live_bytes + 2000);
     }
-    // Each update has a third of the size of the tree.
-    assert_eq!(writes(), [10, 2]);
+
+    // Each update has a third of the size of the live data, so the seven rounds make five updates and two new files.
+    assert_eq!(update_syncs(), 2 * 5);
+    assert_eq!(replacements(), 2);
+
     replica.partition.log().sync()?;
     sync_checkpoint_name(&disk)?;
     lose_power(&disk, replica, 0);
@@ -84,10 +89,12 @@ fn a_power_loss_during_an_update_leaves_the_right_offsets() -> Outcome {
             let replica = Replica::open(&disk, CHECKPOINT_BYTES_MIN)?;
             replica.observed.crash.get_or_init(|| (disk.clone(), step));
             replica.wait_until_warm();
+
             commit(&replica, &mut history, "group-7", 10)?;
             replica.partition.log().sync()?;
             drop(replica.store.close());
             assert_eq!(replica.observed.update_steps.load(SeqCst), step + 1, "{name}");
+
             lose_power(&disk, replica, seed);
             let has_replayed = is_replayed(&disk, &history, &format!("{name}, seed {seed}"))?;
             // The simulated disk may keep any prefix of the interrupted write, which can tear the link.
@@ -107,6 +114,7 @@ fn a_torn_link_gives_a_replay_and_the_right_offsets() -> Outcome {
     replica.store.close()?;
     let new = disk.content(CHECKPOINT).ok_or("no checkpoint")?;
     assert_ne!(old[LINK], new[LINK]);
+
     for end in LINK.start..=LINK.end {
         let mut torn = new.clone();
         torn[end..LINK.end].copy_from_slice(&old[end..LINK.end]);
@@ -130,6 +138,7 @@ fn a_close_or_a_deletion_ends_a_throttled_merge() -> Outcome {
         commit(&replica, &mut history, "large", 200)?;
         replica.check(&history, "during the merge")?;
         assert_eq!(replica.observed.update_syncs.load(SeqCst), 0);
+
         if deletes {
             replica.store.delete_topic(CONSUMER_OFFSETS_TOPIC)?;
             replica.store.close()?;
@@ -147,7 +156,8 @@ fn a_transaction_of_a_whole_group_does_not_replace_a_later_plain_commit() -> Out
     let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
     replica.wait_until_warm();
     let all = Vec::from_iter((0..8).map(|partition| (partition, 50)));
-    let tail = vec![commits(8, 5, "g", &all), commits(16, -1, "g", &[(3, 60)]), marker(17, 5, true)];
+    let tail =
+        vec![commits(8, 5, "g", &all), commits(16, NO_PRODUCER, "g", &[(3, 60)]), marker(17, 5, COMMIT)];
     replica.append(&tail)?;
     replica.check(&[history(), tail].concat(), "after the marker")
 }
