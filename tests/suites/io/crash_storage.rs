@@ -9,6 +9,7 @@ use redrive::testing::{CrashFault, CrashStorage};
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
+/// A disk with the durable directory `/d`.
 fn storage(seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
     storage.create_dir(Path::new("/d")).expect("a directory");
@@ -61,6 +62,7 @@ fn unsynced_writes_may_leave_any_sectors_and_any_length() {
         file.write_at(0, &[1; 512]).expect("written");
         file.write_at(512, &[2; 512]).expect("written");
     });
+
     let bytes = |first: u8, second: u8| Some([[first; 512], [second; 512]].concat());
     let possible = [
         Some(Vec::new()),
@@ -96,10 +98,12 @@ fn any_subset_of_unsynced_renames_may_survive() {
             create(&storage, name);
         }
         storage.sync_directory(Path::new("/d")).expect("synced");
+
         for (from, to) in [("/d/a", "/d/x"), ("/d/b", "/d/y")] {
             storage.rename(Path::new(from), Path::new(to)).expect("renamed");
         }
         storage.power_loss(seed);
+
         let names = storage.list(Path::new("/d")).expect("a directory");
         found.insert(
             names.into_iter().map(|entry| entry.name.into_string().expect("ASCII")).collect::<String>(),
@@ -117,14 +121,17 @@ fn a_failed_sync_marks_pages_clean_without_persisting_them() {
         let file = create(&storage, "/d/a");
         storage.sync_directory(Path::new("/d")).expect("synced");
         file.write_at(0, &[1; 100]).expect("written");
+
         storage.set_fault(storage.operations(), CrashFault::Io);
         file.sync_data().expect_err("refused");
         assert_eq!(storage.content("/d/a"), Some(vec![1; 100]), "reads still return the data");
+
         file.sync_data().expect("synced");
         storage.power_loss(seed);
         found.insert(storage.content("/d/a").expect("a file"));
     }
     assert!(found.contains(&Vec::new()), "the second sync persisted nothing");
+
     // A write dirties the whole page again.
     let found = outcomes("/d/a", |storage| {
         let file = create(storage, "/d/a");
@@ -145,11 +152,13 @@ fn a_kill_keeps_written_data_and_invalidates_handles_and_locks() {
     file.write_at(0, b"abc").expect("written");
     let lock = storage.lock_file(Path::new("/d/lock")).expect("a lock");
     storage.lock_file(Path::new("/d/lock")).expect_err("locked");
+
     storage.kill();
     file.write_at(3, b"d").expect_err("a stale handle");
     file.set_len(0).expect_err("a stale handle");
     file.sync_data().expect_err("a stale handle");
     assert_eq!(storage.content("/d/a"), Some(b"abc".to_vec()));
+
     let other = storage.lock_file(Path::new("/d/lock")).expect("a lock");
     drop(lock);
     storage.lock_file(Path::new("/d/lock")).expect_err("dropping a stale lock releases nothing");
@@ -163,6 +172,7 @@ fn each_fault_fails_the_operations_that_it_covers() {
     one.set_fault(0, CrashFault::Io);
     assert!(one.create_file(Path::new("/d/a")).is_err());
     create(&one, "/d/a");
+
     // A read-only file system fails every later change.
     let all = storage(0);
     all.set_fault(0, CrashFault::ReadOnly);
@@ -172,49 +182,67 @@ fn each_fault_fails_the_operations_that_it_covers() {
     }
     all.clear_fault();
     create(&all, "/d/a");
+
     // A full disk fails writes and file creation, but allows syncs and truncation.
     for seed in 0..50 {
         let full = storage(seed);
         let file = create(&full, "/d/a");
         full.set_fault(full.operations(), CrashFault::DiskFull);
         let error = file.write_at(0, &[1; 3]).expect_err("full");
-        assert_eq!((error.kind(), file.written()), (ErrorKind::StorageFull, 0));
+        assert_eq!(error.kind(), ErrorKind::StorageFull);
+        assert_eq!(file.written(), 0);
         assert_eq!(full.create_file(Path::new("/d/b")).expect_err("full").kind(), ErrorKind::StorageFull);
         file.sync_data().expect("synced");
         file.set_len(0).expect("shorter");
         full.clear_fault();
         file.write_at(0, &[1; 3]).expect("written");
     }
+
     // After a stop every operation fails.
     let stopped = storage(0);
     let file = create(&stopped, "/d/a");
     stopped.set_fault(stopped.operations(), CrashFault::Stop);
-    assert!(file.set_len(5).is_err() && file.write_at(0, b"x").is_err() && file.sync_data().is_err());
+    assert!(file.set_len(5).is_err());
+    assert!(file.write_at(0, b"x").is_err());
+    assert!(file.sync_data().is_err());
     assert!(stopped.content("/d/a").is_some_and(|bytes| bytes.iter().all(|byte| *byte == 0)));
+}
+
+#[derive(Clone, Copy)]
+enum Change {
+    Sync,
+    SetLen,
+    Write,
 }
 
 #[test]
 fn a_power_loss_keeps_synced_files_and_leaves_only_written_bytes_or_zeros_in_others() {
     for seed in 0..scaled(30, 200) {
-        let (rng, storage) = (&mut Rng::new(seed), storage(seed));
+        let rng = &mut Rng::new(seed);
+        let storage = storage(seed);
         let names = ["/d/a", "/d/b", "/d/c"];
         let files = names.map(|name| create(&storage, name));
         storage.sync_directory(Path::new("/d")).expect("synced");
+
+        // The values that were ever written, by file and position.
         let mut history: BTreeMap<(usize, u64), BTreeSet<u8>> = BTreeMap::new();
+        // The content of each file that has not changed since its last sync.
         let mut synced: [Option<Vec<u8>>; 3] = [const { Some(Vec::new()) }; 3];
+
         for _ in 0..30 {
             let number = rng.below(3) as usize;
-            match rng.below(4) {
-                0 => {
+            match rng.pick(&[Change::Sync, Change::SetLen, Change::Write, Change::Write]) {
+                Change::Sync => {
                     files[number].sync_data().expect("synced");
                     synced[number] = storage.content(names[number]);
                 }
-                1 => {
+                Change::SetLen => {
                     files[number].set_len(rng.below(6000)).expect("another length");
                     synced[number] = None;
                 }
-                _ => {
-                    let (position, len) = (rng.below(5000), 1 + rng.below(2000));
+                Change::Write => {
+                    let position = rng.below(5000);
+                    let len = 1 + rng.below(2000);
                     let byte = 1 + rng.below(250) as u8;
                     files[number].write_at(position, &vec![byte; len as usize]).expect("written");
                     for at in position..position + len {
@@ -224,6 +252,7 @@ fn a_power_loss_keeps_synced_files_and_leaves_only_written_bytes_or_zeros_in_oth
                 }
             }
         }
+
         storage.power_loss(seed);
         for (number, name) in names.iter().enumerate() {
             let found = storage.content(name).expect("a file");

@@ -16,6 +16,8 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
+use crate::weighted::pick_weighted;
+
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
 /// The initial files of each storage.
@@ -105,14 +107,214 @@ enum Reference {
     FileSystem,
     /// A file with a borrowed region cannot be truncated through any handle.
     Memory {
+        /// Whether the test borrows regions. If not, it truncates files.
         shares: bool,
     },
 }
 
+/// One file, opened in the overlay (`ours`) and in the reference (`theirs`).
 struct Handles {
     name: String,
     ours: Arc<dyn WritableFile>,
     theirs: Arc<dyn WritableFile>,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    CreateFile,
+    OpenWritable,
+    CreateDir,
+    RemoveFile,
+    RemoveDir,
+    Rename,
+    SyncDirectory,
+    List,
+    Read,
+    CopyStart,
+    Close,
+    UseOpenFile,
+}
+
+const STEP_WEIGHTS: [(Step, u64); 12] = [
+    (Step::CreateFile, 1),
+    (Step::OpenWritable, 1),
+    (Step::CreateDir, 1),
+    (Step::RemoveFile, 1),
+    (Step::RemoveDir, 1),
+    (Step::Rename, 2),
+    (Step::SyncDirectory, 1),
+    (Step::List, 1),
+    (Step::Read, 1),
+    (Step::CopyStart, 1),
+    (Step::Close, 1),
+    (Step::UseOpenFile, 9),
+];
+
+/// An operation on an open file.
+#[derive(Clone, Copy)]
+enum FileStep {
+    Write,
+    SetLen,
+    Read,
+    Borrow,
+}
+
+type Opened = io::Result<Arc<dyn WritableFile>>;
+
+/// The overlay (`ours`) and the reference (`theirs`), which get the same operations.
+struct Pair<'a> {
+    rng: Rng,
+    ours: &'a Tree,
+    theirs: &'a Tree,
+    reference: Reference,
+    open: Vec<Handles>,
+    /// Borrowed regions, with the bytes that they must keep.
+    regions: Vec<(Region, Vec<u8>)>,
+    /// How often each operation has succeeded.
+    done: BTreeMap<&'static str, usize>,
+}
+
+impl Pair<'_> {
+    fn step(&mut self) {
+        let name = *self.rng.pick(&NAMES);
+        let other = *self.rng.pick(&NAMES);
+        let is_directory = self.theirs.is_directory(name);
+
+        match pick_weighted(&mut self.rng, &STEP_WEIGHTS) {
+            Step::CreateFile => {
+                self.open("create_file", name, |tree| tree.storage.create_file(&tree.path(name)))
+            }
+            Step::OpenWritable if is_directory => {
+                self.both_fail(|tree| tree.storage.open_writable(&tree.path(name)))
+            }
+            Step::OpenWritable => {
+                self.open("open_writable", name, |tree| tree.storage.open_writable(&tree.path(name)))
+            }
+            Step::CreateDir => {
+                self.compare("create_dir", name, |tree| tree.storage.create_dir(&tree.path(name)))
+            }
+            Step::RemoveFile if is_directory => {
+                self.both_fail(|tree| tree.storage.remove_file(&tree.path(name)))
+            }
+            Step::RemoveFile => {
+                self.compare("remove_file", name, |tree| tree.storage.remove_file(&tree.path(name)))
+            }
+            Step::RemoveDir if is_directory => {
+                self.compare("remove_dir", name, |tree| tree.storage.remove_dir(&tree.path(name)))
+            }
+            Step::Rename => self.rename(name, other),
+            Step::SyncDirectory => self.sync_directory(name),
+            Step::List => self.compare("list", name, |tree| tree.list(name)),
+            Step::Read if !is_directory => self.compare("read", name, |tree| tree.read(name)),
+            Step::CopyStart => self.copy_start(name, other),
+            Step::Close => self.close_a_file(),
+            // A step that does not apply to the name uses an open file instead.
+            Step::UseOpenFile | Step::RemoveDir | Step::Read => self.use_an_open_file(),
+        }
+    }
+
+    /// Asserts that a call has the [`same`] result on both storages.
+    fn compare<T: PartialEq + std::fmt::Debug>(
+        &mut self,
+        operation: &'static str,
+        name: &str,
+        mut call: impl FnMut(&Tree) -> io::Result<T>,
+    ) {
+        let result = same(&format!("{operation} {name}"), call(self.ours), call(self.theirs));
+        *self.done.entry(operation).or_default() += usize::from(result.is_some());
+    }
+
+    /// For a file operation on a directory, whose error kind is unspecified.
+    fn both_fail<T>(&self, call: impl Fn(&Tree) -> io::Result<T>) {
+        assert!(call(self.ours).is_err());
+        assert!(call(self.theirs).is_err());
+    }
+
+    /// Compares a call that opens a file, and keeps the handles.
+    fn open(&mut self, operation: &'static str, name: &str, call: impl Fn(&Tree) -> Opened) {
+        let mut files = Vec::new();
+        self.compare(operation, name, |tree| call(tree).map(|file| files.push(file)));
+        if let [ours, theirs] = &files[..] {
+            self.open.push(Handles {
+                name: name.to_owned(),
+                ours: Arc::clone(ours),
+                theirs: Arc::clone(theirs),
+            });
+        }
+    }
+
+    fn rename(&mut self, from: &str, to: &str) {
+        // Only the file system is a reference for a rename onto a directory, or of a directory onto a file or into itself.
+        let is_odd = self.theirs.is_directory(to)
+            || self.theirs.is_directory(from) && (self.theirs.exists(to) || to.starts_with(from));
+        if self.reference == Reference::FileSystem || !is_odd {
+            self.compare("rename", &format!("{from} to {to}"), |tree| {
+                tree.storage.rename(&tree.path(from), &tree.path(to))
+            });
+        }
+    }
+
+    fn sync_directory(&mut self, name: &str) {
+        let sync = |tree: &Tree| tree.storage.sync_directory(&tree.path(name));
+        if !self.theirs.exists(name) || self.theirs.is_directory(name) {
+            self.compare("sync_directory", name, sync);
+        } else {
+            // The file system also accepts a regular file, so any result will do.
+            let _ = sync(self.ours);
+        }
+    }
+
+    fn copy_start(&mut self, from: &str, to: &str) {
+        let size =
+            self.theirs.storage.open(&self.theirs.path(from)).and_then(|file| file.size()).unwrap_or(0);
+        let len = self.rng.below(size + 10);
+        let copy = |tree: &Tree| tree.storage.copy_start(&tree.path(from), &tree.path(to), len);
+        if self.theirs.is_directory(from) {
+            self.both_fail(copy);
+        } else {
+            self.open("copy_start", to, copy);
+        }
+    }
+
+    fn close_a_file(&mut self) {
+        if !self.open.is_empty() {
+            let at = self.rng.below(self.open.len() as u64) as usize;
+            drop(self.open.swap_remove(at));
+        }
+    }
+
+    fn use_an_open_file(&mut self) {
+        if !self.open.is_empty() {
+            let handles = self.rng.pick(&self.open);
+            let mut count = |operation: &'static str, succeeded: bool| {
+                *self.done.entry(operation).or_default() += usize::from(succeeded)
+            };
+            step_file(&mut self.rng, handles, self.reference, &mut self.regions, &mut count);
+        }
+    }
+
+    /// Compares the borrowed regions, the open files and the whole trees.
+    fn check_contents(&self) {
+        for (region, bytes) in &self.regions {
+            assert_eq!(**region, **bytes);
+        }
+
+        for handles in &self.open {
+            let read = |file: &dyn WritableFile| {
+                let mut bytes = vec![0; file.size().expect("a size") as usize];
+                read_full_at(file, 0, &mut bytes).expect("read");
+                bytes
+            };
+            assert_eq!(read(&*handles.ours), read(&*handles.theirs), "{}", handles.name);
+        }
+
+        let tree = |dir: &Tree| {
+            let mut found = BTreeMap::new();
+            dir.tree("", &mut found);
+            found
+        };
+        assert_eq!(tree(self.ours), tree(self.theirs));
+    }
 }
 
 /// Applies random operations to both storages. Returns how often each succeeded.
@@ -123,128 +325,23 @@ fn walk(
     theirs: &Tree,
     reference: Reference,
 ) -> BTreeMap<&'static str, usize> {
-    let mut rng = Rng::new(seed);
-    let mut done = BTreeMap::new();
-    let mut open: Vec<Handles> = Vec::new();
-    // Borrowed regions must never change.
-    let mut regions: Vec<(Region, Vec<u8>)> = Vec::new();
-    for _ in 0..steps {
-        let name = NAMES[rng.below(NAMES.len() as u64) as usize];
-        let other = NAMES[rng.below(NAMES.len() as u64) as usize];
-        let (our_path, their_path) = (ours.path(name), theirs.path(name));
-        let mut count = |what: &'static str, did: bool| *done.entry(what).or_insert(0) += usize::from(did);
-        match rng.below(21) {
-            kind @ (0 | 1) => {
-                let both = match kind {
-                    0 => (ours.storage.create_file(&our_path), theirs.storage.create_file(&their_path)),
-                    _ => (ours.storage.open_writable(&our_path), theirs.storage.open_writable(&their_path)),
-                };
-                if let (Ok(ours), Ok(theirs)) = &both {
-                    let name = name.to_owned();
-                    open.push(Handles { name, ours: Arc::clone(ours), theirs: Arc::clone(theirs) });
-                }
-                if kind == 1 && theirs.is_directory(name) {
-                    assert!(both.0.is_err() && both.1.is_err());
-                    continue;
-                }
-                let is_open = same(name, both.0.map(drop), both.1.map(drop)).is_some();
-                count(if kind == 0 { "create_file" } else { "open_writable" }, is_open);
-            }
-            2 => {
-                let (found, expected) =
-                    (ours.storage.create_dir(&our_path), theirs.storage.create_dir(&their_path));
-                count("create_dir", same(name, found, expected).is_some());
-            }
-            3 => {
-                let (found, expected) =
-                    (ours.storage.remove_file(&our_path), theirs.storage.remove_file(&their_path));
-                // The error kind for a directory is unspecified.
-                match theirs.is_directory(name) {
-                    true => assert!(found.is_err() && expected.is_err()),
-                    false => count("remove_file", same(name, found, expected).is_some()),
-                }
-            }
-            4 if theirs.is_directory(name) => {
-                let (found, expected) =
-                    (ours.storage.remove_dir(&our_path), theirs.storage.remove_dir(&their_path));
-                count("remove_dir", same(name, found, expected).is_some());
-            }
-            5 | 6 => {
-                let is_odd = theirs.is_directory(other)
-                    || theirs.is_directory(name) && (theirs.exists(other) || other.starts_with(name));
-                if reference != Reference::FileSystem && is_odd {
-                    continue;
-                }
-                let (found, expected) = (
-                    ours.storage.rename(&our_path, &ours.path(other)),
-                    theirs.storage.rename(&their_path, &theirs.path(other)),
-                );
-                let what = format!("{name} to {other}");
-                count("rename", same(&what, found, expected).is_some());
-            }
-            7 => {
-                let (found, expected) =
-                    (ours.storage.sync_directory(&our_path), theirs.storage.sync_directory(&their_path));
-                // The file system also accepts a regular file here.
-                if !theirs.exists(name) || theirs.is_directory(name) {
-                    count("sync_directory", same(name, found, expected).is_some());
-                }
-            }
-            8 => count("list", same(name, ours.list(name), theirs.list(name)).is_some()),
-            9 if !theirs.is_directory(name) => {
-                count("read", same(name, ours.read(name), theirs.read(name)).is_some());
-            }
-            10 => {
-                let size = theirs.storage.open(&their_path).and_then(|file| file.size()).unwrap_or(0);
-                let len = rng.below(size + 10);
-                let both = (
-                    ours.storage.copy_start(&our_path, &ours.path(other), len),
-                    theirs.storage.copy_start(&their_path, &theirs.path(other), len),
-                );
-                if let (Ok(ours), Ok(theirs)) = &both {
-                    let name = other.to_owned();
-                    open.push(Handles { name, ours: Arc::clone(ours), theirs: Arc::clone(theirs) });
-                }
-                // The error kind for a directory is unspecified.
-                match theirs.is_directory(name) {
-                    true => assert!(both.0.is_err() && both.1.is_err()),
-                    false => {
-                        let what = format!("{name} to {other}");
-                        count("copy_start", same(&what, both.0.map(drop), both.1.map(drop)).is_some());
-                    }
-                }
-            }
-            11 if !open.is_empty() => {
-                let at = rng.below(open.len() as u64) as usize;
-                drop(open.swap_remove(at));
-            }
-            _ if !open.is_empty() => {
-                let at = rng.below(open.len() as u64) as usize;
-                step_file(&mut rng, &open[at], reference, &mut regions, &mut count);
-            }
-            _ => {}
-        }
-    }
-    for (region, bytes) in &regions {
-        assert_eq!(**region, **bytes);
-    }
-    for handles in &open {
-        let read = |file: &dyn WritableFile| {
-            let mut bytes = vec![0; file.size().expect("a size") as usize];
-            read_full_at(file, 0, &mut bytes).expect("read");
-            bytes
-        };
-        assert_eq!(read(&*handles.ours), read(&*handles.theirs), "{}", handles.name);
-    }
-    let tree = |dir: &Tree| {
-        let mut found = BTreeMap::new();
-        dir.tree("", &mut found);
-        found
+    let mut pair = Pair {
+        rng: Rng::new(seed),
+        ours,
+        theirs,
+        reference,
+        open: Vec::new(),
+        regions: Vec::new(),
+        done: BTreeMap::new(),
     };
-    assert_eq!(tree(ours), tree(theirs));
-    done
+    for _ in 0..steps {
+        pair.step();
+    }
+    pair.check_contents();
+    pair.done
 }
 
+/// Applies a random operation to both handles, and tells `count` whether it succeeded.
 fn step_file(
     rng: &mut Rng,
     handles: &Handles,
@@ -256,26 +353,28 @@ fn step_file(
     let size = theirs.size().expect("a size");
     assert_eq!(ours.size().expect("a size"), size, "{name}");
     assert_eq!(ours.written(), theirs.written(), "{name}");
-    match rng.below(6) {
-        0 | 1 => {
+
+    let steps = [(FileStep::Write, 2), (FileStep::SetLen, 1), (FileStep::Read, 1), (FileStep::Borrow, 2)];
+    match pick_weighted(rng, &steps) {
+        FileStep::Write => {
             let position = if rng.once_in(2) { size } else { rng.below(size + 50) };
             let bytes: Vec<u8> = (0..rng.below(200)).map(|_| rng.below(256) as u8).collect();
-            // They treat an empty write past the end differently.
+            // The storages treat an empty write past the end differently.
             if !bytes.is_empty() {
-                let both = (ours.write_at(position, &bytes), theirs.write_at(position, &bytes));
-                count("write_at", same(name, both.0, both.1).is_some());
+                let written = same(name, ours.write_at(position, &bytes), theirs.write_at(position, &bytes));
+                count("write_at", written.is_some());
             }
         }
-        2 => {
+        FileStep::SetLen => {
             let len = match reference {
                 Reference::Memory { shares: true } => size + rng.below(3000),
                 _ => rng.below(size + 3000),
             };
-            let both = (ours.set_len(len), theirs.set_len(len));
-            count("set_len", same(name, both.0, both.1).is_some());
+            count("set_len", same(name, ours.set_len(len), theirs.set_len(len)).is_some());
         }
-        3 => {
-            let (position, len) = (rng.below(size + 10), rng.below(700) as usize);
+        FileStep::Read => {
+            let position = rng.below(size + 10);
+            let len = rng.below(700) as usize;
             let read = |file: &dyn WritableFile| {
                 let mut buffer = vec![0; len];
                 let read = read_full_at(file, position, &mut buffer)?;
@@ -284,11 +383,12 @@ fn step_file(
             };
             count("read_at", same(name, read(&**ours), read(&**theirs)).is_some());
         }
-        _ if reference != (Reference::Memory { shares: false }) => {
+        FileStep::Borrow if reference == (Reference::Memory { shares: false }) => {}
+        FileStep::Borrow => {
             let end = theirs.written().min(size);
             let from = rng.below(end + 1);
             let range = from..from + rng.below(end - from + 1);
-            // They treat an empty range differently.
+            // The storages treat an empty range differently.
             if !range.is_empty() {
                 let found = ours.region(range.clone());
                 if let Ok(region) = &found {
@@ -298,13 +398,13 @@ fn step_file(
                 count("region", same(name, found.map(|region| region.to_vec()), expected).is_some());
             }
             let beyond = theirs.written() + 1;
-            assert!(ours.region(0..beyond).is_err() && theirs.region(0..beyond).is_err());
+            assert!(ours.region(0..beyond).is_err());
+            assert!(theirs.region(0..beyond).is_err());
         }
-        _ => {}
     }
 }
 
-const STEPS: [&str; 14] = [
+const OPERATIONS: [&str; 14] = [
     "create_file",
     "open_writable",
     "create_dir",
@@ -322,7 +422,7 @@ const STEPS: [&str; 14] = [
 ];
 
 fn assert_all_seen(done: &BTreeMap<&'static str, usize>) {
-    for step in STEPS {
+    for step in OPERATIONS {
         assert!(
             done.get(step).is_some_and(|&times| times > scaled(5, 20)),
             "{step} was hardly seen: {done:?}"
@@ -347,14 +447,18 @@ fn random_operations_match_the_in_memory_storage() {
         }
         memory
     };
+
     let mut sum = BTreeMap::new();
     for seed in 0..scaled(100, 400) {
-        let (base, theirs) = (filled(), filled());
+        let base = filled();
+        let theirs = filled();
         let root = PathBuf::from("/logs");
         let ours = Tree { storage: Arc::new(Overlay::new(Arc::new(base.clone()))), root: root.clone() };
         let theirs = Tree { storage: Arc::new(theirs), root: root.clone() };
         let reference = Reference::Memory { shares: seed % 2 == 0 };
         add(&mut sum, walk(seed, 150, &ours, &theirs, reference));
+
+        // The storage below the overlay is unchanged.
         assert_eq!(base.operations(), []);
         let mut found = BTreeMap::new();
         Tree { storage: Arc::new(base), root }.tree("", &mut found);
@@ -395,7 +499,9 @@ fn random_operations_match_the_file_system() {
             }
             directory
         };
-        let (below, copy) = (filled(), filled());
+
+        let below = filled();
+        let copy = filled();
         let before = snapshot(below.path());
         let tree = |storage: Arc<dyn Storage>, directory: &Path| Tree {
             storage,
@@ -403,6 +509,7 @@ fn random_operations_match_the_file_system() {
         };
         let ours = tree(Arc::new(Overlay::new(Arc::new(FileSystem))), below.path());
         let theirs = tree(Arc::new(FileSystem), copy.path());
+
         add(&mut sum, walk(seed, 200, &ours, &theirs, Reference::FileSystem));
         assert!(snapshot(below.path()) == before, "seed {seed}");
     }
@@ -419,6 +526,8 @@ fn writes_use_memory_but_truncations_renames_and_copies_do_not() {
     let region = log.region(0..1000).expect("a region");
     assert_eq!(log.set_len(500_000).expect_err("shared").kind(), ErrorKind::InvalidInput);
     drop(log);
+
+    // Changes of lengths and names, and copies, take no memory.
     let log = overlay.open_writable(Path::new("/log/file")).expect("open");
     log.set_len(500_000).expect("truncated");
     let index = overlay.open_writable(Path::new("/log/index")).expect("open");
@@ -430,14 +539,19 @@ fn writes_use_memory_but_truncations_renames_and_copies_do_not() {
     assert_eq!(*copy.expect("copied").region(399_000..400_000).expect("a region"), [1; 1000]);
     overlay.remove_file(Path::new("/moved/copy")).expect("removed");
     assert_eq!(overlay.held_bytes(), 0);
+
+    // A write after the original bytes takes about its own size.
     index.write_at(0, &[2; 80]).expect("written");
     assert!((80..1000).contains(&overlay.held_bytes()), "{}", overlay.held_bytes());
     log.write_at(500_000, &[3; 1000]).expect("written");
     assert!((1080..4000).contains(&overlay.held_bytes()), "{}", overlay.held_bytes());
+
+    // A write inside them copies the file.
     log.write_at(10, &[4]).expect("written");
     assert!(overlay.held_bytes() >= 501_000, "{}", overlay.held_bytes());
     log.set_len(5).expect("truncated");
     assert!(overlay.held_bytes() < 1000, "{}", overlay.held_bytes());
+
     assert_eq!(*region, [1; 1000]);
     let names: Vec<_> = overlay.list(Path::new("/moved")).expect("a directory");
     assert_eq!(names.len(), 2);
@@ -455,6 +569,7 @@ fn recovery_and_truncation_do_not_copy_the_log_into_memory() {
         let partition = TopicPartition::new("t", 0);
         Log::open(storage, directory, partition, LogConfig::default(), &state).expect("a log that opens")
     };
+
     let batches: Vec<Vec<u8>> =
         (0..32).map(|offset| BatchSpec::single(offset, vec![1], Some(vec![7; VALUE])).encode()).collect();
     let kept = batches[..31].concat();
@@ -466,7 +581,8 @@ fn recovery_and_truncation_do_not_copy_the_log_into_memory() {
     let overlay = Overlay::new(Arc::new(memory.clone()));
     let (log, report) = open(Arc::new(overlay.clone()));
     let removed = report.segments[0].cut.as_ref().expect("a truncation");
-    assert_eq!((removed.position, removed.bytes), (kept.len() as u64, VALUE as u64 / 2));
+    assert_eq!(removed.position, kept.len() as u64);
+    assert_eq!(removed.bytes, VALUE as u64 / 2);
     assert!(overlay.held_bytes() < 10_000, "{} bytes", overlay.held_bytes());
     let read = log.read(Offset(0), u32::MAX, ReadUpTo::LogEnd, true).expect("a read");
     assert!(*read.bytes == *kept);
@@ -491,7 +607,8 @@ fn a_lock_in_the_underlying_storage_blocks_the_overlay_but_not_the_reverse() {
     let lock = overlay.lock_file(path).expect("free");
     assert!(overlay.is_locked(path).expect("a check"));
     assert_eq!(overlay.clone().lock_file(path).expect_err("locked").kind(), ErrorKind::WouldBlock);
-    assert!(!memory.is_locked(path).expect("a check") && memory.content(path).is_none());
+    assert!(!memory.is_locked(path).expect("a check"));
+    assert!(memory.content(path).is_none());
     drop(lock);
     drop(overlay.lock_file(path).expect("free again"));
 
@@ -521,33 +638,42 @@ fn a_symlink_can_be_read_and_renamed_but_not_written() {
         let read = read_full_at(&*file, 0, &mut bytes).expect("read");
         String::from_utf8_lossy(&bytes[..read]).into_owned()
     };
+
     assert_eq!(read("link"), "content");
     assert_eq!(
         overlay.open_writable(&root.join("link")).expect_err("a link").kind(),
         ErrorKind::InvalidInput
     );
     assert_eq!(kind("link"), Some(EntryKind::Link));
+
     overlay.rename(&root.join("link"), &root.join("other")).expect("renamed");
-    assert_eq!((kind("link"), kind("other")), (None, Some(EntryKind::Link)));
+    assert_eq!(kind("link"), None);
+    assert_eq!(kind("other"), Some(EntryKind::Link));
     assert_eq!(read("other"), "content");
+
     overlay.copy_start(&root.join("other"), &root.join("copy"), 4).expect("copied");
-    assert_eq!((read("copy").as_str(), kind("copy")), ("cont", Some(EntryKind::File { len: 4 })));
+    assert_eq!(read("copy").as_str(), "cont");
+    assert_eq!(kind("copy"), Some(EntryKind::File { len: 4 }));
     assert_eq!(
         overlay.copy_start(&root.join("other"), &root.join("more"), 8).expect_err("too few").kind(),
         ErrorKind::UnexpectedEof
     );
     assert_eq!(kind("more"), None);
+
     assert_eq!(overlay.resolve(&root.join("other")).expect("there"), root.join("file"));
     overlay.rename(&root.join("file"), &root.join("other")).expect("renamed");
-    assert_eq!((kind("file"), kind("other")), (None, Some(EntryKind::File { len: 7 })));
-    assert!(root.join("link").is_symlink() && root.join("file").is_file());
+    assert_eq!(kind("file"), None);
+    assert_eq!(kind("other"), Some(EntryKind::File { len: 7 }));
+    assert!(root.join("link").is_symlink());
+    assert!(root.join("file").is_file());
 }
 
 /// Cargo runs tests in the package directory.
 #[test]
 fn relative_paths_resolve_against_the_working_directory() {
     let overlay = Overlay::new(Arc::new(FileSystem));
-    let (file, directory) = (Path::new("Cargo.toml"), Path::new("suites"));
+    let file = Path::new("Cargo.toml");
+    let directory = Path::new("suites");
     let size = fs::metadata(file).expect("there").len();
     assert_eq!(overlay.open(file).and_then(|file| file.size()).expect("open"), size);
     assert_eq!(
@@ -555,7 +681,9 @@ fn relative_paths_resolve_against_the_working_directory() {
         fs::read_dir(directory).expect("listed").count()
     );
     assert_eq!(overlay.create_dir(directory).expect_err("there").kind(), ErrorKind::AlreadyExists);
+
     overlay.rename(file, Path::new("other")).expect("renamed");
     assert_eq!(overlay.open(file).expect_err("gone").kind(), ErrorKind::NotFound);
-    assert!(file.exists() && !Path::new("other").exists());
+    assert!(file.exists());
+    assert!(!Path::new("other").exists());
 }

@@ -26,6 +26,7 @@ impl ProducerIds for Counter {
     }
 }
 
+/// Appends a completed transaction for each of `ids` ids of 36 bytes.
 fn write(log: &Log, ids: usize) {
     let metadata = TransactionMetadata {
         producer_id: ProducerId(4000),
@@ -43,6 +44,7 @@ fn write(log: &Log, ids: usize) {
     };
     let mut value = Vec::new();
     metadata.encode(ValueVersion::V1, &mut value).expect("a value");
+
     for first in (0..ids).step_by(1000) {
         let keys = (first..ids.min(first + 1000)).map(|id| {
             let mut key = Vec::new();
@@ -61,19 +63,24 @@ fn an_idle_id_stays_within_its_memory_bound() {
     if ran_in_child() {
         return;
     }
+
     // Table sizes are powers of two, so try the highest and the lowest load factor.
     for ids in [57_000, 58_000, 110_000] {
         let dir = tempfile::tempdir().expect("a directory");
         let partition = TopicPartition::new("__transaction_state", 0);
-        let (storage, directory) =
-            (Arc::new(FileSystem) as Arc<dyn Storage>, dir.path().join("__transaction_state-0"));
+        let storage = Arc::new(FileSystem) as Arc<dyn Storage>;
+        let directory = dir.path().join("__transaction_state-0");
         let state = LogState::default();
         let log = Log::open(Arc::clone(&storage), &directory, partition, LogConfig::default(), &state);
         let log = Arc::new(log.expect("a log").0);
         write(&log, ids);
+
+        // A partition that the state manager loads after an election.
         for io in [IoChoice::Auto, IoChoice::Pread] {
-            let (count, producer_ids) = (NonZero::<u32>::MIN, Arc::new(Counter(AtomicI64::new(1))));
+            let count = NonZero::<u32>::MIN;
+            let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
             let manager = TransactionStateManager::new(count, producer_ids, StateManagerConfig::default());
+
             let before = ALLOCATOR.current_usage();
             let election = Election::new(Arc::clone(&log), 0, count).expect("an election");
             manager.become_leader(Election { replay: election.replay.io(io), ..election }).expect("elected");
@@ -83,11 +90,14 @@ fn an_idle_id_stays_within_its_memory_bound() {
             assert!((8 * ids..=24 * ids).contains(&bytes), "{ids} ids, {io:?}: {bytes} bytes");
             assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
         }
+
+        // A shard that is built from a replay. Each mode has its limit in bytes per id.
         for (idle_values, limit) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
             let loaded = Replay::open(Arc::clone(&storage), [dir.path() as &Path]).expect("a root");
             let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);
             // The map is mapped memory, which the allocator does not count.
             let map = loaded.map().expect("loaded").bytes();
+
             let before = ALLOCATOR.current_usage();
             let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
             let leadership = Leadership { idle_values, ..Leadership::new(0) };

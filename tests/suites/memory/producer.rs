@@ -9,12 +9,19 @@ use redrive_tests::logs::BatchSpec;
 
 use crate::ALLOCATOR;
 
-/// Returns the result, the bytes still allocated, and the peak.
-fn bytes_of<T>(work: impl FnOnce() -> T) -> (T, usize, usize) {
+/// A value, and the memory that making it took.
+struct Measured<T> {
+    value: T,
+    /// The bytes that are still allocated.
+    bytes: usize,
+    peak: usize,
+}
+
+fn measure<T>(work: impl FnOnce() -> T) -> Measured<T> {
     let before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
-    let made = work();
-    (made, ALLOCATOR.current_usage() - before, ALLOCATOR.peak_usage() - before)
+    let value = work();
+    Measured { value, bytes: ALLOCATOR.current_usage() - before, peak: ALLOCATOR.peak_usage() - before }
 }
 
 fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {
@@ -29,6 +36,7 @@ fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {
     (0..count).map(|sequence| batch(sequence).encode()).collect()
 }
 
+/// A state in which every producer stays active.
 fn state_of(producers: i64, batches_each: i32) -> ProducerStateManager {
     let mut state = ProducerStateManager::new(1000);
     state.keep_active_producers(20_000);
@@ -49,28 +57,32 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
     if ran_in_child() {
         return;
     }
+
     // A table of 2^n slots doubles when it is more than 7/8 full.
-    let (fullest, emptiest) = (14_336, 14_337);
+    let fullest = 14_336;
+    let emptiest = 14_337;
     for (producers, batches, limit) in
         [(fullest, 1, 90), (fullest, 2, 190), (fullest, 9, 190), (emptiest, 1, 120), (emptiest, 9, 210)]
     {
-        let (state, bytes, _) = bytes_of(|| state_of(producers, batches));
+        let Measured { value: state, bytes, .. } = measure(|| state_of(producers, batches));
         let each = bytes / usize::try_from(producers).expect("positive");
         println!("{producers} producers with {batches} batches: {each} bytes each");
         assert_eq!(state.len(), usize::try_from(producers).expect("positive"));
         assert!(each <= limit, "{each} bytes");
         assert!(each >= 56, "{each} bytes is too few: nothing was measured");
     }
-    let (state, _, peak) = bytes_of(|| fill(ProducerStateManager::new(1000), 50_000, 1));
+
+    let Measured { value: state, peak, .. } = measure(|| fill(ProducerStateManager::new(1000), 50_000, 1));
     assert!(peak / state.len() <= 16, "{peak} bytes for producers that are mostly idle");
-    let (_, bytes, _) = bytes_of(|| state_of(1, 1));
+
+    let Measured { bytes, .. } = measure(|| state_of(1, 1));
     println!("one producer with one batch: {bytes} bytes");
     assert!(bytes <= 400, "{bytes} bytes for one producer");
 
     // Appends of a known producer allocate nothing.
     let batches = batches(0, 200);
     let mut state = state_of(1, 9);
-    let ((), _, peak) = bytes_of(|| {
+    let Measured { peak, .. } = measure(|| {
         for (offset, batch) in batches.iter().enumerate().skip(9) {
             let frame = BatchFrame::new(batch).expect("a batch");
             let mut analysis = state.begin_append(ProducerAppendOrigin::Client);
@@ -81,7 +93,7 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
     assert_eq!(peak, 0, "bytes for an append");
 
     // Expiry frees the memory.
-    let (kept, bytes, _) = bytes_of(|| {
+    let Measured { value: kept, bytes, .. } = measure(|| {
         let mut state = state_of(10_000, 2);
         assert_eq!(state.remove_expired(i64::MAX), 10_000);
         state

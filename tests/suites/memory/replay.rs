@@ -28,8 +28,14 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
     if ran_in_child() {
         return;
     }
-    let (records, ids, workers) = (2_000_000_u64, 1000_u64, 4_u64);
-    let (partitions, per_batch, buffer_bytes, entry_bytes) = (4_u64, 1000_u64, 128_u64 << 10, 256);
+
+    let records = 2_000_000_u64;
+    let ids = 1000_u64;
+    let workers = 4_u64;
+    let partitions = 4_u64;
+    let per_batch = 1000_u64;
+    let buffer_bytes = 128_u64 << 10;
+    let entry_bytes = 256;
     // A chunk has three batches, a list doubles as it grows, and each record in it takes 96 bytes.
     let candidate_list_bytes = (3 * per_batch).next_power_of_two() * 96;
 
@@ -52,6 +58,7 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
         log_bytes += segment.len();
         storage.write(format!("{ROOT}/__transaction_state-{partition}/{:020}.log", 0), segment);
     }
+
     for io in [IoChoice::Pread, IoChoice::Mmap] {
         let replay = Replay::open(std::sync::Arc::new(storage.clone()), [ROOT]).expect("a log directory");
         let replay = replay
@@ -59,11 +66,12 @@ fn replay_memory_grows_with_live_ids_not_with_records() {
             .io(io)
             .chunk_bytes(buffer_bytes as usize);
         let (loaded, peak) = peak_of(|| replay.run().expect("a load"));
-        let sums = loaded.partitions.iter().map(|outcome| outcome.stats().expect("loaded"));
-        let (read, live) = sums.fold((0, 0), |(read, live), stats| {
-            (read + stats.records, live + stats.by_state.iter().map(|(_, count)| count).sum::<u64>())
-        });
-        assert_eq!((read, live), (records, ids));
+
+        let stats = || loaded.partitions.iter().map(|outcome| outcome.stats().expect("loaded"));
+        assert_eq!(stats().map(|stats| stats.records).sum::<u64>(), records);
+        let live = stats().flat_map(|stats| stats.by_state.iter().map(|(_, count)| count));
+        assert_eq!(live.sum::<u64>(), ids);
+
         let entries_and_buffers = ids * entry_bytes + workers * (buffer_bytes + candidate_list_bytes);
         println!("{io:?}: peak {peak} bytes, log of {log_bytes}, entries and buffers {entries_and_buffers}");
         // A buffer that grows exists twice for a moment, and all workers may grow theirs at once.
@@ -77,6 +85,7 @@ fn a_load_does_not_read_the_padding_of_a_preallocated_index() {
     if ran_in_child() {
         return;
     }
+
     let mut segment = Vec::new();
     let mut index = Vec::new();
     for offset in 0..1000_u32 {
@@ -104,6 +113,7 @@ fn corrupt_length_fields_allocate_only_a_small_multiple_of_the_input() {
     if ran_in_child() {
         return;
     }
+
     let shape = Shape { ids: 6, odd_ids: false, codecs: true, ..Shape::default() };
     let mut worst = 0;
     for seed in 0..scaled(80, 400) {
@@ -124,6 +134,7 @@ fn corrupt_length_fields_allocate_only_a_small_multiple_of_the_input() {
                 redrive_tests::logs::reseal(batch);
             }
         }
+
         let input: usize = log.segments.iter().map(|segment| segment.bytes.len()).sum();
         let root = Root::of(&log.segments);
         for (io, lenient) in [(IoChoice::Mmap, false), (IoChoice::Pread, false), (IoChoice::Pread, true)] {
@@ -161,6 +172,7 @@ fn a_decompression_bomb_is_refused_at_the_limit() {
     if ran_in_child() {
         return;
     }
+
     let limit = 1 << 20;
     for codec in [Codec::Gzip, Codec::Lz4, Codec::Zstd, Codec::Snappy] {
         // Far above the limit, far below the memory of any machine, in case the limit fails.
@@ -171,6 +183,7 @@ fn a_decompression_bomb_is_refused_at_the_limit() {
         let bytes = BatchSpec { codec, payload, records: vec![record], ..BatchSpec::default() }.encode();
         let input = bytes.len();
         let root = Root::of(&[SegmentFile { base_offset: 0, bytes }]);
+
         let replay = root.replay().limits(Limits::default().with_decompressed_bytes_max(limit));
         let (outcome, peak) = peak_of(|| redrive_tests::harness::replay::run_one(&replay));
         match outcome.error() {

@@ -25,6 +25,7 @@ fn appends_allocate_only_index_entries_and_reads_a_fixed_amount() {
     if ran_in_child() {
         return;
     }
+
     let dir = tempfile::tempdir().expect("a directory");
     let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), Some(vec![7; 100])).encode();
     let batches: Vec<_> = (0..64).map(batch).collect();
@@ -41,7 +42,8 @@ fn appends_allocate_only_index_entries_and_reads_a_fixed_amount() {
             let first = (writer.size() / size as u64) as i64;
             for (number, facts) in facts.iter_mut().enumerate() {
                 let offset = Offset(first + number as i64);
-                (facts.base_offset, facts.last_offset) = (offset, offset);
+                facts.base_offset = offset;
+                facts.last_offset = offset;
                 bytes[number * size..number * size + 8].copy_from_slice(&offset.0.to_be_bytes());
             }
             writer.append(&bytes, &facts).expect("an append");

@@ -15,11 +15,15 @@ fn a_full_transaction_uses_little_more_than_buffer_memory() -> Result<(), Box<dy
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = tempfile::tempdir()?;
     let store = Store::options().set("buffer.memory", LIMIT).open(&dir)?;
-    let (topic, producer) = (store.topic("orders", TopicConfig::partitions(30))?, store.producer("p")?);
+    let topic = store.topic("orders", TopicConfig::partitions(30))?;
+    let producer = store.producer("p")?;
     for (partitions, size) in [(1, 1000), (30, 1000), (30, 530_000), (1, 530_000), (30, 270_000)] {
-        let (value, before) = (vec![0; size], ALLOCATOR.current_usage());
+        let value = vec![0; size];
+        let before = ALLOCATOR.current_usage();
+
         ALLOCATOR.reset_peak_usage();
         let mut txn = producer.begin()?;
         let sent =
@@ -39,6 +43,7 @@ fn committed_offsets_are_packed_and_deleted_ones_are_freed() -> Result<(), Box<d
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = redrive_tests::scale::scratch_dir()?;
     let options =
         Store::options().durability(Durability::PageCache).set("redrive.journal.file.bytes", 1 << 16);
@@ -48,19 +53,24 @@ fn committed_offsets_are_packed_and_deleted_ones_are_freed() -> Result<(), Box<d
     let offsets =
         Vec::from_iter((0..100).map(|n| (TopicPartition::new("orders", n), OffsetCommit::new(1, 1))));
     let ids = Vec::from_iter((100..500).map(|number| number.to_string()));
+    let offset_count = ids.len() * offsets.len();
     let before = ALLOCATOR.current_usage();
+
     let wait_for_bytes_per_offset = |limit: usize| {
         let started = Instant::now();
-        while let bytes = ALLOCATOR.current_usage().saturating_sub(before) / 40_000
+        while let bytes = ALLOCATOR.current_usage().saturating_sub(before) / offset_count
             && bytes > limit
         {
             assert!(started.elapsed() < Duration::from_secs(30), "{bytes} bytes for each offset");
             std::thread::yield_now();
         }
     };
+
     ids.iter().try_for_each(|id| block_on(groups.commit(id, &offsets, None)?).map(drop))?;
+    // Each offset counts with a key of 19 bytes and a value of 24.
     assert_eq!(groups.offset_bytes()?, 40_000 * (19 + 24));
     wait_for_bytes_per_offset(65);
+
     ids.iter().try_for_each(|id| block_on(groups.delete_group(id)?).map(drop))?;
     assert_eq!(groups.offset_bytes()?, 0);
     wait_for_bytes_per_offset(12);
@@ -84,9 +94,12 @@ fn deleting_a_topic_does_not_list_the_readers_of_other_topics() -> Result<(), Bo
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = redrive_tests::scale::scratch_dir()?;
     let store = Store::open(&dir)?;
     let topic = |number: usize| store.topic(&format!("t{number}"), TopicConfig::partitions(1));
+
+    // Topic t10 has 20,000 readers, and each of the others has one.
     let popular = topic(10)?;
     let mut txn = store.producer("p")?.begin()?;
     (0..20_000).try_for_each(|reader| txn.set_position(&reader.to_string(), &popular, 0, 0))?;
@@ -97,6 +110,7 @@ fn deleting_a_topic_does_not_list_the_readers_of_other_topics() -> Result<(), Bo
     let store = Store::open(&dir)?;
     let peak = least_peak(|number| store.delete_topic(&format!("t{number}")))?;
     assert!(peak < 400_000, "{peak} bytes");
+
     let offsets = |group| block_on(store.broker().fetch_offsets(group, None, true));
     assert_eq!(offsets("7")?.len(), 1);
     store.delete_topic("t10")?;
@@ -109,20 +123,25 @@ fn counting_beside_a_snapshot_does_not_copy_the_moved_keys() -> Result<(), Box<d
     if ran_in_child() {
         return Ok(());
     }
+
     let dir = redrive_tests::scale::scratch_dir()?;
     let store = Store::open(&dir)?;
     let topic = store.topic("t", TopicConfig::partitions(2))?;
     let producer = store.producer("p")?;
+
+    // Each of 20,000 keys is written to both partitions.
     let mut txn = producer.begin()?;
     (0..40_000).try_for_each(|number| txn.send(&topic, number % 2, (number / 2).to_string(), ""))?;
     txn.commit()?;
+
     let table = topic.table()?;
     let peak = least_peak(|number| {
         let before = table.snapshot_all()?;
         let mut txn = producer.begin()?;
         txn.delete(&topic, topic.partition_for(number.to_string()), number.to_string())?;
         txn.commit()?;
-        assert_eq!((before.len()?, table.len()?), (20_000 - number, 19_999 - number));
+        assert_eq!(before.len()?, 20_000 - number);
+        assert_eq!(table.len()?, 19_999 - number);
         Ok(())
     })?;
     assert!(peak < 400_000, "{peak} bytes");

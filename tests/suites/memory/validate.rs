@@ -22,6 +22,7 @@ fn validating_a_typical_append_allocates_nothing() {
     if ran_in_child() {
         return;
     }
+
     let config = LogConfig::default();
     let records: Vec<_> =
         (0..100).map(|n| RecordSpec::new(n, format!("key-{n}").into_bytes(), Some(vec![7; 100]))).collect();

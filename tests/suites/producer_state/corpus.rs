@@ -116,6 +116,7 @@ impl Partition {
         if let Some((offset, snapshot)) = from {
             state.load_snapshot(snapshot, Offset(offset), 0);
         }
+
         let begin = state.map_end_offset();
         for (segment, frame) in self.batches() {
             if frame.base_offset() >= begin && frame.base_offset().0 < end {
@@ -133,12 +134,15 @@ fn by_id(snapshot: &ProducerSnapshot) -> BTreeMap<ProducerId, ProducerEntry> {
 
 #[test]
 fn replaying_the_batches_reproduces_every_snapshot() {
-    let (mut from_nothing, mut from_another, mut producers) = (0, 0, 0);
+    let mut from_nothing = 0;
+    let mut from_another = 0;
+    let mut producers = 0;
     for case in corpus::cases() {
         for partition in partitions(&case) {
             let mut before = None;
             for (&offset, snapshot) in &partition.snapshots {
-                let (name, expected) = (&partition.name, by_id(snapshot));
+                let name = &partition.name;
+                let expected = by_id(snapshot);
                 if partition.is_whole(0, offset) {
                     let (state, _) = partition.replay(None, offset);
                     assert_eq!(by_id(&state.snapshot()), expected, "{name}, {offset} from nothing");
@@ -154,13 +158,17 @@ fn replaying_the_batches_reproduces_every_snapshot() {
             }
         }
     }
+
     println!("{from_nothing} snapshots with {producers} producers from nothing, {from_another} from another");
-    assert!(from_nothing >= 90 && from_another >= 90 && producers >= 3000);
+    assert!(from_nothing >= 90);
+    assert!(from_another >= 90);
+    assert!(producers >= 3000);
 }
 
 #[test]
 fn replaying_the_markers_reproduces_every_transaction_index() {
-    let (mut files, mut entries) = (0, 0);
+    let mut files = 0;
+    let mut entries = 0;
     for case in corpus::cases() {
         for partition in partitions(&case) {
             if !partition.is_whole(0, partition.end()) {
@@ -178,6 +186,7 @@ fn replaying_the_markers_reproduces_every_transaction_index() {
                         last_stable_offset: transaction.last_stable_offset,
                     })
                     .collect();
+
                 let file = partition.transaction_indexes.get(&base);
                 let index = TransactionIndex::new(Offset(base), file.map_or(&[], |file| &file[..]));
                 let stored: Vec<_> = index.entries().map(|entry| entry.expect("version 0")).collect();
@@ -187,8 +196,10 @@ fn replaying_the_markers_reproduces_every_transaction_index() {
             }
         }
     }
+
     println!("{files} files, {entries} entries");
-    assert!(files >= 30 && entries >= 300);
+    assert!(files >= 30);
+    assert!(entries >= 300);
 }
 
 /// The state at the log end, built as at startup from the newest snapshot and the later batches.
@@ -201,7 +212,8 @@ fn at_end(partition: &Partition) -> ProducerStateManager {
 
 #[test]
 fn last_stable_offsets_match_those_that_brokers_reported() {
-    let (mut compared, mut held_back) = (0, 0);
+    let mut compared = 0;
+    let mut held_back = 0;
     for case in corpus::cases() {
         let Some(offsets) = case.oracle_json("offsets.json") else { continue };
         for partition in partitions(&case) {
@@ -211,6 +223,7 @@ fn last_stable_offsets_match_those_that_brokers_reported() {
             if answer["latest_read_uncommitted"].as_i64() != Some(end) {
                 continue;
             }
+
             let log_start = answer["earliest"].as_i64().expect("an offset");
             let stable = at_end(&partition).last_stable_offset(Offset(end), Offset(log_start));
             assert_eq!(Some(stable.0), answer["latest_read_committed"].as_i64(), "{}", partition.name);
@@ -218,13 +231,16 @@ fn last_stable_offsets_match_those_that_brokers_reported() {
             held_back += usize::from(stable.0 < end);
         }
     }
+
     println!("{compared} partitions, {held_back} held back");
-    assert!(compared >= 15 && held_back >= 5);
+    assert!(compared >= 15);
+    assert!(held_back >= 5);
 }
 
 #[test]
 fn producers_match_those_that_brokers_described() {
-    let (mut partitions_compared, mut producers) = (0, 0);
+    let mut partitions_compared = 0;
+    let mut producers = 0;
     for case in corpus::cases() {
         let (Some(described), Some(offsets)) =
             (case.oracle_json("producers.json"), case.oracle_json("offsets.json"))
@@ -237,6 +253,7 @@ fn producers_match_those_that_brokers_described() {
             if latest.as_i64() != Some(partition.end()) {
                 continue;
             }
+
             let state = at_end(&partition);
             let mut made: Vec<_> = state
                 .entries()
@@ -258,8 +275,10 @@ fn producers_match_those_that_brokers_described() {
             producers += made.len();
         }
     }
+
     println!("{partitions_compared} partitions, {producers} producers");
-    assert!(partitions_compared >= 15 && producers >= 1500);
+    assert!(partitions_compared >= 15);
+    assert!(producers >= 1500);
 }
 
 /// The snapshots that the broker logged as deleted at startup. Only clean shutdowns count, because recovery deletes
@@ -279,9 +298,12 @@ fn deleted_snapshots(case: &Case) -> Option<BTreeMap<String, BTreeSet<i64>>> {
 
 #[test]
 fn a_restart_removes_the_snapshots_that_brokers_removed() {
-    let (mut compared, mut removed) = (0, 0);
+    let mut compared = 0;
+    let mut removed = 0;
     for case in corpus::cases() {
         let Some(deleted) = deleted_snapshots(&case) else { continue };
+
+        // Each line of this file is `topic partition offset`.
         let starts = fs::read_to_string(case.data_dirs[0].join("log-start-offset-checkpoint"));
         let starts = starts.unwrap_or_default();
         for partition in partitions(&case) {
@@ -289,6 +311,7 @@ fn a_restart_removes_the_snapshots_that_brokers_removed() {
             let stored = starts.lines().find_map(|line| line.strip_prefix(&format!("{topic} {number} ")));
             let (&first, _) = partition.segments.first_key_value().expect("a segment");
             let log_start = stored.map_or(first, |start| start.parse().expect("an offset")).max(first);
+
             let mut snapshots: Vec<_> = partition.snapshots.keys().map(|&offset| Offset(offset)).collect();
             let bases: Vec<_> = partition.segments.keys().map(|&base| Offset(base)).collect();
             let mut removed_offsets = stray_snapshots(&snapshots, &bases);
@@ -297,12 +320,15 @@ fn a_restart_removes_the_snapshots_that_brokers_removed() {
             let reload = state.begin_reload(&snapshots, Offset(log_start), Offset(partition.end()));
             removed_offsets.extend(reload.outside);
             let removed_offsets: BTreeSet<_> = removed_offsets.into_iter().map(|offset| offset.0).collect();
+
             let expected = deleted.get(&partition.topic_partition).cloned().unwrap_or_default();
             assert_eq!(removed_offsets, expected, "{}", partition.name);
             compared += 1;
             removed += removed_offsets.len();
         }
     }
+
     println!("{compared} partitions, {removed} snapshots removed");
-    assert!(compared >= 50 && removed >= 7);
+    assert!(compared >= 50);
+    assert!(removed >= 7);
 }

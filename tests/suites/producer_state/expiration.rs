@@ -3,7 +3,7 @@
 use redrive::internals::ProducerAppendOrigin::{Client, Coordinator};
 
 use super::support::Ended::{Aborted, Committed};
-use super::support::{ABORT, Batch, COMMIT, DATA, Partition, TXN_DATA, VERIFY};
+use super::support::{ABORT, Batch, COMMIT, DATA, Partition, Pending, TXN_DATA, VERIFY};
 
 #[test]
 fn an_expired_producer_may_resume_at_any_sequence() {
@@ -22,7 +22,8 @@ fn an_expired_producer_accepts_a_marker_from_an_older_coordinator() {
     partition.accepts(Coordinator, Batch { time: 5000, coordinator_epoch: 4, ..COMMIT });
     partition.restart_at_time(5000);
     let producer = partition.producer(1);
-    assert_eq!((producer.coordinator_epoch, producer.time), (4, 5000));
+    assert_eq!(producer.coordinator_epoch, 4);
+    assert_eq!(producer.time, 5000);
 }
 
 #[test]
@@ -30,28 +31,34 @@ fn a_guard_expires() {
     let mut partition = Partition::with_expiration_ms(1000);
     partition.verify(VERIFY);
     assert_eq!(partition.state.remove_expired(1999), 0);
-    assert_eq!(partition.verification(1), Some((0, 0)));
+    assert_eq!(partition.verification(1), Some(Pending { lowest_sequence: 0, epoch: 0 }));
     assert_eq!(partition.state.remove_expired(2000), 0);
     assert_eq!(partition.verification(1), None);
 }
 
 #[test]
 fn a_transaction_is_late_after_the_timeout_plus_five_minutes_until_it_ends() {
+    const TIMEOUT_MS: i64 = 900_000;
+    const LAST_IN_TIME_MS: i64 = TXN_DATA.time + TIMEOUT_MS + 5 * 60_000;
+    const MUCH_LATER_MS: i64 = 9_000_000;
+
     let mut partition = Partition::new();
     partition.accepts(Client, TXN_DATA);
-    assert!(partition.state.has_late_transaction(9_000_000, 900_000));
+    assert!(partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
     partition.truncate_to(0);
-    assert!(!partition.state.has_late_transaction(9_000_000, 900_000));
+    assert!(!partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
+
     partition.accepts(Client, TXN_DATA);
     partition.accepts(Client, Batch { producer_id: 2, ..TXN_DATA });
-    assert!(!partition.state.has_late_transaction(1_201_000, 900_000));
-    assert!(partition.state.has_late_transaction(1_201_001, 900_000));
-    let marker = Batch { time: 9_000_000, ..COMMIT };
+    assert!(!partition.state.has_late_transaction(LAST_IN_TIME_MS, TIMEOUT_MS));
+    assert!(partition.state.has_late_transaction(LAST_IN_TIME_MS + 1, TIMEOUT_MS));
+
+    let marker = Batch { time: MUCH_LATER_MS, ..COMMIT };
     partition.ends(Coordinator, marker, Committed { first: 0, marker: 2, stable: 1 });
-    assert!(partition.state.has_late_transaction(9_000_000, 900_000));
-    let marker = Batch { producer_id: 2, time: 9_000_000, ..ABORT };
+    assert!(partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
+    let marker = Batch { producer_id: 2, time: MUCH_LATER_MS, ..ABORT };
     partition.ends(Coordinator, marker, Aborted { first: 1, marker: 3, stable: 4 });
-    assert!(!partition.state.has_late_transaction(9_000_000, 900_000));
+    assert!(!partition.state.has_late_transaction(MUCH_LATER_MS, TIMEOUT_MS));
 }
 
 #[test]
@@ -60,6 +67,7 @@ fn loading_a_snapshot_drops_expired_producers() {
     partition.accepts(Client, Batch { time: 1000, ..DATA });
     partition.accepts(Client, Batch { producer_id: 2, time: 1001, ..DATA });
     assert!(partition.take_snapshot());
+
     partition.restart_at_time(2000);
     assert_eq!(partition.loaded_snapshot, Some(2));
     assert_eq!(partition.state.len(), 1);

@@ -35,23 +35,29 @@ fn a_marker_decides_a_transaction_and_its_replication_stabilizes_it() {
     partition.accepts(Client, Batch { at: Some(99), ..TXN_DATA });
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(99)));
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(99)));
+
     partition.accepts(Client, Batch { producer_id: 2, at: Some(105), ..TXN_DATA });
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(99)));
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(99)));
+
     let marker = Batch { at: Some(109), ..COMMIT };
     partition.ends(Coordinator, marker, Committed { first: 99, marker: 109, stable: 105 });
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(105)));
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(99)));
+
     partition.set_high_watermark(100);
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(105)));
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(99)));
+
     partition.set_high_watermark(110);
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(105)));
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(105)));
+
     let marker = Batch { producer_id: 2, at: Some(112), ..ABORT };
     partition.ends(Coordinator, marker, Aborted { first: 105, marker: 112, stable: 113 });
     assert_eq!(partition.state.first_undecided_offset(), None);
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(105)));
+
     partition.set_high_watermark(113);
     assert_eq!(partition.state.first_undecided_offset(), None);
     assert_eq!(partition.state.first_unstable_offset(), None);

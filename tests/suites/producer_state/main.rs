@@ -1,4 +1,6 @@
 //! The state that a partition keeps for its producers.
+//!
+//! Read [`support`] first: it has the partition that most tests drive, and the batches that they vary.
 
 mod corpus;
 mod expiration;
@@ -9,3 +11,5 @@ mod sequences;
 mod snapshots;
 mod support;
 mod verification;
+#[path = "../replay/weighted.rs"]
+mod weighted;

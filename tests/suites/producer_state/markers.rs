@@ -16,7 +16,9 @@ fn a_commit_marker_ends_the_transaction_and_keeps_its_batches() {
     let marker = Batch { at: Some(40), ..COMMIT };
     partition.ends(Coordinator, marker, Committed { first: 16, marker: 40, stable: 41 });
     let producer = partition.producer(1);
-    assert_eq!((producer.batches, producer.open, producer.epoch), (2, None, 0));
+    assert_eq!(producer.batches, 2);
+    assert_eq!(producer.open, None);
+    assert_eq!(producer.epoch, 0);
 }
 
 #[test]
@@ -67,6 +69,7 @@ fn one_append_can_end_several_transactions_of_a_producer() {
             Aborted { first: 24, marker: 28, stable: 29 }
         ])
     );
+
     partition.set_high_watermark(32);
     assert_eq!(partition.state.first_unstable_offset(), Some(Offset(30)));
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(30)));
@@ -79,6 +82,8 @@ fn an_emptied_control_batch_raises_the_epoch_and_opens_no_transaction() {
     partition.accepts(Replication, Batch { epoch: 5, ..EMPTIED_MARKER });
     partition.accepts(Replication, Batch { epoch: 4, ..EMPTIED_MARKER });
     let producer = partition.producer(1);
-    assert_eq!((producer.open, producer.batches, producer.epoch), (None, 0, 5));
+    assert_eq!(producer.open, None);
+    assert_eq!(producer.batches, 0);
+    assert_eq!(producer.epoch, 5);
     assert_eq!(partition.state.first_unstable_offset(), None);
 }

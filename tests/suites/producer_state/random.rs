@@ -13,11 +13,47 @@ use redrive_tests::models::producer_state::{
 };
 use redrive_tests::scale::scaled;
 
+use crate::weighted::pick_weighted;
+
 const SEEDS: u64 = 160;
 const STEPS: usize = 300;
 const EXPIRATION_MS: i64 = 400;
 const TIMEOUT_MS: i64 = 100;
 const PRODUCERS: u64 = 5;
+/// The batches of each producer that are kept to detect duplicates.
+const RETAINED_BATCHES: usize = 5;
+/// A transaction is late this long after its timeout.
+const LATE_AFTER_MS: i64 = 300_000;
+
+#[derive(Clone, Copy)]
+enum Step {
+    Append,
+    RaiseHighWatermark,
+    Verify,
+    Expire,
+    Snapshot,
+    Truncate,
+    RaiseLogStart,
+    SwitchVerification,
+}
+
+/// A request's epoch, relative to its producer's.
+#[derive(Clone, Copy)]
+enum Epoch {
+    Next,
+    Previous,
+    RarelyMax,
+    Same,
+}
+
+/// The first sequence of a batch. A choice that does not apply to the producer counts as `Next`.
+#[derive(Clone, Copy)]
+enum Sequence {
+    Arbitrary,
+    Retry,
+    FirstNearMax,
+    Next,
+}
 
 fn encode(batch: &Batch) -> Vec<u8> {
     let transactional = if batch.transactional { TRANSACTIONAL } else { 0 };
@@ -46,13 +82,16 @@ struct Pair {
     state: ProducerStateManager,
     model: ProducerModel,
     log: Vec<Batch>,
+    /// The engine's and the model's snapshot, by offset.
     snapshots: BTreeMap<i64, (ProducerSnapshot, Vec<Entry>)>,
+    /// The model's number for each of the engine's guards.
     guards: HashMap<VerificationGuard, usize>,
     end: i64,
     high_watermark: i64,
     log_start: i64,
     now: i64,
     rng: Rng,
+    /// How often each outcome has occurred.
     seen: BTreeMap<&'static str, usize>,
 }
 
@@ -85,15 +124,16 @@ impl Pair {
     }
 
     fn epoch(&mut self, known: i16) -> i16 {
-        match self.below(12) {
-            0 => known.saturating_add(1).max(0),
-            1 => known.saturating_sub(1).max(0),
-            2 if self.rng.once_in(20) => i16::MAX,
-            _ => known.max(0),
+        let choices = [(Epoch::Next, 1), (Epoch::Previous, 1), (Epoch::RarelyMax, 1), (Epoch::Same, 9)];
+        match pick_weighted(&mut self.rng, &choices) {
+            Epoch::Next => known.saturating_add(1).max(0),
+            Epoch::Previous => known.saturating_sub(1).max(0),
+            Epoch::RarelyMax if self.rng.once_in(20) => i16::MAX,
+            Epoch::RarelyMax | Epoch::Same => known.max(0),
         }
     }
 
-    fn data(&mut self, base: i64, client: bool) -> Batch {
+    fn data(&mut self, base: i64, origin: Origin) -> Batch {
         let producer_id = self.below(PRODUCERS.cast_signed());
         let entry = self.known(producer_id);
         let epoch = self.epoch(entry.as_ref().map_or(-1, |entry| entry.epoch));
@@ -109,10 +149,17 @@ impl Pair {
             transactional: if is_open { !self.rng.once_in(15) } else { self.rng.once_in(2) },
             kind: Kind::Data,
         };
+
         let batches = entry.map(|entry| entry.batches).unwrap_or_default();
-        batch.sequence = match (self.below(10), batches.last()) {
-            (0, _) => i32::try_from(self.below(6)).expect("small"),
-            (1..=2, Some(_)) => {
+        let choices = [
+            (Sequence::Arbitrary, 1),
+            (Sequence::Retry, 2),
+            (Sequence::FirstNearMax, 1),
+            (Sequence::Next, 6),
+        ];
+        batch.sequence = match (pick_weighted(&mut self.rng, &choices), batches.last()) {
+            (Sequence::Arbitrary, _) => i32::try_from(self.below(6)).expect("small"),
+            (Sequence::Retry, Some(_)) => {
                 // Retry one of the last seven batches. Only five are retained.
                 let back = self.rng.below(batches.len().min(7) as u64) as usize;
                 let old = batches[batches.len() - 1 - back];
@@ -120,10 +167,11 @@ impl Pair {
                 old.first_sequence
             }
             (_, Some(last)) if last.last_sequence != i32::MAX => last.last_sequence + 1,
-            (3, None) => i32::MAX - 3,
+            (Sequence::FirstNearMax, None) => i32::MAX - 3,
             _ => 0,
         };
-        if client {
+
+        if origin == Origin::Client {
             // Validation rejects a client's batch without a sequence earlier.
             batch.sequence = batch.sequence.max(0);
         } else if self.rng.once_in(4) {
@@ -137,7 +185,8 @@ impl Pair {
         let entry = self.known(producer_id);
         let epoch = entry.as_ref().map_or(0, |entry| entry.epoch);
         let coordinator_epoch = entry.map_or(0, |entry| entry.coordinator_epoch);
-        let step = [0, 0, 1, 1, -1, -1][self.rng.below(6) as usize];
+
+        let step = *self.rng.pick(&[0, 0, 1, 1, -1, -1]);
         let kind = match self.rng.once_in(20) {
             true => Kind::EmptyControl,
             false => Kind::Marker {
@@ -145,17 +194,21 @@ impl Pair {
                 coordinator_epoch: (coordinator_epoch + step).max(0),
             },
         };
-        let (epoch, time) = (self.epoch(epoch), self.now - self.below(40));
+        let epoch = self.epoch(epoch);
+        let time = self.now - self.below(40);
         Batch { producer_id, epoch, sequence: -1, base, last: base, time, transactional: true, kind }
     }
 
-    fn call(&mut self) {
-        let origin = match self.below(10) {
-            0..=4 => Origin::Client,
-            5..=6 => Origin::Coordinator,
-            _ => Origin::Replication,
+    fn append_random_batches(&mut self) {
+        let origin = pick_weighted(
+            &mut self.rng,
+            &[(Origin::Client, 5), (Origin::Coordinator, 2), (Origin::Replication, 3)],
+        );
+        let batches = match origin {
+            Origin::Replication => 1 + self.below(6),
+            Origin::Client | Origin::Coordinator => *self.rng.pick(&[1, 1, 1, 1, 1, 1, 1, 2]),
         };
-        let batches = if origin == Origin::Replication { 1 + self.below(6) } else { 1 + self.below(8) / 7 };
+
         let mut call: Vec<Batch> = Vec::new();
         for _ in 0..batches {
             let base = call.last().map_or(self.end, |batch| batch.last + 1);
@@ -164,10 +217,12 @@ impl Pair {
                 Origin::Coordinator => self.rng.once_in(2),
                 Origin::Replication => self.rng.once_in(3),
             };
-            let batch = if is_marker { self.marker(base) } else { self.data(base, origin == Origin::Client) };
+            let batch = if is_marker { self.marker(base) } else { self.data(base, origin) };
             call.push(batch);
         }
-        let version = [0, 1, 2, 2, 2, 2, 3, -1][self.rng.below(8) as usize];
+
+        // Transaction versions 3 and -1 are unknown.
+        let version = *self.rng.pick(&[0, 1, 2, 2, 2, 2, 3, -1]);
         let of_first = self.state.verification_state_entry(ProducerId(call[0].producer_id));
         let guard = of_first.map(|entry| entry.guard).filter(|_| !self.rng.once_in(5));
         self.append(&call, origin, guard, version);
@@ -176,6 +231,7 @@ impl Pair {
     fn append(&mut self, call: &[Batch], origin: Origin, guard: Option<VerificationGuard>, version: i16) {
         let before = format!("{:?}", self.state.snapshot());
         let expected = self.model.append(call, origin, guard.map(|guard| self.guards[&guard]), version);
+
         let mut analysis = self.state.begin_append(match origin {
             Origin::Client => ProducerAppendOrigin::Client,
             Origin::Coordinator => ProducerAppendOrigin::Coordinator,
@@ -196,19 +252,24 @@ impl Pair {
         }
         assert_eq!(verdict, expected, "{origin:?}, {call:?}");
         assert_eq!(format!("{:?}", self.state.snapshot()), before, "an analysis changes nothing");
+
         let name = match verdict {
             Verdict::Accepted => "accepted",
             Verdict::Duplicate(..) => "duplicate",
             Verdict::Refused(name) => name,
         };
         *self.seen.entry(name).or_default() += 1;
+
         if verdict == Verdict::Accepted {
-            let (first, end) = (self.end, call.last().expect("a batch").last + 1);
-            (self.end, _) = (end, self.log.extend(call));
+            let first = self.end;
+            let end = call.last().expect("a batch").last + 1;
+            self.end = end;
+            self.log.extend(call);
             let completed = self.state.apply(analysis, Offset(end));
             self.check_completed(&completed, first);
             for transaction in &completed {
-                assert!(self.state.complete(transaction) && !self.state.complete(transaction));
+                assert!(self.state.complete(transaction));
+                assert!(!self.state.complete(transaction), "a transaction completes only once");
             }
         }
     }
@@ -232,10 +293,12 @@ impl Pair {
                 last_stable_offset: Offset(self.model.stable_at_marker(marker)),
             })
             .collect();
+
         *self.seen.entry("ended").or_default() += expected.len();
         assert_eq!(completed, expected);
     }
 
+    /// Truncates the log at a random batch boundary, and rebuilds both states.
     fn truncate(&mut self) {
         let boundaries: Vec<i64> = self.log.iter().map(|batch| batch.last + 1).collect();
         let end = match boundaries.is_empty() || self.rng.once_in(3) {
@@ -245,12 +308,17 @@ impl Pair {
         if end < self.log_start {
             return;
         }
+
+        // Drop the snapshots and batches outside the new log.
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
         let reload = self.state.begin_reload(&offsets, Offset(self.log_start), Offset(end));
         self.snapshots.retain(|offset, _| !reload.outside.contains(&Offset(*offset)));
         assert!(self.snapshots.keys().all(|&offset| offset > self.log_start && offset <= end));
         self.log.retain(|batch| batch.base < end);
-        (self.end, self.high_watermark) = (end, self.high_watermark.min(end));
+        self.end = end;
+        self.high_watermark = self.high_watermark.min(end);
+
+        // Load the newest snapshot that is left.
         let newest = self.snapshots.last_key_value().map(|(&offset, _)| Offset(offset));
         assert_eq!(reload.candidates.first().copied(), newest);
         let mut from = self.log_start;
@@ -263,8 +331,11 @@ impl Pair {
             }
             None => self.model.load(&[], self.now),
         }
+
+        // Replay the batches after it.
         let range = reload.replay_range(&self.state);
-        assert_eq!((range.from, range.is_empty()), (Offset(from), end <= from));
+        assert_eq!(range.from, Offset(from));
+        assert_eq!(range.is_empty(), end <= from);
         for batch in self.log.clone() {
             assert_eq!(range.contains(Offset(batch.base), Offset(batch.last)), batch.base >= from);
             if batch.base >= from {
@@ -282,8 +353,10 @@ impl Pair {
     fn verify(&mut self) {
         let producer_id = self.below(PRODUCERS.cast_signed());
         let known = self.known(producer_id).map_or(0, |entry| entry.epoch);
-        let (epoch, sequence) = (self.epoch(known), i32::try_from(self.below(4)).expect("small"));
+        let epoch = self.epoch(known);
+        let sequence = i32::try_from(self.below(4)).expect("small");
         let bump = self.rng.once_in(2);
+
         let expected = self.model.verify(producer_id, sequence, epoch, bump, self.now);
         let guard = self.state.start_verification(ProducerId(producer_id), sequence, epoch, bump, self.now);
         match (expected, guard) {
@@ -296,58 +369,82 @@ impl Pair {
         }
     }
 
+    fn raise_high_watermark(&mut self) {
+        self.high_watermark += self.below(self.end - self.high_watermark + 1);
+        self.state.on_high_watermark_updated(Offset(self.high_watermark));
+        self.model.replicated(self.high_watermark);
+    }
+
+    fn expire(&mut self) {
+        let before = self.model.entries().len();
+        self.model.expire(self.now);
+        let removed = before - self.model.entries().len();
+        assert_eq!(self.state.remove_expired(self.now), removed);
+        *self.seen.entry("expired").or_default() += removed;
+    }
+
+    fn take_snapshot(&mut self) {
+        let newest = self.snapshots.last_key_value().map(|(&offset, _)| Offset(offset));
+        assert_eq!(self.state.is_snapshot_due(newest), self.end > newest.map_or(0, |newest| newest.0));
+
+        let file = self.state.snapshot().encode().expect("few producers");
+        let snapshot = ProducerSnapshot::parse(&file).expect("just made");
+        self.snapshots.insert(self.end, (snapshot, self.model.snapshot()));
+    }
+
+    fn sometimes_raise_log_start(&mut self) {
+        let boundary = self.log.iter().map(|batch| batch.last + 1);
+        let boundaries: Vec<_> = boundary.filter(|&boundary| boundary <= self.high_watermark).collect();
+        if self.rng.once_in(4) && !boundaries.is_empty() {
+            self.log_start = self.log_start.max(*self.rng.pick(&boundaries));
+            self.state.on_log_start_raised(Offset(self.log_start));
+            self.model.replicated(self.log_start);
+        }
+    }
+
+    fn switch_verification(&mut self) {
+        let is_on = self.rng.once_in(2);
+        self.state.set_transaction_verification(is_on);
+        self.model.verifies = is_on;
+    }
+
     fn step(&mut self) {
         self.now += self.below(12);
-        match self.below(24) {
-            0..=13 => self.call(),
-            14..=15 => {
-                self.high_watermark += self.below(self.end - self.high_watermark + 1);
-                self.state.on_high_watermark_updated(Offset(self.high_watermark));
-                self.model.replicated(self.high_watermark);
-            }
-            16..=17 => self.verify(),
-            18 => {
-                let removed = self.model.entries().len();
-                self.model.expire(self.now);
-                let removed = removed - self.model.entries().len();
-                assert_eq!(self.state.remove_expired(self.now), removed);
-                *self.seen.entry("expired").or_default() += removed;
-            }
-            19..=20 => {
-                let newest = self.snapshots.last_key_value().map(|(&offset, _)| Offset(offset));
-                assert_eq!(
-                    self.state.is_snapshot_due(newest),
-                    self.end > newest.map_or(0, |newest| newest.0)
-                );
-                let file = self.state.snapshot().encode().expect("few producers");
-                let snapshot = ProducerSnapshot::parse(&file).expect("just made");
-                self.snapshots.insert(self.end, (snapshot, self.model.snapshot()));
-            }
-            21 => self.truncate(),
-            22 => {
-                let boundary = self.log.iter().map(|batch| batch.last + 1);
-                let boundaries: Vec<_> =
-                    boundary.filter(|&boundary| boundary <= self.high_watermark).collect();
-                if self.rng.once_in(4) && !boundaries.is_empty() {
-                    self.log_start = self.log_start.max(*self.rng.pick(&boundaries));
-                    self.state.on_log_start_raised(Offset(self.log_start));
-                    self.model.replicated(self.log_start);
-                }
-            }
-            _ => {
-                let is_on = self.rng.once_in(2);
-                self.state.set_transaction_verification(is_on);
-                self.model.verifies = is_on;
-            }
+        let steps = [
+            (Step::Append, 14),
+            (Step::RaiseHighWatermark, 2),
+            (Step::Verify, 2),
+            (Step::Expire, 1),
+            (Step::Snapshot, 2),
+            (Step::Truncate, 1),
+            (Step::RaiseLogStart, 1),
+            (Step::SwitchVerification, 1),
+        ];
+        match pick_weighted(&mut self.rng, &steps) {
+            Step::Append => self.append_random_batches(),
+            Step::RaiseHighWatermark => self.raise_high_watermark(),
+            Step::Verify => self.verify(),
+            Step::Expire => self.expire(),
+            Step::Snapshot => self.take_snapshot(),
+            Step::Truncate => self.truncate(),
+            Step::RaiseLogStart => self.sometimes_raise_log_start(),
+            Step::SwitchVerification => self.switch_verification(),
         }
     }
 
     fn check(&self) {
+        self.check_producers();
+        self.check_transactions();
+        self.check_verifications();
+    }
+
+    fn check_producers(&self) {
         let mut expected = self.model.entries();
         for entry in &mut expected {
-            let forgotten = entry.batches.len().saturating_sub(5);
+            let forgotten = entry.batches.len().saturating_sub(RETAINED_BATCHES);
             entry.batches.drain(..forgotten);
         }
+
         let mut entries: Vec<_> = self
             .state
             .entries()
@@ -375,31 +472,42 @@ impl Pair {
         entries.sort_by_key(|entry| entry.producer_id);
         assert_eq!(entries, expected);
         assert_eq!(self.state.len(), expected.len());
+    }
+
+    fn check_transactions(&self) {
         let number = |offset: Option<Offset>| offset.map(|offset| offset.0);
         let (undecided, unstable) = self.model.first_offsets();
         assert_eq!(number(self.state.first_undecided_offset()), undecided);
         assert_eq!(number(self.state.first_unstable_offset()), unstable);
+
         let stable = unstable.unwrap_or(i64::MAX).max(self.log_start).min(self.high_watermark);
-        let (high_watermark, log_start) = (Offset(self.high_watermark), Offset(self.log_start));
+        let high_watermark = Offset(self.high_watermark);
+        let log_start = Offset(self.log_start);
         assert_eq!(self.state.last_stable_offset(high_watermark, log_start).0, stable);
+
         let open: Vec<_> =
             self.state.ongoing_transactions().map(|one| (one.first_offset.0, one.producer_id.0)).collect();
         let transactions = self.model.transactions();
         let expected = transactions.iter().filter(|one| one.marker.is_none());
         assert_eq!(open, expected.map(|one| (one.first, one.producer_id)).collect::<Vec<_>>());
-        for now in [self.now, self.now + 300_080] {
+
+        // At the second time, only the transactions that are older than 20 ms are late.
+        for now in [self.now, self.now + LATE_AFTER_MS + TIMEOUT_MS - 20] {
             assert_eq!(self.state.has_late_transaction(now, TIMEOUT_MS), self.model.is_late(now, TIMEOUT_MS));
         }
+    }
+
+    fn check_verifications(&self) {
         let mut verifications = self.model.verifications().into_iter();
         for producer_id in 0..PRODUCERS.cast_signed() {
             if let Some(entry) = self.state.verification_state_entry(ProducerId(producer_id)) {
                 let expected = verifications.next().expect("one more");
                 assert_eq!(producer_id, expected.producer_id);
-                assert_eq!(
-                    (entry.timestamp, self.guards[&entry.guard], entry.lowest_sequence),
-                    (expected.began, expected.guard, expected.lowest)
-                );
-                assert_eq!((entry.epoch, entry.supports_epoch_bump), (expected.epoch, expected.bump));
+                assert_eq!(entry.timestamp, expected.began);
+                assert_eq!(self.guards[&entry.guard], expected.guard);
+                assert_eq!(entry.lowest_sequence, expected.lowest);
+                assert_eq!(entry.epoch, expected.epoch);
+                assert_eq!(entry.supports_epoch_bump, expected.bump);
             }
         }
         assert_eq!(verifications.next(), None);
@@ -421,6 +529,8 @@ fn producer_state_matches_the_model_after_every_random_step() {
         }
         pair.seen.iter().for_each(|(what, times)| *seen.entry(what).or_default() += times);
     }
+
+    // Every outcome must be frequent, or the comparison would prove little.
     for (what, min) in [
         ("accepted", 5000),
         ("duplicate", 200),
@@ -441,11 +551,14 @@ fn producer_state_matches_the_model_after_every_random_step() {
 fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() {
     for seed in 0..scaled(4, 100) {
         let mut rng = Rng::new(seed);
+
+        // The first state keeps few producers active, and the second all of them.
         let mut states = [[0, 7, 40, 128][seed as usize % 4], 10_000].map(|active| {
             let mut state = ProducerStateManager::new(EXPIRATION_MS);
             state.keep_active_producers(active);
             state
         });
+
         for step in 0..4000 {
             let number = rng.below(1500).cast_signed();
             let batch = Batch {
@@ -462,6 +575,7 @@ fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() 
             for state in &mut states {
                 state.replay(&BatchFrame::new(&bytes).expect("a batch")).expect("a valid batch");
             }
+
             if step % 500 == 499 {
                 let [idle, active] = states.each_mut().map(|state| {
                     let removed = state.remove_expired(step);

@@ -17,6 +17,7 @@ fn a_sequence_must_continue_or_restart_with_a_new_epoch() {
     let mut partition = Partition::new();
     let batches = [DATA, Batch { sequence: 1, ..DATA }, Batch { sequence: 1, ..DATA }];
     assert_eq!(partition.append(Client, &batches), Rejected("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+
     partition.accepts(Client, DATA);
     partition.accepts(Client, Batch { sequence: 1, ..DATA });
     partition.rejects(Client, Batch { sequence: 5, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
@@ -41,9 +42,12 @@ fn only_exact_retries_of_the_last_five_batches_are_duplicates() {
     partition.accepts(Client, Batch { sequence: 4, ..DATA });
     partition.accepts(Client, Batch { sequence: 5, ..DATA });
     partition.accepts(Client, Batch { sequence: 6, records: 3, ..DATA });
+
     let retry = Batch { sequence: 6, records: 3, ..DATA };
     assert_eq!(partition.append(Client, &[retry]), Duplicate(6, 8));
     partition.rejects(Client, Batch { sequence: 7, records: 2, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
+
+    // Sequence 2 is the oldest of the last five batches.
     let retry = Batch { sequence: 2, ..DATA };
     assert_eq!(partition.append(Client, &[retry]), Duplicate(2, 2));
     partition.rejects(Client, Batch { sequence: 1, ..DATA }, "OUT_OF_ORDER_SEQUENCE_NUMBER");
@@ -74,7 +78,9 @@ fn a_batch_whose_sequence_wraps_is_recognized_as_a_duplicate() {
     let mut partition = Partition::new();
     partition.accepts(Client, Batch { sequence: 2_147_483_637, records: 21, at: Some(2000), ..DATA });
     let producer = partition.producer(1);
-    assert_eq!((producer.sequences, producer.offsets), (Some((2_147_483_637, 9)), Some((2000, 2020))));
+    assert_eq!(producer.sequences, Some((2_147_483_637, 9)));
+    assert_eq!(producer.offsets, Some((2000, 2020)));
+
     let retry = Batch { sequence: 2_147_483_637, records: 21, ..DATA };
     assert_eq!(partition.append(Client, &[retry]), Duplicate(2000, 2020));
 }
@@ -84,7 +90,9 @@ fn a_replicated_batch_may_start_at_any_sequence() {
     let mut partition = Partition::new();
     partition.accepts(Replication, Batch { epoch: 5, sequence: 16, ..DATA });
     let producer = partition.producer(1);
-    assert_eq!((producer.epoch, producer.sequences, producer.batches), (5, Some((16, 16)), 1));
+    assert_eq!(producer.epoch, 5);
+    assert_eq!(producer.sequences, Some((16, 16)));
+    assert_eq!(producer.batches, 1);
 }
 
 #[test]
@@ -128,10 +136,12 @@ fn an_analysis_that_is_not_applied_changes_nothing() {
     assert!(!partition.knows(1));
     assert_eq!(partition.state.map_end_offset().0, 0);
     assert_eq!(partition.state.len(), 0);
+
     partition.accepts(Client, DATA);
     partition.would_accept(Batch { sequence: 1, ..TXN_DATA });
     let producer = partition.producer(1);
-    assert_eq!((producer.sequences, producer.open), (Some((0, 0)), None));
+    assert_eq!(producer.sequences, Some((0, 0)));
+    assert_eq!(producer.open, None);
     assert_eq!(partition.state.first_undecided_offset(), None);
 }
 
@@ -146,17 +156,23 @@ fn one_append_updates_each_of_its_producers() {
         Batch { producer_id: 2, epoch: 3, sequence: 1, ..DATA },
     ];
     assert_eq!(partition.append(Replication, &batches), Accepted(vec![]));
+
     let producer = partition.producer(1);
-    assert_eq!((producer.offsets, producer.sequences, producer.batches), (Some((13, 13)), Some((9, 9)), 2));
+    assert_eq!(producer.offsets, Some((13, 13)));
+    assert_eq!(producer.sequences, Some((9, 9)));
+    assert_eq!(producer.batches, 2);
     assert_eq!(producer.epoch, 0);
+
     let producer = partition.producer(2);
-    assert_eq!((producer.offsets, producer.sequences, producer.batches), (Some((19, 19)), Some((1, 1)), 2));
+    assert_eq!(producer.offsets, Some((19, 19)));
+    assert_eq!(producer.sequences, Some((1, 1)));
+    assert_eq!(producer.batches, 2);
     assert_eq!(producer.epoch, 3);
+
     let producer = partition.producer(3);
-    assert_eq!(
-        (producer.offsets, producer.sequences, producer.batches),
-        (Some((14, 18)), Some((100, 104)), 1)
-    );
+    assert_eq!(producer.offsets, Some((14, 18)));
+    assert_eq!(producer.sequences, Some((100, 104)));
+    assert_eq!(producer.batches, 1);
 }
 
 #[test]
@@ -172,7 +188,8 @@ fn records_removed_by_compaction_still_count_towards_the_sequence() {
     let mut partition = Partition::new();
     partition.accepts(Replication, Batch { records: 4, kept: Some(&[0, 2]), at: Some(23), ..DATA });
     let producer = partition.producer(1);
-    assert_eq!((producer.sequences, producer.offsets), (Some((0, 3)), Some((23, 26))));
+    assert_eq!(producer.sequences, Some((0, 3)));
+    assert_eq!(producer.offsets, Some((23, 26)));
 }
 
 #[test]
@@ -182,6 +199,7 @@ fn an_emptied_batch_still_counts_towards_the_sequence() {
     partition.accepts(Replication, Batch { sequence: 2, ..DATA });
     partition.truncate_to(25);
     let producer = partition.producer(1);
-    assert_eq!((producer.sequences, producer.offsets), (Some((0, 1)), Some((23, 24))));
+    assert_eq!(producer.sequences, Some((0, 1)));
+    assert_eq!(producer.offsets, Some((23, 24)));
     assert_eq!(partition.log_end, 25);
 }

@@ -15,6 +15,7 @@ fn truncation_without_snapshots_replays_the_log() {
     assert!(partition.take_snapshot());
     partition.accepts(Client, Batch { sequence: 1, ..DATA });
     assert!(partition.take_snapshot());
+
     partition.snapshots.clear();
     partition.truncate_to(1);
     assert_eq!(partition.state.len(), 1);
@@ -28,11 +29,14 @@ fn a_snapshot_restores_an_open_transaction() {
     partition.accepts(Client, TXN_DATA);
     partition.accepts(Client, Batch { sequence: 1, ..TXN_DATA });
     assert!(partition.take_snapshot());
+
     partition.restart_at_time(2000);
     assert_eq!(partition.loaded_snapshot, Some(2));
     assert_eq!(partition.state.first_undecided_offset(), Some(Offset(0)));
     let producer = partition.producer(1);
-    assert_eq!((producer.sequences, producer.open, producer.batches), (Some((1, 1)), Some(0), 1));
+    assert_eq!(producer.sequences, Some((1, 1)));
+    assert_eq!(producer.open, Some(0));
+    assert_eq!(producer.batches, 1);
     partition.accepts(Client, Batch { sequence: 2, ..TXN_DATA });
 }
 
@@ -42,6 +46,7 @@ fn a_snapshot_after_an_abort_has_no_open_transaction() {
     partition.accepts(Client, TXN_DATA);
     partition.ends(Coordinator, ABORT, Aborted { first: 0, marker: 1, stable: 2 });
     assert!(partition.take_snapshot());
+
     partition.restart_at_time(2000);
     assert_eq!(partition.loaded_snapshot, Some(2));
     assert_eq!(partition.state.first_undecided_offset(), None);
@@ -53,10 +58,13 @@ fn a_snapshot_restores_a_producer_known_only_from_a_marker() {
     let mut partition = Partition::new();
     partition.accepts(Coordinator, Batch { time: 4242, ..ABORT });
     assert!(partition.take_snapshot());
+
     partition.restart_at_time(2000);
     assert_eq!(partition.loaded_snapshot, Some(1));
     let producer = partition.producer(1);
-    assert_eq!((producer.time, producer.batches, producer.sequences), (4242, 0, None));
+    assert_eq!(producer.time, 4242);
+    assert_eq!(producer.batches, 0);
+    assert_eq!(producer.sequences, None);
     assert_eq!(producer.epoch, 0);
 }
 
@@ -69,6 +77,7 @@ fn a_full_truncation_clears_producers_and_snapshots() {
     assert!(partition.take_snapshot());
     partition.accepts(Client, Batch { sequence: 2, ..TXN_DATA });
     assert!(partition.take_snapshot());
+
     partition.truncate_fully_and_start_at(29);
     assert!(partition.snapshot_offsets().is_empty());
     assert_eq!(partition.state.map_end_offset().0, 29);
@@ -81,7 +90,8 @@ fn a_rebuild_takes_snapshots_at_the_last_two_segments() {
     let bases = [0, 10, 20, 30].map(Offset);
     let taken = bases.map(|base| gets_snapshot_on_rebuild(&bases, base));
     assert_eq!(taken, [false, false, true, true]);
-    assert!(gets_snapshot_on_rebuild(&bases[..1], Offset(0)) && !gets_snapshot_on_rebuild(&[], Offset(0)));
+    assert!(gets_snapshot_on_rebuild(&bases[..1], Offset(0)));
+    assert!(!gets_snapshot_on_rebuild(&[], Offset(0)));
 }
 
 #[test]
@@ -95,6 +105,7 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
         current_txn_first_offset: None,
     };
     let snapshot = ProducerSnapshot { entries: vec![entry] };
+
     for before in [40, 50, 60] {
         let mut state = ProducerStateManager::new(1000);
         state.load_snapshot(&snapshot, Offset(before), 0);
@@ -102,15 +113,21 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
         assert!(state.is_empty());
         assert_eq!(reload.candidates, [30, 20].map(Offset));
         assert_eq!(reload.outside, [10, 60, 5].map(Offset));
+
         let range = reload.replay_range(&state);
-        assert_eq!((range.from, range.end, range.is_empty()), (Offset(10), Offset(50), false));
+        assert_eq!(range.from, Offset(10));
+        assert_eq!(range.end, Offset(50));
+        assert!(!range.is_empty());
         // The batch that contains the log start is replayed.
         let taken = [(5, 9), (8, 10), (10, 12), (49, 49), (50, 50)];
         let taken = taken.map(|(base, last)| range.contains(Offset(base), Offset(last)));
         assert_eq!(taken, [false, true, true, true, false]);
+
         state.load_snapshot(&snapshot, Offset(30), 0);
         let range = reload.replay_range(&state);
-        assert_eq!((range.from, range.end, range.is_empty()), (Offset(30), Offset(50), false));
+        assert_eq!(range.from, Offset(30));
+        assert_eq!(range.end, Offset(50));
+        assert!(!range.is_empty());
         let taken = [(20, 29), (28, 30), (30, 32), (49, 49), (50, 50)];
         let taken = taken.map(|(base, last)| range.contains(Offset(base), Offset(last)));
         assert_eq!(taken, [false, false, true, true, false]);
@@ -140,8 +157,10 @@ fn the_last_of_duplicate_snapshot_entries_wins() {
         current_txn_first_offset: open.map(Offset),
     };
     let snapshot = ProducerSnapshot { entries: vec![entry(1, Some(3)), entry(2, Some(5))] };
+
     let mut state = ProducerStateManager::new(1000);
     state.load_snapshot(&snapshot, Offset(9), 0);
-    assert_eq!((state.len(), state.first_undecided_offset()), (1, Some(Offset(5))));
+    assert_eq!(state.len(), 1);
+    assert_eq!(state.first_undecided_offset(), Some(Offset(5)));
     assert_eq!(state.entry(ProducerId(7)).map(|entry| entry.last_timestamp()), Some(2));
 }

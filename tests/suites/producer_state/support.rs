@@ -29,6 +29,7 @@ pub(crate) struct Batch {
     pub(crate) guard: Option<VerificationGuard>,
 }
 
+/// One record of an idempotent producer. Tests name only the fields that differ.
 pub(crate) const DATA: Batch = Batch {
     producer_id: 1,
     epoch: 0,
@@ -52,12 +53,14 @@ pub(crate) const EMPTIED_MARKER: Batch =
 
 impl Batch {
     fn encode(&self, log_end: i64) -> Vec<u8> {
-        let (base_offset, base_timestamp) = (self.at.unwrap_or(log_end), self.time);
+        let base_offset = self.at.unwrap_or(log_end);
+        let base_timestamp = self.time;
         if let Some(commits) = self.commits {
             let marker =
                 BatchSpec::marker(base_offset, self.producer_id, self.epoch, commits, self.coordinator_epoch);
             return BatchSpec { base_timestamp, ..marker }.encode();
         }
+
         let kept = (0..self.records).filter(|delta| self.kept.is_none_or(|kept| kept.contains(delta)));
         let records = kept.map(|delta| RecordSpec::new(delta, b"key".to_vec(), Some(b"value".to_vec())));
         BatchSpec {
@@ -100,6 +103,13 @@ pub(crate) struct Verify {
 }
 
 pub(crate) const VERIFY: Verify = Verify { producer_id: 1, epoch: 0, sequence: 0, bumps_epoch: false };
+
+/// A verification that no append has used yet.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Pending {
+    pub(crate) lowest_sequence: i32,
+    pub(crate) epoch: i16,
+}
 
 /// A producer's state.
 pub(crate) struct Producer {
@@ -164,15 +174,16 @@ impl Partition {
     /// Asserts that a client's batch would be accepted, without applying it.
     #[track_caller]
     pub(crate) fn would_accept(&mut self, batch: Batch) {
-        let (mut analysis, bytes) =
-            (self.state.begin_append(ProducerAppendOrigin::Client), batch.encode(self.log_end));
+        let mut analysis = self.state.begin_append(ProducerAppendOrigin::Client);
+        let bytes = batch.encode(self.log_end);
         let frame = BatchFrame::new(&bytes).expect("a batch");
         assert!(matches!(self.state.analyze(&mut analysis, &frame, batch.guard, batch.version), Ok(None)));
     }
 
     pub(crate) fn append(&mut self, origin: ProducerAppendOrigin, batches: &[Batch]) -> Outcome {
-        let (mut analysis, mut end, mut encoded) =
-            (self.state.begin_append(origin), self.log_end, Vec::new());
+        let mut analysis = self.state.begin_append(origin);
+        let mut end = self.log_end;
+        let mut encoded = Vec::new();
         for batch in batches {
             let bytes = batch.encode(end);
             let frame = BatchFrame::new(&bytes).expect("a batch");
@@ -185,12 +196,15 @@ impl Partition {
             }
             encoded.push(bytes);
         }
+
         let completed = self.state.apply(analysis, Offset(end));
         self.log_end = end;
         self.log.extend(encoded);
         let ended = completed.iter().map(|one| {
             assert!(self.state.complete(one));
-            let (first, marker, stable) = (one.first_offset.0, one.last_offset.0, one.last_stable_offset.0);
+            let first = one.first_offset.0;
+            let marker = one.last_offset.0;
+            let stable = one.last_stable_offset.0;
             match one.is_aborted {
                 true => Ended::Aborted { first, marker, stable },
                 false => Ended::Committed { first, marker, stable },
@@ -212,10 +226,9 @@ impl Partition {
         self.try_verify(request).expect("accepted").expect("a guard")
     }
 
-    /// The lowest sequence and the epoch of a producer's pending verification.
-    pub(crate) fn verification(&self, producer_id: i64) -> Option<(i32, i16)> {
+    pub(crate) fn verification(&self, producer_id: i64) -> Option<Pending> {
         let entry = self.state.verification_state_entry(ProducerId(producer_id))?;
-        Some((entry.lowest_sequence, entry.epoch))
+        Some(Pending { lowest_sequence: entry.lowest_sequence, epoch: entry.epoch })
     }
 
     pub(crate) fn knows(&self, producer_id: i64) -> bool {
@@ -266,12 +279,14 @@ impl Partition {
     }
 
     pub(crate) fn truncate_fully_and_start_at(&mut self, offset: i64) {
-        (self.log_start, self.log_end) = (offset, offset);
+        self.log_start = offset;
+        self.log_end = offset;
         self.log.clear();
         self.snapshots.clear();
         self.state.truncate_fully_and_start_at(Offset(offset));
     }
 
+    /// Truncates the log to `end`, loads the newest readable snapshot, and replays the batches after it.
     fn reload(&mut self, end: i64, now: i64) {
         let offsets: Vec<_> = self.snapshots.keys().map(|&offset| Offset(offset)).collect();
         let reload = self.state.begin_reload(&offsets, Offset(self.log_start), Offset(end));
@@ -279,6 +294,7 @@ impl Partition {
         let frames = self.log.iter().map(|bytes| BatchFrame::new(bytes).expect("a batch"));
         let kept = frames.filter(|frame| frame.base_offset().0 < end).count();
         self.log.truncate(kept);
+
         self.loaded_snapshot = None;
         for offset in &reload.candidates {
             match ProducerSnapshot::parse(&self.snapshots[&offset.0]) {
@@ -290,6 +306,7 @@ impl Partition {
                 Err(_) => _ = self.snapshots.remove(&offset.0),
             }
         }
+
         let range = reload.replay_range(&self.state);
         for bytes in &self.log {
             let frame = BatchFrame::new(bytes).expect("a batch");
@@ -297,6 +314,7 @@ impl Partition {
                 self.state.replay(&frame).expect("it is in the log");
             }
         }
+
         self.state.set_map_end_offset(Offset(end));
         self.log_end = end;
         self.take_snapshot();

@@ -22,6 +22,7 @@ fn an_offset_outside_the_relative_offset_range_is_rejected() {
                 last_offset,
                 max_timestamp: -1,
             };
+
             let refused = writer.append(&bytes, &[facts]);
             assert!(
                 matches!(refused, Err(SegmentAppendError::OffsetOverflow(_))),
@@ -53,10 +54,12 @@ fn closing_trims_a_preallocated_file() {
         let path = writer.segment().path(SegmentFileKind::Log);
         let len = |dir: &SegmentDir| dir.storage.open(&path).and_then(|file| file.size()).expect("a length");
         assert_eq!(len(&dir), u64::from(bytes));
+
         let before = writer.segment().bytes().expect("bytes");
         let end = writer.size();
         drop(writer.close().expect("closed"));
         assert_eq!(len(&dir), end);
+
         let segment = dir.open(0);
         assert_eq!(segment.size(), end);
         assert_eq!(segment.bytes().expect("bytes"), before);
@@ -75,10 +78,12 @@ fn batches_are_appended_until_an_offset_overflows() {
                 BatchSpec::single(offset, b"k".to_vec(), Some(value)).encode()
             })
             .collect();
+
         let mut writer = dir.create(0, &SegmentConfig::default());
         let taken = batches.iter().take_while(|bytes| writer.append(bytes, &facts(bytes)).is_ok()).count();
         assert_eq!(taken, 2);
         assert_eq!(writer.size() as usize, batches[..taken].concat().len());
+
         let mut later = dir.create(2_147_483_647, &SegmentConfig::default());
         append(&mut later, &batches[taken]);
     }
@@ -89,8 +94,10 @@ fn index_files_created_after_a_rename_get_the_new_suffix() {
     for dir in segment_dirs() {
         let writer = dir.create(7, &SegmentConfig::default());
         assert_eq!(dir.names(), ["00000000000000000007.log"]);
+
         writer.segment().rename(SegmentFileState::Cleaned).expect("renamed");
         assert_eq!(dir.names(), ["00000000000000000007.log.cleaned"]);
+
         writer.segment().flush().expect("flushed");
         assert_eq!(
             dir.names(),

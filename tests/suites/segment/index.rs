@@ -25,6 +25,7 @@ fn a_full_index_rejects_entries_and_its_segment_rejects_batches() {
     assert!(index.is_full());
     assert_eq!(index.append(offset_entry(4, 4)), Err(IndexRefusal::Full { entries: 3 }));
     assert_eq!(index.len(), 3);
+
     // A segment refuses the batches before they are written.
     let config = SegmentConfig { index_bytes_max: 30, ..interval(0) };
     for dir in segment_dirs() {
@@ -57,12 +58,14 @@ fn batches_that_an_index_would_refuse_are_not_written() {
             "{refused:?}"
         );
         assert_eq!(writer.size(), 0);
+
         append(&mut writer, &bytes[..2 * range(5, 5).len()]);
         let again = writer.append(&range(6, 6), &facts(&range(6, 6)));
         assert!(
             matches!(again, Err(SegmentAppendError::Index(IndexRefusal::OffsetBack { .. }))),
             "{again:?}"
         );
+
         let undescribed = writer.append(&range(7, 7), &[]);
         assert!(
             matches!(undescribed, Err(SegmentAppendError::Facts { described: 0, .. })),
@@ -79,9 +82,11 @@ fn the_first_batch_after_a_truncation_or_reopen_is_not_indexed() {
         let mut writer = dir.create(0, &interval(0));
         (0..4).for_each(|offset| append(&mut writer, &range(offset, offset)));
         assert_eq!(entries(&writer), [1, 2, 3]);
+
         writer.truncate_to(Offset(2), 0).expect("a truncation");
         (2..4).for_each(|offset| append(&mut writer, &range(offset, offset)));
         assert_eq!(entries(&writer), [1, 3]);
+
         let segment = writer.close().expect("closed");
         let mut writer = SegmentWriter::resume(segment, interval(0), 0).expect("resumed");
         (4..6).for_each(|offset| append(&mut writer, &range(offset, offset)));
@@ -96,6 +101,8 @@ fn the_upper_bound_is_the_first_entry_at_or_after_the_end_of_a_read() {
     for (offset, position) in (base..).zip([0, 10, 23, 37]) {
         index.append(offset_entry(offset, position)).expect("an entry");
     }
+
+    // Each row has a read's position and size, and the offset of the entry that bounds it.
     for (position, bytes, expected) in [
         (0, 5, Some(1001)),
         (0, 10, Some(1001)),
@@ -119,6 +126,7 @@ fn a_truncated_offset_index_keeps_earlier_entries_and_accepts_new_ones() {
         assert_eq!(index.last_offset().0, last);
         assert_eq!(index.len() as i64, last);
     }
+
     index.append(offset_entry(5, 5)).expect("an entry");
     assert_eq!(index.last_offset(), Offset(5));
 }
@@ -141,7 +149,8 @@ fn a_time_index_lookup_finds_the_last_entry_at_or_before_the_timestamp() {
     }
     for (target, timestamp, offset) in [(9, -1, 45), (25, 20, 65), (30, 30, 75)] {
         let found = index.lookup(target);
-        assert_eq!((found.timestamp, found.offset.0), (timestamp, offset));
+        assert_eq!(found.timestamp, timestamp);
+        assert_eq!(found.offset.0, offset);
     }
 }
 
@@ -153,6 +162,7 @@ fn the_last_time_index_slot_is_reserved_for_the_closing_entry() {
     (0..entries).for_each(|number| index.append(entry(number)).expect("an entry"));
     assert!(index.is_full());
     assert_eq!(index.append(entry(entries)), Err(IndexRefusal::Full { entries: entries as usize }));
+
     index.append_closing(entry(entries)).expect("the closing entry");
     assert_eq!(index.len(), index.capacity());
     assert_eq!(index.last_entry(), entry(entries));
@@ -162,10 +172,12 @@ fn the_last_time_index_slot_is_reserved_for_the_closing_entry() {
 fn a_closing_entry_with_a_lower_offset_or_timestamp_is_rejected() {
     let index = LiveTimeIndex::new(Offset(0), 1000);
     index.append(TimeIndexEntry { timestamp: 10, offset: Offset(5) }).expect("an entry");
+
     let back = index.append_closing(TimeIndexEntry { timestamp: 11, offset: Offset(4) });
     assert_eq!(back, Err(IndexRefusal::OffsetBack { last: Offset(5), offset: Offset(4) }));
     let earlier = index.append_closing(TimeIndexEntry { timestamp: 9, offset: Offset(6) });
     assert_eq!(earlier, Err(IndexRefusal::TimestampBack { last: 10, timestamp: 9 }));
+
     assert_eq!(index.append(TimeIndexEntry { timestamp: 10, offset: Offset(9) }), Ok(()));
     assert_eq!(index.len(), 1, "no entry without a later time");
 }

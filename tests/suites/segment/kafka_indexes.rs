@@ -31,6 +31,7 @@ fn indexes_match_those_written_by_kafkas_classes() {
         golden[part][name].as_str().map(hex)
     };
     let log = |base| file("closed", base, SegmentFileKind::Log).expect("a log");
+
     let mut open_transactions = OpenTransactions::default();
     for base in [0, 51, 86] {
         let before = open_transactions.clone();
@@ -49,6 +50,7 @@ fn indexes_match_those_written_by_kafkas_classes() {
                 );
             }
         }
+
         drop(writer.close().expect("closed"));
         for kind in INDEXES {
             assert_eq!(storage.content(path(base, kind)), file("closed", base, kind), "{base} {kind:?}");
@@ -142,6 +144,7 @@ fn compare_partition(
         .filter(|file| file.ends_with(".log"))
         .collect();
     logs.sort();
+
     // A transaction index cannot be rebuilt if data was deleted.
     let is_whole = logs.first().is_some_and(|first| first.starts_with("00000000000000000000."))
         && !["compacted", "expired", "50", "rotation"].iter().any(|word| case.name.contains(word));
@@ -153,6 +156,7 @@ fn compare_partition(
             fs::read(partition.join(name.file_name().expect("a name"))).ok()
         };
         let bytes = broker(SegmentFileKind::Log).expect("a log");
+
         let before = open_transactions.clone();
         let storage = memory();
         let mut writer = create(&storage, base, config);
@@ -163,6 +167,7 @@ fn compare_partition(
             }
             append_observed(&mut writer, &mut open_transactions, batch);
         }
+
         // The active segment of a killed broker has preallocated indexes.
         let full = (config.index_bytes_max / 8 * 8) as usize;
         let is_live = broker(SegmentFileKind::OffsetIndex).is_some_and(|index| index.len() == full);
@@ -171,6 +176,7 @@ fn compare_partition(
         } else {
             drop(writer.close().expect("closed"));
         }
+
         for (kind, word) in
             [(SegmentFileKind::OffsetIndex, "index"), (SegmentFileKind::TimeIndex, "timeindex")]
         {
@@ -190,6 +196,7 @@ fn compare_partition(
             let is_same = ours.unwrap_or_default() == broker.unwrap_or_default();
             assert!(is_same, "{} {name} {base} transaction index", case.name);
         }
+
         // Recovery yields the same indexes as uninterrupted appends.
         let closed = |kind| storage.content(path(base, kind));
         if !is_live && restart.is_none() {

@@ -1,4 +1,6 @@
 //! Segments and their indexes.
+//!
+//! Read the helpers first: [`support`] runs a test in memory and on the file system, and [`in_memory`] lets a test inspect files.
 
 mod append;
 mod in_memory;

@@ -21,6 +21,12 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
 use super::in_memory::{DIRECTORY, INDEXES, append, create, frame, memory, no_producers, open, path};
+use super::support::AT_LEAST_ONE;
+
+/// The time around which the records' timestamps wander.
+const START_MS: i64 = 1_000_000;
+/// The default size of a preallocated index.
+const INDEX_BYTES: usize = 10 << 20;
 
 /// A batch and the expected results of lookups in it.
 #[derive(Clone, Debug)]
@@ -29,13 +35,26 @@ struct ExpectedBatch {
     position: u64,
     /// Offset and timestamp of each record.
     records: Vec<(i64, i64)>,
-    last: i64,
-    max: i64,
+    last_offset: i64,
+    max_timestamp: i64,
+}
+
+impl ExpectedBatch {
+    fn first_offset(&self) -> i64 {
+        let (offset, _) = self.records[0];
+        offset
+    }
+}
+
+fn bytes_of(batches: &[ExpectedBatch]) -> Vec<u8> {
+    batches.iter().flat_map(|batch| batch.bytes.clone()).collect()
 }
 
 /// Random batches with offset gaps and unordered timestamps.
 fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> {
-    let (mut next, mut time, mut position) = (base, 1_000_000i64, 0);
+    let mut next = base;
+    let mut time = START_MS;
+    let mut position = 0;
     (0..count)
         .map(|_| {
             next += if rng.once_in(4) { rng.below(30) as i64 } else { 0 };
@@ -45,6 +64,8 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> 
                     (next + delta, time)
                 })
                 .collect();
+
+            // Half of the batches end two offsets after their last record, as after compaction.
             let last_offset_delta = (records.len() as i64 - 1 + rng.below(2) as i64 * 2) as i32;
             let specs = records.iter().map(|(offset, time)| {
                 let value = vec![7; rng.below(120) as usize];
@@ -60,16 +81,17 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> 
                 records: specs.collect(),
                 ..BatchSpec::default()
             };
+
             let bytes = spec.encode();
             let known = ExpectedBatch {
                 position,
-                last: next + i64::from(last_offset_delta),
-                max: records.iter().map(|(_, time)| *time).max().expect("a record"),
+                last_offset: next + i64::from(last_offset_delta),
+                max_timestamp: records.iter().map(|(_, time)| *time).max().expect("a record"),
                 records,
                 bytes,
             };
             position += known.bytes.len() as u64;
-            next = known.last + 1;
+            next = known.last_offset + 1;
             known
         })
         .collect()
@@ -77,15 +99,25 @@ fn random_batches(rng: &mut Rng, base: i64, count: usize) -> Vec<ExpectedBatch> 
 
 /// Compares every kind of lookup with a linear scan of the batches.
 fn check_lookups(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
-    let all: Vec<u8> = known.iter().flat_map(|batch| batch.bytes.clone()).collect();
-    assert!(*segment.bytes().expect("bytes") == all);
     let base = segment.base_offset().0;
-    let end = known.last().map_or(base, |batch| batch.last + 1);
+    let end = known.last().map_or(base, |batch| batch.last_offset + 1);
     assert_eq!(segment.next_offset().expect("an offset").0, end);
-    for offset in base..end + 3 {
-        let expected = known.iter().find(|batch| batch.last >= offset);
+
+    check_reads(segment, known, end, rng);
+    check_visits(segment, known, end, rng);
+    check_timestamps(segment, known, end, rng);
+}
+
+/// Reads at every offset up to and beyond `end`, with random limits.
+fn check_reads(segment: &Segment, known: &[ExpectedBatch], end: i64, rng: &mut Rng) {
+    let all = bytes_of(known);
+    assert!(*segment.bytes().expect("bytes") == all);
+
+    for offset in segment.base_offset().0..end + 3 {
+        let expected = known.iter().find(|batch| batch.last_offset >= offset);
         let found = segment.find(Offset(offset)).expect("a search");
         assert_eq!(found.map(|found| found.position), expected.map(|batch| batch.position), "{offset}");
+
         let max_bytes = rng.below(400) as u32;
         let limit = rng.below(all.len() as u64 + 10);
         let at_least_one = rng.once_in(2);
@@ -99,12 +131,17 @@ fn check_lookups(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
             assert_eq!(read.is_first_batch_incomplete, max_bytes > 0 && max_bytes < size);
         }
     }
+}
+
+fn check_visits(segment: &Segment, known: &[ExpectedBatch], end: i64, rng: &mut Rng) {
+    let base = segment.base_offset().0;
     for _ in 0..10 {
         let from = base + rng.below((end - base + 2) as u64) as i64;
         let expected = known
             .iter()
-            .filter(|batch| batch.last >= from)
+            .filter(|batch| batch.last_offset >= from)
             .map(|batch| (batch.position, batch.bytes.len() as u64));
+
         let mut visited = Vec::new();
         let see = |found: &FrameAt<'_>| {
             visited.push((found.position, found.size));
@@ -113,11 +150,16 @@ fn check_lookups(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
         segment.visit_from(Offset(from), see).expect("batches");
         assert!(expected.eq(visited), "from {from}");
     }
-    let max = known.iter().map(|batch| batch.max).max().unwrap_or(-1);
+}
+
+fn check_timestamps(segment: &Segment, known: &[ExpectedBatch], end: i64, rng: &mut Rng) {
+    let base = segment.base_offset().0;
+    let max = known.iter().map(|batch| batch.max_timestamp).max().unwrap_or(-1);
     assert_eq!(segment.max_timestamp_so_far().expect("a time").timestamp, max);
+
     let limits = Limits::default();
     for _ in 0..40 {
-        let time = 1_000_000 + rng.below(1200) as i64 - 600;
+        let time = START_MS + rng.below(1200) as i64 - 600;
         let start = base + rng.below((end - base + 2) as u64) as i64;
         let wanted = |&&(offset, record): &&(i64, i64)| record >= time && offset >= start;
         let expected = known.iter().find_map(|batch| batch.records.iter().find(wanted)).copied();
@@ -128,6 +170,7 @@ fn check_lookups(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
             "time {time} from {start}"
         );
     }
+
     let expected = known.iter().find_map(|batch| batch.records.iter().find(|record| record.1 == max));
     let found = segment.find_max_timestamp(&limits).expect("a search");
     assert_eq!(found.map(|found| (found.offset.0, found.timestamp)), expected.copied());
@@ -146,7 +189,7 @@ fn searches_do_not_depend_on_the_index_interval() {
             while !rest.is_empty() {
                 // Appending several batches at once yields the same entries as one by one.
                 let (now, later) = rest.split_at(1 + rng.below(5.min(rest.len() as u64)) as usize);
-                let bytes: Vec<u8> = now.iter().flat_map(|batch| batch.bytes.clone()).collect();
+                let bytes = bytes_of(now);
                 let facts: Vec<_> = now.iter().map(|batch| BatchFacts::of(&frame(&batch.bytes))).collect();
                 let position = writer.append(&bytes, &facts).expect("an append");
                 assert_eq!(position, now[0].position);
@@ -155,27 +198,32 @@ fn searches_do_not_depend_on_the_index_interval() {
             check_lookups(writer.segment(), &known, &mut rng);
             drop(writer.close().expect("closed"));
             let closed = INDEXES.map(|kind| storage.content(path(100, kind)));
+
             // Check after reopening and after recovery.
             check_lookups(&open(&storage, 100), &known, &mut rng);
             let recovered = open(&storage, 100).recover(&config, no_producers).expect("recovered");
-            assert_eq!((recovered.cut, recovered.batches), (None, known.len() as u64));
+            assert_eq!(recovered.cut, None);
+            assert_eq!(recovered.batches, known.len() as u64);
             check_lookups(&recovered.segment, &known, &mut rng);
             assert_eq!(INDEXES.map(|kind| storage.content(path(100, kind))), closed);
 
             // Truncation at any offset undoes the later appends, except for the index interval counter.
-            let at = rng.below(known.last().expect("a batch").last as u64 - 98) as i64 + 100;
-            let kept = known.iter().take_while(|batch| batch.last < at).count();
+            let at = rng.below(known.last().expect("a batch").last_offset as u64 - 98) as i64 + 100;
+            let kept = known.iter().take_while(|batch| batch.last_offset < at).count();
             let mut writer = SegmentWriter::resume(recovered.segment, config.clone(), 0).expect("resumed");
             let entries = |segment: &Segment| {
                 let index = segment.offset_index().expect("an index");
                 index.entries().filter(|entry| entry.offset.0 < at).collect::<Vec<_>>()
             };
             let before = entries(writer.segment());
+
             writer.truncate_to(Offset(at), 0).expect("a truncation");
             check_lookups_or_empty(writer.segment(), &known[..kept], &mut rng);
             assert_eq!(entries(writer.segment()), before);
             assert_eq!(writer.segment().offset_index().expect("an index").len(), before.len());
-            assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
+            assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
+
+            // Appending the removed batches again restores the segment.
             known[kept..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
             check_lookups(writer.segment(), &known, &mut rng);
             let segment = writer.close().expect("closed");
@@ -200,7 +248,8 @@ fn padded(segment: &Segment, bytes: usize) -> Vec<u8> {
 
 fn check_lookups_or_empty(segment: &Segment, known: &[ExpectedBatch], rng: &mut Rng) {
     if known.is_empty() {
-        assert_eq!((segment.size(), segment.next_offset().expect("an offset")), (0, segment.base_offset()));
+        assert_eq!(segment.size(), 0);
+        assert_eq!(segment.next_offset().expect("an offset"), segment.base_offset());
     } else {
         check_lookups(segment, known, rng);
     }
@@ -238,23 +287,25 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     let disk = OnDisk::new();
     let mut rng = Rng::new(7);
     let known = random_batches(&mut rng, 0, 400);
-    let all: Vec<u8> = known.iter().flat_map(|batch| batch.bytes.clone()).collect();
+    let all = bytes_of(&known);
     let mut writer = disk.create();
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     let read = |segment: &Segment, offset| {
-        let found = segment.read(Offset(offset), u32::MAX, Some(segment.size()), true).expect("a read");
+        let found =
+            segment.read(Offset(offset), u32::MAX, Some(segment.size()), AT_LEAST_ONE).expect("a read");
         found.expect("a batch").bytes
     };
     let mut borrowed: Vec<(Region, Vec<u8>)> = vec![(read(writer.segment(), 0), all.clone())];
 
     // A reader that has the segment keeps all of it through a truncation.
     let reader = Arc::clone(writer.segment());
-    writer.truncate_to(Offset(known[200].records[0].0), 0).expect("a truncation");
+    writer.truncate_to(Offset(known[200].first_offset()), 0).expect("a truncation");
     let kept = known[200].position as usize;
     assert_eq!(fs::metadata(disk.log()).expect("a file").len() as usize, kept);
     check_lookups(&reader, &known, &mut rng);
     check_lookups(writer.segment(), &known[..200], &mut rng);
     borrowed.push((read(writer.segment(), 0), all[..kept].to_vec()));
+
     // New appends do not change the old regions.
     known[200..300].iter().for_each(|batch| append(&mut writer, &batch.bytes));
     check_lookups(writer.segment(), &known[..300], &mut rng);
@@ -268,9 +319,10 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     let file = FileSystem.open_writable(&damaged).expect("opened");
     file.write_at(known[250].position + 30, &[0xff; 4]).expect("written");
     fs::rename(&damaged, disk.log()).expect("renamed");
+
     let segment_again = disk.open();
     let before_damage =
-        segment_again.read(Offset(0), 5000, Some(5000), true).expect("a read").expect("a batch");
+        segment_again.read(Offset(0), 5000, Some(5000), AT_LEAST_ONE).expect("a read").expect("a batch");
     borrowed.push((before_damage.bytes, all[..5000].to_vec()));
     let recovered = segment_again.recover(&disk.config, no_producers).expect("recovered");
     assert_eq!(recovered.cut.expect("a truncation").position, known[250].position);
@@ -284,6 +336,7 @@ fn borrowed_regions_survive_truncation_recovery_and_deletion() {
     recovered.segment.delete().expect("removed");
     assert_eq!(fs::read_dir(disk.temp.path()).expect("a directory").count(), 0);
     check_lookups(&recovered.segment, &known[..250], &mut rng);
+
     drop((recovered.segment, segment, reader, writer_of(&disk)));
     for (region, bytes) in &borrowed {
         assert!(**region == **bytes, "a borrowed region of {} bytes", bytes.len());
@@ -307,16 +360,22 @@ fn truncation_replaces_the_file_only_while_a_reader_has_it() {
     let before = inode();
     // Keeping the file open prevents reuse of its inode number.
     let _open = fs::File::open(disk.log()).expect("opened");
-    assert_eq!(writer.truncate_to(Offset(known[49].last + 1), 0).expect("nothing to truncate"), 0);
+
+    assert_eq!(writer.truncate_to(Offset(known[49].last_offset + 1), 0).expect("nothing to truncate"), 0);
     assert_eq!(inode(), before);
-    writer.truncate_to(Offset(known[40].records[0].0), 0).expect("a truncation");
+
+    // Without a reader, the file is truncated in place.
+    writer.truncate_to(Offset(known[40].first_offset()), 0).expect("a truncation");
     assert_eq!(inode(), before);
     assert_eq!(writer.size(), known[40].position);
+
+    // With one, it is replaced by a copy.
     let borrowed = writer.segment().bytes().expect("bytes");
-    let bytes: Vec<u8> = known[..40].iter().flat_map(|batch| batch.bytes.clone()).collect();
-    writer.truncate_to(Offset(known[30].records[0].0), 0).expect("a truncation");
+    let bytes = bytes_of(&known[..40]);
+    writer.truncate_to(Offset(known[30].first_offset()), 0).expect("a truncation");
     assert_ne!(inode(), before);
     assert!(*borrowed == *bytes);
+
     known[30..].iter().for_each(|batch| append(&mut writer, &batch.bytes));
     check_lookups(writer.segment(), &known, &mut Rng::new(1));
 }
@@ -329,8 +388,9 @@ fn a_truncation_that_copies_a_segment_leaves_the_cleaners_output_alone() {
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
     let output = disk.log().with_extension("log.cleaned");
     fs::write(&output, "compacted").expect("a file");
+
     let _pinned = writer.segment().bytes().expect("bytes");
-    writer.truncate_to(Offset(known[3].records[0].0), 0).expect("a truncation");
+    writer.truncate_to(Offset(known[3].first_offset()), 0).expect("a truncation");
     assert_eq!(fs::read_to_string(output).ok().as_deref(), Some("compacted"));
 }
 
@@ -344,9 +404,11 @@ fn lookups_are_correct_despite_wrong_index_entries() {
         let mut writer = create(&storage, 0, &config);
         known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
         drop(writer.close().expect("closed"));
+
         let log_bytes = known.last().map_or(0, |batch| batch.position);
         // Rising offsets and positions that have nothing to do with the batches.
-        let (mut offset, mut position) = (0, 0);
+        let mut offset = 0;
+        let mut position = 0;
         let mut index = Vec::new();
         for _ in 0..8 {
             offset += 1 + rng.below(20) as i64;
@@ -355,22 +417,26 @@ fn lookups_are_correct_despite_wrong_index_entries() {
             entry.encode(Offset(0), &mut index).expect("in reach");
         }
         storage.write(path(0, SegmentFileKind::OffsetIndex), index);
+
         let segment = open(&storage, 0);
         check_lookups(&segment, &known, &mut rng);
         assert!(segment.is_index_wrong());
+
         // Nothing can be appended to it before it is recovered.
         let resumed = SegmentWriter::resume(Arc::clone(&segment), config.clone(), 0);
         assert!(matches!(resumed, Err(Error::Index { .. })));
+
         // A time index with wrong timestamps.
         let mut times = Vec::new();
         for (at, batch) in known.iter().enumerate().step_by(9) {
             let entry = redrive::segment::index::TimeIndexEntry {
                 timestamp: 999_000 + at as i64 * 40,
-                offset: Offset(batch.last),
+                offset: Offset(batch.last_offset),
             };
             entry.encode(Offset(0), &mut times).expect("in reach");
         }
         storage.write(path(0, SegmentFileKind::TimeIndex), times);
+
         let segment = open(&storage, 0);
         for time in (999_500..1_000_600).step_by(7) {
             let expected =
@@ -387,10 +453,14 @@ fn concurrent_readers_see_whole_batches() {
     let known = random_batches(&mut Rng::new(11), 0, 3000);
     let mut writer = disk.create();
     append(&mut writer, &known[0].bytes);
-    let (segment, is_done) = (Arc::clone(writer.segment()), AtomicBool::new(false));
+
+    let segment = Arc::clone(writer.segment());
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for seed in 0..3 {
-            let (segment, is_done, known) = (&segment, &is_done, &known);
+            let segment = &segment;
+            let is_done = &is_done;
+            let known = &known;
             scope.spawn(move || {
                 let mut rng = Rng::new(seed);
                 let mut borrowed = Vec::new();
@@ -398,21 +468,27 @@ fn concurrent_readers_see_whole_batches() {
                     let size = segment.size();
                     let there = known.partition_point(|batch| batch.position < size);
                     let batch = &known[rng.below(there as u64) as usize];
-                    let read = segment.read(Offset(batch.last), 2000, Some(size), true).expect("a read");
+                    let read = segment
+                        .read(Offset(batch.last_offset), 2000, Some(size), AT_LEAST_ONE)
+                        .expect("a read");
                     let read = read.expect("a batch that was there");
                     assert_eq!(read.position, batch.position);
                     assert!(read.bytes.starts_with(&batch.bytes));
+
                     if rng.once_in(50) {
                         borrowed.push((read.bytes, batch));
                     }
-                    let found = segment.find_by_timestamp(batch.max, Offset(0), &Limits::default());
-                    assert!(found.expect("a search").is_some_and(|found| found.timestamp >= batch.max));
+                    let found = segment.find_by_timestamp(batch.max_timestamp, Offset(0), &Limits::default());
+                    assert!(
+                        found.expect("a search").is_some_and(|found| found.timestamp >= batch.max_timestamp)
+                    );
                 }
                 for (bytes, batch) in borrowed {
                     assert!(bytes.starts_with(&batch.bytes));
                 }
             });
         }
+
         for (number, batch) in known.iter().enumerate().skip(1) {
             append(&mut writer, &batch.bytes);
             if number % 100 == 0 {
@@ -422,6 +498,7 @@ fn concurrent_readers_see_whole_batches() {
         }
         is_done.store(true, Ordering::Relaxed);
     });
+
     drop(writer.seal().expect("sealed"));
     check_lookups(&disk.open(), &known, &mut Rng::new(1));
 }
@@ -441,6 +518,7 @@ fn index_entries_are_written_in_batches() {
         // 512 buffered entries are written before the next batch.
         assert_eq!(written, (offset > 512).then_some(512), "{offset}");
     }
+
     writer.flush().expect("flushed");
     let file = storage.content(path(0, SegmentFileKind::OffsetIndex)).expect("a file");
     assert_eq!(file.as_chunks::<8>().0.iter().filter(|entry| **entry != [0; 8]).count(), 599);
@@ -456,17 +534,21 @@ fn a_failed_append_leaves_no_bytes_in_the_segment() {
         storage.inject(path(0, SegmentFileKind::Log), Fault::WriteAt(bad));
         let mut writer = create(&storage, 0, &SegmentConfig::default());
         (0..2).for_each(|offset| append(&mut writer, &batch(offset)));
+
         let third = batch(2);
         let refused = writer.append(&third, &[BatchFacts::of(&frame(&third))]);
         assert!(matches!(refused, Err(SegmentAppendError::Storage(Error::Io { .. }))), "{refused:?}");
         assert_eq!(writer.size(), 2 * size);
         assert_eq!(writer.segment().next_offset().expect("an offset"), Offset(2));
         assert!(writer.segment().find(Offset(2)).expect("a search").is_none());
+
+        // A fault without effect replaces the write error.
         storage.inject(path(0, SegmentFileKind::Log), Fault::ShortReads(usize::MAX));
         let recovered =
             open(&storage, 0).recover(&SegmentConfig::default(), no_producers).expect("recovered");
         // Recovery finds no partial batch to truncate.
-        assert_eq!((recovered.next_offset, recovered.cut), (Offset(2), None));
+        assert_eq!(recovered.next_offset, Offset(2));
+        assert_eq!(recovered.cut, None);
     }
 }
 
@@ -475,13 +557,13 @@ fn a_truncation_interrupted_at_any_operation_is_recoverable() {
     let mut rng = Rng::new(5);
     let known = random_batches(&mut rng, 0, 40);
     let config = SegmentConfig { index_interval_bytes: 200, ..SegmentConfig::default() };
-    let at = known[25].records[0].0;
+    let at = known[25].first_offset();
     let mut step = 0;
     loop {
         let storage = memory();
         let mut writer = create(&storage, 0, &config);
         known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
-        for offset in [known[10].last, known[30].last] {
+        for offset in [known[10].last_offset, known[30].last_offset] {
             let last_offset = Offset(offset);
             let producer_id = ProducerId(1);
             let entry = AbortedTransaction {
@@ -493,16 +575,20 @@ fn a_truncation_interrupted_at_any_operation_is_recoverable() {
             writer.append_aborted(&[entry]).expect("an entry");
         }
         writer.flush().expect("flushed");
+
         storage.refuse_from(storage.operations().len() + step, ErrorKind::Other);
         let result = writer.truncate_to(Offset(at), 0);
         storage.refuse_from(usize::MAX, ErrorKind::Other);
         drop(writer);
+
+        // The log is either whole or truncated, and needs no repair.
         let segment = open(&storage, 0);
         let whole = segment.size() == known.iter().map(|batch| batch.bytes.len() as u64).sum::<u64>();
         let left = if whole { &known[..] } else { &known[..25] };
         assert!(whole || segment.size() == known[25].position, "step {step}");
         check_offset_lookups(&segment, left);
         drop(segment);
+
         let recovered = open(&storage, 0).recover(&config, no_producers).expect("recovered");
         assert!(recovered.cut.is_none());
         check_lookups(&recovered.segment, left, &mut rng);
@@ -518,7 +604,7 @@ fn a_truncation_interrupted_at_any_operation_is_recoverable() {
 /// Checks only offset lookups, because the time index may have lost its last entry.
 fn check_offset_lookups(segment: &Segment, known: &[ExpectedBatch]) {
     for batch in known {
-        let found = segment.find(Offset(batch.last)).expect("a search").expect("a batch");
+        let found = segment.find(Offset(batch.last_offset)).expect("a search").expect("a batch");
         assert_eq!(found.position, batch.position);
     }
 }
@@ -537,17 +623,20 @@ fn a_flush_during_a_truncation_does_not_restore_index_entries() {
         }
         Ok(())
     });
+
     let mut writer =
         SegmentWriter::create(flushing, Path::new(DIRECTORY), Offset(100), config, 0).expect("a segment");
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+
     // A segment that is held is truncated by a copy and a rename.
     let held = Arc::clone(writer.segment());
     to_flush.set(Arc::downgrade(&held)).expect("set once");
-    writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
-    assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
+    writer.truncate_to(Offset(known[20].last_offset), 0).expect("a truncation");
+    assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
+
     append(&mut writer, &known[20].bytes);
     writer.flush().expect("flushed");
-    assert_eq!(index_file(&storage), padded(writer.segment(), 10 << 20));
+    assert_eq!(index_file(&storage), padded(writer.segment(), INDEX_BYTES));
 }
 
 #[test]
@@ -556,9 +645,11 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     let known = random_batches(&mut Rng::new(5), 0, 40);
     let mut writer = create(&storage, 0, &SegmentConfig::default());
     known.iter().for_each(|batch| append(&mut writer, &batch.bytes));
+
     let from = storage.operations().len();
     let _held = Arc::clone(writer.segment());
-    writer.truncate_to(Offset(known[20].last), 0).expect("a truncation");
+    writer.truncate_to(Offset(known[20].last_offset), 0).expect("a truncation");
+
     let log = path(0, SegmentFileKind::Log);
     let copy = Path::new(DIRECTORY).join("09223372036854775807.log.cleaned");
     let operations = &storage.operations()[from..];
@@ -571,7 +662,9 @@ fn a_truncation_syncs_the_copy_and_indexes_before_the_rename_and_the_directory_a
     let synced = position(Operation::SyncData(copy.clone()));
     let renamed = position(Operation::Rename { from: copy, to: log });
     let listed = position(Operation::SyncDirectory(DIRECTORY.into()));
-    assert!(synced < renamed && renamed < listed && listed + 1 == operations.len());
+    assert!(synced < renamed);
+    assert!(renamed < listed);
+    assert_eq!(listed + 1, operations.len(), "the directory is synced last");
     for kind in [SegmentFileKind::OffsetIndex, SegmentFileKind::TimeIndex] {
         assert!(position(Operation::SyncData(path(0, kind))) < renamed);
     }

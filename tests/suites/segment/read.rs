@@ -5,7 +5,10 @@ use redrive::internals::SegmentConfig;
 use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec};
 
-use super::support::{append, batch_of, find_time, first, interval, range, read, segment_dirs, timed};
+use super::support::{
+    AT_LEAST_ONE, WITHIN_LIMIT, append, batch_of, find_time, first, interval, range, read, segment_dirs,
+    timed,
+};
 
 #[test]
 fn a_read_of_an_empty_segment_finds_nothing() {
@@ -30,10 +33,12 @@ fn a_read_inside_a_batch_returns_the_whole_batch() {
         let mut writer = dir.create(40, &SegmentConfig::default());
         let bytes = range(50, 53);
         append(&mut writer, &bytes);
+
         let found = read(writer.segment(), 52).expect("a batch");
         assert_eq!(&*found.bytes, &bytes[..]);
         assert_eq!(found.offset.0, 50);
-        assert_eq!((found.position, found.is_first_batch_incomplete), (0, false));
+        assert_eq!(found.position, 0);
+        assert!(!found.is_first_batch_incomplete);
         let frame = BatchFrame::new(&found.bytes).expect("a batch");
         assert_eq!(frame.records_count(), 4);
     }
@@ -62,6 +67,7 @@ fn a_read_without_a_max_position_returns_only_metadata() {
     for dir in segment_dirs() {
         let mut writer = dir.create(40, &SegmentConfig::default());
         [50, 51].iter().for_each(|&offset| append(&mut writer, &range(offset, offset)));
+
         for at_least_one in [false, true] {
             let read =
                 |offset| writer.segment().read(Offset(offset), 300, None, at_least_one).expect("a read");
@@ -103,9 +109,10 @@ fn at_least_one_returns_the_whole_first_batch_whatever_the_limit() {
     for dir in segment_dirs() {
         let mut writer = dir.create(0, &SegmentConfig::default());
         [50, 57, 64, 71, 78].iter().for_each(|&offset| append(&mut writer, &range(offset, offset)));
+
         for limit in [1, 100, 100_000] {
             let segment = writer.segment();
-            let found = segment.read(Offset(51), limit, Some(segment.size()), true);
+            let found = segment.read(Offset(51), limit, Some(segment.size()), AT_LEAST_ONE);
             let found = found.expect("a read").expect("a batch");
             assert_eq!(found.offset.0, 57);
             assert!(!found.is_first_batch_incomplete);
@@ -119,12 +126,18 @@ fn without_at_least_one_a_read_stays_within_the_limit() {
     for dir in segment_dirs() {
         let mut writer = dir.create(0, &SegmentConfig::default());
         append(&mut writer, &range(50, 50));
+
         let segment = writer.segment();
         let read = |limit| {
-            segment.read(Offset(50), limit, Some(segment.size()), false).expect("a read").expect("a batch")
+            segment
+                .read(Offset(50), limit, Some(segment.size()), WITHIN_LIMIT)
+                .expect("a read")
+                .expect("a batch")
         };
-        assert_eq!((read(0).bytes.len(), read(0).is_first_batch_incomplete), (0, false));
-        assert_eq!((read(1).bytes.len(), read(1).is_first_batch_incomplete), (1, true));
+        assert_eq!(read(0).bytes.len(), 0);
+        assert!(!read(0).is_first_batch_incomplete);
+        assert_eq!(read(1).bytes.len(), 1);
+        assert!(read(1).is_first_batch_incomplete);
     }
 }
 
@@ -135,6 +148,7 @@ fn a_read_inside_a_compressed_batch_returns_all_of_it() {
         let records = (0..2).map(|delta| RecordSpec::new(delta, b"k".to_vec(), None));
         let spec = BatchSpec { codec: Codec::Gzip, records: records.collect(), ..BatchSpec::default() };
         append(&mut writer, &spec.encode());
+
         let found = read(writer.segment(), 1).expect("a batch");
         let frame = BatchFrame::new(&found.bytes).expect("a whole batch");
         assert_eq!(frame.records_count(), 2);
@@ -162,6 +176,7 @@ fn the_max_timestamp_is_found_within_or_across_batches() {
             } else {
                 append(&mut writer, &batch_of(&records));
             }
+
             let found = writer.segment().find_max_timestamp(&Limits::default()).expect("a search");
             let found = found.expect("a record");
             assert_eq!([found.timestamp, found.offset.0], [1001, 1]);

@@ -17,6 +17,7 @@ fn with_garbage(dir: &SegmentDir, batches: i64, kind: SegmentFileKind) -> Arc<Se
     let mut writer = dir.create(0, &interval(100));
     (0..batches).for_each(|offset| append(&mut writer, &timed(offset)));
     let segment = writer.close().expect("closed");
+
     let path = segment.path(kind);
     let len = dir.file(&path).len();
     assert!(len > 0);
@@ -30,7 +31,8 @@ fn recovery_rebuilds_a_corrupt_offset_index() {
     for dir in segment_dirs() {
         let segment = with_garbage(&dir, batches, SegmentFileKind::OffsetIndex);
         let recovered = segment.recover(&interval(100), no_producers).expect("recovered");
-        assert_eq!((recovered.batches as i64, recovered.cut), (batches, None));
+        assert_eq!(recovered.batches as i64, batches);
+        assert_eq!(recovered.cut, None);
         for offset in 0..batches {
             assert_eq!(first(&recovered.segment, offset), Some(offset));
         }
@@ -65,15 +67,21 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
                 append(&mut writer, &timed(offset));
             }
             let segment = writer.close().expect("closed");
-            let (path, size) = (segment.path(SegmentFileKind::Log), segment.size());
+            let path = segment.path(SegmentFileKind::Log);
+            let size = segment.size();
             drop(segment);
+
+            // The garbage starts inside the header of the bad batch, and fills the rest of the file.
             let garbage_at = start + kept_of_it as u64;
             dir.overwrite(&path, garbage_at, &vec![0xa5; (size - garbage_at) as usize]);
+
             let recovered = dir.open(0).recover(&interval(100), no_producers).expect("recovered");
             let removed = recovered.cut.expect("a truncation");
-            assert_eq!((removed.position, removed.bytes), (start, size - start));
+            assert_eq!(removed.position, start);
+            assert_eq!(removed.bytes, size - start);
             assert!(matches!(removed.reason, TruncationReason::Frame(_) | TruncationReason::Crc(_)));
-            assert_eq!((recovered.batches as i64, recovered.next_offset.0), (bad, bad));
+            assert_eq!(recovered.batches as i64, bad);
+            assert_eq!(recovered.next_offset.0, bad);
             assert_eq!(dir.file(&path).len() as u64, start);
             for offset in 0..batches {
                 assert_eq!(first(&recovered.segment, offset), Some(offset).filter(|&offset| offset < bad));
@@ -82,7 +90,9 @@ fn recovery_truncates_at_the_first_corrupt_batch() {
     }
 }
 
-fn transactions(dir: &SegmentDir, mut open: OpenTransactions) -> (Vec<Vec<i64>>, i64) {
+/// Recovers a segment in which producer 10 aborts while producer 5 is open. `open` is the state before the segment.
+/// Returns the rebuilt transaction index and the next offset.
+fn recover_transactions(dir: &SegmentDir, mut open: OpenTransactions) -> (Vec<AbortedTransaction>, i64) {
     let data = |offset: i64, producer_id: i64| BatchSpec {
         producer_id,
         producer_epoch: 0,
@@ -102,25 +112,32 @@ fn transactions(dir: &SegmentDir, mut open: OpenTransactions) -> (Vec<Vec<i64>>,
     ] {
         append(&mut writer, &spec.encode());
     }
+
     let segment = writer.close().expect("closed");
     let recovered = segment.recover(&SegmentConfig::default(), |frame, _| Ok(open.observe(frame)));
     let recovered = recovered.expect("recovered");
     let path = recovered.segment.path(SegmentFileKind::TransactionIndex);
     assert_eq!(dir.file(&path).len(), AbortedTransaction::BYTES);
+
     // Read the entries back from the file.
-    let entries = dir.open(100);
-    let entries = entries.aborted_transactions().expect("entries").map(|entry| {
-        let AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset } = entry;
-        vec![producer_id.0, first_offset.0, last_offset.0, last_stable_offset.0]
-    });
+    let reopened = dir.open(100);
+    let entries = reopened.aborted_transactions().expect("entries");
     (entries.collect(), recovered.next_offset.0)
 }
+
+/// The transaction that is aborted in [`recover_transactions`].
+const ABORTED: AbortedTransaction = AbortedTransaction {
+    producer_id: ProducerId(10),
+    first_offset: Offset(102),
+    last_offset: Offset(106),
+    last_stable_offset: Offset(100),
+};
 
 #[test]
 fn recovery_rebuilds_the_transaction_index() {
     for dir in segment_dirs() {
-        let (entries, end) = transactions(&dir, OpenTransactions::default());
-        assert_eq!(entries, [[10, 102, 106, 100]]);
+        let (entries, end) = recover_transactions(&dir, OpenTransactions::default());
+        assert_eq!(entries, [ABORTED]);
         assert_eq!(end, 108);
     }
 }
@@ -128,8 +145,8 @@ fn recovery_rebuilds_the_transaction_index() {
 #[test]
 fn recovery_indexes_a_transaction_that_began_in_an_earlier_segment() {
     for dir in segment_dirs() {
-        let (entries, _) = transactions(&dir, OpenTransactions([(10, 75)].into()));
-        assert_eq!(entries, [[10, 75, 106, 100]]);
+        let (entries, _) = recover_transactions(&dir, OpenTransactions([(10, 75)].into()));
+        assert_eq!(entries, [AbortedTransaction { first_offset: Offset(75), ..ABORTED }]);
     }
 }
 
@@ -142,6 +159,7 @@ fn recovery_passes_each_batch_with_its_leader_epoch_to_the_caller() {
             spec.partition_leader_epoch = epoch;
             append(&mut writer, &spec.encode());
         }
+
         let mut epochs: Vec<Vec<i64>> = Vec::new();
         let segment = writer.close().expect("closed");
         segment
@@ -174,15 +192,20 @@ fn a_missing_offset_index_or_invalid_transaction_index_requires_recovery() {
         assert_eq!(segment.check(0).expect("a check"), None);
         let path = segment.path(SegmentFileKind::TransactionIndex);
         drop(segment);
+
         // Byte 18 is where the marker's offset begins.
         dir.overwrite(&path, 18, &99i64.to_be_bytes());
         let needs = dir.open(100).check(0).expect("a check");
         assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
+
+        // An entry of version 1 is an error.
         dir.overwrite(&path, 0, &[0, 1]);
         assert!(matches!(dir.open(100).check(0), Err(Error::Index { .. })));
+
         let segment = dir.open(100);
         dir.storage.remove_file(&segment.path(SegmentFileKind::OffsetIndex)).expect("removed");
         assert_eq!(segment.check(0).expect("a check"), Some(NeedsRecovery::NoOffsetIndex));
+
         let recovered = segment.recover(&SegmentConfig::default(), no_producers).expect("recovered");
         assert_eq!(recovered.segment.check(0).expect("a check"), None);
         assert!(!dir.names().iter().any(|name| name.ends_with(".txnindex")), "nothing was aborted");
@@ -199,6 +222,7 @@ fn recovery_reports_offset_overflow_and_truncates_at_a_decreasing_offset() {
             dir.overwrite(&path, 0, &bytes);
             (dir.open(0).recover(&interval(0), no_producers), dir.file(&path) == bytes)
         };
+
         let (far, is_unchanged) = recover(&[0, 1, 1 << 31]);
         let far = far.expect_err("a segment that has to be split");
         assert!(
@@ -206,12 +230,16 @@ fn recovery_reports_offset_overflow_and_truncates_at_a_decreasing_offset() {
             "{far}"
         );
         assert!(is_unchanged);
+
         for back in [4, 5] {
             let recovered = recover(&[0, 5, back, 9]).0.expect("recovered");
-            assert_eq!((recovered.batches, recovered.next_offset), (2, Offset(6)));
+            assert_eq!(recovered.batches, 2);
+            assert_eq!(recovered.next_offset, Offset(6));
             let reason = TruncationReason::OffsetGoesBack { last: Offset(5), found: Offset(back) };
             let removed = recovered.cut.expect("a truncation");
-            assert_eq!((removed.position, removed.bytes, removed.reason), (2 * size, 2 * size, reason));
+            assert_eq!(removed.position, 2 * size);
+            assert_eq!(removed.bytes, 2 * size);
+            assert_eq!(removed.reason, reason);
         }
     }
 }

@@ -15,6 +15,7 @@ fn an_index_without_capacity_requires_a_roll() {
         let incoming = Incoming { bytes: 100, max_timestamp: 1, last_offset: Offset(0) };
         let reason = writer.should_roll(&incoming, 0).expect("a decision");
         assert_eq!(reason, Some(RollReason::OffsetIndexFull));
+
         append(&mut writer, &timed(1));
         assert_eq!(first(writer.segment(), 0), Some(1));
         drop(writer.close().expect("the closing entry is written regardless"));
@@ -68,6 +69,7 @@ fn a_batch_that_fits_exactly_does_not_roll_and_the_next_does() {
             assert_eq!(writer.should_roll(&incoming, 0).expect("a decision"), None, "{offset}");
             append(&mut writer, &range(offset, offset));
         }
+
         let one_more = Incoming { bytes: size, max_timestamp: -1, last_offset: Offset(7) };
         assert_eq!(writer.should_roll(&one_more, 0).expect("a decision"), Some(RollReason::Size));
     }
@@ -83,6 +85,7 @@ fn sealing_trims_a_preallocated_segment_and_its_indexes() {
         let size = writer.size();
         let path = writer.segment().path(SegmentFileKind::Log);
         assert_eq!(dir.file(&path).len(), 1 << 16);
+
         let sealed = writer.seal().expect("sealed");
         assert_eq!(dir.file(&path).len() as u64, size);
         assert_eq!(dir.file(&sealed.path(SegmentFileKind::OffsetIndex)).len(), 0);

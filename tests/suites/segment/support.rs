@@ -12,6 +12,10 @@ use redrive::types::Offset;
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 use tempfile::TempDir;
 
+// The values of a read's `at_least_one`.
+pub(crate) const AT_LEAST_ONE: bool = true;
+pub(crate) const WITHIN_LIMIT: bool = false;
+
 /// A directory for segments.
 pub(crate) struct SegmentDir {
     pub(crate) storage: Arc<dyn Storage>,
@@ -101,7 +105,7 @@ pub(crate) fn append(writer: &mut SegmentWriter, bytes: &[u8]) {
 }
 
 pub(crate) fn read(segment: &Segment, offset: i64) -> Option<SegmentRead> {
-    segment.read(Offset(offset), 300, Some(segment.size()), false).expect("a read")
+    segment.read(Offset(offset), 300, Some(segment.size()), WITHIN_LIMIT).expect("a read")
 }
 
 /// The base offset of the first batch that a read returns.
@@ -116,11 +120,13 @@ pub(crate) fn offset_entries(segment: &Segment) -> Vec<i64> {
     segment.offset_index().expect("an index").entries().map(|entry| entry.offset.0).collect()
 }
 
+/// The timestamp and the offset of each entry of the time index.
 pub(crate) fn time_entries(segment: &Segment) -> Vec<Vec<i64>> {
     let index = segment.time_index().expect("an index");
     index.entries().map(|entry| vec![entry.timestamp, entry.offset.0]).collect()
 }
 
+/// A configuration with this index interval.
 pub(crate) fn interval(bytes: u32) -> SegmentConfig {
     SegmentConfig { index_interval_bytes: bytes, ..SegmentConfig::default() }
 }

@@ -26,10 +26,12 @@ fn truncating_an_empty_segment_resets_its_age_and_index_capacity() {
     for dir in segment_dirs() {
         drop(dir.create(0, &config).close().expect("closed"));
         let mut writer = SegmentWriter::resume(dir.open(0), config.clone(), 0).expect("resumed");
+
         writer.truncate_to(Offset(57), 50).expect("a truncation");
         assert_eq!(writer.time_waited_for_roll(50, -1).expect("a time"), 0);
         assert!(!writer.segment().offset_index().expect("an index").is_full());
         assert!(!writer.segment().time_index().expect("an index").is_full());
+
         let incoming = |last_offset| Incoming { bytes: 100, max_timestamp: -1, last_offset };
         let later = 50 + 1001;
         assert_eq!(writer.should_roll(&incoming(Offset(60)), later).expect("a decision"), None);
@@ -48,8 +50,11 @@ fn truncation_removes_index_entries_and_lowers_the_max_timestamp() {
             assert_eq!(bytes.len() as u32, size, "batches of equal size");
             append(&mut writer, &bytes);
         }
+
+        // Every second batch is indexed, starting with the third.
         let entries = |writer: &SegmentWriter| time_entries(writer.segment()).len() as i64;
         assert_eq!(entries(&writer), 14);
+
         writer.truncate_to(Offset(41), 0).expect("a truncation");
         assert_eq!(entries(&writer), 0);
         assert_eq!(writer.segment().largest_timestamp().expect("a time"), 400);
@@ -68,6 +73,7 @@ fn a_segment_truncated_to_empty_accepts_appends() {
         assert_eq!(writer.size(), 0);
         assert_eq!(writer.time_waited_for_roll(77, -1).expect("a time"), 0);
         assert!(dir.file(&writer.segment().path(SegmentFileKind::Log)).is_empty());
+
         let again = 40;
         append(&mut writer, &range(again, again));
         assert_eq!(first(writer.segment(), again), Some(again));
@@ -79,6 +85,7 @@ fn truncation_in_a_gap_removes_only_later_batches() {
     for dir in segment_dirs() {
         let mut writer = dir.create(40, &SegmentConfig::default());
         [40, 43].iter().for_each(|&offset| append(&mut writer, &range(offset, offset)));
+
         writer.truncate_to(Offset(41), 0).expect("a truncation");
         assert_eq!(facts(&writer.segment().bytes().expect("bytes")).len(), 1);
         assert_eq!(first(writer.segment(), 40), Some(40));
