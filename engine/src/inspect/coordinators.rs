@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::history::IdHistory;
-use super::inspector::{Inspector, ReplicaRead};
+use super::inspector::{Inspector, Reads, ReplicaRead};
 use super::scan::{Evidence, Scan, Watch, gcd, narrow};
 use super::server_nodes::ServerLag;
 use crate::cold::ColdCollect;
@@ -29,8 +29,8 @@ const OPEN: [TransactionState; 4] = [
     TransactionState::PrepareAbort,
     TransactionState::PrepareEpochFence,
 ];
-/// The number of ids needed to infer the partition count. The inference takes a greatest common divisor over the ids,
-/// and with fewer ids that is likely to be a multiple of the count.
+/// The number of ids needed to infer the partition count, in the way that [`narrow`] explains. With fewer ids, the
+/// result is likely to be a multiple of the count.
 const IDS_MIN: u64 = 8;
 /// Largest partition count that is inferred.
 pub(super) const PARTITIONS_MAX: u32 = 10_000;
@@ -129,37 +129,7 @@ impl<'a> Coordinators<'a> {
         let is_log = |name: &TopicPartition| name.topic == TRANSACTION_STATE_TOPIC;
         let names = inspector.dirs.iter().flat_map(LogDir::partitions).map(|copy| &copy.topic_partition);
         let names: BTreeSet<_> = names.filter(|name| is_log(name)).cold_collect();
-
-        // The partitions that are loaded at once divide the threads and the memory among them.
-        let read_at_once = |names: &BTreeSet<&TopicPartition>| {
-            let concurrent = names.len().clamp(1, inspector.threads.get());
-            let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
-            inspector.read_partitions(
-                |name| names.contains(name),
-                |dir, partition| {
-                    let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
-                        .limit_threads(
-                            NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads),
-                        )
-                        .memory_budget(budget)
-                        .limits(inspector.limits.clone())
-                        .counts_live_bytes(false);
-                    Coordinator::load(inspector, &replay, dir, partition, watch, depth)
-                },
-            )
-        };
-        let (mut reads, mut notices) = read_at_once(&names)?;
-
-        // A partition that needs more than its share is loaded again, alone. The others have dropped their maps by now.
-        let was_memory_divided = names.len() > 1 && inspector.threads.get() > 1;
-        for (name, read) in &mut reads {
-            if was_memory_divided && matches!(read, Err(Error::Memory { .. })) {
-                let (mut alone, mut new_notices) = read_at_once(&BTreeSet::from([&*name]))?;
-                (_, *read) = alone.pop().expect("the selected partition");
-                new_notices.retain(|notice| !notices.contains(notice));
-                notices.append(&mut new_notices);
-            }
-        }
+        let (reads, notices) = Self::read_within_memory(inspector, &names, watch, depth)?;
 
         let mut all = Self { notices, server_lag: ServerLag::of(&inspector.dirs), ..Self::default() };
         for (name, read) in reads {
@@ -179,24 +149,73 @@ impl<'a> Coordinators<'a> {
             }
         }
 
-        // No file records the partition count. Take the largest of three hints: the highest partition present, the
-        // count that the ids imply, and the caller's count. Any partition below it that was not loaded is missing.
-        let seen = names.last().map(|last| last.partition.unsigned_abs() + 1);
-        let count = seen.max(all.inferred_count()).max(partition_count.map(NonZero::get)).unwrap_or(0);
-        let numbers = 0..i32::try_from(count).unwrap_or(i32::MAX);
-        all.missing =
-            numbers.filter(|number| !all.partitions.contains_key(number)).take(MISSING_LISTED_MAX).collect();
-
-        // The transaction log is as new as the data if both are from one clean shutdown, or if it is read from running
-        // brokers. Several stopped directories do not qualify, because they are never shut down at the same instant.
-        let is_current = matches!(&inspector.dirs[..], [only] if only.is_clean_shutdown())
-            || all.partitions.values().all(|coordinator| coordinator.is_live);
-        let newest_ms =
-            all.partitions.values().filter_map(|coordinator| coordinator.evidence.newest_ms).max();
-        if !is_current {
-            all.known_until_ms = newest_ms;
+        let seen_count = names.last().map(|last| last.partition.unsigned_abs() + 1);
+        all.missing = all.missing_partitions(seen_count, partition_count);
+        if !all.is_as_new_as_data(&inspector.dirs) {
+            all.known_until_ms = all.newest_record_ms();
         }
         Ok(all)
+    }
+
+    /// Loads the partitions `names` in parallel, within the memory limit of the process.
+    fn read_within_memory(
+        inspector: &'a Inspector,
+        names: &BTreeSet<&TopicPartition>,
+        watch: &Watch<'_>,
+        depth: Depth<'_>,
+    ) -> Result<Reads<Coordinator<'a>>, Error> {
+        // The partitions that are loaded at once divide the threads and the memory among them.
+        let read_at_once = |names: &BTreeSet<&TopicPartition>| {
+            let concurrent = names.len().clamp(1, inspector.threads.get());
+            let budget = memory_limit().map(|bytes| bytes / concurrent as u64);
+            inspector.read_partitions(
+                |name| names.contains(name),
+                |dir, partition| {
+                    let replay = Replay::open(Arc::clone(dir.storage()), [&partition.path])?
+                        .limit_threads(
+                            NonZero::new(inspector.threads.get() / concurrent).unwrap_or(inspector.threads),
+                        )
+                        .memory_budget(budget)
+                        .limits(inspector.limits.clone())
+                        .counts_live_bytes(false);
+                    Coordinator::load(inspector, &replay, dir, partition, watch, depth)
+                },
+            )
+        };
+        let (mut reads, mut notices) = read_at_once(names)?;
+
+        // A partition that needs more than its share is loaded again, alone. The others have dropped their maps by now.
+        let was_memory_divided = names.len() > 1 && inspector.threads.get() > 1;
+        for (name, read) in &mut reads {
+            if was_memory_divided && matches!(read, Err(Error::Memory { .. })) {
+                let (mut alone, mut new_notices) = read_at_once(&BTreeSet::from([&*name]))?;
+                (_, *read) = alone.pop().expect("the selected partition");
+                new_notices.retain(|notice| !notices.contains(notice));
+                notices.append(&mut new_notices);
+            }
+        }
+        Ok((reads, notices))
+    }
+
+    /// The partitions below the partition count that were not loaded.
+    ///
+    /// No file records that count, so this takes the largest of three hints: the count that the highest partition
+    /// present shows, the count that the ids imply, and the caller's count.
+    fn missing_partitions(&self, seen_count: Option<u32>, given_count: Option<NonZero<u32>>) -> Vec<i32> {
+        let count = seen_count.max(self.inferred_count()).max(given_count.map(NonZero::get)).unwrap_or(0);
+        let numbers = 0..i32::try_from(count).unwrap_or(i32::MAX);
+        numbers.filter(|number| !self.partitions.contains_key(number)).take(MISSING_LISTED_MAX).collect()
+    }
+
+    /// The transaction log is as new as the data if both are from one clean shutdown, or if it is read from running
+    /// brokers. Several stopped directories do not qualify, because they are never shut down at the same instant.
+    fn is_as_new_as_data(&self, dirs: &[LogDir]) -> bool {
+        matches!(dirs, [only] if only.is_clean_shutdown())
+            || self.partitions.values().all(|coordinator| coordinator.is_live)
+    }
+
+    fn newest_record_ms(&self) -> Option<i64> {
+        self.partitions.values().filter_map(|coordinator| coordinator.evidence.newest_ms).max()
     }
 
     /// The id whose coordinator will complete the producer's transaction in a partition.

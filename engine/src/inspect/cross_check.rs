@@ -167,6 +167,8 @@ impl Inspector {
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 
+        // Test whether every id is in its right partition; `scan::narrow` explains the divisor. The scan also counts
+        // expired ids, so a failure is checked again below, on the live ones.
         let scanned_divisor = scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd);
         let is_placed = hints.is_placement_right(scanned_divisor);
 
@@ -189,6 +191,8 @@ impl Inspector {
         self.check_open_transactions(&mut check, &files, &watch, &coordinators, is_complete, stopped_ms);
         check.markers(&watch, &coordinators, is_complete, may_lag);
         coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
+
+        // If the first test of placement failed, the load has computed this divisor from the live ids alone.
         if !hints.is_placement_right(coordinators.divisor()) {
             check.placement(&self.dirs[0], &coordinators, hints);
         }
@@ -263,9 +267,13 @@ fn unreliable_partitions(files: &VerifyReport) -> HashSet<&Path> {
 /// Whether replication lag can explain a transaction that seems to hang. A follower outside the ISR copies each
 /// partition independently. So it may have a decision without its marker, or records without their `Ongoing` state.
 /// That is plausible only if the transaction was active shortly before the broker stopped at `stopped_ms`.
+///
+/// Lag is also ruled out if the transaction was already late at the time of the partition's newest marker. Its
+/// coordinator would have ended it before then, and a follower copies in order, so this replica would have that end.
 fn may_be_lag(open: &Diagnosis, producers: &Producers<'_>, stopped_ms: i64) -> bool {
-    let is_late =
-        producers.newest_marker_ms.is_some_and(|now_ms| open.transaction.is_late(now_ms, TIMEOUT_MS_MAX));
+    let is_late = producers
+        .newest_marker_ms
+        .is_some_and(|newest_marker_ms| open.transaction.is_late(newest_marker_ms, TIMEOUT_MS_MAX));
     let updated_ms = open.owner.as_ref().map_or(0, |owner| owner.metadata.last_update_timestamp_ms);
     !is_late && stopped_ms.saturating_sub(updated_ms.max(open.transaction.last_timestamp)) < LAG_MS
 }

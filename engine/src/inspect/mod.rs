@@ -31,6 +31,7 @@
 // data partitions, `coordinators` and `scan` find what the transaction log says about them, and `hanging` compares the two.
 // `verify` checks the files, and `cross_check` adds that comparison to it.
 mod assignment;
+pub(crate) mod batches;
 mod compat;
 mod contents;
 mod coordinators;

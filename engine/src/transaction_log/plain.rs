@@ -5,6 +5,13 @@
 //!
 //! A value is a two-byte version, fixed fields that end with the status, a list of topics, and two timestamps. Version
 //! 1 ends with a section of tagged fields. Each topic is a name and a list of four-byte partition ids.
+//!
+//! | entry point | result | caller |
+//! |---|---|---|
+//! | [`plain_state`] | the state | a replay, to validate a record |
+//! | [`is_plain_tags`] | whether the tagged fields are plain | a replay, as the check that `plain_state` leaves to it |
+//! | [`plain_producers`] | the producer ids | an inspection, to skip the records of other producers |
+//! | [`parse_view`] | all fields | a query of a replayed map |
 
 use std::ops::Range;
 
@@ -150,6 +157,7 @@ pub(crate) fn is_plain_tags(bytes: &[u8], mut on_unchecked: impl FnMut(u32, Rang
 /// or has a next producer id.
 #[inline(always)]
 pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
+    // One pass validates the value and notes its tagged producer ids. Plain tags ascend, so each comes at most once.
     let mut previous_at = None;
     let mut has_next = false;
     plain_state(
@@ -157,8 +165,9 @@ pub(crate) fn plain_producers(value: &[u8]) -> Option<[i64; 2]> {
         #[inline(always)]
         |tags_at| {
             is_plain_tags(&value[tags_at..], |tag, data| {
-                let is_previous_id = tag == TAG_PREVIOUS_PRODUCER_ID;
-                previous_at = previous_at.or(is_previous_id.then_some(tags_at + data.start));
+                if tag == TAG_PREVIOUS_PRODUCER_ID {
+                    previous_at = Some(tags_at + data.start);
+                }
                 has_next |= tag == TAG_NEXT_PRODUCER_ID;
             })
         },
@@ -343,7 +352,7 @@ mod tests {
                 [&[][..], &["orders"], &["a", "long-name-of-a-topic", ""]].iter().enumerate()
             {
                 for version in [ValueVersion::V0, ValueVersion::V1] {
-                    let is_v1 = version == ValueVersion::V1 && number > 0;
+                    let has_tags = version == ValueVersion::V1 && number > 0;
                     let newer = [(4, 2), (9, 5)].map(|(tag, size)| TaggedField { tag, data: vec![3; size] });
                     let metadata = TransactionMetadata {
                         producer_id: ProducerId(7),
@@ -353,11 +362,11 @@ mod tests {
                         partitions: (state != TransactionState::Empty).then(|| topics(names)),
                         last_update_timestamp_ms: 1_700_000_000_000,
                         start_timestamp_ms: -1,
-                        previous_producer_id: ProducerId(if is_v1 { 6 } else { -1 }),
-                        next_producer_id: ProducerId(if is_v1 && number > 1 { 8 } else { -1 }),
-                        next_producer_epoch: if is_v1 && number > 1 { 0 } else { -1 },
-                        client_transaction_version: if is_v1 { 2 } else { 0 },
-                        unknown_tagged_fields: newer[..if is_v1 { number } else { 0 }].to_vec(),
+                        previous_producer_id: ProducerId(if has_tags { 6 } else { -1 }),
+                        next_producer_id: ProducerId(if has_tags && number > 1 { 8 } else { -1 }),
+                        next_producer_epoch: if has_tags && number > 1 { 0 } else { -1 },
+                        client_transaction_version: if has_tags { 2 } else { 0 },
+                        unknown_tagged_fields: newer[..if has_tags { number } else { 0 }].to_vec(),
                     };
                     let mut value = Vec::new();
                     metadata.encode(version, &mut value).unwrap();

@@ -5,7 +5,8 @@
 //!
 //! - `catch_up` extends it to the high watermark, or rebuilds it after a compaction or truncation.
 //! - `verify` checks the CRCs of the batches that the load skipped because a checkpoint covered them.
-//! - `checkpoint` writes the index to a checkpoint file, so that a restart need not replay the whole log.
+//! - `checkpoint` writes the index to a checkpoint file, so that a restart need not replay the whole log. It is in
+//!   [`checkpointing`](super::checkpointing).
 //!
 //! A second file, the [id offsets](crate::replay::transactions::resume::id_offsets), is cheaper to keep current. An
 //! index that was loaded with it is *provisional*: it can serve requests, and `verify` replaces it with a complete one.
@@ -15,6 +16,9 @@
 //! valid, but it must be rebuilt to cover more records.
 //!
 //! The log's *compaction gate* is a lock that makes both the cleaner and a deletion of the log wait.
+//!
+//! Locks are taken in this order: the compaction gate, `loading`, `state`. A shard's `scanning` lock also comes before
+//! `state`, and is only tried here, never waited for.
 
 use std::cell::Cell;
 use std::num::NonZero;
@@ -27,13 +31,11 @@ use super::schedule::CheckpointSchedule;
 use crate::coordinator::services::has_passed;
 use crate::coordinator::shard::Shard;
 use crate::error::Error;
-use crate::io::storage::remove_if_there;
 use crate::log::{Log, LogVersion};
 use crate::machine::sync::Mutex;
-use crate::replay::{Cancel, Checkpoints, Observer, Replay, remove_id_offsets};
+use crate::replay::{Cancel, Checkpoints, Observer, Replay};
 use crate::scheduler::Occasion;
 use crate::threshold::Threshold;
-use crate::throttle::Throttle;
 use crate::types::Offset;
 
 /// On the leader, the index advances only in steps of this many offsets. It can lag there, because the shard that
@@ -42,7 +44,7 @@ const LEADER_STEP: Threshold<i64> = Threshold::new(1024, &[1, 8]);
 /// The step for `advance` that makes it extend an index that lags by even one offset.
 pub(super) const ANY_LAG: i64 = 1;
 /// The `until` of a load that reads to the end of the log.
-const LOG_END: Option<Offset> = None;
+pub(super) const LOG_END: Option<Offset> = None;
 /// The backoff in [`maintain_standby`](crate::coordinator::TransactionCoordinator::maintain_standby) after a task
 /// fails.
 const RETRY_MS: i64 = 10_000;
@@ -112,7 +114,7 @@ pub(crate) enum Attempt {
 
 /// The earlier work that a load may start from, instead of replaying the whole log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Resume {
+pub(super) enum Resume {
     /// The current index, or else the checkpoint or the id offsets. This is for a load that requests may wait for.
     Fastest,
     /// The current index, or else the checkpoint.
@@ -129,25 +131,50 @@ pub(crate) struct FollowedLog {
     pub(crate) cancel: Cancel,
     replay: Replay,
     /// Held while the index is loaded or discarded.
-    loading: Mutex<()>,
-    state: Mutex<IndexState>,
-    id_offsets: IdOffsetsUpkeep,
+    pub(super) loading: Mutex<()>,
+    pub(super) state: Mutex<IndexState>,
+    pub(super) id_offsets: IdOffsetsUpkeep,
 }
 
 #[derive(Default)]
-struct IndexState {
+pub(super) struct IndexState {
     index: Option<LoadedLog>,
     /// Whether the index was rebuilt since the shard last adopted one. The shard's older index pins replaced segments.
     is_rebuilt: bool,
-    /// Whether a checkpoint file may exist that does not match the log.
-    may_have_stale_file: bool,
+    /// Whether a [stale](super::checkpointing) checkpoint may exist.
+    pub(super) may_have_stale_file: bool,
     /// While this is set, loads use no checkpoint, because they would skip the corrupt batches that it covers.
     corruption: Option<FoundCorruption>,
     /// The failure of each task's last attempt, indexed by `StandbyTask`.
     failures: [Option<TaskFailure>; 3],
-    schedule: CheckpointSchedule,
+    pub(super) schedule: CheckpointSchedule,
     bytes_replayed: u64,
     records_replayed: u64,
+}
+
+impl IndexState {
+    /// Makes `index` the current index. `base` is the index that its load extended, or `None` if it was rebuilt.
+    fn record_load(&mut self, partition: i32, index: &LoadedLog, base: Option<&LoadedLog>) {
+        // Count only what this load replayed, and not what it took from its base or from a checkpoint.
+        let checkpoint = index.outcome.checkpoint();
+        let records_of = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
+        let skipped_bytes = base.map_or(checkpoint.covered_bytes, LoadedLog::bytes);
+        let skipped_records = base.map_or(checkpoint.covered_records, records_of);
+        self.bytes_replayed += index.bytes().saturating_sub(skipped_bytes);
+        self.records_replayed += records_of(index).saturating_sub(skipped_records);
+
+        if base.is_none() {
+            tracing::debug!(partition, ?checkpoint, "built the standby index");
+            if !index.outcome.is_provisional() {
+                self.schedule.loaded(&checkpoint);
+            }
+            self.is_rebuilt = true;
+            self.may_have_stale_file = !checkpoint.is_used;
+        }
+
+        self.index = Some(index.clone());
+        self.corruption = None;
+    }
 }
 
 /// Corruption that a background task has found in the log.
@@ -189,7 +216,7 @@ impl FollowedLog {
         self.state.lock().index.clone()
     }
 
-    fn has_extensible_index(&self) -> bool {
+    pub(super) fn has_extensible_index(&self) -> bool {
         self.index().is_some_and(|index| index.is_extensible(&self.log))
     }
 
@@ -299,7 +326,7 @@ impl FollowedLog {
     }
 
     /// Loads the log up to `until`, or to its end, and makes the result the current index. The caller holds `loading`.
-    fn load(
+    pub(super) fn load(
         &self,
         replay: &Replay,
         until: Option<Offset>,
@@ -313,50 +340,41 @@ impl FollowedLog {
         let checkpoints = if is_corrupt { &Checkpoints::Off } else { &self.config.checkpoints };
         let may_use_id_offsets = resume == Resume::Fastest && !is_corrupt;
         // The load uses the id offsets only if they save it this many bytes, and never if this is `None`.
-        let saved_bytes_min = if may_use_id_offsets { self.id_offsets.step_bytes() } else { None };
+        let saved_bytes_min = if may_use_id_offsets { self.id_offsets.step_bytes_min() } else { None };
 
-        // The replay's [base](crate::replay::transactions::resume) is the current index, if the replay can extend it.
-        // The replay is repeated if the log changes under it, so each attempt chooses its own base. `base_bytes` is the
-        // log bytes that the base of the last attempt covers, or `None` if that attempt had no base.
-        let may_extend = resume != Resume::FromCheckpoint;
-        let base_bytes = Cell::new(None);
-        let next_run = || {
+        let new_replay = || {
             let replay = replay.clone().checkpoints(checkpoints.clone()).of_log(log, until);
-            let replay = replay.id_offsets_if_saving(saved_bytes_min);
-            let base = earlier.as_ref().filter(|index| may_extend && index.is_extensible(log));
-            base_bytes.set(base.map(LoadedLog::bytes));
+            replay.id_offsets_if_saving(saved_bytes_min)
+        };
+        let possible_base = if resume == Resume::FromCheckpoint { None } else { earlier.as_ref() };
+        let (index, base) = self.extend_or_rebuild(possible_base, &new_replay, observer, cancel)?;
+
+        self.state.lock().record_load(self.partition(), &index, base);
+        Ok(index)
+    }
+
+    /// Runs a replay, with `earlier` as its [base](crate::replay::transactions::resume) if that is extensible. Returns
+    /// the new index, and the base if one was used.
+    fn extend_or_rebuild<'a>(
+        &self,
+        earlier: Option<&'a LoadedLog>,
+        new_replay: &dyn Fn() -> Replay,
+        observer: &mut dyn Observer,
+        cancel: &Cancel,
+    ) -> Result<(LoadedLog, Option<&'a LoadedLog>), Error> {
+        // The replay is repeated if the log changes under it, so each attempt chooses its own base.
+        let last_base = Cell::new(None);
+        let next_attempt = || {
+            let replay = new_replay();
+            let base = earlier.filter(|index| index.is_extensible(&self.log));
+            last_base.set(base);
             match base {
                 Some(base) => replay.after(Arc::clone(&base.outcome), &base.version),
                 None => replay,
             }
         };
-        let index = LoadedLog::new(log, &next_run, observer, cancel)?;
-        let had_base = base_bytes.get().is_some();
-
-        // Count only what this load replayed, and not what it took from its base or from a checkpoint.
-        let mut state = self.state.lock();
-        let checkpoint = index.outcome.checkpoint();
-        let records_of = |index: &LoadedLog| index.outcome.stats().map_or(0, |stats| stats.records);
-        let skipped_bytes = base_bytes.get().unwrap_or(checkpoint.covered_bytes);
-        let skipped_records = match &earlier {
-            Some(base) if had_base => records_of(base),
-            _ => checkpoint.covered_records,
-        };
-        state.bytes_replayed += index.bytes().saturating_sub(skipped_bytes);
-        state.records_replayed += records_of(&index).saturating_sub(skipped_records);
-
-        if !had_base {
-            tracing::debug!(partition = self.partition(), ?checkpoint, "built the standby index");
-            if !index.outcome.is_provisional() {
-                state.schedule.loaded(&checkpoint);
-            }
-            state.is_rebuilt = true;
-            state.may_have_stale_file = !checkpoint.is_used;
-        }
-
-        state.index = Some(index.clone());
-        state.corruption = None;
-        Ok(index)
+        let index = LoadedLog::new(&self.log, &next_attempt, observer, cancel)?;
+        Ok((index, last_base.get()))
     }
 
     // ---- background tasks ----
@@ -416,7 +434,7 @@ impl FollowedLog {
             StandbyTask::Verify => self.index().is_some_and(|index| !index.outcome.checkpoint().is_verified),
             // If the check fails, the task counts as due, so that it runs and reports the error.
             StandbyTask::Checkpoint => {
-                self.may_have_useless_file() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
+                self.is_removal_due() || self.is_checkpoint_due(Occasion::Running).unwrap_or(true)
             }
         }
     }
@@ -467,137 +485,4 @@ impl FollowedLog {
         }
         Ok(Attempt::Done)
     }
-
-    /// Whether [`checkpoint_id_offsets`](Self::checkpoint_id_offsets) has work. It does no I/O.
-    pub(crate) fn are_id_offsets_due(&self) -> bool {
-        self.index().is_some_and(|index| self.id_offsets.is_due(&self.log, &index))
-    }
-
-    /// Adds some of the indexed records to the id offsets, and returns whether more are due.
-    ///
-    /// Only an owner that never deletes the log may call this. A deletion waits for the holder of the log's compaction
-    /// gate, but this method does not hold that gate.
-    pub(crate) fn checkpoint_id_offsets(&self, throttle: &Throttle) -> Result<bool, Error> {
-        let Some(index) = self.index() else { return Ok(false) };
-        let pace = |bytes| throttle.pace(bytes, &|| self.cancel.is_cancelled());
-        match self.id_offsets.write(&self.log, &index, &pace) {
-            Err(Error::Cancelled) => Ok(false),
-            written => written,
-        }
-    }
-
-    /// Writes a checkpoint if one is due and the log is not being compacted.
-    pub(crate) fn checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>) -> Result<Attempt, Error> {
-        self.remove_stale_checkpoint()?;
-        if self.is_checkpoint_due(Occasion::Running)? {
-            let Some(_gate) = self.log.compaction.try_enter() else { return Ok(Attempt::Blocked) };
-            self.write_checkpoint(pace, &self.cancel)?;
-        }
-        Ok(Attempt::Done)
-    }
-
-    /// Writes a checkpoint at full speed unless it would save little, and returns its size.
-    pub(crate) fn checkpoint_now(&self) -> Result<u64, Error> {
-        if self.index().is_some_and(|index| !index.is_extensible(&self.log)) {
-            self.state.lock().may_have_stale_file = true;
-        }
-        self.remove_stale_checkpoint()?;
-        if !self.is_checkpoint_due(Occasion::Closing)? {
-            return Ok(0);
-        }
-
-        let Ok(_gate) = self.log.compaction.enter() else { return Ok(0) };
-        if !self.has_extensible_index() {
-            // The load finds out whether the checkpoint on disk still matches the log.
-            let _loading = self.loading.lock();
-            self.load(&self.replay(), LOG_END, Resume::FromCheckpoint, &mut (), &Cancel::new())?;
-        }
-        // The wait for the gate or the load may have made the checkpoint unnecessary.
-        if !self.is_checkpoint_due(Occasion::Closing)? {
-            return Ok(0);
-        }
-        self.write_checkpoint(&|_| ControlFlow::Continue(()), &Cancel::new())
-    }
-
-    /// Whether an outdated checkpoint may exist that no new one will replace, because the log has shrunk below the
-    /// minimum size. Every later load would read that file only to reject it.
-    fn may_have_useless_file(&self) -> bool {
-        let may_be_stale = self.state.lock().may_have_stale_file;
-        may_be_stale
-            && self.config.checkpoints != Checkpoints::Off
-            && self.log.appended_size() < self.config.checkpoint_bytes_min
-    }
-
-    fn remove_stale_checkpoint(&self) -> Result<(), Error> {
-        let log = &*self.log;
-        if self.may_have_useless_file()
-            && let Some(_gate) = log.compaction.try_enter()
-            && let Some(path) = self.config.checkpoints.path_of(&log.directory(), log.topic_partition())
-        {
-            remove_if_there(&*log.storage(), &path).map_err(Error::io("remove", path))?;
-            remove_id_offsets(log)?;
-            self.state.lock().may_have_stale_file = false;
-        }
-        Ok(())
-    }
-
-    fn is_checkpoint_due(&self, occasion: Occasion) -> Result<bool, Error> {
-        let bytes_min = self.config.checkpoint_bytes_min;
-        if self.config.checkpoints == Checkpoints::Off || self.log.appended_size() < bytes_min {
-            return Ok(false);
-        }
-        let Some(index) = self.index().filter(|index| index.is_extensible(&self.log)) else {
-            // The index must be rebuilt first. Only a close does that for the sake of a checkpoint.
-            return Ok(occasion == Occasion::Closing);
-        };
-        // Skip the checkpoint while the id offsets are current. They too keep the load after a crash short, and take
-        // far less I/O.
-        if occasion == Occasion::Running
-            && (index.outcome.is_provisional() || self.id_offsets.are_current(&self.log, &index))
-        {
-            return Ok(false);
-        }
-
-        let bytes = replicated_bytes(&self.log)?;
-        let schedule = &mut self.state.lock().schedule;
-        if !index.outcome.checkpoint().is_used {
-            schedule.abandoned();
-        }
-        Ok(schedule.is_due(bytes, bytes_min, occasion))
-    }
-
-    /// Replays the durable, replicated part of the log and writes its checkpoint. Returns the file's size.
-    ///
-    /// The caller holds the log's compaction gate.
-    fn write_checkpoint(&self, pace: &dyn Fn(u64) -> ControlFlow<()>, cancel: &Cancel) -> Result<u64, Error> {
-        let log = &*self.log;
-        if log.durable_offset() < log.high_watermark() {
-            log.sync()?;
-        }
-
-        let until = || Some(log.high_watermark().min(log.durable_offset()));
-        let replay = || self.replay().threads(NonZero::<usize>::MIN).of_log(log, until());
-        let whole = LoadedLog::new(log, &replay, &mut (), cancel)?;
-        if pace(whole.bytes()).is_break() {
-            return Err(Error::Cancelled);
-        }
-        let bytes = whole.outcome.write_checkpoint(&self.config.checkpoints, pace)?;
-
-        // Wait for a concurrent load. It may have found the older checkpoint, and must not record that one in the
-        // schedule after this one.
-        let _loading = self.loading.lock();
-        let covered = whole.is_valid(log).then(|| (whole.end(), whole.bytes()));
-        self.state.lock().schedule.wrote(bytes, covered);
-        Ok(bytes)
-    }
-}
-
-/// The size of the batches below the high watermark.
-fn replicated_bytes(log: &Log) -> Result<u64, Error> {
-    let view = log.view();
-    let end = view.offsets().high_watermark;
-    let count = view.pinned_segments().partition_point(|segment| segment.base_offset() <= end);
-    let Some((last, before)) = view.pinned_segments()[..count].split_last() else { return Ok(0) };
-    let in_last = last.find(end)?.map_or(last.size(), |batch| batch.position);
-    Ok(in_last + before.iter().map(|segment| segment.size()).sum::<u64>())
 }

@@ -27,7 +27,7 @@ const IDS_PER_RECORD_MAX: u64 = 2;
 /// The writer of one log's id offsets, and its schedule.
 pub(super) struct IdOffsetsUpkeep {
     /// The least growth of the log between two steps, or `None` if the log gets no id offsets.
-    step_bytes: Option<u64>,
+    step_bytes_min: Option<u64>,
     /// Held during a step. It is `None` before the first step, and after a step that has failed.
     writer: Mutex<Option<IdOffsetsWriter>>,
     progress: Mutex<IdOffsetsProgress>,
@@ -68,17 +68,17 @@ impl WrittenIdOffsets {
 
 impl IdOffsetsUpkeep {
     pub(super) fn new(log: &Log, checkpoints: &Checkpoints, checkpoint_bytes_min: u64) -> Self {
-        let step_bytes = checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
+        let step_bytes_min = checkpoint_bytes_min.max(1).saturating_mul(STEP_FACTOR);
         Self {
-            step_bytes: (*checkpoints == Checkpoints::Auto).then_some(step_bytes),
+            step_bytes_min: (*checkpoints == Checkpoints::Auto).then_some(step_bytes_min),
             writer: Mutex::default(),
             progress: Mutex::new(IdOffsetsProgress::Waiting { log_bytes: log.appended_size() }),
         }
     }
 
     /// The least growth of the log between two steps, or `None` if the log gets no id offsets.
-    pub(super) fn step_bytes(&self) -> Option<u64> {
-        self.step_bytes
+    pub(super) fn step_bytes_min(&self) -> Option<u64> {
+        self.step_bytes_min
     }
 
     /// Whether a load could use the file, and it is being extended.
@@ -92,12 +92,13 @@ impl IdOffsetsUpkeep {
 
     /// Whether the log is large enough to get id offsets.
     fn is_worthwhile(&self, log: &Log) -> bool {
-        self.step_bytes.is_some_and(|step| log.appended_size() / LOG_STEPS_MIN.get() >= step)
+        self.step_bytes_min.is_some_and(|step| log.appended_size() / LOG_STEPS_MIN.get() >= step)
     }
 
-    /// Whether a step is due.
+    /// Whether a step is due. While the first step is awaited, this also lowers `log_bytes` if the log has shrunk, so
+    /// that a compaction does not hide the appends after it.
     pub(super) fn is_due(&self, log: &Log, index: &LoadedLog) -> bool {
-        let Some(step_bytes) = self.step_bytes else { return false };
+        let Some(step_bytes_min) = self.step_bytes_min else { return false };
         let can_extend = self.is_worthwhile(log) && has_every_record(index) && index.is_valid(log);
         match &mut *self.progress.lock() {
             // The first step may have to read the whole log to create the file, so it waits for enough appends. If the
@@ -109,7 +110,7 @@ impl IdOffsetsUpkeep {
                 if !can_extend || grown_bytes == 0 {
                     return false;
                 }
-                grown_bytes >= step_bytes || index.outcome.is_provisional()
+                grown_bytes >= step_bytes_min || index.outcome.is_provisional()
             }
             // The step will remove the file.
             IdOffsetsProgress::Extended(written) if is_mostly_deleted(written.ids, index) => true,
@@ -129,7 +130,7 @@ impl IdOffsetsUpkeep {
     /// Takes a step if one is due, and returns whether another is.
     pub(super) fn write(&self, log: &Log, index: &LoadedLog, pace: Pacer<'_>) -> Result<bool, Error> {
         let mut current_writer = self.writer.lock();
-        let Some(step_bytes) = self.step_bytes else { return Ok(false) };
+        let Some(step_bytes_min) = self.step_bytes_min else { return Ok(false) };
         if !self.is_due(log, index) {
             return Ok(false);
         }
@@ -138,7 +139,7 @@ impl IdOffsetsUpkeep {
         let stepped = self.step(current_writer.take(), log, index, pace);
         // Update the progress even if the step has failed, so that the next attempt waits for more appends.
         let written = match &stepped {
-            Ok(Some(writer)) => WrittenIdOffsets::of(writer, step_bytes),
+            Ok(Some(writer)) => WrittenIdOffsets::of(writer, step_bytes_min),
             Ok(None) | Err(_) => None,
         };
         *self.progress.lock() = match written {
@@ -173,7 +174,8 @@ impl IdOffsetsUpkeep {
         // since. Such an index is enough only if the writer is already past those records.
         let checkpoint = index.outcome.checkpoint();
         let are_validated = checkpoint.is_verified || writer.end_offset() >= checkpoint.end_offset;
-        // Check the index only now, after the writer has noted the log's version.
+        // Check the index only now, after the writer has noted the log's version. In the other order, both would miss a
+        // truncation between the two, and the writer would read replacement records that no index has validated.
         let can_extend = index.is_valid(log) && has_every_record(index) && are_validated;
         if !can_extend {
             return Ok(Some(writer));

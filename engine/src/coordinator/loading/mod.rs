@@ -10,9 +10,10 @@
 //! `state_manager.rs` receives the elections, and `election.rs` has each partition's state. `partition_load.rs` runs a
 //! load, whose result is in `loaded_log.rs`, while `held.rs` keeps the requests waiting.
 //!
-//! `followed_log.rs` keeps an index ready before the election. `schedule.rs` and `id_offsets.rs` decide when it is
-//! saved.
+//! `followed_log.rs` keeps an index ready before the election. `checkpointing.rs` saves it, and `schedule.rs` and
+//! `id_offsets.rs` decide when.
 
+mod checkpointing;
 mod election;
 mod followed_log;
 mod held;

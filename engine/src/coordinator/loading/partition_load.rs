@@ -56,7 +56,7 @@ impl TransactionStateManager {
     /// Resumes the unfinished transactions of the served partitions. It stops as soon as a load is due, because loads
     /// have priority. Calls `refused` for each partition that fails.
     pub(crate) fn take_over(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
-        while let Some(shard) = self.next_to_take_over(now_ms) {
+        while let Some(shard) = self.next_to_resume(now_ms) {
             let Err(error) = shard.take_over() else { continue };
             if let Some(led) = self.partitions.lock().served_by(&shard) {
                 // The next load must read the log again, and must first wait for this shard to resign.
@@ -70,7 +70,7 @@ impl TransactionStateManager {
     }
 
     /// Returns a shard that has yet to resume its unfinished transactions, unless a load is due.
-    fn next_to_take_over(&self, now_ms: i64) -> Option<Arc<Shard>> {
+    fn next_to_resume(&self, now_ms: i64) -> Option<Arc<Shard>> {
         let mut partitions = self.partitions.lock();
         let is_load_due = partitions.all().any(|led| led.is_due(now_ms));
         if is_load_due {
@@ -155,6 +155,15 @@ pub struct PartitionLoad<'m> {
     claimed_at: Instant,
 }
 
+/// The result of [`PartitionLoad::try_publish`].
+enum Publication {
+    Served(Arc<Shard>),
+    /// The load's claim no longer holds.
+    Superseded,
+    /// The claim holds, but a newer election needs a shard with its epoch. That shard may reuse this load.
+    Retry(LoadedLog),
+}
+
 impl fmt::Debug for PartitionLoad<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PartitionLoad").field("log", self.log.topic_partition()).finish_non_exhaustive()
@@ -235,38 +244,54 @@ impl PartitionLoad<'_> {
             }
             self.check_epochs(leadership.epoch)?;
 
-            // Serve the shard, unless the log was rewritten or a newer election arrived while it was installed.
-            if has_only_grown(&self.log, &version)? {
-                let mut partitions = self.manager.partitions.lock();
-                let Some(partition) = partitions.claimed_by(self) else { return Ok(None) };
-                if partition.election.leadership.epoch == leadership.epoch {
-                    // Keep the load for the next election. A followed log keeps its own index.
-                    partition.last_load = followed.is_none().then_some(loaded);
-                    partition.state = LoadState::Served(Arc::clone(&shard));
-                    let elected_at = partition.elected_at;
-                    let first_request_at = partition.first_request_at;
-                    let released = self.manager.hold_queue.release(self.partition());
-
-                    // Record for the metrics how long the partition was unavailable.
-                    let windows = &mut partitions.windows;
-                    if let Some(first_request_at) = first_request_at {
-                        windows.asked.record(first_request_at.elapsed());
-                    }
-                    windows.queued.record(self.claimed_at.duration_since(elected_at));
-                    windows.elected.record(elected_at.elapsed());
-                    drop(partitions);
-
-                    let partition = self.partition();
-                    let elapsed = elected_at.elapsed();
-                    tracing::info!(partition, epoch = leadership.epoch, ?elapsed, "loaded and serving");
-                    released.deliver(&Ok(Arc::clone(&shard)));
-                    return Ok(Some(shard));
-                }
+            // If the log was rewritten while the shard was installed, try again. The next attempt reuses this load if
+            // it still can.
+            if !has_only_grown(&self.log, &version)? {
+                self.last_load = Some(loaded);
+                continue;
             }
-
-            // Try again. The next attempt reuses this load if it still can.
-            self.last_load = Some(loaded);
+            match self.try_publish(loaded, shard, leadership.epoch, followed.is_some()) {
+                Publication::Served(shard) => return Ok(Some(shard)),
+                Publication::Superseded => return Ok(None),
+                Publication::Retry(loaded) => self.last_load = Some(loaded),
+            }
         }
+    }
+
+    /// Makes `shard` serve the partition and the held requests, if `epoch` is still that of the latest election.
+    fn try_publish(
+        &self,
+        loaded: LoadedLog,
+        shard: Arc<Shard>,
+        epoch: i32,
+        is_followed: bool,
+    ) -> Publication {
+        let mut partitions = self.manager.partitions.lock();
+        let Some(led) = partitions.claimed_by(self) else { return Publication::Superseded };
+        if led.election.leadership.epoch != epoch {
+            return Publication::Retry(loaded);
+        }
+
+        // Keep the load for the next election. A followed log keeps its own index.
+        led.last_load = (!is_followed).then_some(loaded);
+        led.state = LoadState::Served(Arc::clone(&shard));
+        let elected_at = led.elected_at;
+        let first_request_at = led.first_request_at;
+        let released = self.manager.hold_queue.release(self.partition());
+
+        // Record for the metrics how long the partition was unavailable.
+        let windows = &mut partitions.windows;
+        if let Some(first_request_at) = first_request_at {
+            windows.asked.record(first_request_at.elapsed());
+        }
+        windows.queued.record(self.claimed_at.duration_since(elected_at));
+        windows.elected.record(elected_at.elapsed());
+        drop(partitions);
+
+        let elapsed = elected_at.elapsed();
+        tracing::info!(partition = self.partition(), epoch, ?elapsed, "loaded and serving");
+        released.deliver(&Ok(Arc::clone(&shard)));
+        Publication::Served(shard)
     }
 
     /// Returns the index of a followed log, or else the last load if it is still recent, or else loads the log.

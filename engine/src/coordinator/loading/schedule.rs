@@ -14,9 +14,6 @@ const LOG_BYTES_PER_BYTE: u64 = 8;
 const GROWTH_DIVISOR: u64 = 8;
 /// At shutdown, a checkpoint is written once the log has grown by one part in this many.
 const SHUTDOWN_GROWTH_DIVISOR: u64 = 128;
-/// A cost that no saving reaches. It blocks a checkpoint while the log is in use, but not at a close, which ignores the
-/// cost.
-const PROHIBITIVE_COST: u64 = u64::MAX;
 
 /// A checkpoint file that matches the log.
 #[derive(Clone, Copy, Debug)]
@@ -73,37 +70,39 @@ impl CheckpointSchedule {
         self.current.take_if(|current| current.is_loaded);
     }
 
-    /// Records that a checkpoint of `bytes` was written. `covered` is the offset at which it ends and the log bytes
-    /// that it covers, or `None` if the checkpoint is already outdated.
-    pub(super) fn wrote(&mut self, bytes: u64, covered: Option<(Offset, u64)>) {
+    /// Records that a checkpoint of `file_bytes` was written. `covered` is the offset at which it ends and the log
+    /// bytes that it covers, or `None` if the checkpoint is already [stale](super::checkpointing).
+    pub(super) fn wrote(&mut self, file_bytes: u64, covered: Option<(Offset, u64)>) {
         self.current = covered.map(|(end_offset, covered_bytes)| CurrentCheckpoint {
             end_offset,
             covered_bytes,
             is_loaded: false,
             needs_full_read: false,
         });
-        self.latest_cost = LOG_BYTES_PER_BYTE * bytes;
+        self.latest_cost = LOG_BYTES_PER_BYTE * file_bytes;
         self.debt += self.latest_cost;
-        self.bytes_written += bytes;
+        self.bytes_written += file_bytes;
     }
 
-    /// Whether to write a checkpoint that would cover `bytes` of the log.
-    pub(super) fn is_due(&self, bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
+    /// Whether to write a checkpoint that would cover `log_bytes` of the log.
+    pub(super) fn is_due(&self, log_bytes: u64, bytes_min: u64, occasion: Occasion) -> bool {
         let useful = self.current.filter(|current| !current.needs_full_read);
+
+        // Debt delays a checkpoint, except at a close or on request. If there is no useful checkpoint, only the debt
+        // that remains from the checkpoints before the latest one counts.
+        let tolerated_debt = if useful.is_some() { 0 } else { self.latest_cost };
+        let is_in_debt = self.debt > tolerated_debt;
+        if is_in_debt && occasion == Occasion::Running {
+            return false;
+        }
+
         let Some(CurrentCheckpoint { covered_bytes, .. }) = useful else {
-            // There is no useful checkpoint, so the debt of the latest one does not delay a new one. Debt that remains
-            // from the checkpoints before the latest one does.
-            let has_older_debt = self.debt > self.latest_cost;
-            let cost_bytes = if has_older_debt { PROHIBITIVE_COST } else { 0 };
-            return Payoff { saved_bytes: bytes, cost_bytes, discount: None }.is_due(occasion, bytes_min);
+            let payoff = Payoff { saved_bytes: log_bytes, cost_bytes: 0, discount: None };
+            return payoff.is_due(occasion, bytes_min);
         };
 
-        let saved_bytes = bytes.saturating_sub(covered_bytes);
-        let cost_bytes = if self.debt == 0 {
-            self.latest_cost.max(covered_bytes / GROWTH_DIVISOR)
-        } else {
-            PROHIBITIVE_COST
-        };
+        let saved_bytes = log_bytes.saturating_sub(covered_bytes);
+        let cost_bytes = self.latest_cost.max(covered_bytes / GROWTH_DIVISOR);
         let bytes_min = match occasion {
             Occasion::Closing => covered_bytes / SHUTDOWN_GROWTH_DIVISOR + 1,
             Occasion::Running | Occasion::Requested => bytes_min,

@@ -5,7 +5,7 @@
 //! the copy's first batch, both files load and each record is served once. But a truncation shortens only the copy, and
 //! leaves the removed records in the original.
 
-use crate::inspect::history::ACCESS;
+use crate::inspect::batches::ACCESS;
 use crate::io::Storage;
 use crate::io::storage::read_full_at;
 use crate::log::SegmentInfo;

@@ -11,7 +11,7 @@ use crate::batch::{Decompressor, Limits};
 use crate::cold::ColdCollect;
 use crate::error::{Error, Reason};
 use crate::inspect::assignment::{DIRECTORY_ID_MIN, METADATA_LOG, check_metadata_record, snapshot_id};
-use crate::inspect::history::{corrupt, each_batch};
+use crate::inspect::batches::{corrupt, each_batch};
 use crate::io::Storage;
 use crate::io::storage::read_small;
 use crate::log::{LogListing, RecoveryState, SegmentInfo};

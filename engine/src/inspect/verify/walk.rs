@@ -24,7 +24,7 @@ use crate::batch::{
     HEADER_LEN, LOG_OVERHEAD, Limits, RecordsError,
 };
 use crate::error::{Error, Reason};
-use crate::inspect::history::ACCESS;
+use crate::inspect::batches::ACCESS;
 use crate::inspect::scan::Scan;
 use crate::io::Storage;
 use crate::io::storage::read_full_at;

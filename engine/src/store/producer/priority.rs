@@ -28,7 +28,7 @@ use crate::machine::sync::Mutex;
 use crate::store::commit::admission::{Access, Claim, Topics};
 use crate::store::commit::queue::{CallMode, CommitQueue};
 use crate::store::error::Result;
-use crate::store::task::{Promise, oneshot, unless};
+use crate::store::task::{Promise, Sender, oneshot, unless};
 use crate::store::topic::partition::Partition;
 
 /// The topics that a priority covers.
@@ -43,7 +43,14 @@ pub(super) struct Scope {
 ///
 /// The turn is taken before the claim. Otherwise an earlier commit of the same producer could wait for the claim, while
 /// the claim's holder waits for that commit.
-pub(super) struct Priority(Arc<PriorityLease>);
+pub(super) struct Priority {
+    lease: Arc<PriorityLease>,
+}
+
+/// The future's side of an offer. It is empty until a [`PriorityRequest`] fills it. Dropping it withdraws that request.
+struct Offer {
+    lease: Arc<PriorityLease>,
+}
 
 /// Whether a caller got priority, or why it did not.
 pub(super) enum PriorityOutcome {
@@ -58,7 +65,7 @@ pub(super) enum PriorityOutcome {
 struct PriorityLease {
     /// The turn, with the claim inside it. `None` before the lease starts, and once it was used or has expired.
     turn: Mutex<Option<RunningCommit>>,
-    /// Set when the caller drops its [`Priority`].
+    /// Set when the caller drops its [`Priority`] or [`Offer`].
     ended: Promise<()>,
 }
 
@@ -86,46 +93,28 @@ impl Priority {
         offer_time: Duration,
         lease: Duration,
     ) -> Result<PriorityOutcome> {
-        let mut running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
+        let running = RunningCommit::new(Arc::clone(queue), Arc::clone(holder))?;
         let last_answer = Arc::new(queue.liveness.register());
-        // The offer starts empty. The task below puts the turn into it, and then signals through `sender`.
-        let offer = Self::with_turn(None);
+        let offer = Offer { lease: PriorityLease::new(None) };
         let (sender, receiver) = oneshot();
         let request = PriorityRequest {
             queue: Arc::clone(queue),
             scope: scope.clone(),
-            offer: Arc::clone(&offer.0),
+            offer: Arc::clone(&offer.lease),
             last_answer: Arc::clone(&last_answer),
         };
+        request.spawn(running, sender, offer_time);
 
-        // Wait on the store's thread, so that nothing depends on the caller's future being polled.
-        queue.requests.catalog.context.executor.spawn(async move {
-            running.wait_for_turn().await;
-            running.claim = request.claim().await;
-            if running.claim.is_none() {
-                tracing::trace!("skipped a future that is not polled");
-                return running.skip();
-            }
-
-            *request.offer.turn.lock() = Some(running);
-            sender.send(());
-            let was_unused = request.offer.expire_after(offer_time, &request.queue).await;
-            if was_unused {
-                tracing::trace!("an offer of priority has expired");
-                request.queue.liveness.start_check();
-            }
-        });
-
-        // Wait for the offer, and answer liveness checks during the wait. `keep_answering` never ends, so `unless`
-        // always returns the receiver's result. That is `None` if the task has dropped `sender` without making an
-        // offer.
+        // Wait for the offer, and answer liveness checks during the wait. `unless` would stop the wait if its first
+        // future ended, but `keep_answering` never does. The receiver returns `None` if the task has dropped `sender`
+        // without making an offer.
         let answering = queue.liveness.keep_answering(&last_answer);
         let has_offer = unless(answering, receiver).await.flatten().is_some();
         if !has_offer {
             return Ok(PriorityOutcome::MissedLivenessCheck);
         }
-        // Take the turn out of the offer, unless that has expired, and start the real lease with it.
-        match offer.into_turn(holder) {
+
+        match offer.accept(holder) {
             Some(running) => Ok(PriorityOutcome::Acquired(Self::start(queue, running, lease))),
             None => Ok(PriorityOutcome::MissedOffer),
         }
@@ -134,18 +123,14 @@ impl Priority {
     /// Returns the turn for a commit, unless the lease has expired.
     pub(super) fn into_turn(self, holder: &Arc<Holder>) -> Option<RunningCommit> {
         // The closure may have replaced its transaction with one of another producer, which cannot use this turn.
-        self.0.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
-    }
-
-    fn with_turn(turn: Option<RunningCommit>) -> Self {
-        Self(Arc::new(PriorityLease { turn: Mutex::new(turn), ended: Promise::new() }))
+        self.lease.take_turn_of(holder)
     }
 
     /// Starts a lease, and a background task that ends it after `time`.
     fn start(queue: &Arc<CommitQueue>, running: RunningCommit, time: Duration) -> Self {
         tracing::trace!("gave priority to a transaction");
-        let priority = Self::with_turn(Some(running));
-        let lease = Arc::clone(&priority.0);
+        let priority = Self { lease: PriorityLease::new(Some(running)) };
+        let lease = Arc::clone(&priority.lease);
         let executor = &queue.requests.catalog.context.executor;
         let queue = Arc::clone(queue);
         executor.spawn(async move {
@@ -157,17 +142,48 @@ impl Priority {
 
 impl Drop for Priority {
     fn drop(&mut self) {
-        self.0.give_up();
-        self.0.ended.set(());
+        self.lease.end();
+    }
+}
+
+impl Offer {
+    /// Returns the turn with which to start the real lease, unless the offer has expired.
+    fn accept(self, holder: &Arc<Holder>) -> Option<RunningCommit> {
+        self.lease.take_turn_of(holder)
+    }
+}
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        self.lease.end();
     }
 }
 
 impl PriorityLease {
-    /// Gives the turn up after `time`, or once the caller has dropped its [`Priority`]. Returns whether the turn was
-    /// still unused.
+    fn new(turn: Option<RunningCommit>) -> Arc<Self> {
+        Arc::new(Self { turn: Mutex::new(turn), ended: Promise::new() })
+    }
+
+    fn fill(&self, turn: RunningCommit) {
+        *self.turn.lock() = Some(turn);
+    }
+
+    fn take_turn_of(&self, holder: &Arc<Holder>) -> Option<RunningCommit> {
+        self.turn.lock().take_if(|turn| Arc::ptr_eq(&turn.holder, holder))
+    }
+
+    /// Ends the lease from the caller's side, and wakes the background task.
+    fn end(&self) {
+        self.give_up();
+        self.ended.set(());
+    }
+
+    /// Gives the turn up after `time`, or once the caller has ended the lease. Returns whether the turn was still
+    /// unused.
     async fn expire_after(&self, time: Duration, queue: &CommitQueue) -> bool {
         let expiry = queue.requests.catalog.context.sleep_until(Instant::now() + time);
-        unless(self.ended.wait(), expiry).await;
+        let interruption = self.ended.wait();
+        unless(interruption, expiry).await;
         self.give_up()
     }
 
@@ -188,11 +204,34 @@ struct PriorityRequest {
 }
 
 impl PriorityRequest {
+    /// Starts a task that waits for the turn and the claim, fills the offer with them, and signals that through
+    /// `sender`. It runs on the store's thread, so that nothing depends on the caller's future being polled.
+    fn spawn(self, mut running: RunningCommit, sender: Sender<()>, offer_time: Duration) {
+        let queue = Arc::clone(&self.queue);
+        queue.requests.catalog.context.executor.spawn(async move {
+            running.wait_for_turn().await;
+            running.claim = self.claim().await;
+            if running.claim.is_none() {
+                tracing::trace!("skipped a future that is not polled");
+                return running.skip();
+            }
+
+            self.offer.fill(running);
+            sender.send(());
+            let was_unused = self.offer.expire_after(offer_time, &self.queue).await;
+            if was_unused {
+                tracing::trace!("an offer of priority has expired");
+                self.queue.liveness.start_check();
+            }
+        });
+    }
+
     /// Takes the exclusive claim. Returns `None` if the future was dropped or is not being polled.
     async fn claim(&self) -> Option<Claim> {
         let claiming = exclude_others(&self.queue, &self.scope, CallMode::Async);
         // Stop waiting if the caller drops its future, which ends the offer.
-        let claim = unless(self.offer.ended.wait(), claiming).await?;
+        let interruption = self.offer.ended.wait();
+        let claim = unless(interruption, claiming).await?;
         if self.queue.liveness.has_missed_check(&self.last_answer) { None } else { Some(claim) }
     }
 }

@@ -199,9 +199,7 @@ impl Transaction {
     /// Adds a record to the buffer of its partition. An error leaves the transaction unchanged.
     fn push(&mut self, partition: Partition, record: &NewRecord<'_>) -> Result<()> {
         let context = self.producer.engine.context();
-        // An error here is returned only below, after the checks of the partition and of the record's own size. Their
-        // errors take precedence.
-        let new_bytes = self.bytes_with(&partition, record);
+        let memory = self.memory_with(record);
         // `spare` is the unused capacity that this partition's buffer may allocate. It is divided among the partitions,
         // so that together they exceed the limit by only about a sixteenth.
         let spare = context.settings.transaction_bytes_max / 16 / (self.buffered.writes.len() + 1);
@@ -210,21 +208,20 @@ impl Transaction {
         let serial = partition.0.serial;
         let topic_serial = partition.0.topic_serial;
         let Buffered { writes, reads, .. } = &mut self.buffered;
-        let (place_in_buffer, new_bytes) = match writes.entry(serial) {
+        let place_in_buffer = match writes.entry(serial) {
             Entry::Occupied(write) => {
                 write.get().check_size(record)?;
-                let new_bytes = new_bytes?;
-                let place_in_buffer = write.into_mut().push(record, now_ms, spare)?;
-                (place_in_buffer, new_bytes)
+                memory.check(&partition)?;
+                write.into_mut().push(record, now_ms, spare)?
             }
             Entry::Vacant(entry) => {
                 partition.check_writable()?;
                 let mut write = Write::new(partition);
                 write.check_size(record)?;
-                let new_bytes = new_bytes?;
+                memory.check(&write.partition)?;
                 let place_in_buffer = write.push(record, now_ms, spare)?;
                 entry.insert(write);
-                (place_in_buffer, new_bytes)
+                place_in_buffer
             }
         };
 
@@ -232,7 +229,7 @@ impl Transaction {
         if let Some(table_reads) = reads.as_mut().and_then(|reads| reads.tables.get_mut(&topic_serial)) {
             table_reads.own_writes.add(writes, serial, place_in_buffer);
         }
-        self.buffered.bytes = new_bytes;
+        self.buffered.bytes = memory.record_bytes;
         Ok(())
     }
 
@@ -262,27 +259,22 @@ impl Transaction {
         let record = position.record();
         position.partition.check_writable()?;
         Write::new(position.partition.clone()).check_size(&record)?;
-        self.buffered.bytes = self.bytes_with(&position.partition, &record)?;
+        let memory = self.memory_with(&record);
+        memory.check(&position.partition)?;
+
+        self.buffered.bytes = memory.record_bytes;
         self.positions.push(position);
         Ok(())
     }
 
-    /// The size of the buffered records once `record` is added. Fails if the transaction would then exceed
-    /// `buffer.memory`. The keys that the transaction has read count against that limit too, but are not in the result.
-    fn bytes_with(&self, partition: &Partition, record: &NewRecord<'_>) -> Result<usize> {
+    /// The memory that the transaction would use once `record` is added.
+    fn memory_with(&self, record: &NewRecord<'_>) -> BufferMemory {
         let size = size_bound(record);
-        let total_bytes = self.buffered.total_bytes() + size;
-        let limit = self.producer.engine.context().settings.transaction_bytes_max;
-        if total_bytes > limit {
-            let partition = partition.topic_partition().clone();
-            return Err(StoreError::TooLarge {
-                partition,
-                bytes: total_bytes,
-                limit,
-                property: "buffer.memory",
-            });
+        BufferMemory {
+            record_bytes: self.buffered.bytes + size,
+            total_bytes: self.buffered.total_bytes() + size,
+            limit: self.producer.engine.context().settings.transaction_bytes_max,
         }
-        Ok(self.buffered.bytes + size)
     }
 
     /// Moves the positions to the writes, except for those of deleted topics. Returns a `Pass` for each position that
@@ -397,5 +389,30 @@ impl Transaction {
                 .await
                 .unwrap_or_else(|| Err(engine.context().stopped.get().unwrap_or(StoreError::Closed)))
         }
+    }
+}
+
+/// A transaction's use of `buffer.memory`.
+struct BufferMemory {
+    /// The size of the buffered records.
+    record_bytes: usize,
+    /// The size that counts against the limit. It also includes the keys that the transaction has read.
+    total_bytes: usize,
+    limit: usize,
+}
+
+impl BufferMemory {
+    /// Fails if the limit is exceeded. The error names `partition`.
+    #[inline]
+    fn check(&self, partition: &Partition) -> Result<()> {
+        if self.total_bytes > self.limit {
+            return Err(StoreError::TooLarge {
+                partition: partition.topic_partition().clone(),
+                bytes: self.total_bytes,
+                limit: self.limit,
+                property: "buffer.memory",
+            });
+        }
+        Ok(())
     }
 }

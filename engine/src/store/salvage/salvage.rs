@@ -187,19 +187,23 @@ fn run_salvage(
 ) -> Result<(StoreRecovery, SalvageReport)> {
     let (mut report, repairs) = replace_damaged(storage, root)?;
     let mut recovery = recover_and_close(storage, root, options)?;
+
+    // Even without a damaged batch, a data log can be ahead of `__transaction_state`. Step 4 has then aborted
+    // the transactions of the stray producers (see `recovery::consistency`) and deleted their ids, by appending markers
+    // and tombstones.
     let losses = std::mem::take(&mut recovery.stray_losses);
-    // The recovery has appended to logs whose derived files it had already rebuilt. Repeat steps 3 and 4, so that those
-    // files are what another salvage would make of the final logs.
     if !losses.is_empty() {
+        // Those appends came after the derived files were rebuilt. Repeat steps 3 and 4, so that those files are what
+        // another salvage would make of the final logs. `redrive-salvaging` still exists, so this starts at step 3.
         replace_damaged(storage, root)?;
         recover_and_close(storage, root, options)?;
     }
+
     let salvaging = salvaging_path(root);
     storage.remove_file(&salvaging).map_err(Error::io("remove", &salvaging))?;
     sync_directory(&**storage, root)?;
 
-    // Even without a damaged batch, a data log can be ahead of `__transaction_state`. The recovery has then aborted
-    // transactions and deleted their ids, which the report must show as losses too.
+    // The report must show the losses of step 4 too.
     for (partition, offsets) in losses.aborted {
         report.logs.entry(partition).or_default().aborted_offsets.push(offsets);
     }

@@ -289,27 +289,40 @@ impl Scan<'_> {
 
     /// The base offset that agrees with the batch's neighbours, or `None` if that cannot be determined. It is either
     /// the stored one or `lowest`, which directly follows the last kept batch.
+    ///
+    /// The first rule that applies decides. In these examples, `lowest` is 100 and every batch has 10 offsets:
+    ///
+    /// | rule | stored base | next two bases | result |
+    /// |---|---|---|---|
+    /// | 1. the two agree | 100 | any | 100 |
+    /// | 2. the batch after the next confirms the stored base | 120 | 125 (damaged), 140 | 120 |
+    /// | 3. the next batch confirms `lowest` | 120 | 110, 120 | 100 |
+    /// | 4. the segment was never compacted, and nothing supports the stored base | 120 | unreadable | 100 |
+    /// | 5. the stored base makes the batch overlap the next | 120 | 125, 135 | `None` |
+    /// | 6. nothing contradicts the stored base | 120 | 150, 160 | 120 |
     fn base_offset(&self, position: usize, batch: &UncheckedHeader) -> Option<i64> {
         let lowest = self.next_offset();
         let lowest_end = lowest.checked_add(batch.offset_count).filter(|end| *end <= self.offset_limit)?;
+
+        // Rule 1.
         if batch.base_offset == lowest {
             return Some(lowest);
         }
-        let stored_fits = batch.base_offset > lowest && batch.end_offset() <= self.offset_limit;
-        let stored = stored_fits.then_some(batch.base_offset);
 
-        // Keep the stored offset if the log continues, two batches later, where that offset predicts. If the next batch
-        // then overlaps this one, it is the next batch whose base offset is damaged.
+        // A stored base that does not fit the free offsets is never kept: rules 2 and 6 then return `None`.
+        let stored_fits = batch.base_offset > lowest && batch.end_offset() <= self.offset_limit;
+        let stored_if_fitting = stored_fits.then_some(batch.base_offset);
+
+        // Rule 2. If the next batch overlaps this one here, it is the next batch whose base offset is damaged.
         let next = self.intact_at(batch.end);
         if let Some(next) = &next {
             let predicted = batch.end_offset().saturating_add(next.offset_count);
             if self.offset_after(next) == Some(predicted) {
-                return stored;
+                return stored_if_fitting;
             }
         }
 
-        // `lowest` is possible only if no bytes were dropped before this batch. Take it if the following offset
-        // confirms it. Also take it if compaction cannot have left a gap, and nothing supports the stored offset.
+        // Rules 3 and 4. `lowest` is possible only if no bytes were dropped before this batch.
         let after = self.offset_after(batch);
         let follows_kept_batch = position == self.kept_end;
         let is_lowest_confirmed = after == Some(lowest_end);
@@ -319,10 +332,10 @@ impl Scan<'_> {
             return Some(lowest);
         }
 
-        // In the remaining cases, keep the stored offset unless it overlaps the next batch.
+        // Rules 5 and 6.
         let overlaps_next =
             next.is_some_and(|next| (lowest_end..batch.end_offset()).contains(&next.base_offset));
-        if overlaps_next { None } else { stored }
+        if overlaps_next { None } else { stored_if_fitting }
     }
 
     /// The leader epoch to keep for a batch. Epochs never fall, so one outside the range of its neighbours is wrong,

@@ -48,8 +48,9 @@ struct KnownOffsets {
     existed: Vec<i64>,
 }
 
-/// Which of the gaps between a log's segments are losses, and not the work of compaction.
-enum LostGaps<'a> {
+/// Which holes are losses, and so become [gaps](super). A *hole* is a range of offsets that is missing between two
+/// segments, and may be the work of compaction.
+enum LostHoles<'a> {
     All,
     None,
     /// Those that contain one of these offsets, at which the log had a batch.
@@ -86,19 +87,19 @@ impl Survey<'_> {
             listing.segments.binary_search_by_key(base, |segment| segment.base_offset.0).is_err()
         };
         existed.extend(files.iter().filter_map(index_base).filter(is_orphan));
-        let lost_gaps = if is_dense {
-            LostGaps::All
+        let lost_holes = if is_dense {
+            LostHoles::All
         } else if let Some(entry) = undamaged_entry {
-            // The journal shows whether bytes are missing, but not where. So if any are missing, every gap counts.
-            if lacks_sealed_bytes(&listing, entry) { LostGaps::All } else { LostGaps::None }
+            // The journal shows whether bytes are missing, but not where. So if any are missing, every hole counts.
+            if lacks_sealed_bytes(&listing, entry) { LostHoles::All } else { LostHoles::None }
         } else {
-            LostGaps::Containing(&existed)
+            LostHoles::Containing(&existed)
         };
 
         // Add gaps for what is missing at the start, between segments, and at the end.
         let log_start_offset = listing.log_start_checkpoint.unwrap_or_default();
         add_lost_start(&mut log, start.map(|start| start.max(log_start_offset)));
-        add_lost_segment_ends(&mut log, &lost_gaps);
+        add_lost_segment_ends(&mut log, &lost_holes);
         if log.end_offset() < end.0 {
             log.extend(log.segments.len() - 1, end.0);
         }
@@ -106,14 +107,7 @@ impl Survey<'_> {
             log.segments.iter_mut().for_each(|segment| restore_from_journal(segment, &journal.tail));
         }
 
-        // The journal normally shows where the acknowledged records end. But if the log is longer, although the journal
-        // expects no appends that bypass it, another program may have appended to the log. That end is then unknown.
-        let acknowledged_end = match undamaged_entry {
-            Some(entry) if entry.is_open_ended || log.end_offset() <= entry.end.offset.0 => {
-                Some(entry.end.offset.0)
-            }
-            _ => None,
-        };
+        let acknowledged_end = undamaged_entry.and_then(|entry| acknowledged_end(entry, &log));
         self.report_losses(&mut log, acknowledged_end)?;
         Ok(log)
     }
@@ -212,6 +206,14 @@ impl Survey<'_> {
     }
 }
 
+/// Where the log's acknowledged records end, according to its `entry` in an undamaged journal. That is unknown if
+/// another program may have appended to the log.
+fn acknowledged_end(entry: &LogEntry, log: &LogPlan) -> Option<i64> {
+    // The journal expects no appends that bypass it, and yet the log is longer.
+    let has_foreign_appends = !entry.is_open_ended && log.end_offset() > entry.end.offset.0;
+    if has_foreign_appends { None } else { Some(entry.end.offset.0) }
+}
+
 fn edits(log: &LogPlan) -> impl Iterator<Item = &Edit> {
     log.segments.iter().flat_map(|segment| &segment.edits)
 }
@@ -283,19 +285,19 @@ fn add_lost_start(log: &mut LogPlan, start: Option<Offset>) {
     }
 }
 
-/// Adds to the plan those gaps between segments that are losses.
-fn add_lost_segment_ends(log: &mut LogPlan, lost_gaps: &LostGaps<'_>) {
+/// Adds a gap to the plan for each hole that is a loss.
+fn add_lost_segment_ends(log: &mut LogPlan, lost_holes: &LostHoles<'_>) {
     let between = log.segments.windows(2).map(|pair| pair[0].offsets.end..pair[1].offsets.start);
-    let mut gaps = Vec::from_iter(between.enumerate().filter(|(_, gap)| !gap.is_empty()));
-    gaps.retain(|(_, gap)| match lost_gaps {
-        LostGaps::All => true,
-        LostGaps::None => false,
-        LostGaps::Containing(existed) => existed.iter().any(|offset| gap.contains(offset)),
+    let mut holes = Vec::from_iter(between.enumerate().filter(|(_, hole)| !hole.is_empty()));
+    holes.retain(|(_, hole)| match lost_holes {
+        LostHoles::All => true,
+        LostHoles::None => false,
+        LostHoles::Containing(existed) => existed.iter().any(|offset| hole.contains(offset)),
     });
 
     // Go backwards, because `extend` may insert a segment, which changes the numbers of the later ones.
-    for (number, gap) in gaps.into_iter().rev() {
-        log.extend(number, gap.end);
+    for (number, hole) in holes.into_iter().rev() {
+        log.extend(number, hole.end);
     }
 }
 

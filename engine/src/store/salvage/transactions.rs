@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
-use super::plan::{LogPlan, Part};
+use super::plan::{Edit, LogPlan, Part};
 use super::survey::indexed_aborts;
 use crate::batch::cursor::Frame;
 use crate::batch::{
@@ -37,7 +37,7 @@ struct Fragment {
     /// From the first record to the end of the last.
     offsets: Range<i64>,
     /// The gaps between the records and the producer's next batch, as indexes into `LogDoubts::gaps`.
-    gaps: Range<usize>,
+    gap_indexes: Range<usize>,
     /// The epoch of the producer's next batch, if there is one. If that batch is a marker, this is the marker's epoch
     /// minus one, which under version 2 is the epoch of the records that the marker ends.
     next_epoch: Option<i16>,
@@ -51,7 +51,7 @@ struct Fragment {
 #[derive(Default)]
 struct LogDoubts {
     fragments: Vec<Fragment>,
-    /// The gaps that may have had a marker. Each shrinks as new markers take its offsets.
+    /// The offsets of the gaps that may have had a marker. Each shrinks as new markers take its offsets.
     gaps: Vec<Range<i64>>,
 }
 
@@ -126,66 +126,97 @@ fn marker_of(batch: &BatchFrame<'_>) -> Option<TransactionMarker> {
 
 /// Finds the fragments whose marker a gap may have taken, or that have no marker.
 fn find_doubts(storage: &dyn Storage, log: &LogPlan) -> Result<LogDoubts, Error> {
-    let mut found = LogDoubts::default();
-    // Each producer's records since its last marker, split at the gaps.
-    let mut open = BTreeMap::<ProducerId, Vec<Fragment>>::new();
-    let mut coordinator_epochs = HashMap::new();
+    let mut search = DoubtSearch::default();
     log.visit(storage, &mut |part| {
-        if let Part::Gap(edit) = part
-            && !edit.is_one_data_batch
-        {
-            found.gaps.push(edit.gap.clone());
+        if let Part::Gap(edit) = part {
+            search.on_gap(edit);
         }
-
-        let Some(batch) = transactional(&part) else { return Ok(()) };
-        let producer_id = batch.producer_id();
-        let epoch = batch.producer_epoch();
-        let offsets = batch.base_offset().0..batch.last_offset().next().0;
-        let gap_count = found.gaps.len();
-
-        let fragments = open.entry(producer_id).or_default();
-        if let Some(last) = fragments.last_mut() {
-            // Records continue the last fragment if no gap has come since it began.
-            let has_gap_since_last = last.gaps.start != gap_count;
-            if !batch.is_control() && !has_gap_since_last {
-                last.offsets.end = offsets.end;
-                return Ok(());
-            }
-            last.gaps.end = gap_count;
-            last.next_epoch = Some(if batch.is_control() { epoch.saturating_sub(1) } else { epoch });
-        }
-
-        if !batch.is_control() {
-            let coordinator_epoch = coordinator_epochs.get(&producer_id).copied().unwrap_or(0);
-            fragments.push(Fragment {
-                producer_id,
-                epoch,
-                offsets,
-                gaps: gap_count..gap_count,
-                next_epoch: None,
-                next_marker: None,
-                coordinator_epoch,
-            });
-        } else if let Some(marker) = marker_of(&batch) {
-            coordinator_epochs.insert(producer_id, marker.end.coordinator_epoch);
-            // A fragment with no gap before this marker has its true outcome. The others are in doubt.
-            for fragment in open.remove(&producer_id).unwrap_or_default() {
-                if !fragment.gaps.is_empty() {
-                    found.fragments.push(Fragment { next_marker: Some((offsets.start, marker)), ..fragment });
-                }
-            }
+        match transactional(&part) {
+            Some(batch) if batch.is_control() => search.on_marker(&batch),
+            Some(batch) => search.on_records(&batch),
+            None => {}
         }
         Ok(())
     })?;
+    Ok(search.finish())
+}
 
-    // The fragments that no marker follows.
-    for mut fragment in open.into_values().flatten() {
-        if fragment.next_epoch.is_none() {
-            fragment.gaps.end = found.gaps.len();
+/// The state of [`find_doubts`], which visits a log in offset order.
+#[derive(Default)]
+struct DoubtSearch {
+    found: LogDoubts,
+    /// Each producer's records since its last marker, split at the gaps.
+    open: BTreeMap<ProducerId, Vec<Fragment>>,
+    /// The coordinator epoch of each producer's last marker.
+    coordinator_epochs: HashMap<ProducerId, i32>,
+}
+
+impl DoubtSearch {
+    fn on_gap(&mut self, edit: &Edit) {
+        if !edit.is_one_data_batch {
+            self.found.gaps.push(edit.gap.clone());
         }
-        found.fragments.push(fragment);
     }
-    Ok(found)
+
+    /// Extends the producer's last fragment, or starts a new one if a gap has come since that began.
+    fn on_records(&mut self, batch: &BatchFrame<'_>) {
+        let producer_id = batch.producer_id();
+        let epoch = batch.producer_epoch();
+        let offsets = batch.base_offset().0..batch.last_offset().next().0;
+        let next_gap_index = self.found.gaps.len();
+
+        let fragments = self.open.entry(producer_id).or_default();
+        if let Some(last) = fragments.last_mut() {
+            let has_gap_since_last = last.gap_indexes.start != next_gap_index;
+            if !has_gap_since_last {
+                last.offsets.end = offsets.end;
+                return;
+            }
+            last.gap_indexes.end = next_gap_index;
+            last.next_epoch = Some(epoch);
+        }
+
+        fragments.push(Fragment {
+            producer_id,
+            epoch,
+            offsets,
+            gap_indexes: next_gap_index..next_gap_index,
+            next_epoch: None,
+            next_marker: None,
+            coordinator_epoch: self.coordinator_epochs.get(&producer_id).copied().unwrap_or(0),
+        });
+    }
+
+    /// Ends the producer's open fragments, if the control batch has a readable marker.
+    fn on_marker(&mut self, batch: &BatchFrame<'_>) {
+        let producer_id = batch.producer_id();
+        if let Some(last) = self.open.entry(producer_id).or_default().last_mut() {
+            last.gap_indexes.end = self.found.gaps.len();
+            last.next_epoch = Some(batch.producer_epoch().saturating_sub(1));
+        }
+
+        let Some(marker) = marker_of(batch) else { return };
+        self.coordinator_epochs.insert(producer_id, marker.end.coordinator_epoch);
+
+        // A fragment with no gap before this marker has its true outcome. The others are in doubt.
+        let next_marker = Some((batch.base_offset().0, marker));
+        for fragment in self.open.remove(&producer_id).unwrap_or_default() {
+            if !fragment.gap_indexes.is_empty() {
+                self.found.fragments.push(Fragment { next_marker, ..fragment });
+            }
+        }
+    }
+
+    /// Adds the fragments that no marker follows.
+    fn finish(mut self) -> LogDoubts {
+        for mut fragment in self.open.into_values().flatten() {
+            if fragment.next_epoch.is_none() {
+                fragment.gap_indexes.end = self.found.gaps.len();
+            }
+            self.found.fragments.push(fragment);
+        }
+        self.found
+    }
 }
 
 /// Collects what the markers in a data log say about the producers in doubt.
@@ -285,7 +316,13 @@ impl Evidence {
     }
 
     /// Whether all records of an epoch are of one transaction.
+    ///
+    /// The evidence about this epoch itself may be lost, so a later exclusive epoch counts too. A producer keeps its
+    /// transaction version from one epoch to the next, except at an upgrade. It is therefore taken to have used version
+    /// 2 ever since the last epoch that was seen to be shared.
     fn is_exclusive(&self, epoch: i16) -> bool {
+        // `None` sorts lowest: without a shared epoch the first test passes, and without an exclusive one the second
+        // fails.
         self.last_shared_epoch < Some(epoch) && Some(epoch) <= self.last_exclusive_epoch
     }
 
@@ -302,7 +339,7 @@ impl Evidence {
             following_epoch == fragment.epoch
         } else {
             // A shared epoch proves nothing, so the transaction is certain to continue only if no marker can be lost.
-            fragment.gaps.is_empty()
+            fragment.gap_indexes.is_empty()
         }
     }
 }
@@ -326,7 +363,7 @@ fn add_markers(
     // has certainly lost a marker, so the gaps have an offset for it.
     fragments.cold_sort_by_key(|fragment| {
         let rank: u8 = if producers[&fragment.producer_id].is_exclusive(fragment.epoch) { 0 } else { 1 };
-        (rank, fragment.gaps.end)
+        (rank, fragment.gap_indexes.end)
     });
 
     // The markers that go after the end of the log, at most one for each producer.
@@ -351,7 +388,8 @@ fn add_markers(
             coordinator_epoch: fragment.coordinator_epoch,
         };
         let wanted = TransactionMarker { producer_id, producer_epoch, end };
-        let placed = place_marker(log, &fragment, wanted, &mut gaps[fragment.gaps.clone()], &mut at_end);
+        let placed =
+            place_marker(log, &fragment, wanted, &mut gaps[fragment.gap_indexes.clone()], &mut at_end);
 
         // Report an abort as a loss, unless it affects only this fragment, and the evidence shows that the fragment was
         // aborted.
