@@ -11,7 +11,7 @@ pub use crate::compaction::choice::LogToClean;
 pub use crate::compaction::types::{LivePosition, Moved};
 pub use crate::coordinator::markers::{MarkerChannels, MarkerStats};
 pub use crate::coordinator::state_machine::{exhausted_epoch, is_valid_transition, known, transactional_id};
-pub use crate::inspect::history::{BatchRange, PrefetchingRecords};
+pub use crate::inspect::batches::{BatchRange, PrefetchingRecords};
 pub use crate::inspect::server_nodes::is_replicated_by_servers;
 pub use crate::inspect::truncations::truncations;
 pub use crate::io::crash::Sabotage;

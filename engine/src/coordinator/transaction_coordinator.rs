@@ -404,10 +404,11 @@ impl TransactionCoordinator {
     /// Runs the next due load, if any, and returns its partition number.
     pub fn load_next(&self) -> Option<i32> {
         let now_ms = self.services.clock.now_ms();
-        let load = self.states.next_due(now_ms);
+        let load = self.states.claim_without_resuming(now_ms);
         let partition = load.map(|load| self.load(load));
         // Resume unfinished transactions only now, so that the partition already serves requests during that work.
-        self.states.take_over(now_ms, &mut |partition, error| self.report_refusal(partition, error));
+        self.states
+            .resume_transactions(now_ms, &mut |partition, error| self.report_refusal(partition, error));
         partition
     }
 
@@ -419,7 +420,7 @@ impl TransactionCoordinator {
         }
 
         let partition = load.partition();
-        match load.serve() {
+        match load.run_without_resuming() {
             Ok(Some(shard)) => {
                 shard.set_wake(self.serving.clone());
                 self.observe(|observer| observer.served(partition, shard.leadership().epoch));

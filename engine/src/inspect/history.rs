@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-pub use super::batches::{BatchRange, PrefetchingRecords};
 use super::batches::{corrupt, each_batch, records_of};
 use crate::batch::{BatchFrame, Decompressor, Limits, Record};
 use crate::error::{Error, Reason};

@@ -37,7 +37,7 @@ mod contents;
 mod coordinators;
 mod cross_check;
 mod hanging;
-pub(crate) mod history;
+mod history;
 mod inspector;
 mod markers;
 mod origin;

@@ -22,17 +22,17 @@ impl TransactionStateManager {
     /// Claims the next load. The order is fewest failures, most requests since the election, highest priority, then
     /// earliest election. If no load is due, resumes the served partitions' unfinished transactions and returns `None`.
     pub fn next_load(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
-        let load = self.next_due(now_ms);
+        let load = self.claim_without_resuming(now_ms);
         if load.is_none() {
             // A finished load does not resume transactions while another load is queued, and leaves that to the queued
             // load. That load may have been cancelled since, so resume them here.
-            self.take_over(now_ms, &mut |_, _| {});
+            self.resume_transactions(now_ms, &mut |_, _| {});
         }
         load
     }
 
-    /// Like `next_load`, but does not [resume](Self::take_over) unfinished transactions.
-    pub(crate) fn next_due(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
+    /// Like `next_load`, but does not [resume](Self::resume_transactions) unfinished transactions.
+    pub(crate) fn claim_without_resuming(&self, now_ms: i64) -> Option<PartitionLoad<'_>> {
         let mut partitions = self.partitions.lock();
         let due = partitions.all().filter(|partition| partition.is_due(now_ms));
         let next = due.max_by_key(|partition| partition.rank())?;
@@ -55,7 +55,7 @@ impl TransactionStateManager {
 
     /// Resumes the unfinished transactions of the served partitions. It stops as soon as a load is due, because loads
     /// have priority. Calls `refused` for each partition that fails.
-    pub(crate) fn take_over(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
+    pub(crate) fn resume_transactions(&self, now_ms: i64, refused: &mut dyn FnMut(i32, &Error)) {
         while let Some(shard) = self.next_to_resume(now_ms) {
             let Err(error) = shard.take_over() else { continue };
             if let Some(led) = self.partitions.lock().served_by(&shard) {
@@ -188,8 +188,8 @@ impl PartitionLoad<'_> {
     pub fn run(self) -> Result<Option<Arc<Shard>>, Error> {
         let manager = self.manager;
         let now_ms = self.now_ms;
-        let result = self.serve();
-        manager.take_over(now_ms, &mut |_, _| {});
+        let result = self.run_without_resuming();
+        manager.resume_transactions(now_ms, &mut |_, _| {});
         result
     }
 
@@ -206,8 +206,8 @@ impl PartitionLoad<'_> {
         self.replay = self.replay.clone().share_threads(share.min(1.0));
     }
 
-    /// Like `run`, but does not [resume](TransactionStateManager::take_over) unfinished transactions.
-    pub(crate) fn serve(mut self) -> Result<Option<Arc<Shard>>, Error> {
+    /// Like `run`, but does not [resume](TransactionStateManager::resume_transactions) unfinished transactions.
+    pub(crate) fn run_without_resuming(mut self) -> Result<Option<Arc<Shard>>, Error> {
         let error = match self.load() {
             Ok(served) => return Ok(served),
             Err(error) => error,
