@@ -58,6 +58,7 @@ pub(super) fn each_batch<E: From<Error>>(
 
 /// The batches of a segment that start between the position of a reader and a later byte.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct BatchRange<'a> {
     /// The log that has the segment.
     pub log: &'a LogListing,
@@ -73,7 +74,18 @@ pub struct BatchRange<'a> {
     pub limits: &'a Limits,
 }
 
-impl BatchRange<'_> {
+impl<'a> BatchRange<'a> {
+    /// A range whose CRCs are checked.
+    pub fn new(
+        log: &'a LogListing,
+        reader: &'a mut SegmentReader,
+        until: u64,
+        next_offset: Offset,
+        limits: &'a Limits,
+    ) -> Self {
+        Self { log, reader, until, next_offset, checks_crcs: true, limits }
+    }
+
     /// Visits the batches that overlap `offsets`, each with its records, until `visit` breaks.
     ///
     /// # Errors

@@ -67,7 +67,7 @@ fn use_everything(directory: &Path) -> Outcome {
         assert_eq!(queue.delete_records(0, 1)?, 1);
         assert_eq!(queue.read_committed(0, ..)?.count(), 1);
 
-        store.broker().list_transactions(&TransactionFilter::default())?;
+        assert!(store.broker().list_transactions(&TransactionFilter::default())?.missing.is_empty());
         store.metrics();
         store.sync()?;
         store.backup(directory.join(format!("backup-{life}")))?;
@@ -295,7 +295,7 @@ fn under_a_system_call_filter_a_log_in_the_page_cache_is_mapped() -> Outcome {
         store.close()?;
         let load = |io| redrive::replay(directory.path())?.io(io).run();
         // A mapping fills the page cache even where reads and writes bypass it, as on ZFS.
-        load(IoChoice::Mmap)?;
+        assert!(load(IoChoice::Mmap)?.is_complete());
 
         let loaded = as_system_service(|| load(IoChoice::Auto))?;
         assert!(loaded.get("writer")?.is_some());

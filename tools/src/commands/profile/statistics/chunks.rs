@@ -283,14 +283,9 @@ impl<P: ChunkPass> ChunkWorker<'_, P> {
         limits: &Limits,
     ) -> Result<Boundary, Error> {
         reader.skip_to(start.position);
-        let mut batches = BatchRange {
-            log: self.log.listing,
-            reader: &mut reader,
-            until: chunk.bytes.end,
-            next_offset: start.offset,
-            checks_crcs: !self.log.is_mapped,
-            limits,
-        };
+        let mut batches =
+            BatchRange::new(self.log.listing, &mut reader, chunk.bytes.end, start.offset, limits);
+        batches.checks_crcs = !self.log.is_mapped;
         self.pass.read(&mut self.summary, chunk.place, &mut batches)?;
 
         let end = Boundary { offset: batches.next_offset, position: reader.position() };
