@@ -9,13 +9,7 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::vectors;
 use serde_json::{Value, json};
 
-fn hex_of(vector: &Value) -> Vec<u8> {
-    vectors::bytes(vector, "hex").expect("hex")
-}
-
-fn text<'a>(vector: &'a Value, member: &str) -> &'a str {
-    vector[member].as_str().unwrap_or_else(|| panic!("{member} of {vector}"))
-}
+use crate::support::{bytes_of, text};
 
 fn base_offset(vector: &Value) -> Offset {
     Offset(vector["base_offset"].as_i64().expect("base_offset"))
@@ -24,17 +18,23 @@ fn base_offset(vector: &Value) -> Offset {
 #[test]
 fn an_offset_index_round_trips_and_ignores_preallocation() {
     let vector = &vectors::group("indexes")["offset_index"];
-    let (base, file) = (base_offset(vector), hex_of(vector));
+    let base = base_offset(vector);
+    let file = bytes_of(vector);
     let index = OffsetIndex::new(base, &file);
     assert_eq!(index.check(), Ok(()));
+
     let shown: Vec<_> = index.entries_as_kafka_tool().collect();
     let entries: Vec<_> = shown.iter().map(|entry| json!([entry.offset.0, entry.position])).collect();
     assert_eq!(json!(entries), vector["entries"]);
-    assert!(index.entries_used(17_001).eq(shown.iter().copied()));
-    assert_eq!(index.entries_used(17_000).count(), 2, "the last one points past the end of the log");
+
+    let last_position = 17_000;
+    assert!(index.entries_used(last_position + 1).eq(shown.iter().copied()));
+    assert_eq!(index.entries_used(last_position).count(), 2, "the last one points past the end of the log");
 
     let mut written = Vec::new();
-    shown.iter().for_each(|entry| entry.encode(base, &mut written).expect("fits"));
+    for entry in &shown {
+        entry.encode(base, &mut written).expect("fits");
+    }
     assert_eq!(written, file);
 
     // As a broker preallocates it.
@@ -47,16 +47,20 @@ fn an_offset_index_round_trips_and_ignores_preallocation() {
 #[test]
 fn a_time_index_round_trips_and_ignores_preallocation() {
     let vector = &vectors::group("indexes")["time_index"];
-    let (base, file) = (base_offset(vector), hex_of(vector));
+    let base = base_offset(vector);
+    let file = bytes_of(vector);
     let index = TimeIndex::new(base, &file);
     assert_eq!(index.check(), Ok(()));
+
     let shown: Vec<_> = index.entries_as_kafka_tool().collect();
     let entries: Vec<_> = shown.iter().map(|entry| json!([entry.timestamp, entry.offset.0])).collect();
     assert_eq!(json!(entries), vector["entries"]);
     assert!(index.entries_used().eq(shown.iter().copied()));
 
     let mut written = Vec::new();
-    shown.iter().for_each(|entry| entry.encode(base, &mut written).expect("fits"));
+    for entry in &shown {
+        entry.encode(base, &mut written).expect("fits");
+    }
     assert_eq!(written, file);
 
     written.resize(996, 0);
@@ -69,9 +73,11 @@ fn a_time_index_round_trips_and_ignores_preallocation() {
 #[test]
 fn transaction_index_entries_round_trip() {
     for vector in vectors::list("txn_index_entries") {
-        let file = hex_of(vector);
+        let file = bytes_of(vector);
         let index = TransactionIndex::new(Offset(0), &file);
-        assert_eq!((index.check(), index.trailing_bytes()), (Ok(()), 0));
+        assert_eq!(index.check(), Ok(()));
+        assert_eq!(index.trailing_bytes(), 0);
+
         let entries: Vec<_> = index.entries().collect();
         let [Ok(entry)] = entries[..] else { panic!("{entries:?}") };
         let AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset } = entry;
@@ -83,6 +89,7 @@ fn transaction_index_entries_round_trip() {
             "last_stable_offset": last_stable_offset.0,
         });
         assert_eq!(decoded, vector["decoded"]);
+
         let mut written = Vec::new();
         entry.encode(&mut written);
         assert_eq!(written, file);
@@ -109,15 +116,17 @@ fn entry_json(entry: &ProducerEntry) -> Value {
 #[test]
 fn producer_snapshots_round_trip() {
     for vector in vectors::list("producer_snapshots") {
-        let file = hex_of(vector);
+        let file = bytes_of(vector);
         let snapshot = ProducerSnapshot::parse(&file).expect("a valid snapshot");
         let entries: Vec<_> = snapshot.entries.iter().map(entry_json).collect();
         assert_eq!(json!(entries), vector["decoded"]["entries"]);
         assert_eq!(snapshot.encode().expect("few entries"), file);
         assert_eq!(snapshot.repeated_producer_id(), None);
     }
+
+    // The last batch of one producer has sequences that wrap around.
     let three =
-        ProducerSnapshot::parse(&hex_of(vectors::named("producer_snapshots", "three"))).expect("valid");
+        ProducerSnapshot::parse(&bytes_of(vectors::named("producer_snapshots", "three"))).expect("valid");
     let wrapped =
         three.entries.iter().find(|entry| entry.producer_id == ProducerId(4000)).expect("producer 4000");
     assert_eq!(wrapped.last_batch.map(|batch| batch.first_sequence()), Some(2_147_483_646));
@@ -127,7 +136,7 @@ fn producer_snapshots_round_trip() {
 fn corrupt_producer_snapshots_are_refused() {
     for vector in vectors::list("producer_snapshots_invalid") {
         assert_eq!(vector["kafka_result"], "CorruptSnapshotException");
-        assert!(ProducerSnapshot::parse(&hex_of(vector)).is_err(), "{}", vector["name"]);
+        assert!(ProducerSnapshot::parse(&bytes_of(vector)).is_err(), "{}", vector["name"]);
     }
 }
 
@@ -174,6 +183,7 @@ fn unusual_text_files_are_read_or_refused_as_in_kafka() {
             }),
             other => panic!("{other}"),
         };
+
         let kafka = match text(vector, "kafka_result") {
             // Kafka accepts any labels; redrive refuses wrong ones.
             _ if text(vector, "text").starts_with("foo:") => REFUSED,

@@ -7,6 +7,8 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng};
 use redrive_tests::naive;
 
+use crate::support::HEADER_BYTES;
+
 /// Records of every kind of content: none, repetitive, random, large.
 fn contents() -> Vec<Vec<Vec<u8>>> {
     let mut rng = Rng::new(11);
@@ -47,6 +49,7 @@ fn every_codec_round_trips() {
             let (frame, rest) = BatchFrame::parse(&bytes).expect("a frame");
             assert!(rest.is_empty());
             assert_eq!(frame.compression(), Ok(compression));
+
             let mut decompressor = Decompressor::new();
             let batch = frame.verify().expect("a right CRC");
             let records = batch.records(&mut decompressor, &Limits::default()).expect("records");
@@ -83,6 +86,7 @@ fn the_independent_writers_output_is_read_in_every_framing() {
                 |(n, value): (usize, &Vec<u8>)| RecordSpec::new(n as i32, Vec::new(), Some(value.clone()));
             let records = values.iter().enumerate().map(record).collect();
             let bytes = BatchSpec { codec, records, ..BatchSpec::default() }.encode();
+
             let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
             let mut decompressor = Decompressor::new();
             let batch = frame.verify().expect("a right CRC");
@@ -97,7 +101,7 @@ fn the_independent_writers_output_is_read_in_every_framing() {
 fn the_decompression_limit_is_exact_and_inclusive() {
     let values = vec![vec![0; 5000], vec![1; 3000]];
     let plain = build(Compression::None, &values);
-    let decompressed_bytes = plain.len() - 61;
+    let decompressed_bytes = plain.len() - HEADER_BYTES;
     for compression in Compression::ALL.into_iter().filter(|codec| codec.is_supported()).skip(1) {
         let bytes = build(compression, &values);
         let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
@@ -107,6 +111,7 @@ fn the_decompression_limit_is_exact_and_inclusive() {
             let limits = Limits::default().with_decompressed_bytes_max(limit);
             batch.records(&mut decompressor, &limits).map(|records| records.count())
         };
+
         assert_eq!(read(decompressed_bytes), Ok(2), "{compression}");
         let limit = decompressed_bytes - 1;
         let fault = RecordsError::Compression(CompressionError::TooLarge { limit });
@@ -118,15 +123,18 @@ fn the_decompression_limit_is_exact_and_inclusive() {
 #[test]
 fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
     let limits = Limits::default().with_decompressed_bytes_max(1 << 20);
-    let (mut refused, mut read) = (0, 0);
+    let mut refused = 0;
+    let mut read = 0;
     for codec in Codec::ALL {
         let mut decompressor = Decompressor::new();
         let compression = Compression::from_id(codec.id() as u8).expect("a codec");
         if compression == Compression::None || !compression.is_supported() {
             continue;
         }
+
         let plain: Vec<u8> = (0..3000u32).flat_map(|n| (n % 97).to_be_bytes()).collect();
         let packed = codec.compress(&plain);
+
         for at in 0..packed.len() {
             for flip in [0x01, 0x80, 0xff] {
                 let mut damaged = packed.clone();
@@ -145,6 +153,7 @@ fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
                 }
             }
         }
+
         for kept in 0..packed.len() {
             // A truncated stream is refused, except that a snappy stream may end between blocks.
             let result = decompressor.decompress(compression, &packed[..kept], &limits);
@@ -155,6 +164,7 @@ fn a_corrupt_stream_is_refused_or_stays_within_the_limit() {
             );
         }
     }
+
     let has_codec = Compression::ALL.into_iter().skip(1).any(Compression::is_supported);
     assert!(!has_codec || refused > 1000, "{refused} refused, {read} read");
 }

@@ -10,13 +10,7 @@ use redrive_tests::logs::{BatchSpec, RecordSpec, reseal};
 use redrive_tests::{naive, vectors};
 use serde_json::{Value, json};
 
-fn hex_of(vector: &Value) -> Vec<u8> {
-    vectors::bytes(vector, "hex").expect("hex")
-}
-
-fn int(vector: &Value, member: &str) -> i64 {
-    vector[member].as_i64().unwrap_or_else(|| panic!("{member} of {vector}"))
-}
+use crate::support::{ATTRIBUTES_AT, HEADER_BYTES, LENGTH_FIELD, MAGIC_AT, bytes_of, int};
 
 fn name(vector: &Value) -> &str {
     vector["name"].as_str().expect("a name")
@@ -54,26 +48,39 @@ fn records_json(batch: &Batch<'_>) -> Result<Vec<Value>, String> {
 fn batch_headers_and_records_decode_as_in_kafka() {
     let mut control_records = 0;
     for vector in vectors::list("record_batches") {
-        let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
+        let bytes = bytes_of(vector);
+        let decoded = &vector["decoded"];
         let (frame, rest) =
             BatchFrame::parse(&bytes).unwrap_or_else(|fault| panic!("{}: {fault}", name(vector)));
         assert!(rest.is_empty());
         let batch = frame.verify().unwrap_or_else(|fault| panic!("{}: {fault}", name(vector)));
+
         let compression = frame.compression().expect("a codec");
         let read = json!({
-            "base_offset": frame.base_offset().0, "batch_length": frame.size() - LOG_OVERHEAD,
-            "partition_leader_epoch": frame.partition_leader_epoch(), "magic": frame.bytes()[16],
-            "crc": frame.crc(), "attributes": frame.attributes(), "compression": compression.name(),
+            "base_offset": frame.base_offset().0,
+            "batch_length": frame.size() - LOG_OVERHEAD,
+            "partition_leader_epoch": frame.partition_leader_epoch(),
+            "magic": frame.bytes()[MAGIC_AT],
+            "crc": frame.crc(),
+            "attributes": frame.attributes(),
+            "compression": compression.name(),
             "timestamp_type": if frame.is_log_append_time() { "LogAppendTime" } else { "CreateTime" },
-            "is_transactional": frame.is_transactional(), "is_control": frame.is_control(),
+            "is_transactional": frame.is_transactional(),
+            "is_control": frame.is_control(),
             "has_delete_horizon": frame.delete_horizon_ms().is_some(),
-            "delete_horizon_ms": frame.delete_horizon_ms(), "last_offset_delta": frame.last_offset_delta(),
-            "last_offset": frame.last_offset().0, "base_timestamp": frame.base_timestamp(),
-            "max_timestamp": frame.max_timestamp(), "producer_id": frame.producer_id().0,
-            "producer_epoch": frame.producer_epoch(), "base_sequence": frame.base_sequence(),
-            "last_sequence": frame.last_sequence(), "record_count": frame.records_count(),
+            "delete_horizon_ms": frame.delete_horizon_ms(),
+            "last_offset_delta": frame.last_offset_delta(),
+            "last_offset": frame.last_offset().0,
+            "base_timestamp": frame.base_timestamp(),
+            "max_timestamp": frame.max_timestamp(),
+            "producer_id": frame.producer_id().0,
+            "producer_epoch": frame.producer_epoch(),
+            "base_sequence": frame.base_sequence(),
+            "last_sequence": frame.last_sequence(),
+            "record_count": frame.records_count(),
             "size_in_bytes": frame.size(),
         });
+
         let members = decoded.as_object().expect("members");
         for (member, expected) in members {
             if member != "records" {
@@ -93,6 +100,21 @@ fn batch_headers_and_records_decode_as_in_kafka() {
     assert!(control_records >= 6, "{control_records}");
 }
 
+/// Adds a record that is in the vectors' format.
+fn push_record(builder: &mut BatchBuilder, record: &Value, timestamp: i64) {
+    let key = vectors::bytes(record, "key_hex");
+    let value = vectors::bytes(record, "value_hex");
+    let mut owned_headers = Vec::new();
+    for header in record["headers"].as_array().expect("headers") {
+        owned_headers
+            .push((header[0].as_str().expect("a key").as_bytes(), header[1].as_str().map(vectors::hex)));
+    }
+    let headers: Vec<_> = owned_headers.iter().map(|(key, value)| (*key, value.as_deref())).collect();
+
+    let new = NewRecord { timestamp, key: key.as_deref(), value: value.as_deref(), headers: &headers };
+    builder.push_at(Offset(int(record, "offset")), &new).expect("fits");
+}
+
 /// Skips compressed batches, whose bytes depend on the encoder, and reserved bits, which the builder cannot set.
 #[test]
 fn uncompressed_batches_are_rebuilt_byte_for_byte() {
@@ -102,6 +124,7 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
         if decoded["compression"] != "none" || name(vector) == "reserved_attribute_bits" {
             continue;
         }
+
         let mut builder = BatchBuilder::new(Offset(int(decoded, "base_offset")));
         builder.leader_epoch(int(decoded, "partition_leader_epoch") as i32);
         builder.last_offset(Offset(int(decoded, "last_offset")));
@@ -119,6 +142,7 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
         if let Some(horizon) = decoded["delete_horizon_ms"].as_i64() {
             builder.delete_horizon(horizon);
         }
+
         // With LogAppendTime, a reader reports that time for every record. The stored times are those of `plain_three`.
         let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
         let times = if is_append_time {
@@ -131,20 +155,9 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
             builder.max_timestamp(int(decoded, "max_timestamp"));
         }
         for (record, time) in records_of(vector).iter().zip(times) {
-            let (key, value) = (vectors::bytes(record, "key_hex"), vectors::bytes(record, "value_hex"));
-            let headers = record["headers"].as_array().expect("headers").iter().map(|header| {
-                (header[0].as_str().expect("a key").as_bytes(), header[1].as_str().map(vectors::hex))
-            });
-            let headers: Vec<_> = headers.collect();
-            let headers: Vec<_> = headers.iter().map(|(key, value)| (*key, value.as_deref())).collect();
-            let record_to_write = NewRecord {
-                timestamp: int(time, "timestamp"),
-                key: key.as_deref(),
-                value: value.as_deref(),
-                headers: &headers,
-            };
-            builder.push_at(Offset(int(record, "offset")), &record_to_write).expect("fits");
+            push_record(&mut builder, record, int(time, "timestamp"));
         }
+
         let built = builder.build().expect("built");
         assert_eq!(vectors::to_hex(&built), vector["hex"], "{}", name(vector));
         rebuilt += 1;
@@ -152,9 +165,10 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
     assert_eq!(rebuilt, 18);
 }
 
-/// Reads a file. Returns the result of each batch, and the error that ended the file, if any.
+/// Reads a file. Returns the record count or error of each batch, and the error that ended the file, if any.
 fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
-    let (mut rest, mut batches) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut batches = Vec::new();
     loop {
         if rest.is_empty() {
             return (batches, None);
@@ -173,24 +187,27 @@ fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
 #[test]
 fn invalid_batches_are_refused_as_in_kafka() {
     // Kafka's file reader accepts these: it treats any magic above 2 as 2, and checks no other header field.
-    let ours_only = ["magic_3", "last_offset_delta_negative"];
+    let refused_only_by_redrive = ["magic_3", "last_offset_delta_negative"];
     let mut decided = 0;
     for vector in vectors::list("invalid_batches") {
-        let bytes = hex_of(vector);
+        let bytes = bytes_of(vector);
         let (batches, end) = walk(&bytes);
         let kafka = vector["kafka_file_reader"].as_array().expect("outcomes");
         let kafka: Vec<&str> = kafka.iter().map(|outcome| outcome.as_str().expect("text")).collect();
         let what = format!("{}: {batches:?}, {end:?}", name(vector));
-        if ours_only.contains(&name(vector)) {
-            assert!(batches.is_empty() && end.is_some(), "{what}");
+
+        if refused_only_by_redrive.contains(&name(vector)) {
+            assert!(batches.is_empty(), "{what}");
+            assert!(end.is_some(), "{what}");
             decided += 1;
             continue;
         }
-        // A control batch is read record by record by Kafka's control record classes, not by its record classes.
+
         let is_read = |outcome: &str| outcome.contains("valid, records read=");
         let expected: Vec<&str> = kafka.iter().copied().filter(|outcome| is_read(outcome)).collect();
         let read: Vec<usize> = batches.iter().filter_map(|batch| batch.as_ref().ok().copied()).collect();
         if name(vector).starts_with("control_") {
+            // Kafka parses the record of a control batch too, so its outcome is that of the control record.
             let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
             let batch = frame.verify().expect("a right CRC");
             let mut decompressor = Decompressor::new();
@@ -220,7 +237,7 @@ fn invalid_batches_are_refused_as_in_kafka() {
 #[test]
 fn an_incomplete_batch_and_a_bad_length_are_different_errors() {
     let prefix = |name: &str| {
-        let bytes = hex_of(vectors::named("invalid_batches", name));
+        let bytes = bytes_of(vectors::named("invalid_batches", name));
         FramePrefix::parse(&bytes, bytes.len() as u64)
     };
     for stop in ["truncated_tail", "short_header_17", "short_header_18"] {
@@ -237,11 +254,13 @@ fn an_incomplete_batch_and_a_bad_length_are_different_errors() {
 
 #[test]
 fn compressed_variants_are_read_or_refused_as_by_kafka() {
-    let (mut read, mut refused) = (0, 0);
+    let mut read = 0;
+    let mut refused = 0;
     for vector in vectors::list("compressed_variants") {
-        let bytes = hex_of(vector);
+        let bytes = bytes_of(vector);
         let (batches, end) = walk(&bytes);
-        assert_eq!((batches.len(), end), (1, None), "{}", name(vector));
+        assert_eq!(batches.len(), 1, "{}", name(vector));
+        assert_eq!(end, None, "{}", name(vector));
         let kafka = vector["kafka_file_reader"][0].as_str().expect("an outcome");
         match &batches[0] {
             Ok(count) => {
@@ -258,35 +277,42 @@ fn compressed_variants_are_read_or_refused_as_by_kafka() {
             }
         }
     }
-    assert_eq!((read, refused), (13, 10));
+    assert_eq!(read, 13);
+    assert_eq!(refused, 10);
 }
 
 #[test]
 fn legacy_messages_decode_as_in_kafka() {
     for vector in vectors::list("legacy_messages") {
-        let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
+        let bytes = bytes_of(vector);
+        let decoded = &vector["decoded"];
         let (message, rest) = LegacyMessage::parse(&bytes).expect("a message");
         assert!(rest.is_empty());
         message.verify().expect("a right CRC");
+
         let mut decompressor = Decompressor::new();
         let records = message.records(&mut decompressor, &Limits::default()).expect("records");
         let hex = |bytes: Option<&[u8]>| bytes.map(vectors::to_hex);
         let shown = records.iter().map(|record| {
             assert!(record.is_valid);
             json!({
-                "offset": record.offset.0, "timestamp": record.timestamp,
-                "key_hex": hex(record.key), "value_hex": hex(record.value),
+                "offset": record.offset.0,
+                "timestamp": record.timestamp,
+                "key_hex": hex(record.key),
+                "value_hex": hex(record.value),
             })
         });
         let read = json!({
-            "magic": message.magic(), "last_offset": message.offset().0, "size_in_bytes": message.size(),
+            "magic": message.magic(),
+            "last_offset": message.offset().0,
+            "size_in_bytes": message.size(),
             "records": shown.collect::<Vec<_>>(),
         });
         assert_eq!(read, *decoded, "{}", name(vector));
 
         // It is not a format 2 batch, and the CRC detects every changed byte.
         assert!(matches!(BatchFrame::parse(&bytes), Err(FrameError::Magic { magic: 0 | 1 })));
-        for at in 17..bytes.len() {
+        for at in MAGIC_AT + 1..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
             let (message, _) = LegacyMessage::parse(&changed).expect("a message");
@@ -304,9 +330,10 @@ fn the_batch_checksum_is_crc32c() {
         let header_only = BatchBuilder::new(Offset(0)).build().expect("built");
         let mut batch = [&header_only[..], &data].concat();
         let length = (batch.len() - LOG_OVERHEAD) as i32;
-        batch[8..12].copy_from_slice(&length.to_be_bytes());
+        batch[LENGTH_FIELD].copy_from_slice(&length.to_be_bytes());
+
         let frame = BatchFrame::unchecked_fields(&batch).expect("a batch");
-        let header = &batch[21..61];
+        let header = &batch[ATTRIBUTES_AT..HEADER_BYTES];
         assert_eq!(
             frame.computed_crc(),
             crc32c::crc32c_combine(crc32c::crc32c(header), expected, data.len())
@@ -314,65 +341,78 @@ fn the_batch_checksum_is_crc32c() {
     }
 }
 
+/// Reads a record with these raw bytes as its two deltas, and returns its timestamp and offset.
+fn read_deltas(timestamp_delta: &[u8], offset_delta: &[u8]) -> Result<(i64, i64), String> {
+    let attributes: &[u8] = &[0];
+    let no_key_value_or_headers: &[u8] = &[0x01, 0x01, 0x00];
+    let body = [attributes, timestamp_delta, offset_delta, no_key_value_or_headers].concat();
+    let payload = [redrive_tests::logs::varint(body.len() as i32), body].concat();
+    let spec = BatchSpec {
+        base_timestamp: 0,
+        max_timestamp: Some(0),
+        last_offset_delta: Some(i32::MAX),
+        payload: Some(payload),
+        records: vec![RecordSpec::default()],
+        ..BatchSpec::default()
+    };
+    let mut bytes = spec.encode();
+    reseal(&mut bytes);
+
+    let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
+    let mut decompressor = Decompressor::new();
+    let batch = frame.verify().expect("a right CRC");
+    let mut records = batch.records(&mut decompressor, &Limits::default()).expect("records");
+    let record = records.next().expect("a record").map_err(|fault| fault.to_string())?;
+    Ok((record.timestamp, record.offset.0))
+}
+
 /// The timestamp delta is a 64-bit varint, and the offset delta a 32-bit one.
 #[test]
 fn record_varints_decode_and_encode_as_in_kafka() {
     let varints = vectors::group("varints");
-    // A record around raw bytes of the two deltas.
-    let read = |timestamp_delta: &[u8], offset_delta: &[u8]| {
-        let mut body = vec![0];
-        body.extend(timestamp_delta);
-        body.extend(offset_delta);
-        body.extend([0x01, 0x01, 0x00]); // no key, no value, no headers
-        let payload = [redrive_tests::logs::varint(body.len() as i32), body].concat();
-        let spec = BatchSpec {
-            base_timestamp: 0,
-            max_timestamp: Some(0),
-            last_offset_delta: Some(i32::MAX),
-            payload: Some(payload),
-            records: vec![RecordSpec::default()],
-            ..BatchSpec::default()
-        };
-        let mut bytes = spec.encode();
-        reseal(&mut bytes);
-        let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
-        let mut decompressor = Decompressor::new();
-        let batch = frame.verify().expect("a right CRC");
-        let mut records = batch.records(&mut decompressor, &Limits::default()).expect("records");
-        records.next().expect("a record").map(|record| (record.timestamp, record.offset.0))
-    };
+
     let list = |member: &str| varints[member].as_array().unwrap_or_else(|| panic!("{member}")).clone();
     for vector in list("zigzag_varlong64") {
-        assert_eq!(read(&hex_of(&vector), &[0]), Ok((int(&vector, "value"), 0)), "{vector}");
+        assert_eq!(read_deltas(&bytes_of(&vector), &[0]), Ok((int(&vector, "value"), 0)), "{vector}");
     }
     for vector in list("zigzag_varint32") {
-        assert_eq!(read(&[0], &hex_of(&vector)), Ok((0, int(&vector, "value"))), "{vector}");
+        assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, int(&vector, "value"))), "{vector}");
     }
+
     for group in ["non_minimal_accepted", "overflow_bits_dropped"] {
         for vector in list(group) {
             let value = int(&vector, "value");
             match vector["kind"].as_str().expect("a kind") {
-                "zigzag_varlong64" => assert_eq!(read(&hex_of(&vector), &[0]), Ok((value, 0)), "{vector}"),
-                "zigzag_varint32" => assert_eq!(read(&[0], &hex_of(&vector)), Ok((0, value)), "{vector}"),
+                "zigzag_varlong64" => {
+                    assert_eq!(read_deltas(&bytes_of(&vector), &[0]), Ok((value, 0)), "{vector}")
+                }
+                "zigzag_varint32" => {
+                    assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, value)), "{vector}")
+                }
                 // The same groups of seven bits, read with a sign.
                 "unsigned_varint32" => {
                     let zigzag = (value >> 1) ^ -(value & 1);
-                    assert_eq!(read(&[0], &hex_of(&vector)), Ok((0, zigzag)), "{vector}");
+                    assert_eq!(read_deltas(&[0], &bytes_of(&vector)), Ok((0, zigzag)), "{vector}");
                 }
                 other => panic!("{other}"),
             }
         }
     }
+
     for vector in list("rejected") {
-        let bytes = hex_of(&vector);
+        let bytes = bytes_of(&vector);
         // A truncated varint continues into the next field, so only overlong ones are certain to be refused.
         if bytes.len() < 5 {
             continue;
         }
-        let result =
-            if vector["kind"] == "zigzag_varlong64" { read(&bytes, &[0]) } else { read(&[0], &bytes) };
+        let result = if vector["kind"] == "zigzag_varlong64" {
+            read_deltas(&bytes, &[0])
+        } else {
+            read_deltas(&[0], &bytes)
+        };
         assert!(result.is_err(), "{vector}: {result:?}");
     }
+
     // The builder writes the shortest form, as the independent writer does.
     for value in [0, 1, -1, 63, 64, -64, -65, i64::from(i32::MAX), i64::MAX - 1] {
         let mut builder = BatchBuilder::new(Offset(0));

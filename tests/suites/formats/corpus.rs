@@ -23,6 +23,15 @@ fn files_under(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
+/// Asserts that an index file has these entries and then only zeros, which a clean shutdown trims.
+fn assert_entries_and_padding(path: &Path, file: &[u8], entries: &[u8], unclean: bool) {
+    let shown = path.display();
+    assert!(file.starts_with(entries), "{shown}");
+    let padding = &file[entries.len()..];
+    assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros after the entries used");
+    assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean shutdown");
+}
+
 /// Checks one file and returns its kind, or `None` for a kind that is not checked here.
 fn check(path: &Path, unclean: bool) -> Option<&'static str> {
     let name = path.file_name().and_then(|name| name.to_str()).expect("a plain name");
@@ -30,6 +39,7 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
     let shown = path.display();
     let base = || Offset(name[..20].parse().expect("base offset"));
     let log_bytes = || fs::metadata(path.with_extension("log")).map_or(0, |log| log.len());
+
     Some(match name.split_once('.').map_or(name, |(_, kind)| kind) {
         "index" => {
             let index = OffsetIndex::new(base(), &file);
@@ -38,10 +48,7 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
             for entry in index.entries_used(log_bytes()) {
                 entry.encode(base(), &mut written).expect("fits");
             }
-            assert!(file.starts_with(&written), "{shown}");
-            let padding = &file[written.len()..];
-            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros after the entries used");
-            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean shutdown");
+            assert_entries_and_padding(path, &file, &written, unclean);
             "index"
         }
         "timeindex" => {
@@ -51,17 +58,17 @@ fn check(path: &Path, unclean: bool) -> Option<&'static str> {
             for entry in index.entries_used() {
                 entry.encode(base(), &mut written).expect("fits");
             }
-            assert!(file.starts_with(&written), "{shown}");
-            let padding = &file[written.len()..];
-            assert!(padding.iter().all(|&byte| byte == 0), "{shown}: only zeros after the entries used");
-            assert!(unclean || padding.is_empty(), "{shown}: trimmed by a clean shutdown");
+            assert_entries_and_padding(path, &file, &written, unclean);
             "timeindex"
         }
         "txnindex" => {
             let index = TransactionIndex::new(base(), &file);
-            assert_eq!((index.check(), index.trailing_bytes()), (Ok(()), 0), "{shown}");
+            assert_eq!(index.check(), Ok(()), "{shown}");
+            assert_eq!(index.trailing_bytes(), 0, "{shown}");
             let mut written = Vec::new();
-            index.entries().for_each(|entry| entry.expect("version 0").encode(&mut written));
+            for entry in index.entries() {
+                entry.expect("version 0").encode(&mut written);
+            }
             assert_eq!(written, file, "{shown}");
             "txnindex"
         }
@@ -119,6 +126,7 @@ fn every_auxiliary_file_of_the_corpus_is_valid_and_round_trips() {
             }
         }
     }
+
     let floors = [
         ("index", 500),
         ("timeindex", 500),

@@ -11,4 +11,5 @@ mod naive_logs;
 mod naive_vectors;
 mod properties;
 mod released;
+mod support;
 mod transaction_log;

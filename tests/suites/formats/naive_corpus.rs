@@ -39,7 +39,8 @@ fn every_map_equals_kafkas() {
         with_map += 1;
         ids += expected.len();
     }
-    assert_eq!((with_map, ids), (23, 6660), "cases with a map and ids in them");
+    assert_eq!(with_map, 23, "cases with a map");
+    assert_eq!(ids, 6660, "ids in those maps");
 }
 
 #[test]
@@ -50,6 +51,7 @@ fn every_count_equals_kafkas() {
         if expected.is_null() {
             continue;
         }
+
         let loaded = load(&case, &options(&case));
         let sum = |count: fn(&NaiveMap) -> u64| -> Option<u64> { Some(loaded.values().map(count).sum()) };
         assert_eq!(sum(|map| map.segments), expected["segments"].as_u64(), "{}: segments", case.name);
@@ -68,12 +70,14 @@ fn every_count_equals_kafkas() {
             "{}",
             case.name
         );
-        let gaps = (sum(|map| map.offset_gaps), expected["offsetGaps"].as_u64());
+
+        let gaps = sum(|map| map.offset_gaps);
+        let kafkas_gaps = expected["offsetGaps"].as_u64();
         if expected["batches"] == expected["records"] {
-            assert_eq!(gaps.0, gaps.1, "{}: gaps", case.name);
+            assert_eq!(gaps, kafkas_gaps, "{}: gaps", case.name);
         } else {
             // The oracle also counts gaps inside a batch.
-            assert!(gaps.0 <= gaps.1, "{}: {gaps:?}", case.name);
+            assert!(gaps <= kafkas_gaps, "{}: {gaps:?} and {kafkas_gaps:?} gaps", case.name);
         }
         compared += 1;
     }
@@ -110,12 +114,14 @@ fn a_torn_tail_is_refused_or_reported() {
 
 #[test]
 fn the_corpus_has_exactly_the_files_of_its_checksum_list() {
+    // The data of one case is outside the archive.
     let plain = Path::new(corpus::PLAIN_CASE).join("data");
     let root = corpus::case(corpus::PLAIN_CASE).oracle.join("../..");
     let path_of = |name: &Path| match name.strip_prefix(&plain) {
         Ok(rest) => corpus::plain_data_dir().join(rest),
         Err(_) => root.join(name),
     };
+
     let list = corpus::read_text(&corpus::fixtures().join("corpus.sha256")).expect("the list of checksums");
     let mut listed = BTreeSet::new();
     for line in list.lines() {
@@ -123,6 +129,7 @@ fn the_corpus_has_exactly_the_files_of_its_checksum_list() {
         assert_eq!(corpus::sha256_of(&path_of(Path::new(name))), checksum, "{name}");
         listed.insert(PathBuf::from(name));
     }
+
     let mut found = BTreeSet::new();
     files_below(&root, Path::new(""), &mut found);
     files_below(&corpus::plain_data_dir(), &plain, &mut found);
@@ -149,13 +156,16 @@ fn a_copy_of_a_case_is_complete_and_writable() {
     let case = corpus::case("txn-state-prepared");
     let copies = case.copy_to(dir.path()).expect("the copy");
     assert_eq!(copies, [dir.path().join("data"), dir.path().join("data-broker-2")]);
+
     for (copy, original) in copies.iter().zip(&case.data_dirs) {
-        let (mut copied, mut there) = (BTreeSet::new(), BTreeSet::new());
+        let mut copied = BTreeSet::new();
+        let mut originals = BTreeSet::new();
         files_below(copy, Path::new(""), &mut copied);
-        files_below(original, Path::new(""), &mut there);
-        assert!(!there.is_empty());
-        assert_eq!(copied, there);
-        for name in there {
+        files_below(original, Path::new(""), &mut originals);
+        assert!(!originals.is_empty());
+        assert_eq!(copied, originals);
+
+        for name in originals {
             assert_eq!(
                 fs::read(copy.join(&name)).expect("a copy"),
                 fs::read(original.join(&name)).expect("a file")
@@ -165,6 +175,7 @@ fn a_copy_of_a_case_is_complete_and_writable() {
     }
 }
 
+/// Adds the files below `dir` to `files`, with `name` in place of `dir`.
 fn files_below(dir: &Path, name: &Path, files: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(dir).expect("a readable directory") {
         let entry = entry.expect("a readable directory");

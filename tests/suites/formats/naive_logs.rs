@@ -11,7 +11,13 @@ use redrive_tests::logs::{
 use redrive_tests::naive::{self, NaiveEntry, NaiveMap, NaiveOptions, Reason, load_partition};
 use redrive_tests::scale::scratch_dir;
 
+use crate::support::{
+    CRC_AT, LENGTH_FIELD, TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID,
+    TAG_PREVIOUS_PRODUCER_ID,
+};
+
 const SEEDS: u64 = 300;
+const STATUS_EMPTY: i8 = 0;
 
 fn load(segments: &[SegmentFile], options: &NaiveOptions) -> Result<NaiveMap, naive::NaiveError> {
     let dir = scratch_dir().expect("a temporary directory");
@@ -27,14 +33,16 @@ fn entry(latest: &Latest) -> NaiveEntry {
     let short = |tag, default| {
         value.tag(tag).map_or(default, |field| i16::from_be_bytes(field.try_into().expect("2 bytes")))
     };
+
     // A coordinator ignores the partitions of an Empty transaction.
-    let partitions = value.partitions.as_ref().filter(|_| value.status != 0).map(|topics| {
+    let partitions = value.partitions.as_ref().filter(|_| value.status != STATUS_EMPTY).map(|topics| {
         let topics = topics.iter().map(|topic| {
             let name = String::from_utf8(topic.topic.clone()).expect("topics are drawn from ASCII");
             (name, topic.partition_ids.iter().copied().collect::<BTreeSet<_>>())
         });
         topics.collect::<BTreeMap<_, _>>()
     });
+
     NaiveEntry {
         offset: *offset,
         value_version: value.version,
@@ -46,10 +54,10 @@ fn entry(latest: &Latest) -> NaiveEntry {
         partitions,
         last_update_timestamp_ms: value.last_update_timestamp_ms,
         start_timestamp_ms: value.start_timestamp_ms,
-        previous_producer_id: long(0),
-        next_producer_id: long(1),
-        client_transaction_version: short(2, 0),
-        next_producer_epoch: short(3, -1),
+        previous_producer_id: long(TAG_PREVIOUS_PRODUCER_ID),
+        next_producer_id: long(TAG_NEXT_PRODUCER_ID),
+        client_transaction_version: short(TAG_CLIENT_TRANSACTION_VERSION, 0),
+        next_producer_epoch: short(TAG_NEXT_PRODUCER_EPOCH, -1),
     }
 }
 
@@ -76,27 +84,39 @@ fn expected(log: &RandomLog) -> NaiveMap {
 
 #[test]
 fn random_logs_load_as_they_were_written() {
-    let mut met = NaiveMap::default();
-    let (mut empty_segments, mut ids) = (0, BTreeSet::new());
+    let mut totals = NaiveMap::default();
+    let mut empty_segments = 0;
+    let mut ids = BTreeSet::new();
     for seed in 0..SEEDS {
         let log = random_log(seed, &Shape::default());
         let read_bytes = [64, 1000, 5 << 20][seed as usize % 3];
         let loaded = load(&log.segments, &NaiveOptions { read_bytes, ..NaiveOptions::default() });
         let loaded = loaded.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert!(loaded == expected(&log), "seed {seed} with a buffer of {read_bytes} bytes");
-        met.empty_batches += loaded.empty_batches;
-        met.control_batches += loaded.control_batches;
-        met.offset_gaps += loaded.offset_gaps;
-        met.tombstones += loaded.tombstones;
-        met.unknown_keys += loaded.unknown_keys;
-        met.unknown_values += loaded.unknown_values;
+
+        totals.empty_batches += loaded.empty_batches;
+        totals.control_batches += loaded.control_batches;
+        totals.offset_gaps += loaded.offset_gaps;
+        totals.tombstones += loaded.tombstones;
+        totals.unknown_keys += loaded.unknown_keys;
+        totals.unknown_values += loaded.unknown_values;
         empty_segments += log.segments.iter().filter(|segment| segment.bytes.is_empty()).count();
         ids.extend(loaded.entries.into_keys());
     }
-    let kinds =
-        [met.empty_batches, met.control_batches, met.tombstones, met.unknown_keys, met.unknown_values];
-    assert!(kinds.iter().all(|count| *count > SEEDS) && empty_segments > 10, "{kinds:?}, {empty_segments}");
-    assert!(ids.contains("") && ids.contains("\u{fffd}") && ids.iter().any(|id| id.len() == 32_767));
+
+    // The random logs must have had every unusual feature, including the longest possible id.
+    let kinds = [
+        totals.empty_batches,
+        totals.control_batches,
+        totals.tombstones,
+        totals.unknown_keys,
+        totals.unknown_values,
+    ];
+    assert!(kinds.iter().all(|count| *count > SEEDS), "{kinds:?}, {empty_segments}");
+    assert!(empty_segments > 10, "{kinds:?}, {empty_segments}");
+    assert!(ids.contains(""));
+    assert!(ids.contains("\u{fffd}"));
+    assert!(ids.iter().any(|id| id.len() == 32_767));
 }
 
 #[test]
@@ -111,7 +131,9 @@ fn logs_like_a_brokers_load_as_they_were_written() {
 #[test]
 fn the_same_seed_gives_the_same_log() {
     let shape = Shape { codecs: false, ..Shape::default() };
-    let (first, second, other) = (random_log(7, &shape), random_log(7, &shape), random_log(8, &shape));
+    let first = random_log(7, &shape);
+    let second = random_log(7, &shape);
+    let other = random_log(8, &shape);
     assert_eq!(first.segments, second.segments);
     assert_eq!(first.latest, second.latest);
     assert_ne!(first.segments, other.segments);
@@ -125,7 +147,8 @@ fn every_codec_round_trips() {
         let batch = BatchSpec { codec, records: records.clone(), ..BatchSpec::default() };
         let map = load(&[segment(0, &[batch])], &NaiveOptions::default()).expect("loads");
         assert_eq!(map.records, 3000, "{codec:?}");
-        assert_eq!((map.entries["id"].offset, map.entries["id"].producer_id), (2999, 2999), "{codec:?}");
+        assert_eq!(map.entries["id"].offset, 2999, "{codec:?}");
+        assert_eq!(map.entries["id"].producer_id, 2999, "{codec:?}");
     }
 }
 
@@ -141,43 +164,63 @@ fn segment(base_offset: i64, batches: &[BatchSpec]) -> SegmentFile {
     SegmentFile { base_offset, bytes: batches.iter().flat_map(BatchSpec::encode).collect() }
 }
 
-/// The file, position, offset and reason of a log's error.
-fn refused(segments: &[SegmentFile]) -> (String, u64, Option<i64>, Reason) {
+/// Where and why a log was refused.
+#[derive(Debug, PartialEq)]
+struct Refusal {
+    file: String,
+    position: u64,
+    offset: Option<i64>,
+    reason: Reason,
+}
+
+fn refused(segments: &[SegmentFile]) -> Refusal {
     let error = load(segments, &NaiveOptions::default()).expect_err("refused");
-    let name = error.path.file_name().expect("a file").to_string_lossy().into_owned();
-    (name, error.position, error.offset, error.reason)
+    let file = error.path.file_name().expect("a file").to_string_lossy().into_owned();
+    Refusal { file, position: error.position, offset: error.offset, reason: error.reason }
 }
 
 #[test]
 fn corruption_is_refused_with_its_file_position_and_offset() {
     let first = "00000000000000000000.log".to_owned();
     let second = "00000000000000000001.log".to_owned();
-    let at = put(0, "a").encode().len() as u64;
+    let batch_bytes = put(0, "a").encode().len() as u64;
 
     let back = refused(&[segment(0, &[put(0, "a"), put(1, "a"), put(1, "b")])]);
-    assert_eq!(back, (first.clone(), 2 * at, Some(1), Reason::OffsetGoesBack { expected_at_least: 2 }));
+    let reason = Reason::OffsetGoesBack { expected_at_least: 2 };
+    assert_eq!(back, Refusal { file: first.clone(), position: 2 * batch_bytes, offset: Some(1), reason });
+
     let across = refused(&[segment(0, &[put(0, "a"), put(5, "a")]), segment(1, &[put(1, "b")])]);
-    assert_eq!(across, (second.clone(), 0, Some(1), Reason::OffsetGoesBack { expected_at_least: 6 }));
+    let reason = Reason::OffsetGoesBack { expected_at_least: 6 };
+    assert_eq!(across, Refusal { file: second.clone(), position: 0, offset: Some(1), reason });
+
     let below_base = refused(&[segment(1, &[put(0, "a")])]);
-    assert_eq!(below_base, (second, 0, Some(0), Reason::OffsetGoesBack { expected_at_least: 1 }));
+    let reason = Reason::OffsetGoesBack { expected_at_least: 1 };
+    assert_eq!(below_base, Refusal { file: second, position: 0, offset: Some(0), reason });
 
     let null_key = BatchSpec { records: vec![RecordSpec::default()], ..BatchSpec::default() };
-    let (_, _, offset, reason) = refused(&[segment(0, &[null_key])]);
-    assert!(offset == Some(0) && matches!(reason, Reason::Key(_)), "{reason:?}");
+    let Refusal { offset, reason, .. } = refused(&[segment(0, &[null_key])]);
+    assert_eq!(offset, Some(0), "{reason:?}");
+    assert!(matches!(reason, Reason::Key(_)), "{reason:?}");
+
     let bad_value = BatchSpec::single(0, encode_key(0, b"a"), Some(vec![0, 0, 1]));
-    let (_, _, offset, reason) = refused(&[segment(0, &[bad_value])]);
-    assert!(offset == Some(0) && matches!(reason, Reason::Value(_)), "{reason:?}");
+    let Refusal { offset, reason, .. } = refused(&[segment(0, &[bad_value])]);
+    assert_eq!(offset, Some(0), "{reason:?}");
+    assert!(matches!(reason, Reason::Value(_)), "{reason:?}");
+
     let outside = BatchSpec {
         last_offset_delta: Some(0),
         records: vec![RecordSpec::new(1, encode_key(0, b"a"), None)],
         ..BatchSpec::default()
     };
-    let (_, _, _, reason) = refused(&[segment(0, &[outside])]);
+    let Refusal { reason, .. } = refused(&[segment(0, &[outside])]);
     assert!(matches!(reason, Reason::Record(_)), "{reason:?}");
 
     let flipped = BatchSpec { crc_flip: 1, ..put(1, "b") };
-    let (name, position, offset, reason) = refused(&[segment(0, &[put(0, "a"), flipped, put(2, "c")])]);
-    assert_eq!((name, position, offset), (first, at, None));
+    let Refusal { file, position, offset, reason } =
+        refused(&[segment(0, &[put(0, "a"), flipped, put(2, "c")])]);
+    assert_eq!(file, first);
+    assert_eq!(position, batch_bytes);
+    assert_eq!(offset, None);
     assert!(matches!(reason, Reason::Crc { stored, computed } if stored ^ computed == 1), "{reason:?}");
 }
 
@@ -189,15 +232,18 @@ fn a_readable_prefix_is_taken_from_the_last_segment_only() {
         let torn = SegmentFile { bytes: whole.bytes[..kept].to_vec(), ..whole.clone() };
         let map = load(std::slice::from_ref(&torn), &options).expect("a prefix");
         let batches = u64::from(kept >= whole.bytes.len() / 2);
-        assert_eq!((map.batches, map.entries.len() as u64), (batches, batches), "truncated at {kept}");
+        assert_eq!(map.batches, batches, "truncated at {kept}");
+        assert_eq!(map.entries.len() as u64, batches, "truncated at {kept}");
         assert_eq!(map.tail.is_some(), kept != whole.bytes.len() / 2, "truncated at {kept}");
         if map.tail.is_some() {
             assert!(load(&[torn, segment(2, &[put(2, "c")])], &options).is_err(), "truncated at {kept}");
         }
     }
+
     let zeros = SegmentFile { bytes: [&whole.bytes[..], &[0; 64]].concat(), ..whole.clone() };
     let tail = load(&[zeros], &options).expect("a prefix").tail.expect("a tail");
     assert_eq!(tail.position, whole.bytes.len() as u64);
+
     // A batch with a valid CRC is never a torn tail.
     let bad_value = BatchSpec::single(2, encode_key(0, b"a"), Some(vec![0]));
     assert!(load(&[segment(0, &[put(0, "a"), bad_value])], &options).is_err());
@@ -207,15 +253,17 @@ fn a_readable_prefix_is_taken_from_the_last_segment_only() {
 fn oversized_length_fields_are_refused() {
     // The largest length that a header can state, at the end of a short file.
     let mut bytes = put(0, "a").encode();
-    bytes[8..12].copy_from_slice(&i32::MAX.to_be_bytes());
-    let (_, _, _, reason) = refused(&[SegmentFile { base_offset: 0, bytes }]);
+    bytes[LENGTH_FIELD].copy_from_slice(&i32::MAX.to_be_bytes());
+    let Refusal { reason, .. } = refused(&[SegmentFile { base_offset: 0, bytes }]);
     assert!(matches!(reason, Reason::Truncated { .. }), "{reason:?}");
+
     // A snappy block that claims 4 GiB.
     let payload = Some([&logs::unsigned_varint(u32::MAX)[..], &[0; 40]].concat());
     let snappy =
         BatchSpec { codec: Codec::SnappyBlock, payload, records_count: Some(1), ..BatchSpec::default() };
-    let (_, _, _, reason) = refused(&[segment(0, &[snappy])]);
+    let Refusal { reason, .. } = refused(&[segment(0, &[snappy])]);
     assert!(matches!(reason, Reason::Codec(_)), "{reason:?}");
+
     // Megabytes of zeros in a few bytes, beyond the limit.
     let bomb = RecordSpec::new(0, encode_key(0, b"a"), Some(vec![0; 1 << 20]));
     for codec in Codec::ALL.into_iter().skip(1) {
@@ -234,6 +282,7 @@ fn the_crc_detects_every_flipped_bit() {
         let mut rng = Rng::new(seed);
         let log = random_log(seed, &Shape { segments_max: 1, ..Shape::default() });
         let file = &log.segments[0];
+
         let mut batches = Vec::new();
         let mut rest = file.bytes.as_slice();
         while let Some(batch) = naive::next_batch(rest, rest.len() as u64).expect("a valid batch") {
@@ -244,12 +293,17 @@ fn the_crc_detects_every_flipped_bit() {
         if batches.is_empty() {
             continue;
         }
+
+        // One bit flips in the CRC of a random batch, or in the bytes that it covers.
         let (start, size) = *rng.pick(&batches);
         let mut damaged = file.clone();
-        damaged.bytes[start + 17 + rng.below(size as u64 - 17) as usize] ^= 1 << rng.below(8);
+        let bit = 1 << rng.below(8);
+        let at = start + CRC_AT + rng.below((size - CRC_AT) as u64) as usize;
+        damaged.bytes[at] ^= bit;
         let error = load(&[damaged.clone()], &NaiveOptions::default()).expect_err("damaged");
         assert!(matches!(error.reason, Reason::Crc { .. }), "seed {seed}: {error}");
         assert_eq!(error.position, start as u64, "seed {seed}: {error}");
+
         logs::reseal(&mut damaged.bytes[start..start + size]);
         loaded += u32::from(load(&[damaged], &NaiveOptions::default()).is_ok());
     }
@@ -276,16 +330,22 @@ fn a_log_directory_loads_only_the_topics_live_partitions() {
         write(&format!("{topic}{other}"), &[put(0, "a")]);
     }
     write("orders-0", &[put(0, "a")]);
+
+    // Partition 12 starts at offset 2, so only its last id is live.
     fs::write(root.path().join("log-start-offset-checkpoint"), "0\n1\n__transaction_state 12 2\n")
         .expect("written");
+
     let loaded = naive::load_root(root.path(), topic, &NaiveOptions::default()).expect("a readable root");
     assert_eq!(loaded.keys().copied().collect::<Vec<_>>(), [0, 3, 12]);
     assert!(loaded[&3].is_err());
+
     let ids = |partition: i32| {
         let mut ids: Vec<_> = loaded[&partition].as_ref().expect("loaded").entries.keys().cloned().collect();
         ids.sort();
         ids
     };
-    assert_eq!((ids(0), ids(12)), (vec!["a".to_owned()], vec!["c".to_owned()]));
+    assert_eq!(ids(0), ["a"]);
+    assert_eq!(ids(12), ["c"]);
+
     assert!(naive::load_root(Path::new("/nowhere at all"), topic, &NaiveOptions::default()).is_err());
 }

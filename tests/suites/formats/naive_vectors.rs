@@ -10,15 +10,12 @@ use redrive_tests::naive::{self, Batch, NaiveEntry, Reason, next_batch};
 use redrive_tests::vectors;
 use serde_json::{Value, json};
 
+use crate::support::{
+    TAG_CLIENT_TRANSACTION_VERSION, TAG_NEXT_PRODUCER_EPOCH, TAG_NEXT_PRODUCER_ID, TAG_PREVIOUS_PRODUCER_ID,
+    bytes_of, int,
+};
+
 const BYTES_MAX: usize = 1 << 20;
-
-fn hex_of(vector: &Value) -> Vec<u8> {
-    vectors::bytes(vector, "hex").expect("hex")
-}
-
-fn int(vector: &Value, member: &str) -> i64 {
-    vector[member].as_i64().unwrap_or_else(|| panic!("{member} of {vector}"))
-}
 
 /// The record count of each batch in a file, or the first error.
 fn read_file(bytes: &[u8]) -> Result<Vec<usize>, Reason> {
@@ -47,6 +44,7 @@ fn records_json(batch: &Batch<'_>) -> Value {
         -1 => -1,
         base => (i64::from(base) + offset - batch.header.base_offset) & i64::from(i32::MAX),
     };
+
     let records = records.iter().map(|record| {
         let headers = record.headers.iter().map(|(key, value)| json!([naive::java_text(key), hex(*value)]));
         json!({
@@ -64,18 +62,27 @@ fn records_json(batch: &Batch<'_>) -> Value {
 #[test]
 fn batches_decode_as_in_kafka() {
     for vector in vectors::list("record_batches") {
-        let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
+        let bytes = bytes_of(vector);
+        let decoded = &vector["decoded"];
         let batch = only_batch(&bytes);
         let header = &batch.header;
         let read = json!({
-            "base_offset": header.base_offset, "batch_length": header.length,
-            "partition_leader_epoch": header.partition_leader_epoch, "magic": header.magic,
-            "crc": header.crc, "attributes": header.attributes,
-            "last_offset_delta": header.last_offset_delta, "base_timestamp": header.base_timestamp,
-            "max_timestamp": header.max_timestamp, "producer_id": header.producer_id,
-            "producer_epoch": header.producer_epoch, "base_sequence": header.base_sequence,
-            "record_count": header.records_count, "is_control": header.is_control(),
-            "last_offset": header.last_offset().expect("in range"), "size_in_bytes": batch.bytes.len(),
+            "base_offset": header.base_offset,
+            "batch_length": header.length,
+            "partition_leader_epoch": header.partition_leader_epoch,
+            "magic": header.magic,
+            "crc": header.crc,
+            "attributes": header.attributes,
+            "last_offset_delta": header.last_offset_delta,
+            "base_timestamp": header.base_timestamp,
+            "max_timestamp": header.max_timestamp,
+            "producer_id": header.producer_id,
+            "producer_epoch": header.producer_epoch,
+            "base_sequence": header.base_sequence,
+            "record_count": header.records_count,
+            "is_control": header.is_control(),
+            "last_offset": header.last_offset().expect("in range"),
+            "size_in_bytes": batch.bytes.len(),
             "records": records_json(&batch),
         });
         for (member, value) in read.as_object().expect("an object") {
@@ -92,6 +99,7 @@ fn the_writer_reproduces_kafkas_batches() {
         if decoded["compression"] != "none" {
             continue;
         }
+
         let base_offset = int(decoded, "base_offset");
         let base_timestamp = int(decoded, "base_timestamp");
         // With LogAppendTime, the vectors report that time for every record. The stored times are those of
@@ -115,6 +123,7 @@ fn the_writer_reproduces_kafkas_batches() {
                     headers: record["headers"].as_array().expect("headers").iter().map(header).collect(),
                 }
             });
+
         let batch = BatchSpec {
             base_offset,
             partition_leader_epoch: int(decoded, "partition_leader_epoch") as i32,
@@ -144,9 +153,11 @@ fn the_writers_shorthands_equal_kafkas_batches() {
         assert_eq!(vectors::to_hex(&batch.encode()), vectors::named("record_batches", name)["hex"], "{name}");
     };
     let at = |mut batch: BatchSpec, epoch: i32, time: i64| {
-        (batch.partition_leader_epoch, batch.base_timestamp) = (epoch, time);
+        batch.partition_leader_epoch = epoch;
+        batch.base_timestamp = time;
         batch
     };
+
     expect("plain_single", BatchSpec::single(0, b"k".to_vec(), Some(b"v".to_vec())));
     expect("commit_marker", at(BatchSpec::marker(202, 1000, 5, true, 9), 3, 1_700_000_000_150));
     let emptied = at(BatchSpec::emptied(400, 9), 4, -1);
@@ -157,7 +168,7 @@ fn the_writers_shorthands_equal_kafkas_batches() {
 fn codec_variants_are_read_or_refused_as_in_kafka() {
     for vector in vectors::list("compressed_variants") {
         let outcome = vector["kafka_file_reader"][0].as_str().expect("an outcome");
-        let read = read_file(&hex_of(vector));
+        let read = read_file(&bytes_of(vector));
         match outcome.split_once("records read=") {
             Some((_, count)) => {
                 assert_eq!(read, Ok(vec![count.parse().expect("a count")]), "{}", vector["name"]);
@@ -180,11 +191,12 @@ fn invalid_batches_are_refused_with_the_right_reason() {
     let header = |reason: &Reason| matches!(reason, Reason::Header(_));
     let record = |reason: &Reason| matches!(reason, Reason::Record(_));
     for vector in vectors::list("invalid_batches") {
-        let read = read_file(&hex_of(vector));
+        let read = read_file(&bytes_of(vector));
         let name = vector["name"].as_str().expect("a name");
         let refused = |expected: fn(&Reason) -> bool| {
             assert!(read.as_ref().is_err_and(expected), "{name}: {read:?}");
         };
+
         match name {
             "leader_epoch_changed" | "base_offset_changed" => assert_eq!(read, Ok(vec![3]), "{name}"),
             "count_zero_with_records" => assert_eq!(read, Ok(vec![0]), "{name}"),
@@ -209,8 +221,9 @@ fn invalid_batches_are_refused_with_the_right_reason() {
             _ => refused(record),
         }
     }
+
     for vector in vectors::list("legacy_messages") {
-        let read = read_file(&hex_of(vector));
+        let read = read_file(&bytes_of(vector));
         assert!(read.as_ref().is_err_and(header), "{}: {read:?}", vector["name"]);
     }
 }
@@ -218,7 +231,7 @@ fn invalid_batches_are_refused_with_the_right_reason() {
 #[test]
 fn malformed_utf8_decodes_as_in_java() {
     for vector in vectors::list("utf8_decoding") {
-        let bytes = hex_of(vector);
+        let bytes = bytes_of(vector);
         let units: Vec<_> =
             naive::java_text(&bytes).encode_utf16().map(|unit| json!(format!("{unit:04x}"))).collect();
         assert_eq!(json!(units), vector["java_utf16"], "{}", vector["hex"]);
@@ -228,13 +241,15 @@ fn malformed_utf8_decodes_as_in_java() {
 #[test]
 fn keys_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_keys") {
-        let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
+        let bytes = bytes_of(vector);
+        let decoded = &vector["decoded"];
         let id = decoded["transactional_id"].as_str().expect("an id");
         assert_eq!(naive::read_key(&bytes), Ok(Some(id.to_owned())), "{}", vector["name"]);
         assert_eq!(encode_key(0, id.as_bytes()), bytes, "{}", vector["name"]);
     }
+
     for vector in vectors::list("txn_log_keys_special") {
-        let read = naive::read_key(&hex_of(vector));
+        let read = naive::read_key(&bytes_of(vector));
         match vector["kafka_result"].as_str().expect("a result") {
             unknown if unknown.starts_with("UnknownKeyVersion") => {
                 assert_eq!(read, Ok(None), "{}", vector["name"])
@@ -248,12 +263,16 @@ fn keys_decode_and_encode_as_in_kafka() {
 /// The entry in the vectors' format.
 fn value_json(entry: &NaiveEntry) -> Value {
     json!({
-        "version": entry.value_version, "producer_id": entry.producer_id,
-        "producer_epoch": entry.producer_epoch, "transaction_timeout_ms": entry.transaction_timeout_ms,
-        "transaction_status": entry.status, "transaction_status_name": entry.state,
+        "version": entry.value_version,
+        "producer_id": entry.producer_id,
+        "producer_epoch": entry.producer_epoch,
+        "transaction_timeout_ms": entry.transaction_timeout_ms,
+        "transaction_status": entry.status,
+        "transaction_status_name": entry.state,
         "transaction_last_update_timestamp_ms": entry.last_update_timestamp_ms,
         "transaction_start_timestamp_ms": entry.start_timestamp_ms,
-        "previous_producer_id": entry.previous_producer_id, "next_producer_id": entry.next_producer_id,
+        "previous_producer_id": entry.previous_producer_id,
+        "next_producer_id": entry.next_producer_id,
         "client_transaction_version": entry.client_transaction_version,
         "next_producer_epoch": entry.next_producer_epoch,
     })
@@ -269,15 +288,39 @@ fn topics(decoded: &Value) -> Option<Vec<TopicPartitions>> {
     Some(topics.iter().map(topic).collect())
 }
 
+/// The tagged fields in Kafka's canonical form: in order, and without those that have their default value.
+fn canonical_tags(entry: &NaiveEntry, decoded: &Value) -> Vec<(u32, Vec<u8>)> {
+    let mut tags = Vec::new();
+    if entry.previous_producer_id != -1 {
+        tags.push((TAG_PREVIOUS_PRODUCER_ID, entry.previous_producer_id.to_be_bytes().to_vec()));
+    }
+    if entry.next_producer_id != -1 {
+        tags.push((TAG_NEXT_PRODUCER_ID, entry.next_producer_id.to_be_bytes().to_vec()));
+    }
+    if entry.client_transaction_version != 0 {
+        tags.push((TAG_CLIENT_TRANSACTION_VERSION, entry.client_transaction_version.to_be_bytes().to_vec()));
+    }
+    if entry.next_producer_epoch != -1 {
+        tags.push((TAG_NEXT_PRODUCER_EPOCH, entry.next_producer_epoch.to_be_bytes().to_vec()));
+    }
+
+    for field in decoded["unknown_tagged_fields"].as_array().expect("fields") {
+        tags.push((int(field, "tag") as u32, vectors::bytes(field, "data_hex").expect("data")));
+    }
+    tags
+}
+
 #[test]
 fn values_decode_and_encode_as_in_kafka() {
     let mut written = 0;
     for vector in vectors::list("txn_log_values") {
-        let (bytes, decoded) = (hex_of(vector), &vector["decoded"]);
+        let bytes = bytes_of(vector);
+        let decoded = &vector["decoded"];
         let entry = naive::read_value(&bytes).expect("a value").expect("a known version");
         for (member, value) in value_json(&entry).as_object().expect("an object") {
             assert_eq!(*value, decoded[member], "{}: {member}", vector["name"]);
         }
+
         let topics = topics(decoded);
         let partitions = topics.iter().flatten().map(|topic| {
             let name = String::from_utf8(topic.topic.clone()).expect("UTF-8");
@@ -286,20 +329,6 @@ fn values_decode_and_encode_as_in_kafka() {
         let partitions = topics.is_some().then(|| partitions.collect::<BTreeMap<_, _>>());
         assert_eq!(entry.partitions, partitions, "{}", vector["name"]);
 
-        // Kafka's canonical form: tags in order, defaults omitted, no trailing bytes.
-        let mut tags = vec![
-            (0, entry.previous_producer_id.to_be_bytes().to_vec(), entry.previous_producer_id == -1),
-            (1, entry.next_producer_id.to_be_bytes().to_vec(), entry.next_producer_id == -1),
-            (
-                2,
-                entry.client_transaction_version.to_be_bytes().to_vec(),
-                entry.client_transaction_version == 0,
-            ),
-            (3, entry.next_producer_epoch.to_be_bytes().to_vec(), entry.next_producer_epoch == -1),
-        ];
-        for field in decoded["unknown_tagged_fields"].as_array().expect("fields") {
-            tags.push((int(field, "tag") as u32, vectors::bytes(field, "data_hex").expect("data"), false));
-        }
         let value = TransactionValue {
             version: entry.value_version,
             producer_id: entry.producer_id,
@@ -309,11 +338,7 @@ fn values_decode_and_encode_as_in_kafka() {
             partitions: topics,
             last_update_timestamp_ms: entry.last_update_timestamp_ms,
             start_timestamp_ms: entry.start_timestamp_ms,
-            tags: tags
-                .into_iter()
-                .filter(|(_, _, is_default)| !is_default)
-                .map(|(tag, field, _)| (tag, field))
-                .collect(),
+            tags: canonical_tags(&entry, decoded),
             trailing: Vec::new(),
         };
         assert_eq!(vectors::to_hex(&value.encode()), vector["kafka_reencoded_hex"], "{}", vector["name"]);
@@ -326,7 +351,7 @@ fn values_decode_and_encode_as_in_kafka() {
 fn special_values_are_skipped_kept_or_refused() {
     for vector in vectors::list("txn_log_values_special") {
         let name = vector["name"].as_str().expect("a name");
-        let read = naive::read_value(&hex_of(vector));
+        let read = naive::read_value(&bytes_of(vector));
         match name {
             "unknown_version_2" | "negative_version" => assert_eq!(read, Ok(None), "{name}"),
             // Kept although Kafka refuses the number; the last of two wins as in Kafka.
@@ -355,7 +380,7 @@ fn the_writer_encodes_varints_as_kafka_does() {
         let vectors = group[kind].as_array().expect("a list");
         assert!(!vectors.is_empty());
         for vector in vectors {
-            assert_eq!(encode(int(vector, "value")), hex_of(vector), "{kind} {vector}");
+            assert_eq!(encode(int(vector, "value")), bytes_of(vector), "{kind} {vector}");
         }
     };
     check("zigzag_varint32", &|value| varint(value as i32));
@@ -365,7 +390,7 @@ fn the_writer_encodes_varints_as_kafka_does() {
 
 #[test]
 fn resealing_makes_a_changed_batch_valid() {
-    let mut bytes = hex_of(vectors::named("invalid_batches", "bad_crc_payload"));
+    let mut bytes = bytes_of(vectors::named("invalid_batches", "bad_crc_payload"));
     assert!(matches!(read_file(&bytes), Err(Reason::Crc { .. })));
     logs::reseal(&mut bytes);
     assert!(!matches!(read_file(&bytes), Err(Reason::Crc { .. })));

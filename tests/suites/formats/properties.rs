@@ -12,6 +12,8 @@ use redrive_tests::logs::{self, BatchSpec, Codec, RecordSpec, TopicPartitions, T
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;
 
+use crate::support::{HEADER_BYTES, MAGIC_AT};
+
 /// Random or compressible bytes, with lengths on both sides of the one-byte varint limits.
 fn bytes() -> BoxedStrategy<Vec<u8>> {
     prop_oneof![vec(any::<u8>(), 0..20), (any::<u8>(), 0..300_usize).prop_map(|(byte, len)| vec![byte; len])]
@@ -37,7 +39,9 @@ prop_compose! {
         codec in select(Codec::ALL.to_vec()),
         mut records in vec(record(), 1..8),
     ) -> BatchSpec {
-        (records[0].offset_delta, records[0].timestamp_delta) = (0, 0);
+        // Each record was drawn with its distance from the previous one. The first record is the batch's base.
+        records[0].offset_delta = 0;
+        records[0].timestamp_delta = 0;
         for n in 1..records.len() {
             records[n].offset_delta += records[n - 1].offset_delta;
         }
@@ -130,7 +134,7 @@ proptest! {
         let plain = BatchSpec { codec: Codec::None, ..spec };
         let expected = plain.encode();
         let reference = naive::next_batch(&built, built.len() as u64).expect("valid").expect("a batch");
-        prop_assert_eq!(&reference.decompress(1 << 20).expect("a payload")[..], &expected[61..]);
+        prop_assert_eq!(&reference.decompress(1 << 20).expect("a payload")[..], &expected[HEADER_BYTES..]);
         prop_assert_eq!(encode(&plain), expected);
     }
 
@@ -138,8 +142,9 @@ proptest! {
     fn truncated_and_corrupt_batches_are_refused(spec in batch(), at: Index, flip in 1..=u8::MAX) {
         let mut bytes = spec.encode();
         prop_assert_eq!(decode(&bytes[..at.index(bytes.len())], &spec), None);
+
         // The CRC does not cover the fields before the magic byte.
-        *at.get_mut(&mut bytes[16..]) ^= flip;
+        *at.get_mut(&mut bytes[MAGIC_AT..]) ^= flip;
         prop_assert_eq!(decode(&bytes, &spec), None);
     }
 
@@ -156,14 +161,15 @@ proptest! {
     fn values_round_trip_and_truncated_ones_are_refused(value in value(), at: Index) {
         let bytes = value.encode();
         let Ok(Value::Known(fields)) = Value::parse(&bytes) else { panic!("not decoded") };
-        prop_assert_eq!(
-            (fields.producer_id.0, fields.last_update_timestamp_ms, fields.start_timestamp_ms),
-            (value.producer_id, value.last_update_timestamp_ms, value.start_timestamp_ms)
-        );
+        prop_assert_eq!(fields.producer_id.0, value.producer_id);
+        prop_assert_eq!(fields.last_update_timestamp_ms, value.last_update_timestamp_ms);
+        prop_assert_eq!(fields.start_timestamp_ms, value.start_timestamp_ms);
+
         let mut again = Vec::new();
         let metadata = fields.transaction().expect("a transaction").to_metadata();
         metadata.encode(fields.version, &mut again).expect("encoded");
         prop_assert_eq!(&again, &bytes);
+
         prop_assert!(Value::parse(&bytes[..at.index(bytes.len())]).is_err());
     }
 }

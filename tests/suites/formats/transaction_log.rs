@@ -11,13 +11,7 @@ use redrive::transaction_log::{
 use redrive_tests::vectors;
 use serde_json::{Value as Json, json};
 
-fn hex_of(vector: &Json) -> Vec<u8> {
-    vectors::bytes(vector, "hex").expect("hex")
-}
-
-fn text<'a>(vector: &'a Json, member: &str) -> &'a str {
-    vector[member].as_str().unwrap_or_else(|| panic!("{member} of {vector}"))
-}
+use crate::support::{bytes_of, text};
 
 fn known(value: &[u8]) -> ValueFields<'_> {
     match Value::parse(value) {
@@ -66,9 +60,10 @@ fn without(object: &Json, member: &str) -> Json {
 #[test]
 fn keys_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_keys") {
-        let key = hex_of(vector);
+        let key = bytes_of(vector);
         let id = text(&vector["decoded"], "transactional_id");
         assert_eq!(Key::parse(&key), Ok(Key::TransactionalId(id.as_bytes())), "{vector}");
+
         let mut written = Vec::new();
         encode_key(id.as_bytes(), &mut written).expect("short enough");
         assert_eq!(written, key, "{vector}");
@@ -78,7 +73,7 @@ fn keys_decode_and_encode_as_in_kafka() {
 #[test]
 fn unusual_keys_are_read_skipped_or_refused_as_in_kafka() {
     for vector in vectors::list("txn_log_keys_special") {
-        let key = hex_of(vector);
+        let key = bytes_of(vector);
         let result = match Key::parse(&key) {
             Ok(Key::TransactionalId(id)) => format!("TxnTombstone[transactionId={}]", decode_utf8(id)),
             Ok(Key::Unknown { version }) => format!("UnknownKeyVersion[version={version}]"),
@@ -93,7 +88,7 @@ fn unusual_keys_are_read_skipped_or_refused_as_in_kafka() {
 #[test]
 fn values_decode_and_encode_as_in_kafka() {
     for vector in vectors::list("txn_log_values") {
-        let value = hex_of(vector);
+        let value = bytes_of(vector);
         let fields = known(&value);
         assert_eq!(
             fields_json(&fields),
@@ -161,7 +156,7 @@ fn unusual_values_are_skipped_accepted_or_refused() {
 
     for (name, decision) in expected {
         let vector = vectors::named("txn_log_values_special", name);
-        let value = hex_of(vector);
+        let value = bytes_of(vector);
         match Value::parse(&value) {
             Ok(Value::Unknown { version }) => assert_eq!(decision, Decision::Skipped(version), "{name}"),
             Err(_) => assert_eq!(decision, Decision::Refused, "{name}"),
@@ -218,6 +213,7 @@ fn ids_map_to_kafkas_partitions() {
         ("orders-tx-π-01", &[(50, 47), (2, 1)]),
         (&long_id, &[(50, 20), (2, 0)]),
     ];
+
     for (id, partitions) in cases {
         for &(count, partition) in partitions {
             assert_eq!(
@@ -232,7 +228,7 @@ fn ids_map_to_kafkas_partitions() {
 #[test]
 fn malformed_utf8_decodes_as_in_java() {
     for vector in vectors::list("utf8_decoding") {
-        let bytes = hex_of(vector);
+        let bytes = bytes_of(vector);
         let decoded = decode_utf8(&bytes);
         let units: Vec<String> = decoded.encode_utf16().map(|unit| format!("{unit:04x}")).collect();
         assert_eq!(json!(units), vector["java_utf16"], "{vector}");
@@ -244,13 +240,20 @@ fn malformed_utf8_decodes_as_in_java() {
 /// An Ongoing value of version 1 with one topic of empty name that has one empty tagged field, whose tag is `tag`. A
 /// topic knows no tags, so any unsigned varint can stand there.
 fn value_with_tag(tag: &[u8]) -> Vec<u8> {
-    let mut value = vec![0, 1];
-    value.extend_from_slice(&[0; 8 + 2 + 4]);
-    value.extend_from_slice(&[1, 2, 1, 1, 1]);
+    let mut value = vec![0, 1]; // version
+    value.extend_from_slice(&[0; 8 + 2 + 4]); // producer id, epoch and timeout
+    value.push(1); // Ongoing
+
+    // A compact length is one more than the count.
+    value.push(2); // one topic
+    value.push(1); // an empty name
+    value.push(1); // no partitions
+    value.push(1); // one tagged field, as a plain count
     value.extend_from_slice(tag);
-    value.push(0);
-    value.extend_from_slice(&[0; 8 + 8]);
-    value.push(0);
+    value.push(0); // the field's size
+
+    value.extend_from_slice(&[0; 8 + 8]); // two timestamps
+    value.push(0); // no tagged fields of the value itself
     value
 }
 
@@ -259,8 +262,10 @@ fn unsigned_varints_decode_as_in_kafka_and_encode_in_the_shortest_form() {
     let group = vectors::group("varints");
     let entries = |name: &str| group[name].as_array().unwrap_or_else(|| panic!("{name}"));
     let unsigned = |name: &str| entries(name).iter().filter(|entry| entry["kind"] == "unsigned_varint32");
+
+    // Returns the decoded tag, and whether the value encodes to the same bytes again.
     let read = |vector: &Json| {
-        let value = value_with_tag(&hex_of(vector));
+        let value = value_with_tag(&bytes_of(vector));
         let topic = known(&value).partitions().expect("partitions").next().expect("topic");
         let tag = topic.unknown_tagged_fields().next().expect("tagged field").tag;
         let mut written = Vec::new();
@@ -268,20 +273,24 @@ fn unsigned_varints_decode_as_in_kafka_and_encode_in_the_shortest_form() {
         metadata.encode(ValueVersion::V1, &mut written).expect("written");
         (json!(tag), written == value)
     };
+
     for vector in entries("unsigned_varint32") {
         assert_eq!(read(vector), (vector["value"].clone(), true), "{vector}");
     }
+
     let odd = unsigned("non_minimal_accepted").chain(unsigned("overflow_bits_dropped"));
     assert_eq!(odd.clone().count(), 4);
     for vector in odd {
         assert_eq!(read(vector), (vector["value"].clone(), false), "{vector} is written shorter");
     }
+
+    let tag_at = 21;
     assert_eq!(unsigned("rejected").count(), 3);
     for vector in unsigned("rejected") {
-        let value = value_with_tag(&hex_of(vector));
+        let value = value_with_tag(&bytes_of(vector));
         let outcome = match text(vector, "why") {
             // Inside a value more bytes follow, so the value is truncated where the varint ends.
-            "ends inside the varint" => Value::parse(&value[..22]),
+            "ends inside the varint" => Value::parse(&value[..=tag_at]),
             _ => Value::parse(&value),
         };
         assert!(outcome.is_err(), "{vector}");
