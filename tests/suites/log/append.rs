@@ -1,34 +1,43 @@
 //! Appends: the size limit, and a follower's offset rules.
 
+use std::ops::RangeInclusive;
+
 use redrive::log::validate::AppendRejection;
 use redrive::log::{AppendError, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead_at, places, produced, range,
-    segments_of, timed,
+    NOW, bases, batches_from, bounds, every_batch, follow, follow_at, lead_at, places, range, segments_of,
+    timed,
 };
-use redrive_tests::logs::BatchSpec;
+use redrive_tests::logs::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL};
+
+use crate::support::{AT_LEAST_ONE, from_producer};
 
 #[test]
 fn an_append_larger_than_a_segment_is_rejected() {
     for dir in places() {
         let log = dir.open(&segments_of(1));
+
         let refused = lead_at(&log, &range(0, 9), 0, NOW).expect_err("too large");
         assert_eq!(refused.error_name(), Some("RECORD_LIST_TOO_LARGE"));
+
         let refused = follow_at(&log, &[range(0, 0), range(1, 1)], 0).expect_err("too large");
         assert_eq!(refused.error_name(), Some("RECORD_LIST_TOO_LARGE"));
-        assert_eq!((log.log_end_offset(), log.size()), (Offset(0), 0));
+
+        assert_eq!(log.log_end_offset(), Offset(0));
+        assert_eq!(log.size(), 0);
         assert!(!log.is_poisoned());
     }
 }
 
-fn unexpected(refused: &AppendError) -> Option<(i64, i64, i64)> {
+/// The refused offsets and the log end, if the append was refused for its offsets.
+fn unexpected(refused: &AppendError) -> Option<(RangeInclusive<i64>, i64)> {
     match refused {
         AppendError::Rejected(AppendRejection::UnexpectedAppendOffset {
             first_offset,
             last_offset,
             log_end_offset,
-        }) => Some((first_offset.0, last_offset.0, log_end_offset.0)),
+        }) => Some((first_offset.0..=last_offset.0, log_end_offset.0)),
         _ => None,
     }
 }
@@ -38,8 +47,9 @@ fn a_follower_append_below_the_log_end_is_rejected() {
     for dir in places() {
         let log = dir.open(&every_batch());
         follow(&log, &[range(0, 1)]);
+
         let refused = follow_at(&log, &[range(0, 0)], 0).expect_err("refused");
-        assert_eq!(unexpected(&refused), Some((0, 0, 2)));
+        assert_eq!(unexpected(&refused), Some((0..=0, 2)));
         assert_eq!(bounds(&log), [(0, 1)]);
     }
 }
@@ -50,9 +60,11 @@ fn a_follower_append_entirely_below_an_empty_log_is_rejected() {
     for dir in places() {
         let log = dir.open(&every_batch());
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
+
         let refused = follow_at(&log, &[range(4, 6)], 0).expect_err("refused");
-        assert_eq!(unexpected(&refused), Some((4, 6, start)));
-        assert_eq!((log.log_start_offset(), log.log_end_offset()), (Offset(start), Offset(start)));
+        assert_eq!(unexpected(&refused), Some((4..=6, start)));
+        assert_eq!(log.log_start_offset(), Offset(start));
+        assert_eq!(log.log_end_offset(), Offset(start));
     }
 }
 
@@ -61,10 +73,12 @@ fn a_follower_batch_that_spans_the_end_of_an_empty_log_restarts_the_log_at_it() 
     for dir in places() {
         let log = dir.open(&every_batch());
         log.truncate_fully_and_start_at(Offset(7), None, NOW).expect("restarted");
+
         follow(&log, &[range(4, 8)]);
         assert_eq!(log.log_start_offset(), Offset(4));
         assert_eq!(log.log_end_offset(), Offset(9));
-        assert_eq!((bases(&log), bounds(&log)), (vec![4], vec![(4, 8)]));
+        assert_eq!(bases(&log), [4]);
+        assert_eq!(bounds(&log), [(4, 8)]);
     }
 }
 
@@ -72,7 +86,7 @@ fn a_follower_batch_that_spans_the_end_of_an_empty_log_restarts_the_log_at_it() 
 fn a_follower_stores_duplicate_batches() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        follow(&log, &[produced(0, 2, 1, 0, 0), produced(2, 2, 1, 0, 0)]);
+        follow(&log, &[from_producer(1).records(2).batch(), from_producer(1).records(2).at(2).batch()]);
         assert_eq!(log.log_end_offset(), Offset(4));
         assert_eq!(bounds(&log), [(0, 1), (2, 3)]);
     }
@@ -83,7 +97,8 @@ fn a_follower_stores_a_sequence_that_repeats_within_one_append() {
     for dir in places() {
         let log = dir.open(&every_batch());
         let batches = [0, 1, 2, 3, 3].iter().zip(0..);
-        let batches: Vec<_> = batches.map(|(sequence, at)| produced(at, 1, 1, 0, *sequence)).collect();
+        let batches: Vec<_> =
+            batches.map(|(sequence, at)| from_producer(1).sequence(*sequence).at(at).batch()).collect();
         follow(&log, &batches);
         assert_eq!(log.log_end_offset(), Offset(5));
         assert_eq!(bounds(&log).len(), 5);
@@ -92,33 +107,41 @@ fn a_follower_stores_a_sequence_that_repeats_within_one_append() {
 
 #[test]
 fn a_follower_preserves_attribute_bits_through_truncation_and_recovery() {
+    const ALL_DEFINED: i16 = LOG_APPEND_TIME | TRANSACTIONAL | CONTROL | DELETE_HORIZON;
+    const RESERVED: i16 = 0x7f80;
+    let attribute_sets =
+        [LOG_APPEND_TIME, TRANSACTIONAL, CONTROL, DELETE_HORIZON, ALL_DEFINED, RESERVED | TRANSACTIONAL];
+
     for dir in places() {
         let log = dir.open(&every_batch());
         let mut batches = Vec::new();
-        for (offset, bits) in (0..).zip([0x08i16, 0x10, 0x20, 0x40, 0x78, 0x7f80 | 0x10]) {
-            let spec = BatchSpec { attributes: bits, ..produced(offset, 1, 9, 0, offset as i32) };
+        for (offset, attributes) in (0..).zip(attribute_sets) {
             // A control batch without a marker record ends no transaction.
-            let is_control = bits & 0x20 != 0;
-            let spec = BatchSpec { producer_id: if is_control { -1 } else { 9 }, ..spec };
-            let spec = if is_control {
-                BatchSpec { producer_epoch: -1, base_sequence: -1, ..spec }
+            let is_control = attributes & CONTROL != 0;
+            let batch = if is_control {
+                range(offset, offset)
             } else {
-                BatchSpec { producer_id: 100 + offset, base_sequence: 0, ..spec }
+                from_producer(100 + offset).at(offset).batch()
             };
-            batches.push(spec);
+            batches.push(BatchSpec { attributes, ..batch });
         }
         // Five records, but a last offset delta of 0.
         let inconsistent = BatchSpec { last_offset_delta: Some(0), ..timed(6, &[NOW; 5]) };
         batches.push(inconsistent);
-        batches.iter().for_each(|batch| _ = follow(&log, std::slice::from_ref(batch)));
+
+        for batch in &batches {
+            follow(&log, std::slice::from_ref(batch));
+        }
         let expected: Vec<Vec<u8>> = batches.iter().map(BatchSpec::encode).collect();
         assert_eq!(batches_from(&log, 0), expected);
+
         // The borrowed bytes force the truncation to copy the segment.
-        let borrowed = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+        let borrowed = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
         follow(&log, &[range(7, 7)]);
         assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
         assert_eq!(batches_from(&log, 0), expected);
         assert_eq!(&borrowed.bytes[..], &expected.concat()[..]);
+
         drop(log);
         assert_eq!(batches_from(&dir.open_unclean(&every_batch()).0, 0), expected);
     }

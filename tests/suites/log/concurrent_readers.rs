@@ -14,7 +14,9 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::Rng;
 
-use crate::support::{append_timestamps, clean_shutdown, empty_storage, open_log, tiny_segments};
+use crate::support::{
+    AT_LEAST_ONE, CRASH, append_timestamps, clean_shutdown, empty_storage, open_log, tiny_segments,
+};
 
 fn config(segment_bytes: u32) -> LogConfig {
     LogConfig { segment_bytes, index_interval_bytes: 100, segment_index_bytes: 4096, ..LogConfig::default() }
@@ -23,6 +25,7 @@ fn config(segment_bytes: u32) -> LogConfig {
 /// A view of the log, every region that can be borrowed from it, and a copy of each.
 struct Borrowed {
     log: LogView,
+    /// The offset after the last batch.
     end: i64,
     regions: Vec<(Region, Vec<u8>)>,
 }
@@ -32,15 +35,18 @@ impl Borrowed {
         let borrowed = log.view();
         let mut regions: Vec<Region> =
             borrowed.segments().iter().map(|segment| segment.bytes().expect("bytes")).collect();
+
         let start = borrowed.offsets().log_start_offset.0;
         // The log may end after its last batch.
         let end = bounds(log).last().map_or(start, |(_, last)| last + 1);
         for offset in start..end {
             for limit in [1, 200, 1 << 20] {
-                let read = borrowed.read(Offset(offset), limit, ReadUpTo::LogEnd, true).expect("a read");
+                let read =
+                    borrowed.read(Offset(offset), limit, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
                 regions.push(read.bytes);
             }
         }
+
         let regions = regions.into_iter().map(|region| (region.clone(), region.to_vec())).collect();
         Self { log: borrowed, end, regions }
     }
@@ -49,14 +55,17 @@ impl Borrowed {
         for (region, copy) in &self.regions {
             assert!(region[..] == copy[..], "borrowed bytes changed: {why}");
         }
+
         // The view still finds its records, including those that it has not looked up before.
         let start = self.log.offsets().log_start_offset.0;
         assert!(self.log.offsets().log_end_offset.0 >= self.end);
         for offset in start..self.end {
-            let read = self.log.read(Offset(offset), 1, ReadUpTo::LogEnd, true).expect("a read");
+            let read = self.log.read(Offset(offset), 1, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
             let frame = BatchFrame::new(&read.bytes).expect("a batch");
-            assert!(frame.verify().is_ok() && frame.base_offset().0 <= offset, "{offset}: {why}");
+            assert!(frame.verify().is_ok(), "{offset}: {why}");
+            assert!(frame.base_offset().0 <= offset, "{offset}: {why}");
             assert!(frame.last_offset().0 >= offset, "{offset}: {why}");
+
             let time = self.log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
             let found = time.unwrap_or_else(|error| panic!("{why}: {error}"));
             assert_eq!(found.map(|found| found.offset.0), Some(offset), "{why}");
@@ -64,8 +73,9 @@ impl Borrowed {
     }
 }
 
-fn fill(log: &Log, records: i64) {
-    for _ in 0..records {
+/// Appends batches of two records. Each record's timestamp is `NOW` plus its offset.
+fn fill(log: &Log, batches: i64) {
+    for _ in 0..batches {
         let at = log.log_end_offset().0;
         lead(log, &timed(0, &[NOW + at, NOW + at + 1]));
     }
@@ -78,15 +88,17 @@ fn borrowed_bytes_survive_every_change_to_the_log() {
             let config = config(segment_bytes);
             let log = dir.open(&config);
             log.truncate_fully_and_start_at(Offset(0), None, NOW).expect("emptied");
+
+            // Each check covers everything that was borrowed so far, and then borrows from the changed log.
             let mut borrowed: Vec<Borrowed> = Vec::new();
             let mut check = |log: &Log, what: &str| {
-                borrowed
-                    .iter()
-                    .for_each(|borrowed| borrowed.check(&format!("{what}, segments of {segment_bytes}")));
+                check_all(&borrowed, &format!("{what}, segments of {segment_bytes}"));
                 borrowed.push(Borrowed::of(log));
             };
+
             fill(&log, 20);
             check(&log, "appended");
+
             // Inside a batch, inside a segment.
             assert!(log.truncate_to(Offset(31), NOW).expect("truncated"));
             check(&log, "truncated");
@@ -95,27 +107,32 @@ fn borrowed_bytes_survive_every_change_to_the_log() {
             check(&log, "other bytes at the same offsets");
             log.truncate_to(Offset(4), NOW).expect("truncated");
             check(&log, "truncated over segments");
+
             fill(&log, 10);
             log.roll(NOW).expect("rolled");
             check(&log, "rolled, indexes trimmed");
             log.remove_deleted(i64::MAX).expect("removed");
             check(&log, "files removed");
+
             log.update_high_watermark(log.log_end_offset()).expect("an offset");
             log.increment_log_start_offset(Offset(16)).expect("moved");
             log.delete_old_segments(NOW).expect("deleted");
             check(&log, "segments deleted");
             log.remove_deleted(i64::MAX).expect("removed");
             check(&log, "their files removed");
+
             log.truncate_fully_and_start_at(Offset(24), None, NOW).expect("emptied");
             check(&log, "emptied");
             fill(&log, 3);
             log.remove_deleted(i64::MAX).expect("removed");
             check(&log, "all files removed");
+
             log.close().expect("closed");
             check(&log, "closed, indexes trimmed");
             let elsewhere = dir.directory.with_file_name("t-0-delete");
             log.rename_directory(&elsewhere).expect("renamed");
             check(&log, "renamed");
+
             for name in dir.storage.list(&elsewhere).expect("a directory") {
                 dir.storage.remove_file(&elsewhere.join(name.name)).expect("removed");
             }
@@ -126,7 +143,9 @@ fn borrowed_bytes_survive_every_change_to_the_log() {
 }
 
 fn check_all(borrowed: &[Borrowed], why: &str) {
-    borrowed.iter().for_each(|borrowed| borrowed.check(why));
+    for one in borrowed {
+        one.check(why);
+    }
 }
 
 #[test]
@@ -137,6 +156,7 @@ fn borrowed_bytes_survive_a_recovery_that_truncates() {
         fill(&log, 30);
         let borrowed = Borrowed::of(&log);
         drop(log);
+
         // Corruption outside any borrowed region: after the last batch, and a whole later segment.
         let last = dir.with_suffix(".log").last().expect("a segment").clone();
         dir.storage
@@ -145,10 +165,12 @@ fn borrowed_bytes_survive_a_recovery_that_truncates() {
             .write_at(4000, &[7; 100])
             .expect("written");
         dir.put(log_name(900), &range(900, 901).encode());
+
         let (log, report) = dir.open_unclean(&config);
         assert!(report.lost_records(), "{report:?}");
         assert_eq!(log.log_end_offset(), Offset(60));
         borrowed.check("recovered");
+
         let again = Borrowed::of(&log);
         fill(&log, 10);
         log.truncate_to(Offset(7), NOW).expect("truncated");
@@ -176,45 +198,90 @@ fn write(log: &Log) {
     }
 }
 
+/// Looks up random records by offset and by timestamp. Returns the address of the first segment's offset index.
+fn look_up_random_records(log: &Log, seed: u64) -> usize {
+    let mut rng = Rng::new(seed);
+    for _ in 0..100 {
+        let end = log.log_end_offset().0;
+        let offset = rng.below(end as u64) as i64;
+        let read = log.read(Offset(offset), 1, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
+        let base = BatchFrame::new(&read.bytes).expect("a batch").base_offset().0;
+        assert_eq!(base, offset / 2 * 2, "each batch has two records");
+
+        let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
+        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
+    }
+
+    let view = log.view();
+    std::ptr::from_ref(view.segments()[0].offset_index().expect("an index")) as usize
+}
+
 #[test]
 fn concurrent_readers_share_one_lazily_loaded_index() {
+    const READERS: usize = 64;
     let config = config(1 << 20);
     for _ in 0..4 {
         let dir = on_disk();
         let log = Arc::new(reopened(&dir, &config));
-        let barrier = Arc::new(Barrier::new(65));
-        let threads: Vec<_> = (0..64)
-            .map(|number| {
-                let (log, barrier) = (Arc::clone(&log), Arc::clone(&barrier));
-                thread::spawn(move || {
-                    let mut rng = Rng::new(number);
-                    barrier.wait();
-                    for _ in 0..100 {
-                        let end = log.log_end_offset().0;
-                        let offset = rng.below(end as u64) as i64;
-                        let read = log.read(Offset(offset), 1, ReadUpTo::LogEnd, true).expect("a read");
-                        let base = BatchFrame::new(&read.bytes).expect("a batch").base_offset().0;
-                        assert_eq!(base, offset / 2 * 2);
-                        let time = NOW + offset;
-                        let found = log.find_by_timestamp(time, ReadUpTo::LogEnd, &Limits::default());
-                        assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset));
-                    }
-                    let borrowed = log.view();
-                    let first = &borrowed.segments()[0];
-                    std::ptr::from_ref(first.offset_index().expect("an index")) as usize
-                })
+        let barrier = Arc::new(Barrier::new(READERS + 1));
+        let spawn_reader = |seed| {
+            let log = Arc::clone(&log);
+            let barrier = Arc::clone(&barrier);
+            thread::spawn(move || {
+                barrier.wait();
+                look_up_random_records(&log, seed)
             })
-            .collect();
+        };
+        let readers: Vec<_> = (0..READERS as u64).map(spawn_reader).collect();
+
         barrier.wait();
         write(&log);
-        let indexes: Vec<usize> = threads.into_iter().map(|t| t.join().expect("no panic")).collect();
+        let indexes: Vec<usize> =
+            readers.into_iter().map(|reader| reader.join().expect("no panic")).collect();
         assert!(indexes.windows(2).all(|pair| pair[0] == pair[1]), "one index, shared by all");
         log.close().expect("closed");
+
         let alone = on_disk();
         let single = reopened(&alone, &config);
         write(&single);
         single.close().expect("closed");
         assert!(dir.files() == alone.files(), "files as with one thread");
+    }
+}
+
+/// Reads from `start` to `end`, and asserts that each batch is whole and follows the previous one.
+fn assert_contiguous(log: &Log, start: i64, end: i64) {
+    let mut at = start;
+    let mut is_first = true;
+    while at < end {
+        let read = log.read(Offset(at), 700, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
+        let mut rest = &read.bytes[..];
+        assert!(!rest.is_empty(), "{at} is below the end {end}, and not there");
+
+        while let Ok((frame, after)) = BatchFrame::parse(rest) {
+            let base = frame.base_offset().0;
+            assert!(base == at || (is_first && base < at), "{base} where {at} is due");
+            frame.verify().expect("a whole batch");
+            at = frame.last_offset().0 + 1;
+            rest = after;
+            is_first = false;
+        }
+    }
+}
+
+/// Reads from random offsets to the log end, at least 50 times.
+fn read_until_done(log: &Log, seed: u64, done: &AtomicBool) {
+    let mut rng = Rng::new(seed);
+    let mut reads = 0;
+    let mut last_end = 0;
+    while !done.load(Ordering::Acquire) || reads < 50 {
+        let end = log.log_end_offset().0;
+        assert!(end >= last_end, "the log end decreased");
+        last_end = end;
+
+        let start = if end == 0 { 0 } else { rng.below(end as u64) as i64 };
+        assert_contiguous(log, start, end);
+        reads += 1;
     }
 }
 
@@ -224,33 +291,15 @@ fn concurrent_readers_see_whole_batches_without_gaps() {
     let dir = on_disk();
     let log = dir.open(&config);
     let done = AtomicBool::new(false);
+
     thread::scope(|scope| {
-        for number in 0..4 {
-            let (log, done) = (&log, &done);
-            scope.spawn(move || {
-                let mut rng = Rng::new(number);
-                let (mut reads, mut last_end) = (0, 0);
-                while !done.load(Ordering::Acquire) || reads < 50 {
-                    reads += 1;
-                    let end = log.log_end_offset().0;
-                    assert!(end >= last_end, "the log end decreased");
-                    last_end = end;
-                    let mut at = if end == 0 { 0 } else { rng.below(end as u64) as i64 };
-                    let mut is_first = true;
-                    while at < end {
-                        let read = log.read(Offset(at), 700, ReadUpTo::LogEnd, true).expect("a read");
-                        let mut rest = &read.bytes[..];
-                        assert!(!rest.is_empty(), "{at} is below the end {end}, and not there");
-                        while let Ok((frame, after)) = BatchFrame::parse(rest) {
-                            let base = frame.base_offset().0;
-                            assert!(base == at || (is_first && base < at), "{base} where {at} is due");
-                            frame.verify().expect("a whole batch");
-                            (at, rest, is_first) = (frame.last_offset().0 + 1, after, false);
-                        }
-                    }
-                }
-            });
+        for seed in 0..4 {
+            let log = &log;
+            let done = &done;
+            scope.spawn(move || read_until_done(log, seed, done));
         }
+
+        // Each append has one to three batches of one to four records.
         let mut rng = Rng::new(99);
         for _ in 0..1500 {
             let mut at = log.log_end_offset().0;
@@ -278,12 +327,15 @@ fn a_view_survives_truncation_by_a_later_log_in_the_same_directory() {
         let borrowed = Borrowed::of(&log);
         log.close().expect("closed");
         drop(log);
-        let from = LogState { recovery_point: Offset(0), ..state(false) };
+
+        let from = LogState { recovery_point: Offset(0), ..state(CRASH) };
         let (log, report): (Log, LogRecovery) = dir.open_as(&config(500), &from);
         assert!(!report.lost_records());
+
         // This log has lent no regions, but an earlier log on the same files has.
         assert!(log.truncate_to(Offset(21), NOW).expect("truncated"));
         borrowed.check("truncated by the later log");
+
         log.truncate_fully_and_start_at(Offset(3), None, NOW).expect("emptied");
         log.remove_deleted(i64::MAX).expect("removed");
         borrowed.check("emptied by the later log");
@@ -296,12 +348,15 @@ fn a_view_finds_timestamps_after_its_files_are_deleted() {
     let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
     append_timestamps(&log, 1000..1030);
     log.close().expect("closed");
+
     let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
     log.update_high_watermark(Offset(30)).expect("raised");
     let view = log.view();
+
     log.increment_log_start_offset(Offset(28)).expect("raised");
     assert!(log.delete_old_segments(0).expect("deleted").count() > 3);
     log.remove_deleted(i64::MAX).expect("removed");
+
     let found = view.find_by_timestamp(1020, ReadUpTo::LogEnd, &Limits::default()).expect("a lookup");
     assert_eq!(found.map(|found| found.offset), Some(Offset(20)));
 }
@@ -311,16 +366,18 @@ fn reads_that_race_with_truncations_start_at_the_requested_offset() {
     let storage = empty_storage();
     let log = open_log(&storage, tiny_segments(), &clean_shutdown()).expect("a log");
     append_timestamps(&log, 0..20);
+
     thread::scope(|scope| {
         let reader = scope.spawn(|| {
             for _ in 0..200 {
                 let view = log.view();
-                let read = view.read(Offset(6), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+                let read = view.read(Offset(6), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
                 if let Ok((frame, _)) = BatchFrame::parse(&read.bytes) {
                     assert_eq!(frame.base_offset(), Offset(6));
                 }
             }
         });
+
         for round in 0..20 {
             log.truncate_to(Offset(5), 1).expect("truncated");
             append_timestamps(&log, round..round + 15);

@@ -6,6 +6,7 @@ use redrive::log::config::{CompressionType, ConfigError};
 #[test]
 fn a_setting_out_of_range_is_reported_by_its_property_name() {
     LogConfig::default().check().expect("Kafka's defaults are in range");
+
     let faults = [
         (LogConfig { segment_bytes: 13, ..LogConfig::default() }, "segment.bytes"),
         (LogConfig { segment_bytes: 1 << 31, ..LogConfig::default() }, "segment.bytes"),
@@ -21,6 +22,7 @@ fn a_setting_out_of_range_is_reported_by_its_property_name() {
         let fault = config.check().expect_err(property);
         assert!(matches!(fault, ConfigError { property: found, .. } if found == property), "{fault}");
     }
+
     for name in ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"] {
         assert_eq!(CompressionType::from_name(name).map(CompressionType::name), Some(name));
     }

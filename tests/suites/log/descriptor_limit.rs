@@ -43,14 +43,17 @@ fn limited(storage: &CrashStorage) -> (Log, Arc<AtomicUsize>) {
 
 /// Even offsets are transactional records and odd ones their markers. Every third transaction commits.
 fn append(log: &Log, offset: i32) -> Result<(), AppendError> {
-    let (producer_id, leader_epoch) = (ProducerId((offset / 2).into()), offset / 7);
+    let producer_id = ProducerId((offset / 2).into());
+    let leader_epoch = offset / 7;
     if offset % 2 == 1 {
         let end = EndTransactionMarker { committed: producer_id.0 % 3 == 0, coordinator_epoch: 0 };
         let marker = TransactionMarker { producer_id, producer_epoch: 0, end };
-        return log
-            .append_markers(&[MarkerRequest { marker, transaction_version: 0 }], leader_epoch, 1)
-            .map(drop);
+        let appended =
+            log.append_markers(&[MarkerRequest { marker, transaction_version: 0 }], leader_epoch, 1)?;
+        assert!(appended.results.iter().all(Result::is_ok), "{:?}", appended.results);
+        return Ok(());
     }
+
     let mut batch = BatchBuilder::new(Offset(0));
     batch.producer(producer_id, 0, 0).transactional().push(&NewRecord::default())?;
     log.append_as_leader(&mut batch.build()?, &LeaderRequest::new(leader_epoch, 1)).map(drop)
@@ -73,6 +76,7 @@ fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
             failures += 1;
             left.store(PLENTY, SeqCst);
         };
+
         for offset in 0..16 {
             if append(&log, offset).is_err() {
                 recover();
@@ -83,16 +87,21 @@ fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
                 recover();
             }
         }
+
         if log.flush(Offset(16)).is_err() {
             recover();
             log.flush(Offset(16)).expect("the second attempt");
         }
-        assert_eq!((committed(&log), log.log_end_offset()), (vec![0, 6, 12], Offset(16)), "{opens}");
+        assert_eq!(committed(&log), [0, 6, 12], "{opens}");
+        assert_eq!(log.log_end_offset(), Offset(16), "{opens}");
+
         storage.power_loss(opens as u64);
         let reopened =
             open(Arc::new(storage), &LogState { recovery_point: Offset(16), ..LogState::default() });
         assert_eq!(committed(&reopened), [0, 6, 12], "{opens}");
         assert_eq!(reopened.leader_epochs(), log.leader_epochs(), "{opens}");
+
+        // The sweep ends once the limit is high enough for the whole run.
         if failures == 0 {
             return assert!(opens > 30, "only {opens} opens");
         }
@@ -103,14 +112,19 @@ fn appends_rolls_and_flushes_can_be_retried_wherever_descriptors_run_out() {
 fn changes_that_cannot_stop_halfway_fail_before_they_start() {
     let (log, left) = limited(&CrashStorage::new(1));
     log.set_durability(Durability::EachAppend, None).expect("a mode");
-    (0..8).for_each(|offset| append(&log, offset).expect("an append"));
+    for offset in 0..8 {
+        append(&log, offset).expect("an append");
+    }
     log.roll(1).expect("a roll");
+
     left.store(0, SeqCst);
     assert!(append(&log, 8).is_err());
     assert!(log.truncate_to(Offset(2), 1).is_err());
     assert!(log.truncate_fully_and_start_at(Offset(20), None, 1).is_err());
     assert!(log.close().is_err());
-    assert_eq!((log.is_poisoned(), log.log_end_offset()), (false, Offset(8)));
+    assert!(!log.is_poisoned());
+    assert_eq!(log.log_end_offset(), Offset(8));
+
     left.store(PLENTY, SeqCst);
     log.truncate_to(Offset(2), 1).expect("a truncation");
     log.close().expect("a clean shutdown");

@@ -87,7 +87,8 @@ fn fill_and_end_segments(root: &Path) -> Vec<UnusedSpace> {
             }
             spaces.push(UnusedSpace { ending, after_appends, after_recovery, after_ending: unused(&dir) });
             assert_eq!(file.metadata().and_then(|metadata| metadata.modified()).expect("a time"), modified);
-            assert!(*view == batches.concat() && *view == dir.file(SEGMENT), "{ending}");
+            assert!(*view == batches.concat(), "{ending}");
+            assert!(*view == dir.file(SEGMENT), "{ending}");
         }
     }
     spaces

@@ -1,4 +1,7 @@
 //! Logs with so many producers that most are idle: their recovery checkpoints and deferred snapshots.
+//!
+//! A log keeps its recently used producers active, and packs the idle ones. `keep_active_producers` lowers that
+//! limit, so that a few dozen producers suffice. With idle producers, a roll leaves its snapshot to be written later.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,15 +16,22 @@ use redrive::producer_state::ProducerSnapshot;
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
-    Fixture, NOW, cleanable_from, follow, lead, lead_at, memory, produced, producers, snapshots,
-    transactional, with_map_for,
+    Fixture, NOW, cleanable_from, follow, lead, lead_at, memory, producers, snapshots, transactional,
+    with_map_for,
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{open_options, test_partition};
+use crate::support::{
+    ANY_GROWTH, BROKER_EPOCH, RECOVERY_CHECKPOINT, from_producer, open_options, test_partition,
+};
 
-const FILE: &str = "redrive-recovery-checkpoint";
+/// The default of `producer.id.expiration.ms`.
 const DAY_MS: i64 = 86_400_000;
+
+// The layout of a recovery checkpoint: a header, a link to the newest header, and blocks of idle producers.
+const VERSION_FIELD: Range<usize> = 4..8;
+const HEADER_LENGTH_AT: usize = 68;
+const LINK_BYTES: usize = 16;
 
 fn open_at(dir: &Fixture, now_ms: i64) -> (LogManager, Arc<Log>, LogRecovery) {
     let options = open_options(1, now_ms, &|_| LogConfig::default());
@@ -37,8 +47,9 @@ fn open(dir: &Fixture) -> (LogManager, Arc<Log>, LogRecovery) {
 }
 
 /// Producer n writes sequence 7 of epoch 3 at offset n.
+/// Odd producers write 1 ms later than even ones.
 fn batch(id: i64) -> BatchSpec {
-    BatchSpec { base_timestamp: NOW + id % 2, ..produced(id, 1, id, 3, 7) }
+    BatchSpec { base_timestamp: NOW + id % 2, ..from_producer(id).epoch(3).sequence(7).at(id).batch() }
 }
 
 fn append(log: &Log, ids: Range<i64>) {
@@ -51,7 +62,7 @@ fn checkpointed(dir: &Fixture) -> (LogManager, Arc<Log>) {
     let (manager, log, _) = open(dir);
     log.keep_active_producers(8);
     append(&log, 0..30);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
     append(&log, 30..40);
     (manager, log)
 }
@@ -61,16 +72,28 @@ fn checkpointed(dir: &Fixture) -> (LogManager, Arc<Log>) {
 fn assert_known(log: &Log, count: i64) {
     assert_eq!(log.producer_state().len() as i64, count);
     for id in 0..count {
-        let retry = lead(log, &produced(0, 1, id, 3, 7));
-        assert_eq!((retry.is_duplicate, retry.first_offset), (true, Offset(id)));
+        let retry = lead(log, &from_producer(id).epoch(3).sequence(7).batch());
+        assert!(retry.is_duplicate);
+        assert_eq!(retry.first_offset, Offset(id));
+
         let refusal = |batch| lead_at(log, &batch, 0, NOW).expect_err("a refusal").error_name();
-        assert_eq!(refusal(produced(0, 1, id, 2, 8)), Some("INVALID_PRODUCER_EPOCH"));
-        assert_eq!(refusal(produced(0, 1, id, 3, 9)), Some("OUT_OF_ORDER_SEQUENCE_NUMBER"));
+        assert_eq!(refusal(from_producer(id).epoch(2).sequence(8).batch()), Some("INVALID_PRODUCER_EPOCH"));
+        assert_eq!(
+            refusal(from_producer(id).epoch(3).sequence(9).batch()),
+            Some("OUT_OF_ORDER_SEQUENCE_NUMBER")
+        );
+
+        // A marker of the earlier epoch is fenced too.
         let end = EndTransactionMarker { committed: true, coordinator_epoch: 0 };
         let marker = TransactionMarker { producer_id: ProducerId(id), producer_epoch: 2, end };
         let appended = log.append_markers(&[MarkerRequest { marker, transaction_version: 1 }], 0, NOW);
         assert!(appended.expect("a log").results[0].is_err());
     }
+}
+
+/// The number of batches that recovery read because no checkpoint covered them.
+fn scanned_batches(recovery: &LogRecovery) -> u64 {
+    recovery.segments[0].batches
 }
 
 fn ids_in_snapshot(dir: &Fixture, offset: i64) -> Vec<i64> {
@@ -83,12 +106,14 @@ fn a_clean_restart_knows_every_producer_without_reading_a_snapshot() {
     let dir = memory().0;
     let (manager, log, _) = open(&dir);
     append(&log, 0..17_000);
-    log.checkpoint_recovery(0).expect("a checkpoint");
-    manager.close(1).expect("a clean shutdown");
-    assert!(dir.file(FILE).len() < 10 * 17_000);
+    log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
+    manager.close(BROKER_EPOCH).expect("a clean shutdown");
+    assert!(dir.file(RECOVERY_CHECKPOINT).len() < 10 * 17_000, "under 10 bytes per producer");
     assert_eq!(ids_in_snapshot(&dir, 17_000), Vec::from_iter(0..17_000));
+
     let (_manager, log, recovery) = open(&dir);
-    assert_eq!((recovery.producers.snapshot, recovery.producers.replayed_batches), (None, 0));
+    assert_eq!(recovery.producers.snapshot, None);
+    assert_eq!(recovery.producers.replayed_batches, 0);
     assert_known(&log, 17_000);
 }
 
@@ -96,14 +121,16 @@ fn a_clean_restart_knows_every_producer_without_reading_a_snapshot() {
 fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
     let dir = memory().0;
     drop(checkpointed(&dir));
-    let header_len = u32::from_be_bytes(*dir.file(FILE)[68..].first_chunk().expect("a header")) as usize;
-    for at in (0..dir.file(FILE).len()).step_by(7) {
+    let header_len = link_at(&dir.file(RECOVERY_CHECKPOINT));
+
+    for at in (0..dir.file(RECOVERY_CHECKPOINT).len()).step_by(7) {
         let dir = memory().0;
         drop(checkpointed(&dir));
-        dir.edit(FILE, |bytes| if at % 3 == 0 { bytes.truncate(at) } else { bytes[at] ^= 1 });
+        dir.edit(RECOVERY_CHECKPOINT, |bytes| if at % 3 == 0 { bytes.truncate(at) } else { bytes[at] ^= 1 });
+
         let (_manager, log, recovery) = open(&dir);
         // Damage after the header leaves the point from which recovery resumes.
-        assert_eq!(recovery.segments[0].batches, if at < header_len { 40 } else { 10 });
+        assert_eq!(scanned_batches(&recovery), if at < header_len { 40 } else { 10 });
         assert_known(&log, 40);
     }
 }
@@ -112,16 +139,17 @@ fn damage_to_any_byte_of_a_checkpoint_loses_no_producer() {
 fn updated(dir: &Fixture) -> (LogManager, Arc<Log>, Vec<u8>) {
     let (manager, log, _) = open(dir);
     append(&log, 0..17_000);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
-    let first = dir.file(FILE);
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
+    let first = dir.file(RECOVERY_CHECKPOINT);
+
     append(&log, 17_000..17_100);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
     (manager, log, first)
 }
 
 /// The position of the link, after the first header.
 fn link_at(file: &[u8]) -> usize {
-    u32::from_be_bytes(*file[68..].first_chunk().expect("a header")) as usize
+    u32::from_be_bytes(*file[HEADER_LENGTH_AT..].first_chunk().expect("a header")) as usize
 }
 
 #[test]
@@ -129,12 +157,15 @@ fn a_later_checkpoint_appends_only_the_producers_that_have_changed() {
     let dir = memory().0;
     let (manager, log, first) = updated(&dir);
     drop((manager, log));
-    let file = dir.file(FILE);
-    let blocks = link_at(&first) + 16..first.len();
+
+    // The first blocks are unchanged, and the file has grown by less than a quarter.
+    let file = dir.file(RECOVERY_CHECKPOINT);
+    let blocks = link_at(&first) + LINK_BYTES..first.len();
     assert_eq!(file[blocks.clone()], first[blocks]);
     assert!((first.len() + 1..first.len() * 5 / 4).contains(&file.len()), "{} bytes", file.len());
+
     let (_manager, log, recovery) = open(&dir);
-    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(scanned_batches(&recovery), 0);
     assert_known(&log, 17_100);
 }
 
@@ -143,12 +174,13 @@ fn a_damaged_link_or_newest_header_leaves_the_first_checkpoint() {
     for is_link in [true, false] {
         let dir = memory().0;
         drop(updated(&dir));
-        dir.edit(FILE, |bytes| {
+        dir.edit(RECOVERY_CHECKPOINT, |bytes| {
             let at = if is_link { link_at(bytes) + 7 } else { bytes.len() - 1 };
             bytes[at] ^= 1;
         });
+
         let (_manager, log, recovery) = open(&dir);
-        assert_eq!(recovery.segments[0].batches, 100);
+        assert_eq!(scanned_batches(&recovery), 100);
         assert_known(&log, 17_100);
     }
 }
@@ -157,12 +189,14 @@ fn a_damaged_link_or_newest_header_leaves_the_first_checkpoint() {
 fn a_deleted_checkpoint_is_written_whole_again() {
     let dir = memory().0;
     let (manager, log, _) = updated(&dir);
-    dir.remove(FILE);
+
+    dir.remove(RECOVERY_CHECKPOINT);
     append(&log, 17_100..17_200);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
     drop((manager, log));
+
     let (_manager, log, recovery) = open(&dir);
-    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(scanned_batches(&recovery), 0);
     assert_known(&log, 17_200);
 }
 
@@ -170,18 +204,21 @@ fn a_deleted_checkpoint_is_written_whole_again() {
 fn updates_for_returning_producers_keep_their_last_batches_and_a_bounded_file() {
     let dir = memory().0;
     let (manager, log, first) = updated(&dir);
+
+    // The returning producers are spread evenly over the 17,000 ids.
     let returning = || (0..60).map(|round| round * 283);
     for id in returning() {
-        lead(&log, &produced(0, 1, id, 3, 8));
-        assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
-        assert!(dir.file(FILE).len() < first.len() * 9 / 4, "after producer {id}");
+        lead(&log, &from_producer(id).epoch(3).sequence(8).batch());
+        assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
+        assert!(dir.file(RECOVERY_CHECKPOINT).len() < first.len() * 9 / 4, "after producer {id}");
     }
     let before = producers(&log);
     drop((manager, log));
+
     let (_manager, log, recovery) = open(&dir);
-    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(scanned_batches(&recovery), 0);
     assert_eq!(producers(&log), before);
-    assert!(returning().all(|id| lead(&log, &produced(0, 1, id, 3, 8)).is_duplicate));
+    assert!(returning().all(|id| lead(&log, &from_producer(id).epoch(3).sequence(8).batch()).is_duplicate));
 }
 
 #[test]
@@ -190,27 +227,38 @@ fn version_3_is_written_and_read_and_version_2_is_replaced() {
         let name = format!("fixtures/recovery-checkpoint-v{version}.bin");
         std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).expect("the fixture")
     };
+
     for version in [2, 3] {
         let dir = memory().0;
         let (manager, log) = checkpointed(&dir);
         follow(
             &log,
-            &[transactional(produced(40, 2, 5, 3, 8)), produced(42, 3, 6, 3, 8), produced(45, 1, 7, 4, 0)],
+            &[
+                transactional(from_producer(5).epoch(3).sequence(8).records(2).at(40).batch()),
+                from_producer(6).epoch(3).sequence(8).records(3).at(42).batch(),
+                from_producer(7).epoch(4).at(45).batch(),
+            ],
         );
-        log.checkpoint_recovery(0).expect("a checkpoint");
+        log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
         let before = producers(&log);
         drop((manager, log));
-        assert_eq!(dir.file(FILE), fixture(3));
-        dir.put(FILE, &fixture(version));
+        assert_eq!(dir.file(RECOVERY_CHECKPOINT), fixture(3));
+
+        dir.put(RECOVERY_CHECKPOINT, &fixture(version));
         let (_manager, log, recovery) = open(&dir);
-        assert_eq!(recovery.segments[0].batches == 0, version == 3);
+        assert_eq!(scanned_batches(&recovery) == 0, version == 3);
         assert_eq!(producers(&log), before);
         assert_eq!(log.ongoing_transactions()[0].first_offset, Offset(40));
+
         // Unlike a snapshot, it also has a producer's earlier batches.
         if version == 3 {
-            assert_eq!(lead(&log, &produced(0, 1, 6, 3, 7)).first_offset, Offset(6));
+            assert_eq!(lead(&log, &from_producer(6).epoch(3).sequence(7).batch()).first_offset, Offset(6));
         }
-        assert_eq!(log.checkpoint_recovery(0).expect("a log"), version == 2, "only version 2 is replaced");
+        assert_eq!(
+            log.checkpoint_recovery(ANY_GROWTH).expect("a log"),
+            version == 2,
+            "only version 2 is replaced"
+        );
     }
 }
 
@@ -219,19 +267,22 @@ fn changes_by_a_program_that_ignores_the_checkpoint_are_not_hidden_by_it() {
     for (truncated_to, end) in [(40, 50), (35, 36), (20, 25)] {
         for is_closed in [false, true] {
             let dir = memory().0;
-            checkpointed(&dir).0.close(1).expect("a clean shutdown");
-            let stale = dir.file(FILE);
-            dir.remove(FILE);
+            checkpointed(&dir).0.close(BROKER_EPOCH).expect("a clean shutdown");
+
+            // Hiding the file makes this run act like a program that does not know it.
+            let stale = dir.file(RECOVERY_CHECKPOINT);
+            dir.remove(RECOVERY_CHECKPOINT);
             let (manager, log, _) = open(&dir);
             log.truncate_to(Offset(truncated_to), NOW).expect("a truncation");
             append(&log, truncated_to..end);
             drop(log);
             if is_closed {
-                manager.close(1).expect("a clean shutdown")
+                manager.close(BROKER_EPOCH).expect("a clean shutdown")
             } else {
                 drop(manager)
             }
-            dir.put(FILE, &stale);
+
+            dir.put(RECOVERY_CHECKPOINT, &stale);
             assert_known(&open(&dir).1, end);
         }
     }
@@ -244,11 +295,14 @@ fn idle_producers_expire_in_a_running_log_and_when_a_checkpoint_is_loaded() {
     // Small pages, so that expiration takes several steps.
     log.keep_active_producers(3);
     append(&log, 0..2000);
-    log.checkpoint_recovery(0).expect("a checkpoint");
+    log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
+
     let ids = |log: &Log| Vec::from_iter(producers(log).iter().map(|entry| entry.producer_id.0));
     let odd = Vec::from_iter((1..2000).step_by(2));
-    assert_eq!([-1, 0].map(|ms| log.remove_expired_producers(NOW + DAY_MS + ms)), [0, 1000]);
+    assert_eq!(log.remove_expired_producers(NOW + DAY_MS - 1), 0);
+    assert_eq!(log.remove_expired_producers(NOW + DAY_MS), 1000, "the even producers");
     assert_eq!(ids(&log), odd);
+
     drop((manager, log));
     assert_eq!(ids(&open_at(&dir, NOW + DAY_MS).1), odd);
 }
@@ -267,12 +321,14 @@ fn a_deferred_snapshot_is_written_before_anything_that_depends_on_it() {
             cleaner.clean(log, cleanable_from(log, 0), NOW, &pace).expect("a pass");
         },
     ];
+
     for change in changes {
         let dir = memory().0;
         let (_manager, log) = checkpointed(&dir);
         log.roll(NOW).expect("a roll");
         append(&log, 40..45);
         assert!(snapshots(&dir).is_empty());
+
         change(&log);
         assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
     }
@@ -300,26 +356,29 @@ fn a_crash_before_a_deferred_snapshot_loses_no_producer() {
         }
         drop((manager, log));
         if !has_checkpoint {
-            dir.remove(FILE);
+            dir.remove(RECOVERY_CHECKPOINT);
         }
+
         let (_manager, log, _) = open(&dir);
         assert_known(&log, 45);
         // With a checkpoint, the restart waits for no snapshot.
         assert_eq!(snapshots(&dir).is_empty(), has_checkpoint);
-        log.checkpoint_recovery(0).expect("a checkpoint");
+
+        log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
         assert_eq!(ids_in_snapshot(&dir, 40), Vec::from_iter(0..40));
     }
 }
 
 #[test]
 fn appends_and_syncs_complete_while_a_snapshot_or_checkpoint_is_written() {
+    // Once armed, the storage pauses each write of either file, and sends the test a channel that resumes it.
     let (dir, files) = memory();
     let (paused, pauses) = mpsc::channel::<mpsc::Sender<()>>();
     let is_armed = Arc::new(AtomicBool::new(false));
     let armed = Arc::clone(&is_armed);
     let pausing = hooked(Arc::new(files), move |call, path| {
         let name = path.to_string_lossy();
-        let is_watched = name.contains(".snapshot") || name.contains(FILE);
+        let is_watched = name.contains(".snapshot") || name.contains(RECOVERY_CHECKPOINT);
         if call == "write_at" && is_watched && armed.load(Ordering::Relaxed) {
             let (resume, resumed) = mpsc::channel();
             paused.send(resume).expect("a test");
@@ -327,12 +386,15 @@ fn appends_and_syncs_complete_while_a_snapshot_or_checkpoint_is_written() {
         }
         Ok(())
     });
+
     let dir = Fixture::on(pausing, &dir.directory);
     let (_manager, log) = checkpointed(&dir);
     is_armed.store(true, Ordering::Relaxed);
     log.roll(NOW).expect("a roll");
+
+    // The call writes the deferred snapshot and then the checkpoint. One producer appends during each write.
     std::thread::scope(|scope| {
-        scope.spawn(|| assert!(log.checkpoint_recovery(0).expect("a checkpoint")));
+        scope.spawn(|| assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint")));
         for id in [40, 41] {
             let resume = pauses.recv().expect("a write");
             append(&log, id..id + 1);
@@ -351,16 +413,20 @@ fn a_checkpoint_at_the_start_of_a_segment_spares_a_restart_the_snapshot() {
         let dir = memory().0;
         let (manager, log) = checkpointed(&dir);
         log.roll(NOW).expect("a roll");
-        assert_eq!([0, 0].map(|min_bytes| log.checkpoint_recovery(min_bytes).expect("a log")), [true, false]);
+        assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a log"));
+        assert!(!log.checkpoint_recovery(ANY_GROWTH).expect("a log"), "the checkpoint is current");
+
         append(&log, 40..end);
         drop(log);
         if is_closed {
-            manager.close(1).expect("a clean shutdown")
+            manager.close(BROKER_EPOCH).expect("a clean shutdown")
         } else {
             drop(manager)
         }
+
         let (_manager, log, recovery) = open(&dir);
-        assert_eq!((recovery.producers.snapshot, snapshots(&dir)), (None, vec![40]));
+        assert_eq!(recovery.producers.snapshot, None);
+        assert_eq!(snapshots(&dir), [40]);
         assert_known(&log, end);
     }
 }
@@ -379,11 +445,12 @@ fn a_checkpoint_of_other_producers_at_the_same_offset_is_ignored() {
             if is_rolled {
                 log.roll(NOW).expect("a roll");
             }
-            assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
-            manager.close(1).expect("a clean shutdown");
+            assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
+            manager.close(BROKER_EPOCH).expect("a clean shutdown");
             dir
         });
-        dir.put(FILE, &other.file(FILE));
+
+        dir.put(RECOVERY_CHECKPOINT, &other.file(RECOVERY_CHECKPOINT));
         assert_known(&open(&dir).1, 40);
     }
 }
@@ -399,19 +466,23 @@ fn a_deferred_snapshot_that_does_not_fit_leaves_no_file_and_lets_retention_free_
             && full.load(Ordering::Relaxed);
         if fails { Err(std::io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     });
+
     let dir = Fixture::on(failing, &dir.directory);
     let (_manager, log) = checkpointed(&dir);
     for id in 40..43 {
         log.roll(NOW).expect("a roll");
         append(&log, id..id + 1);
     }
+
     is_full.store(true, Ordering::Relaxed);
-    assert!(log.checkpoint_recovery(0).is_err());
+    assert!(log.checkpoint_recovery(ANY_GROWTH).is_err());
     assert!(dir.with_suffix(".tmp").is_empty());
+
     log.increment_log_start_offset(Offset(40)).expect("an offset");
     assert_eq!(log.delete_old_segments(NOW).expect("retention").count(), 1);
+
     is_full.store(false, Ordering::Relaxed);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
     assert_eq!(ids_in_snapshot(&dir, 42), Vec::from_iter(0..42));
 }
 
@@ -419,14 +490,18 @@ fn a_deferred_snapshot_that_does_not_fit_leaves_no_file_and_lets_retention_free_
 fn version_1_with_many_producers_is_loaded_and_then_replaced_without_an_append() {
     let dir = memory().0;
     let (manager, log, _) = open(&dir);
+
+    // While all producers are active, the checkpoint has version 1.
     log.keep_active_producers(2000);
     append(&log, 0..1100);
-    log.checkpoint_recovery(0).expect("a checkpoint");
-    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 1]);
+    log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint");
+    assert_eq!(dir.file(RECOVERY_CHECKPOINT)[VERSION_FIELD], 1_u32.to_be_bytes());
     drop((manager, log));
+
     let (_manager, log, recovery) = open(&dir);
-    assert_eq!(recovery.segments[0].batches, 0);
+    assert_eq!(scanned_batches(&recovery), 0);
     assert_known(&log, 1100);
-    assert!(log.checkpoint_recovery(0).expect("a checkpoint"));
-    assert_eq!(dir.file(FILE)[4..8], [0, 0, 0, 3]);
+
+    assert!(log.checkpoint_recovery(ANY_GROWTH).expect("a checkpoint"));
+    assert_eq!(dir.file(RECOVERY_CHECKPOINT)[VERSION_FIELD], 3_u32.to_be_bytes());
 }

@@ -9,10 +9,13 @@ use redrive::types::Offset;
 use redrive_tests::harness::hooked::{Hooks, with_hooks};
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, fill, first, index_name, memory};
 
+use crate::support::AT_LEAST_ONE;
+
 /// More than one chunk of an index in memory.
 const BATCHES: i64 = 9000;
 const TIME_INDEX: &str = "00000000000000000000.timeindex";
 
+/// Counts the bytes that are read from index files.
 struct IndexBytes(Arc<AtomicUsize>);
 
 impl Hooks for IndexBytes {
@@ -27,6 +30,7 @@ fn config() -> LogConfig {
     LogConfig { segment_index_bytes: 1 << 20, ..every_batch() }
 }
 
+/// A cleanly closed log with this many batches.
 fn closed(batches: i64) -> Fixture {
     let dir = memory().0;
     let log = dir.open(&config());
@@ -38,7 +42,7 @@ fn closed(batches: i64) -> Fixture {
 #[track_caller]
 fn assert_finds_all(log: &Log) {
     for offset in (0..log.log_end_offset().0).rev() {
-        assert_eq!(first(log, offset, 1, true), Some(offset));
+        assert_eq!(first(log, offset, 1, AT_LEAST_ONE), Some(offset));
     }
     for offset in (0..log.log_end_offset().0).step_by(97) {
         let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &log.limits()).expect("a search");
@@ -53,9 +57,11 @@ fn an_open_an_append_and_a_read_at_the_end_need_as_little_of_a_long_index_as_of_
         let bytes = Arc::new(AtomicUsize::new(0));
         let counted = with_hooks(Arc::clone(&dir.storage), IndexBytes(Arc::clone(&bytes)));
         let log = Fixture::on(counted, &dir.directory).open(&config());
+
         fill(&log, 2);
-        assert_eq!(first(&log, batches - 100, 1, true), Some(batches - 100));
+        assert_eq!(first(&log, batches - 100, 1, AT_LEAST_ONE), Some(batches - 100));
         let before_search = bytes.load(SeqCst);
+
         assert_finds_all(&log);
         before_search
     });
@@ -71,10 +77,12 @@ fn appends_and_a_truncation_leave_the_files_of_a_log_that_has_loaded_its_whole_i
             if loads_all {
                 assert_finds_all(&log);
             }
+
             fill(&log, 600);
             if let Some(offset) = truncated_to {
                 log.truncate_to(Offset(offset), NOW).expect("a truncation");
             }
+
             log.close().expect("closed");
             assert_finds_all(&log);
             [dir.file(index_name(0)), dir.file(TIME_INDEX)]
@@ -89,6 +97,7 @@ fn damage_before_the_end_of_an_index_hides_no_batch() {
         let dir = closed(1000);
         dir.edit(index_name(0), |bytes| bytes[800..900].fill(byte));
         dir.edit(TIME_INDEX, |bytes| bytes[2400..2500].fill(byte));
+
         let log = dir.open(&config());
         fill(&log, 2);
         assert_finds_all(&log);

@@ -14,18 +14,20 @@ use redrive::testing::{MemoryStorage, Operation};
 use redrive::types::{Offset, ProducerId, TopicPartition};
 use redrive_tests::harness::log::{
     Fixture, NOW, bases, bounds, every_batch, fill, first, follow, index_name, lead, lead_marker, log_name,
-    memory, places, produced, producers, segments_of, singles, snapshots, state, transactional,
+    memory, places, producers, segments_of, singles, snapshots, state, transactional,
 };
 
 use crate::support::{
-    append_timestamps, clean_shutdown, copy_files, empty_storage, killed_at_every_change, open_log,
-    tiny_segments, write_closed_log,
+    ABORT, ABORT_ENTRY_BYTES, AT_LEAST_ONE, CLEAN_SHUTDOWN, CRASH, IndexDamage, OFFSET_ENTRY_BYTES,
+    TIME_ENTRY_BYTES, append_timestamps, clean_shutdown, copy_files, empty_storage, from_producer,
+    killed_at_every_change, open_log, tiny_segments, write_closed_log,
 };
 
 fn path(base: i64, suffix: &str) -> String {
     format!("/t-0/{base:020}.{suffix}")
 }
 
+/// One batch per offset, whose timestamp is 1000 plus that offset.
 fn batches(offsets: Range<i64>) -> Vec<u8> {
     let batch = |offset| {
         let mut batch = BatchBuilder::new(Offset(offset));
@@ -35,6 +37,7 @@ fn batches(offsets: Range<i64>) -> Vec<u8> {
     offsets.flat_map(|offset| batch(offset).expect("a batch")).collect()
 }
 
+/// Opens the log and closes it, so that all repairs are in the files. The log stays readable.
 fn open(storage: &MemoryStorage, clean_shutdown: bool) -> (Log, LogRecovery) {
     let config = LogConfig { index_interval_bytes: 100, segment_index_bytes: 1200, ..LogConfig::default() };
     let state = LogState { clean_shutdown, ..LogState::default() };
@@ -51,7 +54,7 @@ fn segments(segments: &[(i64, Range<i64>)]) -> MemoryStorage {
     for (base, offsets) in segments {
         let alone = MemoryStorage::new();
         alone.write(path(*base, "log"), batches(offsets.clone()));
-        open(&alone, true);
+        open(&alone, CLEAN_SHUTDOWN);
         for file in ["log", "index", "timeindex"].map(|suffix| path(*base, suffix)) {
             storage.write(&file, alone.content(&file).expect("a file"));
         }
@@ -75,27 +78,34 @@ fn indexes_that_contradict_their_segment_are_rebuilt() {
     let cases: [(&str, Damage); 10] = [
         ("timeindex", |bytes| bytes.fill(0)),
         ("timeindex", Vec::clear),
-        ("timeindex", |bytes| bytes.truncate(12)),
-        ("timeindex", |bytes| bytes[12..24].fill(0)),
+        ("timeindex", |bytes| bytes.truncate(TIME_ENTRY_BYTES)),
+        ("timeindex", |bytes| bytes[TIME_ENTRY_BYTES..2 * TIME_ENTRY_BYTES].fill(0)),
         ("timeindex", |bytes| bytes.resize(1200, 0)),
-        ("timeindex", |bytes| bytes.chunks_mut(12).for_each(|entry| entry[2] = 1)),
+        // Every timestamp is far too high.
+        ("timeindex", |bytes| bytes.chunks_mut(TIME_ENTRY_BYTES).for_each(|entry| entry[2] = 1)),
         ("index", |bytes| bytes.fill(0)),
         ("index", |bytes| bytes.push(1)),
-        ("index", |bytes| bytes.chunks_mut(8).for_each(|entry| entry[7] ^= 1)),
-        ("txnindex", |bytes| bytes.resize(34, 0)),
+        // Every position is off by one.
+        ("index", |bytes| bytes.chunks_mut(OFFSET_ENTRY_BYTES).for_each(|entry| entry[7] ^= 1)),
+        ("txnindex", |bytes| bytes.resize(ABORT_ENTRY_BYTES, 0)),
     ];
+
     for (number, (suffix, damage)) in cases.into_iter().enumerate() {
         for base in [0, 10] {
-            let (storage, file) = (segments(&[(0, 0..10), (10, 10..20)]), path(base, suffix));
+            let storage = segments(&[(0, 0..10), (10, 10..20)]);
+            let file = path(base, suffix);
             let healthy = storage.content(&file);
             let mut bytes = healthy.clone().unwrap_or_default();
             damage(&mut bytes);
             storage.write(&file, bytes);
-            let (log, recovery) = open(&storage, true);
-            assert_eq!((recovery.segments.len(), recovery.lost_records()), (1, false), "{number} {base}");
+
+            let (log, recovery) = open(&storage, CLEAN_SHUTDOWN);
+            assert_eq!(recovery.segments.len(), 1, "{number} {base}");
+            assert!(!recovery.lost_records(), "{number} {base}");
             assert_eq!(storage.content(&file), healthy, "{number} {base}");
             assert_holds(&log, 0..20);
-            assert_eq!(open(&storage, true).1.segments, []);
+
+            assert_eq!(open(&storage, CLEAN_SHUTDOWN).1.segments, []);
         }
     }
 }
@@ -107,12 +117,14 @@ fn a_bad_index_does_not_cause_truncation_at_a_corrupt_batch() {
     corrupt[batches(0..3).len() - 1] ^= 1;
     storage.write(path(0, "log"), corrupt.clone());
     storage.write(path(0, "timeindex"), []);
-    let (log, recovery) = open(&storage, true);
+
+    let (log, recovery) = open(&storage, CLEAN_SHUTDOWN);
     assert!(!recovery.lost_records());
     assert_eq!(storage.content(path(0, "log")), Some(corrupt));
     assert_holds(&log, 10..20);
     let mut records = log.records(Offset(3), Isolation::ReadCommitted);
     assert_eq!(records.next().expect("a read").map(|record| record.offset), Some(Offset(3)));
+
     // The corrupt batch may have had any timestamp.
     let found = log.find_by_timestamp(1003, ReadUpTo::LogEnd, &Limits::default());
     assert!(matches!(found, Err(Error::Corrupt(_))), "{found:?}");
@@ -120,6 +132,7 @@ fn a_bad_index_does_not_cause_truncation_at_a_corrupt_batch() {
 
 #[test]
 fn overlapping_segments_end_up_with_each_offset_once() {
+    // Each row has the segments, and whether the repair keeps a copy of the first one.
     let cases = [
         (vec![(0, 0..15), (5, 5..10), (10, 10..15), (15, 15..20)], false),
         (vec![(0, 0..20), (5, 5..5)], false),
@@ -132,18 +145,21 @@ fn overlapping_segments_end_up_with_each_offset_once() {
             let (log, _) = open(&storage, clean_shutdown);
             assert_holds(&log, 0..20);
             assert_eq!(log.size(), batches(0..20).len() as u64, "{layout:?}");
+
             let first = batches(layout[0].1.clone());
             let backup = storage.content(format!("/t-0/redrive-overlap-0-{}", first.len()));
             assert_eq!(backup, is_backed_up.then_some(first));
-            let again = open(&storage, true).1;
-            assert!(again.segments.is_empty() && again.tidied.is_empty(), "{again:?}");
+
+            let again = open(&storage, CLEAN_SHUTDOWN).1;
+            assert!(again.segments.is_empty(), "{again:?}");
+            assert!(again.tidied.is_empty(), "{again:?}");
         }
     }
 }
 
 fn check_lookups(log: &Log, end: i64, why: &str) {
     for offset in 0..end {
-        assert_eq!(first(log, offset, 1, true), Some(offset), "{why}");
+        assert_eq!(first(log, offset, 1, AT_LEAST_ONE), Some(offset), "{why}");
         let found = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
         assert_eq!(found.expect("a search").map(|found| found.offset.0), Some(offset), "{why}");
     }
@@ -154,18 +170,21 @@ fn wrong_offset_index_entries_do_not_affect_lookups() {
     type Damage = fn(&mut Vec<u8>);
     let damages: [(&str, Damage); 3] = [
         ("beyond the log", |index| {
-            index.extend([0, 0, 0, 200, 0, 0x10, 0, 0]);
+            let relative_offset = 200_u32;
+            let position = 1_u32 << 20;
+            index.extend(relative_offset.to_be_bytes());
+            index.extend(position.to_be_bytes());
         }),
         ("twice", |index| {
-            let last = index[index.len() - 8..].to_vec();
+            let last = index[index.len() - OFFSET_ENTRY_BYTES..].to_vec();
             index.extend(last);
         }),
         ("backwards", |index| {
-            let (a, b) = (index[8..16].to_vec(), index[16..24].to_vec());
-            index[8..16].copy_from_slice(&b);
-            index[16..24].copy_from_slice(&a);
+            // Swaps the second and the third entry.
+            index[OFFSET_ENTRY_BYTES..3 * OFFSET_ENTRY_BYTES].rotate_left(OFFSET_ENTRY_BYTES);
         }),
     ];
+
     for (what, damage) in damages {
         for is_clean in [true, false] {
             for dir in places() {
@@ -173,6 +192,7 @@ fn wrong_offset_index_entries_do_not_affect_lookups() {
                 fill(&log, 12);
                 log.close().expect("closed");
                 drop(log);
+
                 let right = dir.file(index_name(0));
                 dir.edit(index_name(0), damage);
                 let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
@@ -180,6 +200,7 @@ fn wrong_offset_index_entries_do_not_affect_lookups() {
                 check_lookups(&log, 12, &why);
                 assert_eq!(bounds(&log), singles(0..12), "{why}");
                 assert!(!report.lost_records(), "{why}");
+
                 log.close().expect("closed");
                 drop(log);
                 // After a clean shutdown the index is rebuilt in memory only, so that `verify` can report the file.
@@ -204,13 +225,18 @@ fn a_missing_index_file_is_rebuilt_byte_for_byte() {
                     log.truncate_to(Offset(end), NOW).expect("nothing to do");
                     log.close().expect("closed");
                     drop(log);
+
                     let before: Vec<_> =
                         kinds.iter().map(|kind| dir.file(format!("{base:020}.{kind}"))).collect();
-                    kinds.iter().for_each(|kind| dir.remove(format!("{base:020}.{kind}")));
+                    for kind in kinds {
+                        dir.remove(format!("{base:020}.{kind}"));
+                    }
+
                     let (log, report) = dir.open_as(&segments_of(8), &state(is_clean));
                     let why = format!("{base} {kinds:?}, clean {is_clean}: {report:?}");
                     assert_eq!(log.log_end_offset(), Offset(end), "{why}");
                     check_lookups(&log, end, &why);
+
                     log.close().expect("closed");
                     drop(log);
                     for (kind, before) in kinds.iter().zip(before) {
@@ -225,8 +251,8 @@ fn a_missing_index_file_is_rebuilt_byte_for_byte() {
 
 fn aborted_log(dir: &Fixture) {
     let log = dir.open(&every_batch());
-    follow(&log, &[transactional(produced(0, 1, 1, 0, 0))]);
-    lead_marker(&log, 1, 0, false);
+    follow(&log, &[transactional(from_producer(1).batch())]);
+    lead_marker(&log, 1, 0, ABORT);
     fill(&log, 1);
     log.roll(NOW).expect("rolled");
     fill(&log, 1);
@@ -237,34 +263,32 @@ fn aborted_log(dir: &Fixture) {
 #[test]
 fn recovery_rebuilds_a_missing_or_corrupt_transaction_index() {
     let name = format!("{:020}.txnindex", 0);
-    for damage in ["missing", "33 bytes", "version", "below the base"] {
+    for damage in IndexDamage::ALL {
         for dir in places() {
             aborted_log(&dir);
             let right = dir.file(&name);
-            assert_eq!(right.len(), 34);
-            match damage {
-                "missing" => dir.remove(&name),
-                "33 bytes" => dir.edit(&name, |bytes| bytes.truncate(33)),
-                "version" => dir.edit(&name, |bytes| bytes[1] = 1),
-                _ => dir.edit(&name, |bytes| bytes[18..26].copy_from_slice(&(-9i64).to_be_bytes())),
-            }
-            if damage == "version" {
+            assert_eq!(right.len(), ABORT_ENTRY_BYTES);
+
+            damage.apply(&dir, &name);
+            if damage == IndexDamage::UnknownVersion {
                 // Kafka also fails on an unknown version. Removing the file allows recovery.
-                let refused = dir.try_open(&every_batch(), &state(false));
+                let refused = dir.try_open(&every_batch(), &state(CRASH));
                 assert!(
                     matches!(&refused, Err(Error::Index { path, .. }) if path.ends_with(&name)),
                     "{refused:?}"
                 );
                 dir.remove(&name);
             }
+
             let (log, report) = dir.open_unclean(&every_batch());
-            assert!(report.segments.iter().any(|segment| segment.base_offset == Offset(0)), "{damage}");
-            assert_eq!(dir.file(&name), right, "{damage}");
+            assert!(report.segments.iter().any(|segment| segment.base_offset == Offset(0)), "{damage:?}");
+            assert_eq!(dir.file(&name), right, "{damage:?}");
+
             let view = log.view();
             let aborted: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
             let found: Vec<_> =
                 aborted.iter().map(|e| (e.producer_id, e.first_offset, e.last_offset)).collect();
-            assert_eq!(found, [(ProducerId(1), Offset(0), Offset(1))], "{damage}");
+            assert_eq!(found, [(ProducerId(1), Offset(0), Offset(1))], "{damage:?}");
         }
     }
 }
@@ -274,22 +298,29 @@ fn a_missing_index_recovers_only_its_segment_and_keeps_snapshots_unless_data_is_
     let (dir, storage) = memory();
     let log = dir.open(&segments_of(50));
     for sequence in 0..1000 {
-        lead(&log, &produced(0, 1, 1, 0, sequence));
+        lead(&log, &from_producer(1).sequence(sequence).batch());
     }
     log.close().expect("closed");
     let expected = producers(&log);
     drop(log);
+
     let right = dir.file(index_name(50));
     dir.remove(index_name(50));
     let before = snapshots(&dir);
     assert_eq!(before.len(), 20);
+
     let operations = storage.operations().len();
-    let (log, report) = dir.open_as(&segments_of(50), &state(true));
+    let (log, report) = dir.open_as(&segments_of(50), &state(CLEAN_SHUTDOWN));
     let [segment] = &report.segments[..] else { panic!("{report:?}") };
-    assert_eq!((segment.base_offset, segment.batches, segment.cut.is_none()), (Offset(50), 50, true));
+    assert_eq!(segment.base_offset, Offset(50));
+    assert_eq!(segment.batches, 50);
+    assert!(segment.cut.is_none());
     // The newest snapshot is at the log end, so no batch is replayed.
-    assert_eq!((report.producers.snapshot, report.producers.replayed_batches), (Some(Offset(1000)), 0));
-    assert_eq!((snapshots(&dir), producers(&log)), (before, expected));
+    assert_eq!(report.producers.snapshot, Some(Offset(1000)));
+    assert_eq!(report.producers.replayed_batches, 0);
+    assert_eq!(snapshots(&dir), before);
+    assert_eq!(producers(&log), expected);
+
     let done = storage.operations();
     let touched = done[operations..].iter().filter(|operation| {
         let path = match operation {
@@ -299,16 +330,20 @@ fn a_missing_index_recovers_only_its_segment_and_keeps_snapshots_unless_data_is_
         path.to_string_lossy().ends_with(".snapshot")
     });
     assert_eq!(touched.count(), 0, "snapshots stay as they are");
+
     log.close().expect("closed");
     drop(log);
     assert_eq!(dir.file(index_name(50)), right);
 
     // If recovery truncates the segment, later snapshots may describe lost batches.
     dir.remove(index_name(50));
-    dir.edit(log_name(50), |bytes| bytes[10 * 74 + 70] ^= 1);
-    let (log, report) = dir.open_as(&segments_of(50), &state(true));
+    let in_eleventh_batch = 810;
+    dir.edit(log_name(50), |bytes| bytes[in_eleventh_batch] ^= 1);
+    let (log, report) = dir.open_as(&segments_of(50), &state(CLEAN_SHUTDOWN));
     let [segment] = &report.segments[..] else { panic!("{report:?}") };
-    assert!(segment.cut.is_some() && segment.leaves_gap && report.lost_records());
+    assert!(segment.cut.is_some());
+    assert!(segment.leaves_gap);
+    assert!(report.lost_records());
     assert!(report.producers.snapshot.is_none_or(|offset| offset <= Offset(50)));
     assert!(report.producers.replayed_batches > 800, "{report:?}");
     assert_eq!(log.log_end_offset(), Offset(1000));
@@ -326,6 +361,7 @@ fn a_flipped_bit_in_the_active_offset_index_does_not_fail_the_open() {
     let log = open_log(&storage, config(), &clean_shutdown()).expect("a log");
     append_timestamps(&log, 1000..1010);
     log.close().expect("closed");
+
     let path = "/r/t-0/00000000000000000000.index";
     let right = storage.content(path).expect("an index");
     for at in 0..right.len() {
@@ -333,6 +369,7 @@ fn a_flipped_bit_in_the_active_offset_index_does_not_fail_the_open() {
         let mut wrong = right.clone();
         wrong[at] ^= 1;
         storage.write(path, wrong);
+
         let log = open_log(&storage, config(), &clean_shutdown()).expect("a log");
         assert_eq!(log.log_end_offset(), Offset(10), "byte {at}");
         append_timestamps(&log, 1010..1012);
@@ -347,16 +384,14 @@ fn an_interrupted_index_rebuild_is_repeated_at_the_next_startup() {
     append_timestamps(&log, 1000..1030);
     log.close().expect("closed");
     storage.remove("/r/t-0/00000000000000000000.index");
+
     let state = LogState { recovery_point: Offset(30), ..LogState::default() };
     killed_at_every_change(&storage, |killed, number| {
         killed.refuse_from(number, ErrorKind::Other);
         let is_done = open_log(killed, tiny_segments(), &state).is_ok();
         let log = open_log(&copy_files(killed), tiny_segments(), &state).expect("a log");
-        assert_eq!(
-            (offset_at_time(&log, 1001), log.log_end_offset()),
-            (Some(1), Offset(30)),
-            "killed at {number}"
-        );
+        assert_eq!(offset_at_time(&log, 1001), Some(1), "killed at {number}");
+        assert_eq!(log.log_end_offset(), Offset(30), "killed at {number}");
         is_done
     });
 }
@@ -374,9 +409,13 @@ fn recovery_rebuilds_all_missing_indexes() {
         fill(&log, 20);
         log.close().expect("closed");
         drop(log);
+
         let before = index_files(&dir);
         assert_eq!(before.len(), 6);
-        before.keys().for_each(|name| dir.remove(name));
+        for name in before.keys() {
+            dir.remove(name);
+        }
+
         let (log, _) = dir.open_unclean(&segments_of(7));
         check_lookups(&log, 20, "missing indexes");
         log.close().expect("closed");
@@ -392,10 +431,12 @@ fn recovery_rebuilds_indexes_that_contain_garbage() {
         fill(&log, 20);
         log.close().expect("closed");
         drop(log);
+
         let before = index_files(&dir);
         for (name, bytes) in &before {
             dir.put(name, &b"garbage.".repeat(bytes.len() / 4));
         }
+
         let (log, _) = dir.open_unclean(&segments_of(7));
         check_lookups(&log, 20, "garbage in indexes");
         log.close().expect("closed");
@@ -411,9 +452,11 @@ fn index_files_without_a_segment_are_removed_at_startup() {
         for suffix in ["index", "timeindex", "txnindex"] {
             dir.put(format!("{:020}.{suffix}", 70), &[0; 24]);
         }
-        let (log, report) = dir.open_as(&every_batch(), &state(true));
+
+        let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
         assert_eq!(report.tidied.len(), 3);
         assert!(dir.names().iter().all(|name| !name.contains("70.")));
-        assert_eq!((log.log_end_offset(), bases(&log)), (Offset(3), vec![0]));
+        assert_eq!(log.log_end_offset(), Offset(3));
+        assert_eq!(bases(&log), [0]);
     }
 }

@@ -5,18 +5,20 @@ use redrive::batch::Limits;
 use redrive::log::ReadUpTo;
 use redrive_tests::harness::log::{Fixture, NOW, bounds, every_batch, first, places, singles, state, timed};
 
-use crate::support::write_closed_log;
+use crate::support::{AT_LEAST_ONE, write_closed_log};
 
 fn cleaned_batches() -> Vec<u8> {
     [1, 3, 5, 7].into_iter().flat_map(|offset| timed(offset, &[NOW + offset]).encode()).collect()
 }
 
+/// The batches after a completed swap. Offsets 8 and 9 are in the active segment.
 const CLEANED: [(i64, i64); 6] = [(1, 1), (3, 3), (5, 5), (7, 7), (8, 8), (9, 9)];
 
 fn write_original_segments(dir: &Fixture) {
     write_closed_log(dir, &[0, 4, 8], 10);
 }
 
+/// Writes these files of the replacement, with `state` appended to their names.
 fn put_cleaned(dir: &Fixture, kinds: &[&str], state: &str) {
     for kind in kinds {
         let bytes = if *kind == "log" { cleaned_batches() } else { Vec::new() };
@@ -24,16 +26,14 @@ fn put_cleaned(dir: &Fixture, kinds: &[&str], state: &str) {
     }
 }
 
-fn rename_or_remove_originals(dir: &Fixture, suffix: &str) {
-    for base in [0, 4] {
-        for kind in ["log", "index", "timeindex"] {
-            let name = format!("{base:020}.{kind}");
-            if suffix.is_empty() {
-                dir.remove(&name);
-            } else {
-                dir.rename(&name, format!("{name}{suffix}"));
-            }
-        }
+fn original_files() -> Vec<String> {
+    let files_of = |base: i64| ["log", "index", "timeindex"].map(|kind| format!("{base:020}.{kind}"));
+    [files_of(0), files_of(4)].concat()
+}
+
+fn mark_originals_as_deleted(dir: &Fixture) {
+    for name in original_files() {
+        dir.rename(&name, format!("{name}.deleted"));
     }
 }
 
@@ -42,13 +42,15 @@ fn assert_recovers_to(dir: &Fixture, expected: &[(i64, i64)]) {
         let (log, report) = dir.open_as(&every_batch(), &state(is_clean));
         assert_eq!(bounds(&log), expected, "{report:?}");
         assert!(!report.lost_records(), "{report:?}");
+
         for (base, last) in expected {
             for offset in [*base, *last] {
-                assert_eq!(first(&log, offset, 1, true), Some(*base));
+                assert_eq!(first(&log, offset, 1, AT_LEAST_ONE), Some(*base));
                 let time = log.find_by_timestamp(NOW + offset, ReadUpTo::LogEnd, &Limits::default());
                 assert_eq!(time.expect("a search").map(|found| found.offset.0), Some(offset));
             }
         }
+
         for suffix in [".cleaned", ".swap", ".deleted"] {
             assert!(dir.with_suffix(suffix).is_empty(), "{suffix}");
         }
@@ -91,7 +93,7 @@ fn a_complete_set_of_swap_files_replaces_the_old_segments() {
 fn swap_files_are_installed_when_the_old_segments_are_marked_as_deleted() {
     for dir in places() {
         write_original_segments(&dir);
-        rename_or_remove_originals(&dir, ".deleted");
+        mark_originals_as_deleted(&dir);
         put_cleaned(&dir, &["log", "index", "timeindex"], ".swap");
         assert_recovers_to(&dir, &CLEANED);
     }
@@ -101,7 +103,9 @@ fn swap_files_are_installed_when_the_old_segments_are_marked_as_deleted() {
 fn a_last_remaining_swap_file_is_installed() {
     for dir in places() {
         write_original_segments(&dir);
-        rename_or_remove_originals(&dir, "");
+        for name in original_files() {
+            dir.remove(name);
+        }
         put_cleaned(&dir, &["log", "index"], "");
         put_cleaned(&dir, &["timeindex"], ".swap");
         assert_recovers_to(&dir, &CLEANED);
@@ -112,7 +116,7 @@ fn a_last_remaining_swap_file_is_installed() {
 fn old_segments_left_after_a_completed_swap_are_removed() {
     for dir in places() {
         write_original_segments(&dir);
-        rename_or_remove_originals(&dir, ".deleted");
+        mark_originals_as_deleted(&dir);
         put_cleaned(&dir, &["log", "index", "timeindex"], "");
         assert_recovers_to(&dir, &CLEANED);
     }

@@ -11,15 +11,16 @@ use redrive::testing::{Fault, MemoryStorage, Operation};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
     Fixture, NOW, batches_from, bounds, follow, follow_at, index_name, lead, lead_at, log_name, memory,
-    produced, producers, range, request, state, transactional,
+    producers, range, request, state, transactional,
 };
 use redrive_tests::logs::BatchSpec;
 
 use crate::support::{
-    append_timestamps, bytes_at, clean_shutdown, copy_files, empty_storage, killed_at_every_change, open_log,
-    small_segments,
+    ABORT, CRASH, HARMLESS_FAULT, append_timestamps, bytes_at, clean_shutdown, copy_files, empty_storage,
+    from_producer, killed_at_every_change, open_log, small_segments, stop_refusing,
 };
 
+/// Asserts that the log refuses every change.
 fn check_poisoned(log: &Log) {
     assert!(log.is_poisoned());
     let refused = lead_at(log, &range(0, 0), 0, NOW).expect_err("poisoned");
@@ -28,6 +29,7 @@ fn check_poisoned(log: &Log) {
     let refused = follow_at(log, &[range(9999, 9999)], 0).expect_err("poisoned");
     assert_eq!(refused.error_name(), Some("KAFKA_STORAGE_ERROR"));
     assert!(log.append_coordinator_records([], 0, NOW).is_err());
+
     for refused in [
         log.roll(NOW).map(drop),
         log.truncate_to(Offset(0), NOW).map(drop),
@@ -47,14 +49,19 @@ fn a_failed_write_poisons_the_log_and_is_absent_after_a_restart() {
         let (dir, storage) = memory();
         storage.inject(dir.path(log_name(0)), Fault::WriteAt(at));
         let log = dir.open(&small_segments());
-        (0..2).for_each(|_| _ = lead(&log, &range(0, 0)));
+        for _ in 0..2 {
+            lead(&log, &range(0, 0));
+        }
+
         let failed = lead_at(&log, &range(0, 0), 0, NOW).expect_err("a write error");
         assert!(matches!(failed, AppendError::Log(Error::Io { .. })), "{failed}");
         assert_eq!(failed.error_name(), Some("KAFKA_STORAGE_ERROR"));
         check_poisoned(&log);
-        assert_eq!((log.log_end_offset(), bounds(&log)), (Offset(2), vec![(0, 0), (1, 1)]));
+        assert_eq!(log.log_end_offset(), Offset(2));
+        assert_eq!(bounds(&log), [(0, 0), (1, 1)]);
+
         drop(log);
-        storage.inject(dir.path(log_name(0)), Fault::ShortReads(1 << 20));
+        storage.inject(dir.path(log_name(0)), HARMLESS_FAULT);
         let (log, _) = dir.open_unclean(&small_segments());
         assert_eq!(bounds(&log), [(0, 0), (1, 1)], "failed at byte {at}");
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(2));
@@ -67,7 +74,10 @@ fn a_failed_sync_of_a_segment_or_its_index_poisons_the_log_and_keeps_it_readable
         let (dir, storage) = memory();
         storage.inject(dir.path(&name), Fault::Sync);
         let log = dir.open(&small_segments());
-        (0..3).for_each(|_| _ = lead(&log, &range(0, 0)));
+        for _ in 0..3 {
+            lead(&log, &range(0, 0));
+        }
+
         let failed = log.flush(Offset(2));
         assert!(matches!(failed, Err(Error::Io { .. })), "{name}: {failed:?}");
         assert_eq!(log.recovery_point(), Offset(0), "{name}");
@@ -82,9 +92,10 @@ struct Stopped {
     attempt: Vec<Vec<u8>>,
 }
 
-/// A call to a log, and the batches that it appends.
+/// The batches that a call appends, and the call, which returns whether it succeeded.
 type Call = (Vec<BatchSpec>, fn(&Log, &[BatchSpec]) -> bool);
 
+/// Every kind of append, with a roll, a flush and a close, across four leader epochs.
 fn calls() -> Vec<Call> {
     fn lead_one(log: &Log, batches: &[BatchSpec]) -> bool {
         let sent = BatchSpec { base_offset: 0, ..batches[0].clone() };
@@ -106,13 +117,15 @@ fn calls() -> Vec<Call> {
         });
         log.append_coordinator_records(records, 2, NOW).is_ok()
     }
+
     let at = |batch: BatchSpec, epoch| BatchSpec { partition_leader_epoch: epoch, ..batch };
     let single = |offset, epoch| at(BatchSpec::single(offset, b"k".to_vec(), Some(b"v".to_vec())), epoch);
-    let marker = BatchSpec { base_timestamp: NOW, ..BatchSpec::marker(6, 7, 0, false, 0) };
+    let marker = BatchSpec { base_timestamp: NOW, ..BatchSpec::marker(6, 7, 0, ABORT, 0) };
+
     vec![
         (vec![at(range(0, 1), 0)], lead_one),
-        (vec![at(produced(2, 2, 3, 0, 0), 0)], lead_one),
-        (vec![transactional(produced(4, 1, 7, 0, 0)), range(5, 5)], follow_all),
+        (vec![at(from_producer(3).records(2).at(2).batch(), 0)], lead_one),
+        (vec![transactional(from_producer(7).at(4).batch()), range(5, 5)], follow_all),
         (vec![marker], mark),
         (vec![], |log, _| log.roll(NOW).is_ok()),
         (vec![at(range(7, 8), 1)], lead_one),
@@ -145,6 +158,8 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
         let log = dir.open(&small_segments());
         (dir, storage, log)
     };
+
+    // A run without failures lists the storage operations.
     let (dir, storage, log) = prepare();
     let from = storage.operations().len();
     assert!(scenario(&log).is_none());
@@ -155,7 +170,9 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
     drop(log);
     drop(dir);
     let operations = storage.operations()[from..].to_vec();
-    let (mut writes, mut partly) = (0, 0);
+
+    let mut writes = 0;
+    let mut partly = 0;
     for (number, operation) in operations.iter().enumerate() {
         let (dir, storage, log) = prepare();
         storage.refuse_from(from + number, ErrorKind::StorageFull);
@@ -163,6 +180,7 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
         let stopped = scenario(&log).unwrap_or_else(|| panic!("{why}, but no call failed"));
         assert!(log.is_poisoned(), "{why}");
         check_poisoned(&log);
+
         // Reads still succeed.
         let Stopped { acknowledged, attempt } = stopped;
         let read = batches_from(&log, 0);
@@ -170,7 +188,9 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
         let surplus = &read[acknowledged.len()..];
         assert!(attempt.starts_with(surplus), "{why}");
         drop(log);
-        storage.refuse_from(usize::MAX, ErrorKind::StorageFull);
+
+        // After a restart, at most a prefix of the failed call follows the acknowledged batches.
+        stop_refusing(&storage);
         let (log, report) = dir.open_unclean(&small_segments());
         assert!(report.dropped.is_empty(), "{why}: {report:?}");
         let found = batches_from(&log, 0);
@@ -183,12 +203,44 @@ fn a_failure_at_any_operation_keeps_all_acknowledged_batches() {
         let surplus = &found[acknowledged.len()..];
         assert!(attempt.starts_with(surplus), "{why}");
         partly += usize::from(!surplus.is_empty());
+
         // Appends continue at the log end.
         let end = log.log_end_offset();
         follow(&log, &[BatchSpec { partition_leader_epoch: 9, ..range(end.0, end.0) }]);
         assert_eq!(batches_from(&log, 0).len(), found.len() + 1);
     }
     assert!(operations.len() > 40 && writes >= 7, "{} changes, {writes} of logs, {partly}", operations.len());
+}
+
+const BATCHES_PER_EPOCH: i32 = 7;
+
+/// A flushed log of 30 batches in several segments and leader epochs. Each batch's sequence is its offset.
+fn flushed_log(dir: &Fixture) -> Log {
+    let log = dir.open(&small_segments());
+    for sequence in 0..30 {
+        lead_at(&log, &from_producer(1).sequence(sequence).batch(), sequence / BATCHES_PER_EPOCH, NOW)
+            .expect("an append");
+    }
+    log.flush(Offset(i64::MAX)).expect("flushed");
+    assert!(log.segments_count() > 3);
+    log
+}
+
+/// Asserts that a [`flushed_log`] recovers to at least `kept` of its batches, with their producer state and epochs.
+fn assert_recovers_to_prefix(dir: &Fixture, before: &[Vec<u8>], kept: usize, why: &str) {
+    // The lowered recovery point was not written yet.
+    let stale = LogState { recovery_point: Offset(30), ..state(CRASH) };
+    let (log, report) = dir.open_as(&small_segments(), &stale);
+    let found = batches_from(&log, 0);
+    assert!(found.len() >= kept, "{why}: {} {report:?}", found.len());
+    assert!(before.starts_with(&found), "{why}: {} {report:?}", found.len());
+    assert_eq!(log.log_end_offset(), Offset(found.len() as i64), "{why}");
+
+    let last_sequence = found.len().checked_sub(1).map(|last| last as i32);
+    let last_batch = producers(&log).first().and_then(|entry| entry.last_batch);
+    assert_eq!(last_batch.map(|batch| batch.last_sequence), last_sequence, "{why}: {report:?}");
+    let epoch = log.leader_epochs().latest_epoch();
+    assert_eq!(epoch, last_sequence.map(|last| last / BATCHES_PER_EPOCH), "{why}: {report:?}");
 }
 
 #[test]
@@ -201,49 +253,31 @@ fn a_crash_at_any_point_of_a_truncation_leaves_a_prefix_of_the_log() {
     ];
     for (truncate, kept) in truncations {
         for has_view in [false, true] {
-            let prepare = || {
-                let (dir, storage) = memory();
-                let log = dir.open(&small_segments());
-                for sequence in 0..30 {
-                    let epoch = sequence / 7;
-                    lead_at(&log, &produced(0, 1, 1, 0, sequence), epoch, NOW).expect("an append");
-                }
-                log.flush(Offset(i64::MAX)).expect("flushed");
-                assert!(log.segments_count() > 3);
-                let before = batches_from(&log, 0);
-                (dir, storage, log, before)
-            };
-            let (_dir, storage, log, before) = prepare();
+            // A run without a crash counts the storage operations.
+            let (dir, storage) = memory();
+            let log = flushed_log(&dir);
+            let before = batches_from(&log, 0);
             let view = has_view.then(|| log.view());
             let from = storage.operations().len();
             truncate(&log).expect("truncated");
             assert!(batches_from(&log, 0) == before[..kept]);
             let operations = storage.operations().len() - from;
             drop(view);
+
             for crash in 0..operations {
-                let (dir, storage, log, before) = prepare();
-                let view = has_view.then(|| log.view());
-                storage.refuse_from(from + crash, ErrorKind::Other);
                 let why = format!("change {crash} of {operations}, view {has_view}");
+                let (dir, storage) = memory();
+                let log = flushed_log(&dir);
+                let before = batches_from(&log, 0);
+                let view = has_view.then(|| log.view());
+
+                storage.refuse_from(from + crash, ErrorKind::Other);
                 assert!(truncate(&log).is_err(), "{why} fails, but the truncation succeeded");
                 check_poisoned(&log);
                 drop((view, log));
-                storage.refuse_from(usize::MAX, ErrorKind::Other);
-                // The recovery point was not written yet.
-                let stale = LogState { recovery_point: Offset(30), ..state(false) };
-                let (log, report) = dir.open_as(&small_segments(), &stale);
-                let found = batches_from(&log, 0);
-                assert!(
-                    found.len() >= kept && before.starts_with(&found),
-                    "{why}: {} {report:?}",
-                    found.len()
-                );
-                assert_eq!(log.log_end_offset(), Offset(found.len() as i64), "{why}");
-                let last = producers(&log).first().and_then(|entry| entry.last_batch);
-                let expected = found.len().checked_sub(1).map(|last| last as i32);
-                assert_eq!(last.map(|batch| batch.last_sequence), expected, "{why}: {report:?}");
-                let epoch = log.leader_epochs().latest_epoch();
-                assert_eq!(epoch, expected.map(|last| last / 7), "{why}: {report:?}");
+
+                stop_refusing(&storage);
+                assert_recovers_to_prefix(&dir, &before, kept, &why);
             }
         }
     }
@@ -256,6 +290,7 @@ fn a_failed_truncation_keeps_earlier_records_readable() {
         open_log(&storage, LogConfig { index_interval_bytes: 0, ..LogConfig::default() }, &clean_shutdown());
     let log = log.expect("a log");
     append_timestamps(&log, 1000..1010);
+
     for later in 0..4 {
         storage.refuse_from(storage.operations().len() + later, ErrorKind::StorageFull);
         if log.truncate_to(Offset(5), 1).is_err() {
@@ -263,7 +298,8 @@ fn a_failed_truncation_keeps_earlier_records_readable() {
         }
     }
     assert!(log.is_poisoned());
-    assert!(log.segments_count() == 1 && bytes_at(&log, 2) > 0);
+    assert_eq!(log.segments_count(), 1);
+    assert!(bytes_at(&log, 2) > 0);
 }
 
 #[test]
@@ -272,10 +308,12 @@ fn an_interrupted_full_truncation_never_resets_the_log_to_offset_zero() {
     let log = open_log(&storage, LogConfig::default(), &clean_shutdown()).expect("a log");
     log.truncate_fully_and_start_at(Offset(1000), None, 1).expect("restarted");
     append_timestamps(&log, 0..5);
+
     killed_at_every_change(&storage, |killed, number| {
         let log = open_log(killed, LogConfig::default(), &LogState::default()).expect("a log");
         killed.refuse_from(killed.operations().len() + number, ErrorKind::Other);
         let is_done = log.truncate_fully_and_start_at(Offset(2000), None, 1).is_ok();
+
         let log = open_log(&copy_files(killed), LogConfig::default(), &LogState::default()).expect("a log");
         let ends = (log.log_start_offset().0, log.log_end_offset().0);
         assert!(matches!(ends, (1000, 1005 | 2000) | (2000, 2000)), "killed at {number}: {ends:?}");

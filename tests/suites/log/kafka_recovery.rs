@@ -8,7 +8,7 @@ use std::sync::Arc;
 use redrive::Error;
 use redrive::batch::BatchFrame;
 use redrive::io::FileSystem;
-use redrive::log::LogConfig;
+use redrive::log::{Log, LogConfig};
 use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive::types::Offset;
@@ -18,7 +18,7 @@ use redrive_tests::vectors::hex;
 use redrive_tests::{corpus, vectors};
 use serde_json::Value;
 
-use crate::support::open_options;
+use crate::support::{BROKER_EPOCH, CRASH, open_options};
 
 const EPOCHS: &str = "leader-epoch-checkpoint";
 
@@ -73,6 +73,7 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
     let mut refused = Vec::new();
     let cases = vectors::list("recovery_cases");
     assert_eq!(cases.len(), 29);
+
     for case in cases {
         let name = case["name"].as_str().expect("a name");
         let file = case["segment_file"].as_str().expect("a name");
@@ -82,7 +83,8 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
         for suffix in ["index", "timeindex"] {
             dir.put(Path::new(file).with_extension(suffix), &[]);
         }
-        let opened = dir.try_open(&config(), &state(false));
+
+        let opened = dir.try_open(&config(), &state(CRASH));
         if case["loads"] == false {
             assert!(opened.is_err(), "{name} opens");
             // Even where a broker truncates the file before it fails.
@@ -90,6 +92,7 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
             refused.push(name);
             continue;
         }
+
         let (log, report) = opened.unwrap_or_else(|error| panic!("{name}: {error}"));
         let (end, files) = deviation(name).unwrap_or_else(|| {
             (case["log_end_offset"].as_i64().expect("an offset"), files_of(&case["files_after"]))
@@ -99,12 +102,14 @@ fn a_recovered_segment_has_the_same_files_as_in_kafka() {
         let is_truncated = report.segments.iter().any(|segment| segment.cut.is_some());
         assert_eq!(is_truncated, kept < bytes.len(), "{name}: {report:?}");
         assert_eq!(report.lost_records(), is_truncated, "{name}");
+
         log.close().expect("closed");
         drop(log);
         assert_eq!(without_empty_epochs(kafkas_files(&dir)), without_empty_epochs(files), "{name}");
+
         // A second recovery changes nothing.
         let before = kafkas_files(&dir);
-        let (log, report) = dir.open_as(&config(), &state(false));
+        let (log, report) = dir.open_as(&config(), &state(CRASH));
         assert!(!report.lost_records(), "{name}: {report:?}");
         assert_eq!(log.log_end_offset(), Offset(end), "{name}");
         log.close().expect("closed");
@@ -124,6 +129,7 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
         put_files(&dir, &case["files_before"]);
         let clean = case["clean_shutdown"].as_bool().expect("a boolean");
         let before = kafkas_files(&dir);
+
         let opened = dir.try_open(&config(), &state(clean));
         if case["loads"] == false {
             match name {
@@ -141,8 +147,10 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
             }
             continue;
         }
+
         let (log, report) = opened.unwrap_or_else(|error| panic!("{name}: {error}"));
         assert_eq!(log.log_end_offset().0, case["log_end_offset"].as_i64().expect("an offset"), "{name}");
+
         let mut expected: BTreeMap<String, usize> = case["sizes_after_open"]
             .as_object()
             .expect("files")
@@ -158,6 +166,7 @@ fn startup_cleanup_leaves_the_same_files_as_in_kafka() {
             // Its offset is in the swapped range, but redrive removes only files that it knows.
             expected.insert("00000000000000000003.foo".to_owned(), 1);
         }
+
         let sizes: BTreeMap<String, usize> =
             kafkas_files(&dir).into_iter().map(|(name, bytes)| (name, bytes.len())).collect();
         assert_eq!(sizes, expected, "{name}: {report:?}");
@@ -179,7 +188,10 @@ fn kafkas_files(dir: &Fixture) -> BTreeMap<String, Vec<u8>> {
     dir.files().into_iter().filter(|(name, _)| is_kafkas(name)).collect()
 }
 
-fn sizes(directory: &Path) -> BTreeMap<String, u64> {
+/// The size of each file, by name.
+type FileSizes = BTreeMap<String, u64>;
+
+fn sizes(directory: &Path) -> FileSizes {
     fs::read_dir(directory)
         .expect("a directory")
         .map(|entry| {
@@ -210,15 +222,86 @@ fn records_of(batches: &[Vec<u8>]) -> Vec<(i64, i64)> {
     found
 }
 
+/// Compares the log's records with those that a consumer read from the restarted broker, and returns their number.
+fn compare_records(case: &corpus::Case, log: &Log) -> usize {
+    let partition = log.topic_partition();
+    let lines =
+        case.oracle_text(&format!("consumed/{partition}.read_uncommitted.jsonl")).expect("consumed records");
+    let offset_and_epoch = |line: &str| {
+        let record: Value = serde_json::from_str(line).expect("JSON");
+        let number = |member: &str| record[member].as_i64().expect("a number");
+        (number("offset"), number("leaderEpoch"))
+    };
+    let consumed: Vec<_> = lines.lines().map(offset_and_epoch).collect();
+
+    assert_eq!(records_of(&batches_from(log, 0)), consumed, "{} {partition}", case.name);
+    consumed.len()
+}
+
+/// Compares the log's producers with the broker's answer to DescribeProducers.
+fn compare_producers(log: &Log, described: &[Value], why: &str) {
+    const ABSENT: i64 = -1;
+    let entries = producers(log);
+    assert_eq!(entries.len(), described.len(), "{why}");
+
+    for (entry, producer) in entries.iter().zip(described) {
+        let fields = [
+            ("producerId", entry.producer_id.0),
+            ("producerEpoch", i64::from(entry.producer_epoch)),
+            ("coordinatorEpoch", i64::from(entry.coordinator_epoch)),
+            ("lastSequence", entry.last_batch.map_or(ABSENT, |batch| i64::from(batch.last_sequence))),
+            ("lastTimestamp", entry.last_timestamp),
+            (
+                "currentTransactionStartOffset",
+                entry.current_txn_first_offset.map_or(ABSENT, |offset| offset.0),
+            ),
+        ];
+        for (member, ours) in fields {
+            assert_eq!(ours, producer[member].as_i64().unwrap_or(ABSENT), "{why}: {member} of {producer}");
+        }
+    }
+}
+
+/// Compares a partition's file sizes with the broker's. `changes` has the old and new size of each file that the
+/// broker changed. Returns whether all segments could be compared.
+fn compare_sizes(before: &FileSizes, mut after: FileSizes, changes: &Value, why: &str) -> bool {
+    let mut expected = before.clone();
+    for (file, change) in changes.as_object().into_iter().flatten() {
+        match change[1].as_u64() {
+            Some(size) => expected.insert(file.clone(), size),
+            None => expected.remove(file),
+        };
+    }
+
+    // The restarted broker began a new leader epoch and completed transactions, so the epoch checkpoint and the
+    // segments that it appended to cannot be compared.
+    let first_grown_base = before
+        .iter()
+        .find(|(file, size)| file.ends_with(".log") && expected.get(*file) > Some(*size))
+        .map(|(file, _)| file.trim_end_matches(".log"));
+    let is_comparable = |file: &str| {
+        let is_named_by_offset = file.starts_with('0');
+        file != EPOCHS && first_grown_base.is_none_or(|base| file < base || !is_named_by_offset)
+    };
+    after.retain(|file, _| is_comparable(file));
+    expected.retain(|file, _| is_comparable(file));
+
+    assert_eq!(after, expected, "{why}");
+    first_grown_base.is_none()
+}
+
 #[test]
 fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
     let names = ["unclean-stop", "unclean-stop-small-index", "unclean-torn-data", "unclean-torn-txn-state"];
-    let (mut truncated, mut compared, mut files_compared) = (0, 0, 0);
+    let mut truncated = 0;
+    let mut compared = 0;
+    let mut files_compared = 0;
     for name in names {
         let case = corpus::case(name);
         let temp = scratch_dir().expect("a directory");
         let [log_dir] = &case.copy_to(temp.path()).expect("copied")[..] else { panic!("one directory") };
         let before: BTreeMap<_, _> = partitions(log_dir);
+
         let index_bytes = if name == "unclean-stop" { 10_485_760 } else { 65_536 };
         let config = LogConfig {
             segment_index_bytes: index_bytes,
@@ -228,6 +311,7 @@ fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
         let (manager, recovery) = open_manager(log_dir, &config);
         assert!(manager.failed().is_empty(), "{name}: {:?}", manager.failed());
         assert!(!recovery.was_clean);
+
         let offsets = case.oracle_json("offsets.json").expect("offsets");
         let described = case.oracle_json("producers.json").expect("producers");
         for log in manager.logs() {
@@ -237,86 +321,32 @@ fn logs_of_killed_brokers_recover_to_the_same_state_as_in_kafka() {
                 || (name == "unclean-torn-txn-state" && partition == "__transaction_state-0");
             assert_eq!(lost, is_torn, "{name} {partition}");
             truncated += usize::from(lost);
+
             if let Some(latest) = offsets[&partition]["latest_read_uncommitted"].as_i64() {
                 assert_eq!(log.log_end_offset(), Offset(latest), "{name} {partition}");
-                let consumed = case
-                    .oracle_text(&format!("consumed/{partition}.read_uncommitted.jsonl"))
-                    .expect("consumed records");
-                let consumed: Vec<(i64, i64)> = consumed
-                    .lines()
-                    .map(|line| {
-                        let record: Value = serde_json::from_str(line).expect("JSON");
-                        let number = |member: &str| record[member].as_i64().expect("a number");
-                        (number("offset"), number("leaderEpoch"))
-                    })
-                    .collect();
-                assert_eq!(records_of(&batches_from(&log, 0)), consumed, "{name} {partition}");
-                compared += consumed.len();
+                compared += compare_records(&case, &log);
             }
             if let Some(list) = described[&partition].as_array() {
-                let ours: Vec<_> = producers(&log)
-                    .iter()
-                    .map(|entry| {
-                        let sequence = entry.last_batch.map_or(-1, |batch| batch.last_sequence);
-                        let open = entry.current_txn_first_offset.map_or(-1, |offset| offset.0);
-                        let epoch = i64::from(entry.producer_epoch);
-                        let coordinator = i64::from(entry.coordinator_epoch);
-                        let time = entry.last_timestamp;
-                        [entry.producer_id.0, epoch, coordinator, i64::from(sequence), time, open]
-                    })
-                    .collect();
-                let number = |producer: &Value, member: &str| producer[member].as_i64().unwrap_or(-1);
-                let theirs: Vec<_> = list
-                    .iter()
-                    .map(|producer| {
-                        [
-                            "producerId",
-                            "producerEpoch",
-                            "coordinatorEpoch",
-                            "lastSequence",
-                            "lastTimestamp",
-                            "currentTransactionStartOffset",
-                        ]
-                        .map(|member| number(producer, member))
-                    })
-                    .collect();
-                assert_eq!(ours, theirs, "{name} {partition}");
+                compare_producers(&log, list, &format!("{name} {partition}"));
             }
         }
-        manager.close(7).expect("closed");
+
+        manager.close(BROKER_EPOCH).expect("closed");
         let text = case.oracle_json("file-sizes-before-and-after-recovery.json").expect("sizes");
         for (partition, before) in before {
             let after = sizes(&log_dir.join(&partition));
-            let mut expected = before.clone();
-            for (file, change) in text["partitions"][&partition].as_object().into_iter().flatten() {
-                match change[1].as_u64() {
-                    Some(size) => drop(expected.insert(file.clone(), size)),
-                    None => drop(expected.remove(file)),
-                }
-            }
-            // The restarted broker began a new leader epoch and completed transactions, so the epoch checkpoint and the
-            // segments that it appended to cannot be compared.
-            let grown: Vec<&str> = before
-                .iter()
-                .filter(|(file, size)| file.ends_with(".log") && expected.get(*file) > Some(*size))
-                .map(|(file, _)| &file[..20])
-                .collect();
-            let is_comparable = |file: &str| {
-                file != EPOCHS && grown.first().is_none_or(|base| file < *base || !file.starts_with("0"))
-            };
-            let comparable = |files: BTreeMap<String, u64>| -> BTreeMap<String, u64> {
-                files.into_iter().filter(|(file, _)| is_comparable(file)).collect()
-            };
-            files_compared += usize::from(grown.is_empty());
-            assert_eq!(comparable(after), comparable(expected), "{name} {partition}");
+            let changes = &text["partitions"][&partition];
+            files_compared +=
+                usize::from(compare_sizes(&before, after, changes, &format!("{name} {partition}")));
         }
     }
+
     assert_eq!(truncated, 2);
     assert!(files_compared >= 6, "{files_compared} partitions as the broker left them");
     assert!(compared > 5000, "{compared} records");
 }
 
-fn partitions(log_dir: &Path) -> BTreeMap<String, BTreeMap<String, u64>> {
+fn partitions(log_dir: &Path) -> BTreeMap<String, FileSizes> {
     fs::read_dir(log_dir)
         .expect("a log directory")
         .map(|entry| entry.expect("an entry"))
@@ -334,19 +364,23 @@ fn logs_of_brokers_that_were_stopped_need_no_recovery() {
         if !clean || case.name == "txn-state-50" {
             continue;
         }
+
         let temp = scratch_dir().expect("a directory");
         let log_dirs = case.copy_to(temp.path()).expect("copied");
         let before = partitions(&log_dirs[0]);
         let config = LogConfig { segment_index_bytes: 65_536, ..LogConfig::default() };
+
         let (manager, recovery) = open_manager(&log_dirs[0], &config);
         assert!(manager.failed().is_empty(), "{} ({stop}): {:?}", case.name, manager.failed());
         for (partition, report) in &recovery.partitions {
-            assert!(report.segments.is_empty() && report.tidied.is_empty(), "{partition}: {report:?}");
+            assert!(report.segments.is_empty(), "{partition}: {report:?}");
+            assert!(report.tidied.is_empty(), "{partition}: {report:?}");
         }
-        manager.close(1).expect("closed");
+
+        manager.close(BROKER_EPOCH).expect("closed");
         let after = partitions(&log_dirs[0]);
         for (partition, files) in before {
-            let logs = |files: &BTreeMap<String, u64>| -> Vec<(String, u64)> {
+            let logs = |files: &FileSizes| -> Vec<(String, u64)> {
                 // Snapshots are rebuilt, and an epoch that began at the log end is forgotten.
                 let indexes =
                     files.iter().filter(|(name, _)| !name.ends_with(".snapshot") && *name != EPOCHS);

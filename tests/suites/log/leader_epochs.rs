@@ -1,4 +1,6 @@
 //! A log's leader epochs through appends, retention, truncation and recovery.
+//!
+//! An epoch entry is written as `[epoch, start offset]`.
 
 use redrive::Error;
 use redrive::log::{Log, LogConfig, RecoveryReason};
@@ -8,6 +10,8 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::vectors;
 
+use crate::support::CRASH;
+
 #[test]
 fn appending_a_legacy_message_clears_the_leader_epochs() {
     let legacy = vectors::named("recovery_cases", "legacy");
@@ -16,6 +20,7 @@ fn appending_a_legacy_message_clears_the_leader_epochs() {
         let log = dir.open(&every_batch());
         follow(&log, &[range(0, 2)]);
         assert_eq!(epochs(&log), [[0, 0]]);
+
         log.append_as_follower(&bytes, 0, NOW).expect("an append").expect("messages");
         assert_eq!(log.log_end_offset(), Offset(5));
         assert!(epochs(&log).is_empty());
@@ -26,12 +31,13 @@ fn appending_a_legacy_message_clears_the_leader_epochs() {
 /// A log of one-record batches whose epochs began at these offsets.
 fn with_epochs(dir: &Fixture, config: &LogConfig, given: &[[i64; 2]], end: i64) -> Log {
     let log = dir.open(config);
-    let start = given[0][1];
+    let [_, start] = given[0];
     if start > 0 {
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
     }
+
     for at in start..end {
-        let epoch = given.iter().rev().find(|entry| entry[1] <= at).expect("an epoch")[0];
+        let [epoch, _] = *given.iter().rfind(|[_, epoch_start]| *epoch_start <= at).expect("an epoch");
         lead_at(&log, &range(0, 0), epoch as i32, NOW).expect("an append");
     }
     assert_eq!(epochs(&log), given);
@@ -46,6 +52,7 @@ fn assert_epochs_after_deletion(before: &[[i64; 2]], after: &[[i64; 2]]) {
         assert!(log.increment_log_start_offset(Offset(5)).expect("moved"));
         assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
         assert_eq!(epochs(&log), after);
+
         log.close().expect("closed");
         drop(log);
         assert_eq!(epochs(&dir.open(&segments_of(5))), after);
@@ -69,6 +76,8 @@ fn truncation_removes_later_epochs_from_the_cache_and_the_checkpoint() {
         for (target, left) in [(20, 3), (11, 2), (10, 1), (0, 0)] {
             log.truncate_to(Offset(target), NOW).expect("truncated");
             assert_eq!(epochs(&log).len(), left, "{target}");
+
+            // The second line of the checkpoint is the number of entries.
             let file = String::from_utf8(dir.file("leader-epoch-checkpoint")).expect("text");
             assert_eq!(file.lines().nth(1), Some(&*left.to_string()), "{file}");
         }
@@ -94,10 +103,12 @@ fn recovery_restores_epochs_that_the_checkpoint_lost() {
         let log = with_epochs(&dir, &segments_of(4), &[[0, 0], [3, 4], [7, 9]], 12);
         log.close().expect("closed");
         drop(log);
+
         dir.put("leader-epoch-checkpoint", b"0\n1\n0 0\n");
         let (log, report) = dir.open_unclean(&segments_of(4));
         assert_eq!(epochs(&log), [[0, 0], [3, 4], [7, 9]]);
-        assert!(report.epochs_changed && !report.lost_records());
+        assert!(report.epochs_changed);
+        assert!(!report.lost_records());
         assert!(report.segments.iter().all(|segment| segment.why == RecoveryReason::Unclean));
     }
 }
@@ -105,6 +116,8 @@ fn recovery_restores_epochs_that_the_checkpoint_lost() {
 #[test]
 fn an_empty_epoch_checkpoint_is_rebuilt_and_a_malformed_one_fails_the_open() {
     let name = "leader-epoch-checkpoint";
+
+    // The file has a version, the number of entries, and a line for each entry.
     for (content, loads) in
         [("", true), ("0\n0\n", true), ("0\n3\n0 0\n", false), ("0\n1\n0", false), ("0\n1\nx 0\n", false)]
     {
@@ -114,16 +127,18 @@ fn an_empty_epoch_checkpoint_is_rebuilt_and_a_malformed_one_fails_the_open() {
                 lead_at(&log, &range(0, 0), at / 5, NOW).expect("an append");
             }
             drop(log);
+
             dir.put(name, content.as_bytes());
             let before = dir.files();
-            match dir.try_open(&segments_of(4), &state(false)) {
+            match dir.try_open(&segments_of(4), &state(CRASH)) {
                 Ok((log, _)) => {
                     assert!(loads, "{content:?} was accepted");
                     assert_eq!(epochs(&log), [[0, 0], [1, 5]], "{content:?}");
                     assert_eq!(dir.file(name), b"0\n2\n0 0\n1 5\n");
                 }
                 Err(Error::Checkpoint { path, .. }) => {
-                    assert!(!loads && path.ends_with(name), "{content:?}");
+                    assert!(!loads, "{content:?}");
+                    assert!(path.ends_with(name), "{content:?}");
                     assert_eq!(dir.files(), before, "{content:?}");
                 }
                 Err(other) => panic!("{content:?}: {other}"),
@@ -138,11 +153,14 @@ fn an_assigned_epoch_without_records_is_the_latest() {
     let log = dir.open(&every_batch());
     fill(&log, 2);
     assert_ne!(log.leader_epochs().latest_epoch(), Some(2));
+
     assert!(log.assign_leader_epoch(2).expect("assigned"));
     assert!(!log.assign_leader_epoch(2).expect("known"));
     let latest = log.leader_epochs();
     let latest = latest.entries().last().expect("an entry");
-    assert_eq!((latest.epoch, latest.start_offset), (2, Offset(2)));
+    assert_eq!(latest.epoch, 2);
+    assert_eq!(latest.start_offset, Offset(2));
+
     assert!(log.assign_leader_epoch(-1).is_err());
     assert!(!log.is_poisoned());
 }
@@ -153,10 +171,12 @@ fn truncation_at_or_above_the_log_end_removes_an_epoch_without_records() {
     let log = dir.open(&every_batch());
     fill(&log, 3);
     let before = log.leader_epochs();
+
     for target in [3, 9] {
         log.assign_leader_epoch(7).expect("assigned");
         assert_ne!(log.leader_epochs(), before);
         assert!(!log.truncate_to(Offset(target), NOW).expect("nothing removed"));
-        assert_eq!((log.leader_epochs(), log.log_end_offset()), (before.clone(), Offset(3)));
+        assert_eq!(log.leader_epochs(), before);
+        assert_eq!(log.log_end_offset(), Offset(3));
     }
 }

@@ -14,6 +14,8 @@ use redrive_tests::harness::replay::Root;
 use redrive_tests::logs::{BatchSpec, SegmentFile, TransactionValue, encode_key};
 use redrive_tests::vectors::to_hex;
 
+use crate::support::Abort;
+
 /// A producer's batch.
 #[derive(Clone, Copy)]
 struct Data {
@@ -61,16 +63,18 @@ struct Leader {
 
 /// Loads a PrepareAbort record from a transaction log, and returns the marker that the coordinator would send for it.
 fn pending_abort(producer_id: i64, producer_epoch: i16, tags: Vec<(u32, Vec<u8>)>) -> Marker {
+    const PREPARE_ABORT: i8 = 3;
     let partitions = Some(Vec::new());
     let value = TransactionValue {
         producer_id,
         producer_epoch,
-        status: 3,
+        status: PREPARE_ABORT,
         partitions,
         tags,
         ..TransactionValue::default()
     };
     let bytes = BatchSpec::single(0, encode_key(0, b"a"), Some(value.encode())).encode();
+
     let loaded = Root::of(&[SegmentFile { base_offset: 0, bytes }]).replay().run().expect("a load");
     let pending: Vec<_> = loaded.pending_completion().map(|entry| entry.expect("an entry")).collect();
     let [pending] = &pending[..] else { panic!("{} ids wait for their markers", pending.len()) };
@@ -123,8 +127,7 @@ impl Leader {
         let view = log.view();
         let aborted =
             view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
-        let aborted = aborted
-            .map(|one| [one.producer_id.0, one.first_offset.0, one.last_offset.0, one.last_stable_offset.0]);
+        let aborted = aborted.map(Abort::from);
         let producers = harness::producers(log).into_iter();
         State {
             stable: log.last_stable_offset().0,
@@ -132,7 +135,11 @@ impl Leader {
             open: log.ongoing_transactions().iter().map(|one| one.first_offset.0).collect(),
             aborted: aborted.collect(),
             producers: producers
-                .map(|one| (one.producer_id.0, one.producer_epoch, one.coordinator_epoch))
+                .map(|one| Producer {
+                    id: one.producer_id.0,
+                    epoch: one.producer_epoch,
+                    coordinator_epoch: one.coordinator_epoch,
+                })
                 .collect(),
         }
     }
@@ -150,10 +157,16 @@ struct State {
     end: i64,
     /// The first offset of each open transaction.
     open: Vec<i64>,
-    /// The transaction index: producer id, first offset, marker offset and last stable offset.
-    aborted: Vec<[i64; 4]>,
-    /// The id, epoch and coordinator epoch of each producer.
-    producers: Vec<(i64, i16, i32)>,
+    /// The transaction index.
+    aborted: Vec<Abort>,
+    producers: Vec<Producer>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Producer {
+    id: i64,
+    epoch: i16,
+    coordinator_epoch: i32,
 }
 
 /// Runs `test` on an empty log on each storage, then checks that crash recovery restores the same state.
@@ -162,6 +175,7 @@ fn with_leader(test: impl Fn(&mut Leader)) {
         let mut leader = Leader { log: dir.open(&config()), dir };
         test(&mut leader);
         let before = leader.replicate();
+
         let Leader { dir, log } = leader;
         drop(log);
         let (log, recovery) = dir.open_unclean(&config());
@@ -189,13 +203,22 @@ fn a_marker_needs_at_least_the_producers_epoch_and_from_version_2_a_newer_one() 
             with_leader(|leader| {
                 assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
                 assert_eq!(leader.end(Marker { epoch, version, ..marker }), expected, "{context}");
+
                 let state = leader.replicate();
                 if expected.is_ok() {
-                    assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]), "{context}");
-                    assert_eq!(state.producers, [(7, epoch, 0)], "{context}");
+                    assert_eq!(state.stable, 2, "{context}");
+                    assert_eq!(state.end, 2, "{context}");
+                    assert!(state.open.is_empty(), "{context}");
+                    assert_eq!(
+                        state.producers,
+                        [Producer { id: 7, epoch, coordinator_epoch: 0 }],
+                        "{context}"
+                    );
                     assert_eq!(state.aborted.is_empty(), marker.committed, "{context}");
                 } else {
-                    assert_eq!((state.stable, state.end, state.open), (0, 1, vec![0]), "{context}");
+                    assert_eq!(state.stable, 0, "{context}");
+                    assert_eq!(state.end, 1, "{context}");
+                    assert_eq!(state.open, [0], "{context}");
                 }
             });
         }
@@ -210,10 +233,13 @@ fn a_retried_version_2_marker_leaves_the_producer_as_it_is() {
         assert_eq!(leader.end(marker), Ok(()));
         let before = harness::producers(&leader.log);
         assert_eq!(before[0].last_batch, None);
+
         assert_eq!(leader.end(marker), Ok(()));
         assert_eq!(harness::producers(&leader.log), before);
         let state = leader.replicate();
-        assert_eq!((state.stable, state.open, state.producers), (3, vec![], vec![(7, 6, 0)]));
+        assert_eq!(state.stable, 3);
+        assert!(state.open.is_empty());
+        assert_eq!(state.producers, [Producer { id: 7, epoch: 6, coordinator_epoch: 0 }]);
     });
 }
 
@@ -235,13 +261,16 @@ fn a_retried_version_2_marker_adds_no_index_entry() {
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
         let state = leader.replicate_to(2);
         assert_eq!(state.stable, 2);
-        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
+
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
         let state = leader.replicate_to(2);
         assert_eq!(state.stable, 2);
-        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
+
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end), (3, 3));
+        assert_eq!(state.stable, 3);
+        assert_eq!(state.end, 3);
     });
 }
 
@@ -251,9 +280,12 @@ fn a_late_version_2_marker_does_not_end_the_next_transaction() {
         assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Ok(()));
         assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
+
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 3, vec![2]));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 3);
+        assert_eq!(state.open, [2]);
     });
 }
 
@@ -263,11 +295,12 @@ fn an_older_coordinator_is_fenced() {
         assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
         assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
         assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+
         let marker = Marker { coordinator_epoch: 1, ..COMMIT };
         assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
         let state = leader.replicate();
         assert_eq!(state.end, 3);
-        assert_eq!(state.producers, [(7, 0, 2)]);
+        assert_eq!(state.producers, [Producer { id: 7, epoch: 0, coordinator_epoch: 2 }]);
     });
 }
 
@@ -276,6 +309,7 @@ fn an_older_coordinator_is_fenced_after_a_restart() {
     with_leader(|leader| {
         assert_eq!(leader.end(Marker { coordinator_epoch: 1, ..COMMIT }), Ok(()));
         assert_eq!(leader.end(Marker { coordinator_epoch: 2, ..COMMIT }), Ok(()));
+
         leader.restart();
         let marker = Marker { coordinator_epoch: 1, ..COMMIT };
         assert_eq!(leader.end(marker), Err("TRANSACTION_COORDINATOR_FENCED"));
@@ -290,15 +324,16 @@ fn a_marker_for_an_unknown_producer_creates_its_state() {
         let state = leader.replicate();
         assert_eq!(state.stable, 1);
         assert!(state.aborted.is_empty());
-        assert_eq!(state.producers, [(9, 4, 3)]);
+        assert_eq!(state.producers, [Producer { id: 9, epoch: 4, coordinator_epoch: 3 }]);
     });
+
     with_leader(|leader| {
         let marker = Marker { producer_id: 9, epoch: 4, coordinator_epoch: 3, version: 2, ..COMMIT };
         assert_eq!(leader.end(marker), Ok(()));
         let state = leader.replicate();
         assert_eq!(state.stable, 1);
         assert!(state.aborted.is_empty());
-        assert_eq!(state.producers, [(9, 4, 3)]);
+        assert_eq!(state.producers, [Producer { id: 9, epoch: 4, coordinator_epoch: 3 }]);
     });
 }
 
@@ -307,12 +342,16 @@ fn after_an_epoch_bump_data_needs_the_new_epoch_and_sequence_zero() {
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 6, version: 2, ..COMMIT }), Ok(()));
+
         assert_eq!(leader.produce(Data { epoch: 5, sequence: 1, ..DATA }), Err("INVALID_PRODUCER_EPOCH"));
         let batch = Data { epoch: 6, sequence: 3, ..DATA };
         assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"));
         assert_eq!(leader.produce(Data { epoch: 6, sequence: 0, ..DATA }), Ok(()));
+
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 3, vec![2]));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 3);
+        assert_eq!(state.open, [2]);
     });
 }
 
@@ -323,7 +362,9 @@ fn an_abort_that_bumps_the_epoch_before_version_2_resets_the_sequence_too() {
         assert_eq!(leader.end(Marker { epoch: 1, ..ABORT }), Ok(()));
         assert_eq!(harness::producers(&leader.log)[0].last_batch, None);
         let state = leader.replicate();
-        assert_eq!((state.aborted, state.producers), (vec![[7, 0, 1, 2]], vec![(7, 1, 0)]));
+        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
+        assert_eq!(state.producers, [Producer { id: 7, epoch: 1, coordinator_epoch: 0 }]);
+
         assert_eq!(
             leader.produce(Data { epoch: 0, sequence: 1, ..IDEMPOTENT }),
             Err("INVALID_PRODUCER_EPOCH")
@@ -332,6 +373,7 @@ fn an_abort_that_bumps_the_epoch_before_version_2_resets_the_sequence_too() {
             let batch = Data { epoch, sequence, ..IDEMPOTENT };
             assert_eq!(leader.produce(batch), Err("OUT_OF_ORDER_SEQUENCE_NUMBER"), "epoch {epoch}");
         }
+
         assert_eq!(leader.produce(Data { epoch: 1, ..IDEMPOTENT }), Ok(()));
     });
 }
@@ -339,11 +381,13 @@ fn an_abort_that_bumps_the_epoch_before_version_2_resets_the_sequence_too() {
 #[test]
 fn a_version_2_marker_may_repeat_the_max_epoch() {
     with_leader(|leader| {
-        assert_eq!(leader.produce(Data { epoch: 32_767, ..DATA }), Ok(()));
-        assert_eq!(leader.end(Marker { epoch: 32_767, version: 2, ..ABORT }), Ok(()));
+        assert_eq!(leader.produce(Data { epoch: i16::MAX, ..DATA }), Ok(()));
+        assert_eq!(leader.end(Marker { epoch: i16::MAX, version: 2, ..ABORT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
-        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 2);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
     });
 }
 
@@ -352,6 +396,7 @@ fn the_producer_epoch_is_checked_before_the_coordinator_epoch() {
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: 5, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 4, ..COMMIT }), Ok(()));
+
         let marker = Marker { epoch: 3, coordinator_epoch: 2, ..ABORT };
         assert_eq!(leader.end(marker), Err("INVALID_PRODUCER_EPOCH"));
         let marker = Marker { epoch: 5, coordinator_epoch: 2, ..ABORT };
@@ -362,28 +407,39 @@ fn the_producer_epoch_is_checked_before_the_coordinator_epoch() {
 #[test]
 fn a_pending_abort_at_the_max_epoch_ends_the_transaction_and_can_be_retried() {
     with_leader(|leader| {
-        assert_eq!(leader.produce(Data { producer_id: 42, epoch: 32_766, ..DATA }), Ok(()));
-        assert_eq!(leader.end(pending_abort(42, 32_767, vec![])), Ok(()));
+        assert_eq!(leader.produce(Data { producer_id: 42, epoch: i16::MAX - 1, ..DATA }), Ok(()));
+        assert_eq!(leader.end(pending_abort(42, i16::MAX, vec![])), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
-        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
-        assert_eq!(leader.end(Marker { producer_id: 42, epoch: 32_767, ..ABORT }), Ok(()));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 2);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
+
+        assert_eq!(leader.end(Marker { producer_id: 42, epoch: i16::MAX, ..ABORT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (3, 3, vec![]));
-        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+        assert_eq!(state.stable, 3);
+        assert_eq!(state.end, 3);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
     });
+
     with_leader(|leader| {
-        assert_eq!(leader.produce(Data { producer_id: 42, epoch: 32_766, ..DATA }), Ok(()));
+        assert_eq!(leader.produce(Data { producer_id: 42, epoch: i16::MAX - 1, ..DATA }), Ok(()));
         // The next producer id, and the client's transaction version.
         let tags = vec![(1, 77i64.to_be_bytes().to_vec()), (2, 2i16.to_be_bytes().to_vec())];
-        assert_eq!(leader.end(pending_abort(42, 32_767, tags)), Ok(()));
+        assert_eq!(leader.end(pending_abort(42, i16::MAX, tags)), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (2, 2, vec![]));
-        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
-        assert_eq!(leader.end(Marker { producer_id: 42, epoch: 32_767, version: 2, ..ABORT }), Ok(()));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 2);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
+
+        assert_eq!(leader.end(Marker { producer_id: 42, epoch: i16::MAX, version: 2, ..ABORT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (3, 3, vec![]));
-        assert_eq!(state.aborted, [[42, 0, 1, 2]]);
+        assert_eq!(state.stable, 3);
+        assert_eq!(state.end, 3);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 42, first: 0, marker: 1, stable: 2 }]);
     });
 }
 
@@ -394,15 +450,23 @@ fn a_delayed_abort_of_an_earlier_epoch_leaves_the_next_transaction_open() {
         assert_eq!(leader.end(Marker { epoch: 4, version: 2, ..COMMIT }), Ok(()));
         assert_eq!(leader.produce(Data { epoch: 4, sequence: 0, ..DATA }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (5, 6, vec![5]));
+        assert_eq!(state.stable, 5);
+        assert_eq!(state.end, 6);
+        assert_eq!(state.open, [5]);
         assert!(state.aborted.is_empty());
+
         assert_eq!(leader.end(Marker { epoch: 3, version: 2, ..ABORT }), Err("INVALID_PRODUCER_EPOCH"));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (5, 6, vec![5]));
+        assert_eq!(state.stable, 5);
+        assert_eq!(state.end, 6);
+        assert_eq!(state.open, [5]);
         assert!(state.aborted.is_empty());
+
         assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (7, 7, vec![]));
+        assert_eq!(state.stable, 7);
+        assert_eq!(state.end, 7);
+        assert!(state.open.is_empty());
         assert!(state.aborted.is_empty());
     });
 }
@@ -415,25 +479,34 @@ fn a_marker_retried_across_a_restart_keeps_the_outcome() {
         let state = leader.replicate_to(2);
         assert_eq!(state.stable, 2);
         assert!(state.aborted.is_empty());
+
         assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..COMMIT }), Ok(()));
         let state = leader.replicate_to(2);
-        assert_eq!((state.stable, state.end), (2, 3));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 3);
         assert!(state.aborted.is_empty());
+
         leader.restart();
         assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..COMMIT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
+        assert_eq!(state.stable, 4);
+        assert_eq!(state.end, 4);
+        assert!(state.open.is_empty());
         assert!(state.aborted.is_empty());
     });
+
     with_leader(|leader| {
         assert_eq!(leader.produce(Data { epoch: 4, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
         assert_eq!(leader.end(Marker { epoch: 5, version: 2, ..ABORT }), Ok(()));
+
         leader.restart();
         assert_eq!(leader.end(Marker { epoch: 5, coordinator_epoch: 1, version: 2, ..ABORT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
-        assert_eq!(state.aborted, [[7, 0, 1, 2]]);
+        assert_eq!(state.stable, 4);
+        assert_eq!(state.end, 4);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 7, first: 0, marker: 1, stable: 2 }]);
     });
 }
 
@@ -443,23 +516,29 @@ fn markers_without_a_transaction_add_no_index_entries() {
         assert_eq!(leader.end(Marker { producer_id: 1, ..ABORT }), Ok(()));
         assert_eq!(leader.end(Marker { producer_id: 2, ..COMMIT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end), (2, 2));
+        assert_eq!(state.stable, 2);
+        assert_eq!(state.end, 2);
         assert!(state.aborted.is_empty());
+
         assert_eq!(leader.produce(Data { producer_id: 3, ..DATA }), Ok(()));
         assert_eq!(leader.end(Marker { producer_id: 3, ..ABORT }), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end, state.open), (4, 4, vec![]));
-        assert_eq!(state.aborted, [[3, 2, 3, 4]]);
+        assert_eq!(state.stable, 4);
+        assert_eq!(state.end, 4);
+        assert!(state.open.is_empty());
+        assert_eq!(state.aborted, [Abort { producer: 3, first: 2, marker: 3, stable: 4 }]);
         assert_eq!(
             leader.index_hex(),
             "00000000000000000003000000000000000200000000000000030000000000000004"
         );
     });
+
     with_leader(|leader| {
         let markers: Vec<_> = (0..100_000).map(|n| Marker { producer_id: 7 + n, ..ABORT }).collect();
         assert_eq!(leader.end_all(&markers), Ok(()));
         let state = leader.replicate();
-        assert_eq!((state.stable, state.end), (100_000, 100_000));
+        assert_eq!(state.stable, 100_000);
+        assert_eq!(state.end, 100_000);
         assert!(state.aborted.is_empty());
         assert_eq!(leader.index_hex(), "");
     });
@@ -505,5 +584,6 @@ fn an_empty_list_of_markers_does_nothing() {
     let lead = |_: &TopicPartition| -> Result<LedLog, MarkerError> { panic!("an unexpected lookup") };
     assert!(end_transactions(&[], NOW, lead, |_, _| {}).is_empty());
     let appended = memory().0.open(&config()).append_markers(&[], 0, NOW).expect("an answer");
-    assert!(appended.results.is_empty() && appended.ticket.is_none());
+    assert!(appended.results.is_empty());
+    assert!(appended.ticket.is_none());
 }

@@ -10,7 +10,7 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::BatchSpec;
 
-use crate::support::{bytes_at, empty_storage, open_log, record_at};
+use crate::support::{AT_LEAST_ONE, CLEAN_SHUTDOWN, bytes_at, empty_storage, open_log, record_at};
 
 #[test]
 fn a_batch_that_ends_too_far_from_the_base_offset_starts_a_segment() {
@@ -20,9 +20,11 @@ fn a_batch_that_ends_too_far_from_the_base_offset_starts_a_segment() {
         for (first, last) in [(2_147_483_646, 2_147_483_648), (4_294_967_300, 4_294_967_300)] {
             follow(&log, &[range(first, last)]);
         }
+
         let bounds_of_all = [(0, 0), (2_147_483_646, 2_147_483_648), (4_294_967_300, 4_294_967_300)];
         assert_eq!(bases(&log), [0, 2_147_483_646, 4_294_967_300]);
         assert_eq!(bounds(&log), bounds_of_all);
+
         drop(log);
         let (log, report) = dir.open_unclean(&every_batch());
         assert!(!report.lost_records());
@@ -50,8 +52,10 @@ fn batches_too_far_apart_in_one_append_are_stored_in_two_segments() {
     assert!(bytes_at(&log, 0) > 0 && bytes_at(&log, 3_000_000_000) > 0);
 }
 
+/// The smallest distance from a base offset that an index entry cannot hold.
 const FAR: i64 = 1 << 31;
 
+/// Batches that need three segments.
 fn overflowing() -> Vec<BatchSpec> {
     [0, 5, FAR + 1, FAR + 2, 2 * FAR + 7].map(|offset| range(offset, offset)).to_vec()
 }
@@ -62,11 +66,14 @@ fn check_split(dir: &Fixture, why: &str) {
     assert_eq!(bounds(&log), expected, "{why}");
     assert_eq!(bases(&log), [0, FAR + 1, 2 * FAR + 7], "{why}");
     assert!(!report.lost_records(), "{why}: {report:?}");
+
     log.close().expect("closed");
     drop(log);
     assert!(dir.names().iter().all(|name| !name.ends_with(".deleted") && !name.ends_with(".swap")));
-    let (log, report) = dir.open_as(&every_batch(), &state(true));
-    assert!(report.segments.is_empty() && report.tidied.is_empty(), "{why}: {report:?}");
+
+    let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
+    assert!(report.segments.is_empty(), "{why}: {report:?}");
+    assert!(report.tidied.is_empty(), "{why}: {report:?}");
     assert_eq!(bounds(&log), expected);
 }
 
@@ -86,30 +93,34 @@ fn a_split_interrupted_in_any_phase_is_completed_at_startup() {
     let part = |range: std::ops::Range<usize>| batches[range].iter().flat_map(BatchSpec::encode).collect();
     let parts: [(i64, Vec<u8>); 3] = [(0, part(0..2)), (FAR + 1, part(2..4)), (2 * FAR + 7, part(4..5))];
     let bytes: Vec<u8> = part(0..5);
-    // The suffix of each part, then of the original, at the crash. Parts are renamed last to first.
-    let phases: [(&str, [&str; 3], &str); 6] = [
-        ("part cleaned", [".cleaned", "", ""], "live"),
-        ("all cleaned", [".cleaned", ".cleaned", ".cleaned"], "live"),
-        ("part swap", [".cleaned", ".swap", ".swap"], "live"),
-        ("all swap", [".swap", ".swap", ".swap"], "live"),
-        ("old deleted", [".swap", ".swap", ".swap"], ".deleted"),
-        ("part in place", ["in place", ".swap", ".swap"], ".deleted"),
+
+    // What a crash left of each part. Parts are renamed last to first.
+    const ABSENT: Option<&str> = None;
+    const CLEANED: Option<&str> = Some(".cleaned");
+    const SWAP: Option<&str> = Some(".swap");
+    const IN_PLACE: Option<&str> = Some("");
+    // The last column is the suffix of the original segment.
+    let phases = [
+        ("part cleaned", [CLEANED, ABSENT, ABSENT], ""),
+        ("all cleaned", [CLEANED, CLEANED, CLEANED], ""),
+        ("part swap", [CLEANED, SWAP, SWAP], ""),
+        ("all swap", [SWAP, SWAP, SWAP], ""),
+        ("old deleted", [SWAP, SWAP, SWAP], ".deleted"),
+        ("part in place", [IN_PLACE, SWAP, SWAP], ".deleted"),
     ];
+
     for (phase, suffixes, old) in phases {
         for dir in places() {
-            if old == "live" {
-                dir.put(log_name(0), &bytes);
+            dir.put(format!("{}{old}", log_name(0)), &bytes);
+            if old.is_empty() {
                 dir.put(index_name(0), &[]);
-            } else {
-                dir.put(format!("{}{old}", log_name(0)), &bytes);
             }
             for ((base, bytes), suffix) in parts.iter().zip(suffixes) {
-                match suffix {
-                    "" => {}
-                    "in place" => dir.put(log_name(*base), bytes),
-                    suffix => dir.put(format!("{}{suffix}", log_name(*base)), bytes),
+                if let Some(suffix) = suffix {
+                    dir.put(format!("{}{suffix}", log_name(*base)), bytes);
                 }
             }
+
             check_split(&dir, phase);
         }
     }
@@ -119,14 +130,17 @@ fn a_split_interrupted_in_any_phase_is_completed_at_startup() {
 fn segments_rolled_for_offset_overflow_reopen() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        [0, 2_147_483_649].iter().for_each(|&at| _ = follow(&log, &[range(at, at)]));
+        for at in [0, 2_147_483_649] {
+            follow(&log, &[range(at, at)]);
+        }
         drop(log);
+
         for is_clean in [false, true] {
             let (log, report) = dir.open_as(&every_batch(), &state(is_clean));
             assert_eq!(bases(&log), [0, 2_147_483_649]);
             assert!(!report.lost_records());
             for offset in [0, 2_147_483_649] {
-                assert_eq!(first(&log, offset, 1, true), Some(offset));
+                assert_eq!(first(&log, offset, 1, AT_LEAST_ONE), Some(offset));
             }
             log.close().expect("closed");
         }

@@ -3,56 +3,70 @@
 use redrive::log::{Log, LogConfig, LogState};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{
-    Fixture, NOW, every_batch, fill, follow, lead, lead_at, lead_marker, memory, places, produced, producers,
+    Fixture, NOW, every_batch, fill, follow, lead, lead_at, lead_marker, memory, places, producers,
     segments_of, snapshots, state, transactional,
 };
 use redrive_tests::logs::{BatchSpec, RecordSpec};
 
-use crate::support::write_closed_log;
+use crate::support::{ABORT, CLEAN_SHUTDOWN, COMMIT, CRASH, from_producer, write_closed_log};
+
+// A snapshot starts with a version of two bytes, a CRC of all later bytes, and the number of entries.
+const VERSION_LOW_BYTE: usize = 1;
+const CRC_AT: usize = 2;
+const COUNT_AT: usize = 6;
 
 #[test]
 fn producer_state_is_rebuilt_whatever_the_snapshot_corruption() {
     type Damage = fn(&Fixture);
     fn edit(dir: &Fixture, change: impl Fn(&mut Vec<u8>)) {
-        dir.edit(format!("{:020}.snapshot", 9), change);
+        dir.edit(snapshot_name(9), change);
     }
     fn seal(bytes: &mut [u8]) {
-        let crc = crc32c::crc32c(&bytes[6..]);
-        bytes[2..6].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c::crc32c(&bytes[COUNT_AT..]);
+        bytes[CRC_AT..COUNT_AT].copy_from_slice(&crc.to_be_bytes());
     }
+
     let damages: [(&str, Damage); 6] = [
         ("no bytes", |dir| edit(dir, Vec::clear)),
-        ("wrong CRC", |dir| edit(dir, |bytes| bytes[3] ^= 1)),
-        ("version 7", |dir| edit(dir, |bytes| bytes[1] = 7)),
+        ("wrong CRC", |dir| edit(dir, |bytes| bytes[CRC_AT + 1] ^= 1)),
+        ("version 7", |dir| edit(dir, |bytes| bytes[VERSION_LOW_BYTE] = 7)),
         ("count too large", |dir| {
             edit(dir, |bytes| {
-                bytes[6] = 0x7f;
+                bytes[COUNT_AT] = 0x7f;
                 seal(bytes);
             });
         }),
         ("above the end", |dir| {
-            let newest = format!("{:020}.snapshot", 9);
-            dir.rename(&newest, format!("{:020}.snapshot", 12));
+            let newest = snapshot_name(9);
+            dir.rename(&newest, snapshot_name(12));
         }),
         ("none is good", |dir| {
-            dir.with_suffix(".snapshot").iter().for_each(|name| dir.edit(name, |bytes| bytes[2] ^= 8));
+            for name in dir.with_suffix(".snapshot") {
+                dir.edit(name, |bytes| bytes[CRC_AT] ^= 8);
+            }
         }),
     ];
+
     for (what, damage) in damages {
         for is_clean in [true, false] {
             for dir in places() {
                 let log = dir.open(&segments_of(3));
-                (0..9).for_each(|at| _ = lead(&log, &produced(0, 1, at % 4, 0, (at / 4) as i32)));
+                for at in 0..9 {
+                    lead(&log, &from_producer(at % 4).sequence((at / 4) as i32).batch());
+                }
                 log.close().expect("closed");
                 let expected = producers(&log);
-                assert_eq!((expected.len(), snapshots(&dir)), (4, vec![3, 6, 9]));
+                assert_eq!(expected.len(), 4);
+                assert_eq!(snapshots(&dir), [3, 6, 9]);
                 drop(log);
+
                 damage(&dir);
                 let (log, _) = dir.open_as(&segments_of(3), &state(is_clean));
                 assert_eq!(producers(&log), expected, "{what}");
                 drop(log);
+
                 // The first open deleted the unusable snapshots.
-                let (_, report) = dir.open_as(&segments_of(3), &state(true));
+                let (_, report) = dir.open_as(&segments_of(3), &state(CLEAN_SHUTDOWN));
                 assert!(report.producers.unusable.is_empty(), "{what}: {report:?}");
                 assert!(snapshots(&dir).iter().all(|offset| *offset <= 9), "{what}");
             }
@@ -64,11 +78,12 @@ fn producer_state_is_rebuilt_whatever_the_snapshot_corruption() {
 fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        follow(&log, &[transactional(produced(0, 1, 1, 0, 0))]);
+        follow(&log, &[transactional(from_producer(1).batch())]);
         fill(&log, 9);
         log.close().expect("closed");
         drop(log);
         assert_eq!(snapshots(&dir), [10]);
+
         let log = dir.open(&every_batch());
         assert_eq!(log.producer_state().first_undecided_offset(), Some(Offset(0)));
         let stable = |log: &Log| {
@@ -76,13 +91,17 @@ fn an_open_transaction_survives_a_restart_and_can_be_aborted() {
             log.producer_state().last_stable_offset(log.high_watermark(), log.log_start_offset()).0
         };
         assert_eq!(stable(&log), 0);
-        assert_eq!(lead_marker(&log, 1, 0, false).first_offset, Offset(10));
+
+        assert_eq!(lead_marker(&log, 1, 0, ABORT).first_offset, Offset(10));
         assert_eq!(stable(&log), 11);
+
         let view = log.view();
         let entries: Vec<_> = view.segments()[0].aborted_transactions().expect("entries").collect();
         let [entry] = entries[..] else { panic!("{entries:?}") };
-        assert_eq!((entry.producer_id, entry.first_offset), (ProducerId(1), Offset(0)));
-        assert_eq!((entry.last_offset, entry.last_stable_offset), (Offset(10), Offset(11)));
+        assert_eq!(entry.producer_id, ProducerId(1));
+        assert_eq!(entry.first_offset, Offset(0));
+        assert_eq!(entry.last_offset, Offset(10));
+        assert_eq!(entry.last_stable_offset, Offset(11));
     }
 }
 
@@ -91,19 +110,23 @@ fn a_sequence_that_wrapped_survives_a_restart() {
     for is_clean in [true, false] {
         for dir in places() {
             let log = dir.open(&every_batch());
-            follow(&log, &[produced(0, 4, 1, 0, 2_147_483_646)]);
+            follow(&log, &[from_producer(1).sequence(i32::MAX - 1).records(4).batch()]);
             let last_sequence = |log: &Log| producers(log)[0].last_batch.map(|batch| batch.last_sequence);
             assert_eq!(last_sequence(&log), Some(1));
+
             if is_clean {
                 log.close().expect("closed");
             }
             drop(log);
             let (log, _) = dir.open_as(&every_batch(), &state(is_clean));
             assert_eq!(last_sequence(&log), Some(1));
-            lead(&log, &produced(0, 1, 1, 0, 2));
-            assert!(lead_at(&log, &produced(0, 1, 1, 0, 7), 0, NOW).is_err());
-            follow(&log, &[produced(5, 1, 2, 0, i32::MAX)]);
-            lead(&log, &produced(0, 1, 2, 0, 0));
+
+            lead(&log, &from_producer(1).sequence(2).batch());
+            assert!(lead_at(&log, &from_producer(1).sequence(7).batch(), 0, NOW).is_err());
+
+            // The sequence also wraps between two batches.
+            follow(&log, &[from_producer(2).sequence(i32::MAX).at(5).batch()]);
+            lead(&log, &from_producer(2).batch());
         }
     }
 }
@@ -117,15 +140,16 @@ fn expired_producers_are_dropped_at_startup_unless_their_transaction_is_open() {
     let batches: Vec<BatchSpec> = (0..ids)
         .map(|id| BatchSpec {
             records: vec![RecordSpec::new(0, b"k".to_vec(), None)],
-            ..produced(id, 1, id, 0, 0)
+            ..from_producer(id).at(id).batch()
         })
         .collect();
     follow(&log, &batches);
-    follow(&log, &[transactional(produced(ids, 1, ids, 0, 0))]);
+    follow(&log, &[transactional(from_producer(ids).at(ids).batch())]);
     log.close().expect("closed");
     assert_eq!(producers(&log).len() as i64, ids + 1);
     drop(log);
-    let later = LogState { now_ms: NOW + 2000, ..state(true) };
+
+    let later = LogState { now_ms: NOW + 2000, ..state(CLEAN_SHUTDOWN) };
     let (log, report) = dir.open_as(&aging, &later);
     assert_eq!(report.producers.snapshot, Some(Offset(ids + 1)));
     let left = producers(&log);
@@ -144,7 +168,9 @@ fn put_snapshots(dir: &Fixture, offsets: &[i64]) {
     for name in dir.with_suffix(".snapshot") {
         dir.remove(name);
     }
-    offsets.iter().for_each(|offset| dir.put(snapshot_name(*offset), &EMPTY_SNAPSHOT));
+    for offset in offsets {
+        dir.put(snapshot_name(*offset), &EMPTY_SNAPSHOT);
+    }
 }
 
 #[test]
@@ -156,6 +182,7 @@ fn no_snapshot_is_written_without_new_records() {
         log.close().expect("closed");
         drop(log);
         assert_eq!(snapshots(&dir), expected);
+
         let before = dir.files();
         // The second time, the active segment is empty.
         for rolls in [true, false] {
@@ -176,6 +203,7 @@ fn truncation_deletes_snapshots_outside_the_log() {
         fill(&log, 5);
         log.roll(NOW).expect("rolled");
         assert_eq!(snapshots(&dir), [1, 2, 3, 4, 5]);
+
         log.update_high_watermark(Offset(5)).expect("an offset");
         log.increment_log_start_offset(Offset(1)).expect("moved");
         log.truncate_to(Offset(3), NOW).expect("truncated");
@@ -187,7 +215,7 @@ fn truncation_deletes_snapshots_outside_the_log() {
 fn produced_log(dir: &Fixture) -> Vec<redrive::producer_state::ProducerEntry> {
     let log = dir.open(&every_batch());
     for id in 1..5 {
-        lead(&log, &produced(0, 1, id, 0, 0));
+        lead(&log, &from_producer(id).batch());
         if id < 4 {
             log.roll(NOW).expect("rolled");
         }
@@ -203,6 +231,7 @@ fn corrupt_snapshots_fall_back_to_an_older_one() {
         for dir in places() {
             let expected = produced_log(&dir);
             assert_eq!(expected.len(), 4);
+
             for offset in [3, 4] {
                 dir.edit(snapshot_name(offset), |bytes| match damage {
                     "empty" => bytes.clear(),
@@ -211,7 +240,8 @@ fn corrupt_snapshots_fall_back_to_an_older_one() {
                 });
             }
             let damaged = dir.file(snapshot_name(4));
-            let (log, report) = dir.open_as(&every_batch(), &state(true));
+
+            let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
             assert_eq!(report.producers.snapshot.map(|offset| offset.0), Some(2), "{damage}");
             assert_eq!(report.producers.unusable.len(), 2, "{damage}");
             assert_eq!(producers(&log), expected, "{damage}");
@@ -221,6 +251,7 @@ fn corrupt_snapshots_fall_back_to_an_older_one() {
 }
 
 /// Opens a log with these segments and snapshots, and checks which snapshots remain.
+/// A snapshot is stray if no segment starts at its offset.
 fn assert_snapshots_after_open(bases: &[i64], end: i64, before: &[i64], after: &[i64]) {
     for dir in places() {
         write_closed_log(&dir, bases, end);
@@ -233,17 +264,26 @@ fn assert_snapshots_after_open(bases: &[i64], end: i64, before: &[i64], after: &
 
 #[test]
 fn a_stray_snapshot_below_the_first_segment_is_deleted_at_startup() {
-    assert_snapshots_after_open(&[3, 5], 42, &[2, 5, 42], &[5, 42]);
+    let bases = [3, 5];
+    let end = 42;
+    let before = [2, 5, 42];
+    assert_snapshots_after_open(&bases, end, &before, &[5, 42]);
 }
 
 #[test]
 fn stray_snapshots_below_the_last_segment_are_deleted_at_startup() {
-    assert_snapshots_after_open(&[3, 42], 42, &[2, 5, 42], &[42]);
+    let bases = [3, 42];
+    let end = 42;
+    let before = [2, 5, 42];
+    assert_snapshots_after_open(&bases, end, &before, &[42]);
 }
 
 #[test]
 fn only_the_newest_stray_snapshot_is_kept_at_startup() {
-    assert_snapshots_after_open(&[0, 1, 2], 4, &[1, 2, 3, 4], &[1, 2, 4]);
+    let bases = [0, 1, 2];
+    let end = 4;
+    let before = [1, 2, 3, 4];
+    assert_snapshots_after_open(&bases, end, &before, &[1, 2, 4]);
 }
 
 #[test]
@@ -262,6 +302,7 @@ fn segment_deletion_tolerates_a_missing_snapshot() {
         let log = dir.open(&segments_of(2));
         fill(&log, 6);
         dir.remove(snapshot_name(2));
+
         log.update_high_watermark(Offset(6)).expect("an offset");
         log.increment_log_start_offset(Offset(4)).expect("moved");
         assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 2);
@@ -275,10 +316,13 @@ fn truncation_leaves_a_snapshot_at_the_new_log_end() {
     for dir in places() {
         let log = dir.open(&every_batch());
         for (records, id) in [(2, 1), (1, 2)] {
-            (0..records).for_each(|sequence| _ = lead(&log, &produced(0, 1, id, 0, sequence)));
+            for sequence in 0..records {
+                lead(&log, &from_producer(id).sequence(sequence).batch());
+            }
             log.roll(NOW).expect("rolled");
         }
         assert_eq!(snapshots(&dir), [2, 3]);
+
         for (target, newest, map_end) in [(2, Some(2), 2), (1, Some(1), 1), (0, None, 0)] {
             log.truncate_to(Offset(target), NOW).expect("truncated");
             assert_eq!(snapshots(&dir).last().copied(), newest, "{target}");
@@ -294,11 +338,13 @@ fn a_full_truncation_removes_all_producers_and_snapshots() {
     for dir in places() {
         let log = dir.open(&every_batch());
         for id in 1..4 {
-            lead(&log, &produced(0, 1, id, 0, 0));
+            lead(&log, &from_producer(id).batch());
             log.roll(NOW).expect("rolled");
         }
+
         log.truncate_fully_and_start_at(Offset(start), None, NOW).expect("restarted");
-        assert!(snapshots(&dir).is_empty() && producers(&log).is_empty());
+        assert!(snapshots(&dir).is_empty());
+        assert!(producers(&log).is_empty());
         assert_eq!(log.producer_state().map_end_offset(), Offset(start));
     }
 }
@@ -308,14 +354,16 @@ fn truncating_a_marker_reopens_its_transaction() {
     for dir in places() {
         let log = dir.open(&every_batch());
         log.truncate_fully_and_start_at(Offset(99), None, NOW).expect("restarted");
-        follow(&log, &[transactional(produced(99, 1, 1, 0, 0))]);
+        follow(&log, &[transactional(from_producer(1).at(99).batch())]);
         log.roll(NOW).expect("rolled");
         fill(&log, 5);
-        let marker = lead_marker(&log, 1, 0, true);
+
+        let marker = lead_marker(&log, 1, 0, COMMIT);
         assert_eq!(marker.first_offset, Offset(105));
         log.roll(NOW).expect("rolled");
         log.close().expect("closed");
         drop(log);
+
         let log = dir.open(&every_batch());
         for (target, expected) in [(106, None), (100, Some(99))] {
             log.truncate_to(Offset(target), NOW).expect("truncated");
@@ -330,18 +378,20 @@ fn recovery_rewrites_missing_snapshots() {
     for dir in places() {
         let log = dir.open(&segments_of(2));
         for id in 0..10 {
-            lead(&log, &produced(0, 1, id, 0, 0));
+            lead(&log, &from_producer(id).batch());
         }
         // Producer fields do not change the size of a batch.
         assert_eq!(log.segments_count(), 5);
         let expected = producers(&log);
         log.close().expect("closed");
         drop(log);
+
         let given = [8, 10];
         for offset in snapshots(&dir).into_iter().filter(|offset| !given.contains(offset)) {
             dir.remove(snapshot_name(offset));
         }
-        let from = LogState { recovery_point: Offset(2), ..state(false) };
+
+        let from = LogState { recovery_point: Offset(2), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(2), &from);
         let recovered: Vec<i64> = report.segments.iter().map(|segment| segment.base_offset.0).collect();
         assert_eq!(recovered, [2, 4, 6, 8]);
@@ -355,6 +405,7 @@ fn recovery_rewrites_missing_snapshots() {
 #[test]
 fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshots() {
     for dir in places() {
+        // Each row has the number of records in each segment, and the offsets of the new snapshots.
         for (records, expected) in [
             (&[10, 10, 5][..], &[10, 20, 25][..]),
             (&[10, 10, 0], &[10, 20]),
@@ -367,18 +418,23 @@ fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshot
                     log.roll(NOW).expect("rolled");
                 }
                 if *records > 0 {
-                    lead(&log, &produced(0, *records, id, 0, 0));
+                    lead(&log, &from_producer(id).records(*records).batch());
                 }
             }
             let known = producers(&log);
             log.close().expect("closed");
             drop(log);
+
             put_snapshots(&dir, &[]);
-            let (log, report) = dir.open_as(&every_batch(), &state(true));
+            let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
             assert_eq!(report.producers.snapshot, None);
-            assert_eq!((producers(&log), snapshots(&dir)), (known, expected.to_vec()));
+            assert_eq!(producers(&log), known);
+            assert_eq!(snapshots(&dir), expected);
+
             drop(log);
-            dir.names().into_iter().for_each(|name| dir.remove(name));
+            for name in dir.names() {
+                dir.remove(name);
+            }
         }
     }
 }
@@ -387,17 +443,19 @@ fn a_clean_startup_without_snapshots_rebuilds_producer_state_and_writes_snapshot
 fn assert_recovered_producers(log_start: i64, deletes: bool, expected: &[i64]) {
     for dir in places() {
         let log = dir.open(&every_batch());
-        lead(&log, &produced(0, 3, 1, 0, 0));
+        lead(&log, &from_producer(1).records(3).batch());
         log.roll(NOW).expect("rolled");
-        lead(&log, &produced(0, 1, 2, 0, 0));
-        lead(&log, &produced(0, 1, 2, 0, 1));
+        lead(&log, &from_producer(2).batch());
+        lead(&log, &from_producer(2).sequence(1).batch());
+
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         log.increment_log_start_offset(Offset(log_start)).expect("moved");
         if deletes {
             assert_eq!(log.delete_old_segments(NOW).expect("deleted").count(), 1);
         }
+
         drop(log);
-        let from = LogState { log_start_offset: Some(Offset(log_start)), ..state(false) };
+        let from = LogState { log_start_offset: Some(Offset(log_start)), ..state(CRASH) };
         let log = dir.open_as(&every_batch(), &from).0;
         assert_eq!(log.log_start_offset(), Offset(log_start));
         let ids: Vec<i64> = producers(&log).iter().map(|entry| entry.producer_id.0).collect();
@@ -407,10 +465,14 @@ fn assert_recovered_producers(log_start: i64, deletes: bool, expected: &[i64]) {
 
 #[test]
 fn a_producer_whose_batch_contains_the_log_start_is_recovered() {
-    assert_recovered_producers(1, false, &[1, 2]);
+    let log_start = 1;
+    let deletes_segment = false;
+    assert_recovered_producers(log_start, deletes_segment, &[1, 2]);
 }
 
 #[test]
 fn a_producer_whose_segment_was_deleted_is_not_recovered() {
-    assert_recovered_producers(3, true, &[2]);
+    let log_start = 3;
+    let deletes_segment = true;
+    assert_recovered_producers(log_start, deletes_segment, &[2]);
 }

@@ -63,6 +63,7 @@ impl Run {
         if is_clean {
             log.close().expect("closed");
         }
+
         let config = log.config();
         let from = LogState {
             recovery_point: log.recovery_point(),
@@ -70,10 +71,13 @@ impl Run {
             high_watermark: Some(log.high_watermark()),
             ..state(is_clean)
         };
+
         drop(log);
         let (log, report) = self.dir.open_as(&config, &from);
         assert!(!report.lost_records(), "{report:?}");
         assert_eq!(is_clean, report.segments.is_empty(), "{report:?}");
+
+        // The rest applies to the model what a restart may change.
         let model = &mut self.workload.model;
         let end = log.log_end_offset().0;
         // An epoch without a batch is forgotten.
@@ -99,6 +103,7 @@ impl Run {
             self.borrowed.iter().all(|(region, copy)| region[..] == copy[..]),
             "borrowed bytes changed, {why}"
         );
+
         let model = &self.workload.model;
         let offsets = log.offsets();
         assert_eq!(offsets.log_end_offset.0, model.end, "end, {why}");
@@ -106,6 +111,7 @@ impl Run {
         assert_eq!(offsets.high_watermark.0, model.high_watermark, "high watermark, {why}");
         assert_eq!(epochs(log), model.epochs, "epochs, {why}");
         assert!(batches_from(log, model.start) == readable(model), "batches, {why}");
+
         let mut known = model.producers();
         for entry in producers(log) {
             let Some(expected) = known.remove(&entry.producer_id.0) else {
@@ -125,6 +131,7 @@ impl Run {
             };
             assert_eq!(found, expected, "producer {}, {why}", entry.producer_id.0);
         }
+
         assert!(known.values().all(|producer| producer.since < model.start), "{known:?}, {why}");
         assert_eq!(log.producer_state().map_end_offset().0, model.end, "map end, {why}");
     }
@@ -135,18 +142,34 @@ fn readable(model: &Partition) -> Vec<&[u8]> {
     model.batches[model.readable(model.start, model.end)].iter().map(Batch::bytes).collect()
 }
 
-fn config(segment_bytes: u32, segment_index_bytes: u32, index_interval_bytes: u32) -> LogConfig {
-    LogConfig { segment_bytes, segment_index_bytes, index_interval_bytes, ..every_batch() }
-}
-
 /// Small and large segments, small and large indexes, sparse and dense index entries.
 fn configs() -> [LogConfig; 5] {
     [
-        config(1000, 4096, 0),
-        config(1000, 60, 0),
-        config(4000, 4096, 300),
-        config(1 << 20, 4096, 4096),
-        config(1 << 20, 120, 100),
+        LogConfig {
+            segment_bytes: 1000,
+            segment_index_bytes: 4096,
+            index_interval_bytes: 0,
+            ..every_batch()
+        },
+        LogConfig { segment_bytes: 1000, segment_index_bytes: 60, index_interval_bytes: 0, ..every_batch() },
+        LogConfig {
+            segment_bytes: 4000,
+            segment_index_bytes: 4096,
+            index_interval_bytes: 300,
+            ..every_batch()
+        },
+        LogConfig {
+            segment_bytes: 1 << 20,
+            segment_index_bytes: 4096,
+            index_interval_bytes: 4096,
+            ..every_batch()
+        },
+        LogConfig {
+            segment_bytes: 1 << 20,
+            segment_index_bytes: 120,
+            index_interval_bytes: 100,
+            ..every_batch()
+        },
     ]
 }
 
@@ -173,7 +196,8 @@ fn random_operations_match_the_model_under_all_segment_settings() {
         let runs = configs().map(|config| run(memory().0, seed, &config, 150, AT_BOUNDARIES));
         let first = &runs[0].model;
         for Workload { model, counts: drawn, .. } in &runs {
-            assert!(readable(model) == readable(first) && model.end == first.end, "seed {seed}");
+            assert!(readable(model) == readable(first), "seed {seed}");
+            assert_eq!(model.end, first.end, "seed {seed}");
             counts.add(drawn);
         }
     }

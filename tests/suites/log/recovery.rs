@@ -5,12 +5,16 @@ use redrive::batch::{BatchFrame, Limits};
 use redrive::log::{LogConfig, LogState, ReadUpTo};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    NOW, bases, bounds, every_batch, fill, follow_at, index_name, lead, log_name, memory, places, produced,
-    range, segments_of, singles, snapshots, state, timed,
+    NOW, bases, bounds, every_batch, fill, follow_at, index_name, lead, log_name, memory, places, range,
+    segments_of, singles, snapshots, state, timed,
 };
 use redrive_tests::logs::reseal;
 
-use crate::support::write_closed_log;
+use crate::support::{
+    AT_LEAST_ONE, BASE_OFFSET_FIELD, CLEAN_SHUTDOWN, CRASH, IN_FIRST_RECORD, LAST_OFFSET_DELTA_FIELD,
+    LEADER_EPOCH_FIELD, LENGTH_FIELD, MAGIC_AT, RECORD_COUNT_FIELD, from_producer, stop_refusing,
+    write_closed_log,
+};
 
 #[test]
 fn a_cleanly_closed_log_is_not_scanned() {
@@ -19,10 +23,12 @@ fn a_cleanly_closed_log_is_not_scanned() {
         fill(&log, 10);
         log.close().expect("closed");
         drop(log);
+
         // A corrupt batch in the first segment is not scanned, so it stays.
         dir.edit(log_name(0), |bytes| bytes[75] ^= 1);
-        let (log, report) = dir.open_as(&segments_of(4), &state(true));
-        assert_eq!((report.segments, log.log_end_offset()), (vec![], Offset(10)));
+        let (log, report) = dir.open_as(&segments_of(4), &state(CLEAN_SHUTDOWN));
+        assert!(report.segments.is_empty());
+        assert_eq!(log.log_end_offset(), Offset(10));
         assert_eq!(log.recovery_point(), Offset(10));
     }
 }
@@ -33,11 +39,14 @@ fn the_recovery_point_advances_only_at_the_first_flush_after_a_crash() {
         let log = dir.open(&segments_of(30));
         fill(&log, 100);
         drop(log);
+
         let point = Offset(10);
         let (log, report) =
-            dir.open_as(&segments_of(30), &LogState { recovery_point: point, ..state(false) });
-        assert_eq!((log.log_end_offset().0, log.recovery_point()), (100, point));
+            dir.open_as(&segments_of(30), &LogState { recovery_point: point, ..state(CRASH) });
+        assert_eq!(log.log_end_offset().0, 100);
+        assert_eq!(log.recovery_point(), point);
         assert!(!report.lost_records());
+
         log.flush(Offset(i64::MAX)).expect("flushed");
         assert_eq!(log.recovery_point().0, 100);
     }
@@ -51,16 +60,19 @@ fn corruption_at_any_byte_truncates_there_and_drops_later_segments() {
         let log = dir.open(&segments_of(2));
         fill(&log, 10);
         drop(log);
+
         let segment = at / (2 * size);
         let base = 2 * segment as i64;
         dir.edit(log_name(base), |bytes| bytes[at % (2 * size)] ^= 0x10);
         let kept = (at / size) as i64;
         let (log, report) = dir.open_unclean(&segments_of(2));
+
         // The CRC covers neither the base offset nor the leader epoch.
         let position = at % size;
-        if position < 8 || (12..16).contains(&position) {
+        if BASE_OFFSET_FIELD.contains(&position) || LEADER_EPOCH_FIELD.contains(&position) {
             continue;
         }
+
         assert_eq!(log.log_end_offset(), Offset(kept), "byte {at}: {report:?}");
         assert_eq!(bounds(&log), singles(0..kept));
         let dropped: Vec<i64> = report.dropped.iter().map(|base| base.0).collect();
@@ -77,15 +89,21 @@ fn a_log_that_ends_below_its_start_opens_only_with_permission_to_reset() {
         fill(&log, 9);
         drop(log);
         dir.edit(log_name(1), |bytes| bytes.fill(0xff));
+
         let start = Offset(4);
-        let from = LogState { log_start_offset: Some(start), ..state(false) };
+        let from = LogState { log_start_offset: Some(start), ..state(CRASH) };
         // Records are never discarded without permission.
         let refused = dir.try_open(&segments_of(1), &from);
         assert!(matches!(refused, Err(Error::EndsBelowLogStart { .. })), "{refused:?}");
+
         let (log, report) = dir.open_as(&segments_of(1), &LogState { may_reset: true, ..from });
-        assert!(report.was_reset && report.lost_records());
+        assert!(report.was_reset);
+        assert!(report.lost_records());
         assert_eq!(bases(&log), [4]);
-        assert_eq!((log.log_start_offset(), log.log_end_offset(), log.size()), (start, start, 0));
+        assert_eq!(log.log_start_offset(), start);
+        assert_eq!(log.log_end_offset(), start);
+        assert_eq!(log.size(), 0);
+
         // New snapshots reuse the names of those that await deletion.
         fill(&log, 3);
         let kept = snapshots(&dir);
@@ -107,8 +125,10 @@ fn an_empty_last_segment_is_kept_and_gets_an_index() {
         if dir.names().contains(&index_name(5)) {
             dir.remove(index_name(5));
         }
+
         let (log, report) = dir.open_unclean(&segments_of(5));
-        assert_eq!((log.log_end_offset(), bases(&log)), (Offset(5), vec![0, 5]));
+        assert_eq!(log.log_end_offset(), Offset(5));
+        assert_eq!(bases(&log), [0, 5]);
         assert!(!report.lost_records());
         assert!(dir.names().contains(&index_name(5)));
     }
@@ -121,7 +141,8 @@ fn files_marked_as_deleted_are_removed_at_startup() {
         for name in ["log", "index", "timeindex", "txnindex", "snapshot"] {
             dir.put(format!("{:020}.{name}.deleted", 2), &[1, 2, 3]);
         }
-        let (log, report) = dir.open_as(&every_batch(), &state(true));
+
+        let (log, report) = dir.open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
         assert_eq!(report.tidied.len(), 5);
         assert!(dir.with_suffix(".deleted").is_empty());
         assert_eq!(bounds(&log), singles(0..6));
@@ -132,19 +153,22 @@ fn files_marked_as_deleted_are_removed_at_startup() {
 fn recovery_truncates_at_a_batch_with_an_invalid_header_or_crc() {
     type Damage = fn(&mut [u8]);
     let damages: [(&str, Damage); 9] = [
-        ("length -1", |batch| batch[8..12].copy_from_slice(&(-1i32).to_be_bytes())),
-        ("length 0", |batch| batch[8..12].copy_from_slice(&0i32.to_be_bytes())),
-        ("length 13", |batch| batch[8..12].copy_from_slice(&13i32.to_be_bytes())),
-        ("length 2147483647", |batch| batch[8..12].copy_from_slice(&i32::MAX.to_be_bytes())),
-        ("magic 9", |batch| batch[16] = 9),
-        ("last offset delta -5", |batch| batch[23..27].copy_from_slice(&(-5i32).to_be_bytes())),
-        ("records count -1", |batch| batch[57..61].copy_from_slice(&(-1i32).to_be_bytes())),
+        ("length -1", |batch| batch[LENGTH_FIELD].copy_from_slice(&(-1i32).to_be_bytes())),
+        ("length 0", |batch| batch[LENGTH_FIELD].copy_from_slice(&0i32.to_be_bytes())),
+        ("length 13", |batch| batch[LENGTH_FIELD].copy_from_slice(&13i32.to_be_bytes())),
+        ("length 2147483647", |batch| batch[LENGTH_FIELD].copy_from_slice(&i32::MAX.to_be_bytes())),
+        ("magic 9", |batch| batch[MAGIC_AT] = 9),
+        ("last offset delta -5", |batch| {
+            batch[LAST_OFFSET_DELTA_FIELD].copy_from_slice(&(-5i32).to_be_bytes())
+        }),
+        ("records count -1", |batch| batch[RECORD_COUNT_FIELD].copy_from_slice(&(-1i32).to_be_bytes())),
         ("sealed, records count -1", |batch| {
-            batch[57..61].copy_from_slice(&(-1i32).to_be_bytes());
+            batch[RECORD_COUNT_FIELD].copy_from_slice(&(-1i32).to_be_bytes());
             reseal(batch);
         }),
-        ("a flipped bit", |batch| batch[70] ^= 4),
+        ("a flipped bit", |batch| batch[IN_FIRST_RECORD] ^= 4),
     ];
+
     let size = range(0, 0).encode().len();
     for (what, damage) in damages {
         for dir in places() {
@@ -152,10 +176,12 @@ fn recovery_truncates_at_a_batch_with_an_invalid_header_or_crc() {
             fill(&log, 5);
             drop(log);
             dir.edit(log_name(0), |bytes| damage(&mut bytes[2 * size..3 * size]));
+
             let (log, report) = dir.open_unclean(&every_batch());
             assert_eq!(bounds(&log), singles(0..2), "{what}");
             let removed = report.segments[0].cut.clone().expect("a truncation");
-            assert_eq!((removed.position, removed.bytes), (2 * size as u64, 3 * size as u64), "{what}");
+            assert_eq!(removed.position, 2 * size as u64, "{what}");
+            assert_eq!(removed.bytes, 3 * size as u64, "{what}");
             assert!(!removed.reason.to_string().is_empty());
         }
     }
@@ -167,16 +193,19 @@ fn corruption_below_the_recovery_point_is_neither_scanned_nor_truncated() {
         let log = dir.open(&segments_of(2));
         fill(&log, 20);
         drop(log);
-        dir.edit(log_name(2), |bytes| bytes[70] ^= 1);
+        dir.edit(log_name(2), |bytes| bytes[IN_FIRST_RECORD] ^= 1);
         let damaged = dir.file(log_name(2));
-        let from = LogState { recovery_point: Offset(10), ..state(false) };
+
+        let from = LogState { recovery_point: Offset(10), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(2), &from);
         assert!(!report.lost_records(), "{report:?}");
         assert!(report.segments.iter().all(|segment| segment.base_offset >= Offset(10)));
-        assert_eq!((log.log_end_offset(), log.segments_count()), (Offset(20), 10));
+        assert_eq!(log.log_end_offset(), Offset(20));
+        assert_eq!(log.segments_count(), 10);
         assert_eq!(dir.file(log_name(2)), damaged);
+
         for offset in 0..20 {
-            let read = log.read(Offset(offset), 1, ReadUpTo::LogEnd, true).expect("a read");
+            let read = log.read(Offset(offset), 1, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
             let (frame, _) = BatchFrame::parse(&read.bytes).expect("a batch");
             assert_eq!(frame.base_offset(), Offset(offset));
             assert_eq!(frame.verify().is_ok(), offset != 2, "{offset}");
@@ -190,17 +219,21 @@ fn recovery_caps_the_recovery_point_at_the_log_end_and_never_raises_it() {
         let log = dir.open(&segments_of(4));
         fill(&log, 10);
         drop(log);
-        let above = LogState { recovery_point: Offset(99), ..state(false) };
+
+        let above = LogState { recovery_point: Offset(99), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(4), &above);
-        assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(10), Offset(10)));
+        assert_eq!(log.recovery_point(), Offset(10));
+        assert_eq!(log.log_end_offset(), Offset(10));
         assert!(!report.lost_records());
         drop(log);
+
         // The recovery point has not moved, so the next startup recovers the same segments.
         for _ in 0..2 {
-            let from = LogState { recovery_point: Offset(5), ..state(false) };
+            let from = LogState { recovery_point: Offset(5), ..state(CRASH) };
             let (log, report) = dir.open_as(&segments_of(4), &from);
             let recovered: Vec<i64> = report.segments.iter().map(|segment| segment.base_offset.0).collect();
-            assert_eq!((recovered, log.recovery_point()), (vec![4, 8], Offset(5)));
+            assert_eq!(recovered, [4, 8]);
+            assert_eq!(log.recovery_point(), Offset(5));
         }
     }
 }
@@ -210,25 +243,32 @@ fn a_crash_at_any_point_of_recovery_is_recovered_by_the_next_startup() {
     let prepare = || {
         let (dir, storage) = memory();
         let log = dir.open(&segments_of(3));
-        (0..11).for_each(|sequence| _ = lead(&log, &produced(0, 1, 1, 0, sequence)));
+        for sequence in 0..11 {
+            lead(&log, &from_producer(1).sequence(sequence).batch());
+        }
         drop(log);
-        dir.edit(log_name(6), |bytes| bytes[74 + 70] ^= 1);
+        let in_second_batch = 144;
+        dir.edit(log_name(6), |bytes| bytes[in_second_batch] ^= 1);
         (dir, storage)
     };
+
+    // A recovery without a crash counts the storage operations.
     let (dir, storage) = prepare();
     let from = storage.operations().len();
     drop(dir.open_unclean(&segments_of(3)));
     let operations = storage.operations().len() - from;
     assert!(operations > 10, "{operations}");
+
     for crash in 0..operations {
         let (dir, storage) = prepare();
         storage.refuse_from(storage.operations().len() + crash, std::io::ErrorKind::Other);
-        let died = dir.try_open(&segments_of(3), &state(false));
+        let died = dir.try_open(&segments_of(3), &state(CRASH));
         assert!(died.is_err(), "operation {crash} of {operations} is not noticed");
-        storage.refuse_from(usize::MAX, std::io::ErrorKind::Other);
+
+        stop_refusing(&storage);
         let (log, _) = dir.open_unclean(&segments_of(3));
         assert_eq!(bounds(&log), singles(0..7), "after operation {crash}");
-        assert_eq!(lead(&log, &produced(0, 1, 1, 0, 7)).first_offset, Offset(7));
+        assert_eq!(lead(&log, &from_producer(1).sequence(7).batch()).first_offset, Offset(7));
     }
 }
 
@@ -239,6 +279,7 @@ fn recovery_truncates_at_a_batch_whose_offset_decreases() {
         let bytes: Vec<u8> = batches.iter().flat_map(|(first, last)| range(*first, *last).encode()).collect();
         let position = range(0, 9).encode().len() + range(15, 19).encode().len();
         dir.put(log_name(0), &bytes);
+
         let (log, report) = dir.open_unclean(&every_batch());
         assert_eq!(bounds(&log), [(0, 9), (15, 19)]);
         assert_eq!(report.segments[0].cut.as_ref().map(|removed| removed.position), Some(position as u64));
@@ -255,11 +296,13 @@ fn recovery_indexes_only_increasing_timestamps() {
             follow_at(&log, &[timed(offset, &[time])], 0).expect("an append");
         }
         drop(log);
+
         let (log, _) = dir.open_unclean(&config);
         let view = log.view();
         let index = view.segments()[0].time_index().expect("an index");
         let entries: Vec<_> = index.entries().map(|entry| (entry.timestamp, entry.offset.0)).collect();
         assert_eq!(entries, [(5000, 0), (9000, 3)]);
+
         let found = log.find_by_timestamp(4999, ReadUpTo::LogEnd, &Limits::default()).expect("a search");
         assert_eq!(found.map(|found| (found.timestamp, found.offset.0)), Some((5000, 0)));
         let found = log.find_by_timestamp(5001, ReadUpTo::LogEnd, &Limits::default()).expect("a search");

@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use redrive::io::Overlay;
 use redrive_tests::harness::hooked::hooked;
 use redrive_tests::harness::log::{
-    Fixture, every_batch, follow, memory, produced, range, snapshots, state, transactional,
+    Fixture, every_batch, follow, memory, range, snapshots, state, transactional,
 };
 use redrive_tests::logs::BatchSpec;
+
+use crate::support::{ABORT, CLEAN_SHUTDOWN, from_producer};
 
 /// Recovers a log with one record in each segment, `step` offsets apart, and returns the number of directory listings.
 fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
@@ -32,7 +34,9 @@ fn listings_to_recover(segments: i64, step: i64, is_clean: bool) -> usize {
     let overlay = Fixture::on(Arc::new(Overlay::new(counting)), &dir.directory);
     let (_log, report) = overlay.open_as(&every_batch(), &state(is_clean));
     let listings = listings.load(Ordering::Relaxed);
-    assert!(report.segments.len() >= bases.len() && !report.lost_records(), "{report:?}");
+
+    assert!(report.segments.len() >= bases.len(), "{report:?}");
+    assert!(!report.lost_records(), "{report:?}");
     if !is_clean {
         let end = (segments - 1) * step + 1;
         assert_eq!(snapshots(&overlay), [bases, vec![end]].concat());
@@ -57,18 +61,20 @@ fn calls_to_rebuild_indexes(segments: i64) -> usize {
     let (dir, files) = memory();
     for base in 0..segments {
         let batch = match base + 1 < segments {
-            true => transactional(produced(base, 1, 9, 0, base as i32)),
-            false => BatchSpec::marker(base, 9, 0, false, 0),
+            true => transactional(from_producer(9).sequence(base as i32).at(base).batch()),
+            false => BatchSpec::marker(base, 9, 0, ABORT, 0),
         };
         files.write(dir.path(format!("{base:020}.log")), batch.encode());
     }
+
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&calls);
     let counting = hooked(Arc::new(files), move |_, _| {
         counter.fetch_add(1, Ordering::Relaxed);
         Ok(())
     });
-    let (log, _) = Fixture::on(counting, &dir.directory).open_as(&every_batch(), &state(true));
+    let (log, _) = Fixture::on(counting, &dir.directory).open_as(&every_batch(), &state(CLEAN_SHUTDOWN));
+
     let view = log.view();
     let aborted = view.segments().last().expect("a segment").aborted_transactions().expect("an index");
     assert_eq!(

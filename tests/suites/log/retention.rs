@@ -9,20 +9,35 @@ use redrive::log::{CleanupPolicy, DeletedSegments, Log, LogConfig, LogState, Rea
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, lead, on_disk, places, produced,
-    producers, range, segments_of, singles, snapshots, state, timed,
+    self as harness, Fixture, NOW, bases, bounds, every_batch, fill, first, lead, on_disk, places, producers,
+    range, segments_of, singles, snapshots, state, timed,
 };
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
+
+use crate::support::{AT_LEAST_ONE, CRASH, NO_TIMESTAMP, from_producer};
 
 const RETENTION_MS: i64 = 10_000;
 /// The age of a record that has just expired.
 const EXPIRED: i64 = RETENTION_MS + 1;
 
-/// Five batches per segment. `None` disables a limit.
-fn retention(cleanup_policy: CleanupPolicy, ms: Option<i64>, batches: Option<i64>) -> LogConfig {
-    let retention_bytes = batches.map_or(-1, |batches| batches * range(0, 0).encode().len() as i64);
-    LogConfig { cleanup_policy, retention_ms: ms.unwrap_or(-1), retention_bytes, ..segments_of(5) }
+/// The age of a record that was just written.
+const FRESH: i64 = 0;
+const NO_LIMIT: i64 = -1;
+
+/// The size of each batch in these tests.
+fn batch_bytes() -> i64 {
+    range(0, 0).encode().len() as i64
+}
+
+/// Five batches per segment, and no limit on age or size.
+fn unlimited(cleanup_policy: CleanupPolicy) -> LogConfig {
+    LogConfig { cleanup_policy, retention_ms: NO_LIMIT, retention_bytes: NO_LIMIT, ..segments_of(5) }
+}
+
+/// Like [`unlimited`], but records expire after [`RETENTION_MS`].
+fn expiring(cleanup_policy: CleanupPolicy) -> LogConfig {
+    LogConfig { retention_ms: RETENTION_MS, ..unlimited(cleanup_policy) }
 }
 
 /// A fully replicated log with segments at 0, 5 and 10, whose 15 records have this age.
@@ -35,7 +50,9 @@ fn filled(dir: &Fixture, config: &LogConfig, age: i64) -> Log {
 
 /// Appends records of this age.
 fn append(log: &Log, records: i64, age: i64) {
-    (0..records).for_each(|_| _ = lead(log, &timed(0, &[NOW - age])));
+    for _ in 0..records {
+        lead(log, &timed(0, &[NOW - age]));
+    }
 }
 
 fn run(log: &Log) -> DeletedSegments {
@@ -50,11 +67,14 @@ fn raise_log_start(log: &Log, offset: i64) {
 fn assert_retains(config: &LogConfig, age: i64, expected: &[i64]) {
     for dir in places() {
         let log = filled(&dir, config, age);
-        let (before, size) = (log.segments_count(), log.size());
+        let before = log.segments_count();
+        let size = log.size();
+
         let deleted = run(&log);
         assert_eq!(bases(&log), expected);
         assert_eq!(log.log_start_offset(), Offset(expected[0]));
         assert_eq!(log.log_end_offset(), Offset(15));
+
         // Deleting all segments creates a new, empty one.
         let is_new = usize::from(log.size() == 0);
         assert_eq!(deleted.count(), before + is_new - log.segments_count());
@@ -66,11 +86,12 @@ fn assert_retains(config: &LogConfig, age: i64, expected: &[i64]) {
 
 #[test]
 fn freeing_a_prefix_keeps_the_later_records_however_old_they_are() {
-    let config = retention(CleanupPolicy::DELETE, Some(RETENTION_MS), Some(1));
+    let config = LogConfig { retention_bytes: batch_bytes(), ..expiring(CleanupPolicy::DELETE) };
     for (log_start, expected) in [(1, &[0, 5, 10][..]), (5, &[5, 10]), (9, &[5, 10]), (15, &[10])] {
         for dir in places() {
             let log = filled(&dir, &config, EXPIRED);
             let size = log.size();
+
             raise_log_start(&log, log_start);
             let deleted = log.delete_segments_below_start(NOW).expect("a deletion");
             assert_eq!(bases(&log), expected);
@@ -82,45 +103,49 @@ fn freeing_a_prefix_keeps_the_later_records_however_old_they_are() {
 
 #[test]
 fn a_log_over_its_size_limit_loses_its_oldest_segment() {
-    assert_retains(&retention(CleanupPolicy::DELETE, None, Some(10)), 0, &[5, 10]);
+    let config = LogConfig { retention_bytes: 10 * batch_bytes(), ..unlimited(CleanupPolicy::DELETE) };
+    assert_retains(&config, FRESH, &[5, 10]);
 }
 
 #[test]
 fn a_log_at_its_size_limit_loses_nothing() {
-    assert_retains(&retention(CleanupPolicy::DELETE, None, Some(15)), 0, &[0, 5, 10]);
+    let config = LogConfig { retention_bytes: 15 * batch_bytes(), ..unlimited(CleanupPolicy::DELETE) };
+    assert_retains(&config, FRESH, &[0, 5, 10]);
 }
 
 #[test]
 fn a_fully_expired_log_loses_all_segments() {
-    assert_retains(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None), EXPIRED, &[15]);
+    assert_retains(&expiring(CleanupPolicy::DELETE), EXPIRED, &[15]);
 }
 
 #[test]
 fn records_exactly_as_old_as_the_limit_are_kept() {
-    assert_retains(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None), RETENTION_MS, &[0, 5, 10]);
+    assert_retains(&expiring(CleanupPolicy::DELETE), RETENTION_MS, &[0, 5, 10]);
 }
 
 #[test]
 fn the_compact_policy_keeps_expired_segments() {
-    assert_retains(&retention(CleanupPolicy::COMPACT, Some(RETENTION_MS), None), EXPIRED, &[0, 5, 10]);
+    assert_retains(&expiring(CleanupPolicy::COMPACT), EXPIRED, &[0, 5, 10]);
 }
 
 #[test]
 fn the_compact_and_delete_policy_deletes_expired_segments() {
-    let config = retention(CleanupPolicy::COMPACT_AND_DELETE, Some(RETENTION_MS), Some(12));
+    let config =
+        LogConfig { retention_bytes: 12 * batch_bytes(), ..expiring(CleanupPolicy::COMPACT_AND_DELETE) };
     assert_retains(&config, EXPIRED, &[15]);
 }
 
 #[test]
 fn segments_below_the_log_start_are_deleted_except_the_active_one() {
     for dir in places() {
-        let log = filled(&dir, &retention(CleanupPolicy::DELETE, None, None), 0);
+        let log = filled(&dir, &unlimited(CleanupPolicy::DELETE), FRESH);
         for (log_start, count, first_base) in [(1, 0, 0), (6, 1, 5), (15, 1, 10)] {
             raise_log_start(&log, log_start);
             let deleted = run(&log);
             assert_eq!(deleted.log_start.count, count, "log start {log_start}");
             assert_eq!(deleted.count(), deleted.log_start.count);
-            assert_eq!((bases(&log)[0], log.log_start_offset().0), (first_base, log_start));
+            assert_eq!(bases(&log)[0], first_base);
+            assert_eq!(log.log_start_offset().0, log_start);
         }
     }
 }
@@ -129,7 +154,7 @@ fn segments_below_the_log_start_are_deleted_except_the_active_one() {
 fn the_compact_policy_deletes_segments_entirely_below_the_log_start() {
     for (log_start, left) in [(5, &[5, 10][..]), (12, &[10])] {
         for dir in places() {
-            let log = filled(&dir, &retention(CleanupPolicy::COMPACT, None, None), 0);
+            let log = filled(&dir, &unlimited(CleanupPolicy::COMPACT), FRESH);
             raise_log_start(&log, log_start);
             let count = log.segments_count() - left.len();
             assert_eq!(run(&log).log_start.count, count);
@@ -141,7 +166,7 @@ fn the_compact_policy_deletes_segments_entirely_below_the_log_start() {
 #[test]
 fn unreplicated_segments_are_not_deleted() {
     for dir in places() {
-        let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+        let log = dir.open(&expiring(CleanupPolicy::DELETE));
         append(&log, 15, EXPIRED);
         assert_eq!(run(&log).count(), 0);
         assert_eq!(bases(&log), [0, 5, 10]);
@@ -152,8 +177,9 @@ fn unreplicated_segments_are_not_deleted() {
 fn expired_segments_are_deleted_as_the_high_watermark_passes_them() {
     let records = 100;
     for dir in places() {
-        let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+        let log = dir.open(&expiring(CleanupPolicy::DELETE));
         append(&log, records, EXPIRED);
+
         for high_watermark in 0..=records {
             log.update_high_watermark(Offset(high_watermark)).expect("an offset");
             run(&log);
@@ -162,7 +188,8 @@ fn expired_segments_are_deleted_as_the_high_watermark_passes_them() {
             assert!(bases[0] <= high_watermark, "{bases:?} at {high_watermark}");
             assert!(bases[1..].iter().all(|base| *base > high_watermark), "{bases:?} at {high_watermark}");
         }
-        assert_eq!((bases(&log), log.size()), (vec![records], 0));
+        assert_eq!(bases(&log), [records]);
+        assert_eq!(log.size(), 0);
     }
 }
 
@@ -171,13 +198,17 @@ fn an_expired_segment_is_kept_until_the_unexpired_one_before_it_is_deleted() {
     for dir in places() {
         let config = LogConfig { retention_ms: 10_000, ..segments_of(1) };
         let log = dir.open(&config);
-        [5000, 15_000].iter().for_each(|age| append(&log, 1, *age));
+        for age in [5000, 15_000] {
+            append(&log, 1, age);
+        }
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         assert_eq!(run(&log).count(), 0);
+
         raise_log_start(&log, 1);
         let deleted = run(&log);
         assert_eq!(deleted.count(), 2);
-        assert_eq!((deleted.log_start.count, deleted.time.count), (1, 1));
+        assert_eq!(deleted.log_start.count, 1);
+        assert_eq!(deleted.time.count, 1);
         assert_eq!(run(&log).count(), 0);
     }
 }
@@ -186,11 +217,14 @@ fn an_expired_segment_is_kept_until_the_unexpired_one_before_it_is_deleted() {
 fn deleting_all_segments_keeps_the_log_end() {
     for records in [0, 1, 25] {
         for dir in places() {
-            let log = dir.open(&retention(CleanupPolicy::DELETE, Some(RETENTION_MS), None));
+            let log = dir.open(&expiring(CleanupPolicy::DELETE));
             append(&log, records, EXPIRED);
             log.update_high_watermark(Offset(records)).expect("an offset");
+
             run(&log);
-            assert_eq!((log.log_end_offset(), log.segments_count()), (Offset(records), 1));
+            assert_eq!(log.log_end_offset(), Offset(records));
+            assert_eq!(log.segments_count(), 1);
+
             assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(records));
             log.close().expect("closed");
             drop(log);
@@ -203,19 +237,22 @@ fn deleting_all_segments_keeps_the_log_end() {
 fn deleted_files_are_renamed_at_once_and_removed_after_the_delay() {
     let delay_ms = 60_000;
     for dir in places() {
-        let config = retention(CleanupPolicy::DELETE, None, None);
+        let config = unlimited(CleanupPolicy::DELETE);
         assert_eq!(config.file_delete_delay_ms, delay_ms);
-        let log = filled(&dir, &config, 0);
-        let borrowed = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes;
+        let log = filled(&dir, &config, FRESH);
+        let borrowed = log.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read").bytes;
         let bytes = borrowed.to_vec();
+
         raise_log_start(&log, 10);
         run(&log);
         let names = |suffix: &str| [0, 5].map(|base| format!("{base:020}{suffix}"));
         assert_eq!(dir.with_suffix(".log.deleted"), names(".log.deleted"));
-        assert!(log.read(Offset(0), 1, ReadUpTo::LogEnd, true).is_err());
-        assert_eq!(first(&log, 10, 1, true), Some(10));
+        assert!(log.read(Offset(0), 1, ReadUpTo::LogEnd, AT_LEAST_ONE).is_err());
+        assert_eq!(first(&log, 10, 1, AT_LEAST_ONE), Some(10));
+
         assert_eq!(log.remove_deleted(NOW + delay_ms - 1).expect("nothing yet"), 0);
         assert_eq!(dir.with_suffix(".index.deleted"), names(".index.deleted"));
+
         assert_eq!(log.remove_deleted(NOW + delay_ms).expect("removed"), names("").len());
         assert!(dir.with_suffix(".deleted").is_empty());
         assert_eq!(&borrowed[..], bytes, "borrowed bytes are unchanged");
@@ -232,11 +269,15 @@ fn deleted_files_are_removed_despite_a_clock_set_back_or_a_failed_removal() {
     log.update_high_watermark(Offset(4)).expect("an offset");
     raise_log_start(&log, 3);
     assert_eq!(run(&log).count(), 3);
+
+    // The clock steps back an hour, and the delay starts again from there.
     let earlier = NOW - 3_600_000;
     assert_eq!(log.remove_deleted(earlier).expect("nothing yet"), 0);
+
     storage.set_fault(storage.operations(), CrashFault::Io);
     log.remove_deleted(earlier + 1000).expect_err("a file that stays");
     assert_eq!(dir.with_suffix(".log.deleted").len(), 1);
+
     assert_eq!(log.remove_deleted(earlier + 1000).expect("removed"), 1);
     assert!(dir.with_suffix(".deleted").is_empty());
 }
@@ -244,10 +285,13 @@ fn deleted_files_are_removed_despite_a_clock_set_back_or_a_failed_removal() {
 #[test]
 fn retention_deletes_snapshots_but_keeps_producer_state() {
     for dir in places() {
-        let log = dir.open(&retention(CleanupPolicy::DELETE, None, None));
-        (0..15).for_each(|producer_id| _ = lead(&log, &produced(0, 1, producer_id, 0, 0)));
+        let log = dir.open(&unlimited(CleanupPolicy::DELETE));
+        for producer_id in 0..15 {
+            lead(&log, &from_producer(producer_id).batch());
+        }
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         assert!(snapshots(&dir).len() > 1);
+
         raise_log_start(&log, 10);
         run(&log);
         assert_eq!(snapshots(&dir), [10]);
@@ -259,8 +303,11 @@ fn retention_deletes_snapshots_but_keeps_producer_state() {
 fn records_without_timestamps_expire_by_the_modification_time_of_their_file() {
     let dir = on_disk();
     let log = dir.open(&LogConfig { retention_ms: 3_600_000, ..segments_of(1) });
-    (0..2).for_each(|_| _ = lead(&log, &timed(0, &[-1])));
+    for _ in 0..2 {
+        lead(&log, &timed(0, &[NO_TIMESTAMP]));
+    }
     log.update_high_watermark(Offset(2)).expect("an offset");
+
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a time");
     let now_ms = now.as_millis() as i64;
     assert_eq!(log.delete_old_segments(now_ms).expect("a run").count(), 0);
@@ -295,8 +342,10 @@ impl Model {
             if is_empty_last || self.high_watermark < next.unwrap_or(self.end) || !should_delete(self) {
                 return deleted;
             }
+
             let first = self.segments.remove(0);
-            (deleted.count, deleted.bytes) = (deleted.count + 1, deleted.bytes + first.bytes as u64);
+            deleted.count += 1;
+            deleted.bytes += first.bytes as u64;
             if self.segments.is_empty() {
                 self.segments.push(ModelSegment { base: self.end, bytes: 0, newest: i64::MAX });
             }
@@ -314,6 +363,7 @@ impl Model {
         if !config.cleanup_policy.delete {
             return DeletedSegments { log_start, ..DeletedSegments::default() };
         }
+
         let limit = config.retention_bytes;
         let size = self.pass(|log| limit >= 0 && log.size() - log.segments[0].bytes >= limit);
         let limit = config.retention_ms;
@@ -322,45 +372,64 @@ impl Model {
     }
 }
 
+/// Appends records of random ages, some from the future, and may raise the high watermark and the log start.
+fn grow_randomly(log: &Log, rng: &mut Rng) {
+    let oldest = 1 + rng.below(2000);
+    for _ in 0..rng.below(12) {
+        append(log, 1, rng.below(oldest) as i64 - 100);
+        if rng.once_in(6) {
+            log.roll(NOW).expect("rolled");
+        }
+    }
+
+    let end = log.log_end_offset().0;
+    let up_to_end = |rng: &mut Rng| rng.below(end as u64 + 1) as i64;
+    let high_watermark = if rng.once_in(2) { end } else { up_to_end(rng) };
+    log.increment_high_watermark(Offset(high_watermark)).expect("an offset");
+    if rng.once_in(2) {
+        let offset = up_to_end(rng).min(log.high_watermark().0);
+        log.increment_log_start_offset(Offset(offset)).expect("raised");
+    }
+}
+
+enum SizeLimit {
+    Absent,
+    /// Zero to four quarters of the log, so sometimes exactly its size.
+    Quarters,
+    Any,
+}
+
+/// The log's settings with a random policy and random limits.
+fn random_limits(log: &Log, rng: &mut Rng) -> LogConfig {
+    let policies = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_AND_DELETE];
+    LogConfig {
+        cleanup_policy: *rng.pick(&policies),
+        retention_ms: *rng.pick(&[NO_LIMIT, 0, 500, 1500]),
+        retention_bytes: match rng.pick(&[SizeLimit::Absent, SizeLimit::Quarters, SizeLimit::Any]) {
+            SizeLimit::Absent => NO_LIMIT,
+            SizeLimit::Quarters => log.size() as i64 * rng.below(5) as i64 / 4,
+            SizeLimit::Any => rng.below(log.size() + 100) as i64,
+        },
+        ..log.config()
+    }
+}
+
 #[test]
 fn retention_of_random_logs_matches_the_model() {
+    // The number of runs that deleted by log start, by size and by time.
     let mut reasons = [0; 3];
     for seed in 0..400 {
         let rng = &mut Rng::new(seed);
         let (dir, _) = harness::memory();
-        let policies = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_AND_DELETE];
-        let per_segment = 1 + rng.below(4) as i64;
-        let log = dir.open(&segments_of(per_segment));
+        let log = dir.open(&segments_of(1 + rng.below(4) as i64));
         for round in 0..4 {
             let what = format!("seed {seed}, round {round}");
-            let oldest = 1 + rng.below(2000) as i64;
-            for _ in 0..rng.below(12) {
-                append(&log, 1, rng.below(oldest as u64) as i64 - 100);
-                if rng.once_in(6) {
-                    log.roll(NOW).expect("rolled");
-                }
-            }
+            grow_randomly(&log, rng);
             let end = log.log_end_offset().0;
-            let up_to_end = |rng: &mut Rng| rng.below(end as u64 + 1) as i64;
-            let high_watermark = if rng.once_in(2) { end } else { up_to_end(rng) };
-            log.increment_high_watermark(Offset(high_watermark)).expect("an offset");
             let high_watermark = log.high_watermark().0;
-            if rng.once_in(2) {
-                let offset = up_to_end(rng).min(high_watermark);
-                log.increment_log_start_offset(Offset(offset)).expect("raised");
-            }
-            let config = LogConfig {
-                cleanup_policy: *rng.pick(&policies),
-                retention_ms: [-1, 0, 500, 1500][rng.below(4) as usize],
-                retention_bytes: match rng.below(3) {
-                    0 => -1,
-                    // Sometimes exactly the log's size.
-                    1 => log.size() as i64 * rng.below(5) as i64 / 4,
-                    _ => rng.below(log.size() + 100) as i64,
-                },
-                ..segments_of(per_segment)
-            };
+            let config = random_limits(&log, rng);
             log.set_config(config.clone()).expect("settings");
+
             let view = log.view();
             let segments = view.segments().iter().map(|segment| ModelSegment {
                 base: segment.base_offset().0,
@@ -370,18 +439,20 @@ fn retention_of_random_logs_matches_the_model() {
             let log_start = log.log_start_offset().0;
             let mut model = Model { segments: segments.collect(), log_start, high_watermark, end };
             let before = model.clone();
+
             let expected = model.run(&config);
             assert_eq!(run(&log), expected, "{what}: {config:?} {before:?}");
             let left: Vec<i64> = model.segments.iter().map(|segment| segment.base).collect();
-            assert_eq!(
-                (bases(&log), log.log_start_offset().0),
-                (left, model.log_start),
-                "{what}: {before:?}"
-            );
-            assert_eq!((log.log_end_offset().0, log.high_watermark().0), (end, high_watermark), "{what}");
+            assert_eq!(bases(&log), left, "{what}: {before:?}");
+            assert_eq!(log.log_start_offset().0, model.log_start, "{what}: {before:?}");
+            assert_eq!(log.log_end_offset().0, end, "{what}");
+            assert_eq!(log.high_watermark().0, high_watermark, "{what}");
             assert_eq!(bounds(&log), singles(model.log_start..end), "{what}");
+
             let counts = [expected.log_start.count, expected.size.count, expected.time.count];
-            reasons.iter_mut().zip(counts).for_each(|(sum, count)| *sum += usize::from(count > 0));
+            for (sum, count) in reasons.iter_mut().zip(counts) {
+                *sum += usize::from(count > 0);
+            }
         }
     }
     assert!(reasons.iter().all(|runs| *runs > 50), "{reasons:?}");
@@ -406,13 +477,15 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     storage.create_dir(Path::new("/d")).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
     let dir = Fixture::on(Arc::new(storage.clone()), "/d/t-0");
-    let retention_bytes = kept * range(0, 0).encode().len() as i64;
+
+    let retention_bytes = kept * batch_bytes();
     let config = LogConfig { retention_bytes, ..segments_of(2) };
     let log = dir.open(&config);
     fill(&log, records);
     log.update_high_watermark(Offset(records)).expect("an offset");
     let start_after = records - kept;
-    if seed % 4 < 2 {
+    let raises_start_first = seed % 4 < 2;
+    if raises_start_first {
         // Raising it writes the leader epochs, which also syncs the directory.
         raise_log_start(&log, start_after);
     }
@@ -424,6 +497,7 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     storage.set_fault(storage.operations() + at, CrashFault::Stop);
     let is_complete = log.delete_old_segments(NOW).is_ok();
     drop(log);
+
     // Odd seeds kill only the process.
     if seed.is_multiple_of(2) {
         storage.power_loss(seed)
@@ -432,17 +506,20 @@ fn crash(seed: u64, case: Case, at: usize, sabotage: Option<Sabotage>) -> Result
     }
     storage.clear_fault();
 
-    let from = LogState { recovery_point: Offset(records), ..state(false) };
+    let from = LogState { recovery_point: Offset(records), ..state(CRASH) };
     let (log, report) = dir.try_open(&config, &from).map_err(|error| error.to_string())?;
-    let (start, end) = (log.log_start_offset().0, log.log_end_offset().0);
+    let start = log.log_start_offset().0;
+    let end = log.log_end_offset().0;
     let is_start_right = if is_complete { start == start_after } else { start <= start_after };
     if end != records || !is_start_right || bounds(&log) != singles(start..end) || report.lost_records() {
         return Err(format!("{start}..{end} with {:?} in {:?}", bounds(&log), bases(&log)));
     }
+
     // The next run finishes the job.
     log.update_high_watermark(Offset(records)).expect("an offset");
     run(&log);
-    assert_eq!((log.log_start_offset().0, bases(&log)[0]), (start_after, start_after));
+    assert_eq!(log.log_start_offset().0, start_after);
+    assert_eq!(bases(&log)[0], start_after);
     assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(records));
     Ok(is_complete)
 }

@@ -10,6 +10,8 @@ use redrive_tests::harness::log::{
 };
 use redrive_tests::logs::BatchSpec;
 
+use crate::support::NO_TIMESTAMP;
+
 const HOUR: i64 = 3_600_000;
 
 fn hourly() -> LogConfig {
@@ -18,7 +20,7 @@ fn hourly() -> LogConfig {
 
 /// A record without a timestamp.
 fn timeless() -> BatchSpec {
-    timed(0, &[-1])
+    timed(0, &[NO_TIMESTAMP])
 }
 
 #[test]
@@ -69,6 +71,7 @@ fn a_timestamp_more_than_segment_ms_after_the_first_rolls() {
         lead(&log, &timed(0, &[NOW]));
         lead_at(&log, &timed(0, &[NOW + HOUR]), 0, NOW).expect("an append");
         assert_eq!(log.segments_count(), 1);
+
         lead_at(&log, &timed(0, &[NOW + HOUR + 1]), 0, NOW).expect("an append");
         assert_eq!(log.segments_count(), 2);
     }
@@ -79,12 +82,14 @@ fn an_empty_append_does_not_roll() {
     for dir in places() {
         let log = dir.open(&hourly());
         lead(&log, &timeless());
+
         let request = harness::request(0, NOW + 3 * HOUR);
         assert!(log.append_as_leader(&mut [], &request).expect("nothing to do").is_none());
         assert!(log.append_as_follower(&[], 0, NOW + 3 * HOUR).expect("nothing to do").is_none());
         let none = log.append_coordinator_records([], 0, NOW + 3 * HOUR).expect("nothing to do");
         assert!(none.is_none());
-        assert_eq!((log.segments_count(), log.log_end_offset()), (1, Offset(1)));
+        assert_eq!(log.segments_count(), 1);
+        assert_eq!(log.log_end_offset(), Offset(1));
     }
 }
 
@@ -97,6 +102,7 @@ fn jitter_rolls_some_segments_early() {
         lead_at(&log, &timeless(), 0, NOW).expect("an append");
         lead_at(&log, &timeless(), 0, NOW + HOUR / 2).expect("an append");
         assert_eq!(log.segments_count(), 1, "no jitter is that large");
+
         lead_at(&log, &timeless(), 0, NOW + HOUR * 3 / 4).expect("an append");
         rolled += log.segments_count() - 1;
         if log.segments_count() == 1 {
@@ -104,6 +110,7 @@ fn jitter_rolls_some_segments_early() {
             assert_eq!(log.segments_count(), 2);
         }
     }
+
     // Each rolls with probability 1/2, so this fails with probability 2^-63.
     assert!((1..64).contains(&rolled), "{rolled} of 64");
 }
@@ -124,7 +131,9 @@ fn a_full_segment_rolls_at_the_next_append() {
 fn an_offset_too_far_from_the_base_offset_rolls() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        [0, 2_147_483_647, 2_147_483_648].iter().for_each(|&at| _ = follow(&log, &[range(at, at)]));
+        for at in [0, 2_147_483_647, 2_147_483_648] {
+            follow(&log, &[range(at, at)]);
+        }
         assert_eq!(bases(&log), [0, 2_147_483_648]);
     }
 }
@@ -139,6 +148,7 @@ fn each_roll_writes_a_producer_snapshot() {
             log.roll(NOW).expect("rolled");
         }
         assert_eq!(snapshots(&dir), expected);
+
         log.flush(Offset(i64::MAX)).expect("flushed");
         assert_eq!(snapshots(&dir), expected);
         assert_eq!(log.recovery_point(), log.log_end_offset());
@@ -152,11 +162,13 @@ fn a_failed_snapshot_sync_poisons_the_log_and_keeps_the_recovery_point() {
     fill(&log, 2);
     log.flush(Offset(1)).expect("flushed");
     let point = log.recovery_point();
+
     fill(&log, 1);
     storage.inject(dir.path(format!("{:020}.snapshot.tmp", 3)), Fault::Sync);
     assert!(matches!(log.roll(NOW), Err(Error::Io { .. })));
     assert_eq!(log.recovery_point(), point);
     assert!(snapshots(&dir).is_empty());
+
     let later = log.flush(Offset(3));
     assert!(matches!(later, Err(Error::Poisoned { .. })), "{later:?}");
     assert_eq!(log.recovery_point(), point);
@@ -170,10 +182,12 @@ fn a_roll_trims_a_preallocated_segment() {
         fill(&log, 2);
         let used = log.size();
         assert_eq!(dir.file(log_name(0)).len(), 4096);
+
         log.roll(NOW).expect("rolled");
         assert_eq!(dir.file(log_name(0)).len() as u64, used);
         assert_eq!(dir.file(log_name(2)).len(), 4096);
         assert_eq!(log.size(), used);
+
         fill(&log, 1);
         drop(log);
         // Recovery must not read the preallocated zeros as batches.
@@ -190,5 +204,6 @@ fn an_explicit_roll_of_an_empty_segment_does_nothing() {
     assert!(!log.roll(NOW).expect("nothing to roll"));
     assert_eq!(log.segments_count(), 1);
     assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
-    assert_eq!((log.roll(NOW).ok(), log.segments_count()), (Some(true), 2));
+    assert_eq!(log.roll(NOW).ok(), Some(true));
+    assert_eq!(log.segments_count(), 2);
 }

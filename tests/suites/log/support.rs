@@ -1,5 +1,10 @@
 //! Helpers shared by the tests of logs and log directories.
+//!
+//! The tests also use `redrive_tests::harness::log`. There, `places` gives a directory in memory and one on disk,
+//! `lead` and `follow` append as a leader and as a follower, and `bounds` lists the first and last offset of each
+//! batch. Dropping a log without closing it simulates a crash of the process.
 
+use std::io::ErrorKind;
 use std::num::NonZero;
 use std::ops;
 use std::path::Path;
@@ -10,9 +15,143 @@ use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::log_dir::{LogManager, OpenOptions};
-use redrive::testing::MemoryStorage;
+use redrive::segment::index::AbortedTransaction;
+use redrive::testing::{Fault, MemoryStorage};
 use redrive::types::{Offset, TopicPartition};
-use redrive_tests::harness::log::{self as harness, Fixture, NOW, every_batch, fill, request};
+use redrive_tests::harness::log::{self as harness, Fixture, NOW, every_batch, fill, produced, request};
+use redrive_tests::logs::BatchSpec;
+
+// How a log stopped: the values of `LogState::clean_shutdown`.
+pub(crate) const CLEAN_SHUTDOWN: bool = true;
+pub(crate) const CRASH: bool = false;
+
+// Whether a read returns its first batch whole, even if that exceeds the byte limit.
+pub(crate) const AT_LEAST_ONE: bool = true;
+pub(crate) const STRICT_LIMIT: bool = false;
+
+// The outcome that a marker records.
+pub(crate) const COMMIT: bool = true;
+pub(crate) const ABORT: bool = false;
+
+// Positions in a batch. The CRC covers the bytes from the attributes on.
+pub(crate) const BASE_OFFSET_FIELD: ops::Range<usize> = 0..8;
+pub(crate) const LENGTH_FIELD: ops::Range<usize> = 8..12;
+pub(crate) const LEADER_EPOCH_FIELD: ops::Range<usize> = 12..16;
+pub(crate) const MAGIC_AT: usize = 16;
+pub(crate) const ATTRIBUTES_FIELD: ops::Range<usize> = 21..23;
+pub(crate) const LAST_OFFSET_DELTA_FIELD: ops::Range<usize> = 23..27;
+pub(crate) const RECORD_COUNT_FIELD: ops::Range<usize> = 57..61;
+pub(crate) const HEADER_BYTES: usize = 61;
+/// A byte in the first record of a batch.
+pub(crate) const IN_FIRST_RECORD: usize = 70;
+
+// The size of an entry in each kind of index.
+pub(crate) const OFFSET_ENTRY_BYTES: usize = 8;
+pub(crate) const TIME_ENTRY_BYTES: usize = 12;
+pub(crate) const ABORT_ENTRY_BYTES: usize = 34;
+/// The position of the marker's offset in a transaction index entry.
+pub(crate) const ABORT_MARKER_FIELD: ops::Range<usize> = 18..26;
+
+pub(crate) const NO_TIMESTAMP: i64 = -1;
+/// The epoch that a clean shutdown records.
+pub(crate) const BROKER_EPOCH: i64 = 1;
+/// The file that [`Log::checkpoint_recovery`] writes.
+pub(crate) const RECOVERY_CHECKPOINT: &str = "redrive-recovery-checkpoint";
+/// Asks [`Log::checkpoint_recovery`] for a checkpoint however little the log has grown.
+pub(crate) const ANY_GROWTH: u64 = 0;
+/// Injecting this replaces a file's earlier fault, so that the file works again.
+pub(crate) const HARMLESS_FAULT: Fault = Fault::ShortReads(1 << 20);
+
+/// Ends the failures that [`MemoryStorage::refuse_from`] began.
+pub(crate) fn stop_refusing(storage: &MemoryStorage) {
+    let never = usize::MAX;
+    storage.refuse_from(never, ErrorKind::Other);
+}
+
+/// Names the five numbers that [`produced`] takes.
+pub(crate) struct ProducerBatch {
+    producer_id: i64,
+    epoch: i16,
+    sequence: i32,
+    records: usize,
+    base_offset: i64,
+}
+
+/// Starts a producer's batch of one record. Its epoch, sequence and base offset are 0 unless they are set.
+pub(crate) fn from_producer(producer_id: i64) -> ProducerBatch {
+    ProducerBatch { producer_id, epoch: 0, sequence: 0, records: 1, base_offset: 0 }
+}
+
+impl ProducerBatch {
+    pub(crate) fn epoch(self, epoch: i16) -> Self {
+        Self { epoch, ..self }
+    }
+
+    pub(crate) fn sequence(self, sequence: i32) -> Self {
+        Self { sequence, ..self }
+    }
+
+    pub(crate) fn records(self, records: usize) -> Self {
+        Self { records, ..self }
+    }
+
+    pub(crate) fn at(self, base_offset: i64) -> Self {
+        Self { base_offset, ..self }
+    }
+
+    pub(crate) fn batch(self) -> BatchSpec {
+        produced(self.base_offset, self.records, self.producer_id, self.epoch, self.sequence)
+    }
+}
+
+/// A transaction index entry, in plain numbers.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Abort {
+    pub(crate) producer: i64,
+    /// The offset of the transaction's first record.
+    pub(crate) first: i64,
+    /// The offset of its ABORT marker.
+    pub(crate) marker: i64,
+    /// The last stable offset after that marker.
+    pub(crate) stable: i64,
+}
+
+impl From<AbortedTransaction> for Abort {
+    fn from(entry: AbortedTransaction) -> Self {
+        Self {
+            producer: entry.producer_id.0,
+            first: entry.first_offset.0,
+            marker: entry.last_offset.0,
+            stable: entry.last_stable_offset.0,
+        }
+    }
+}
+
+/// Damage to a transaction index that has one entry.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum IndexDamage {
+    Missing,
+    PartialEntry,
+    UnknownVersion,
+    MarkerBelowBase,
+}
+
+impl IndexDamage {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::Missing, Self::PartialEntry, Self::UnknownVersion, Self::MarkerBelowBase];
+
+    pub(crate) fn apply(self, dir: &Fixture, name: &str) {
+        match self {
+            Self::Missing => dir.remove(name),
+            Self::PartialEntry => dir.edit(name, |bytes| bytes.truncate(ABORT_ENTRY_BYTES - 1)),
+            // An entry starts with a version of two bytes.
+            Self::UnknownVersion => dir.edit(name, |bytes| bytes[1] = 1),
+            Self::MarkerBelowBase => {
+                dir.edit(name, |bytes| bytes[ABORT_MARKER_FIELD].copy_from_slice(&(-9i64).to_be_bytes()))
+            }
+        }
+    }
+}
 
 pub(crate) fn open_options<'a>(
     threads: usize,
@@ -36,6 +175,7 @@ pub(crate) fn test_partition() -> TopicPartition {
     TopicPartition::new("t", 0)
 }
 
+/// A storage with the empty log directory `/r`.
 pub(crate) fn empty_storage() -> MemoryStorage {
     let storage = MemoryStorage::new();
     storage.create_directory("/r");
@@ -59,6 +199,7 @@ pub(crate) fn create_log(manager: &LogManager) -> Arc<Log> {
     manager.create(&test_partition(), None, tiny_segments(), 1).expect("a log")
 }
 
+/// A batch of one record, in leader epoch 2.
 pub(crate) fn record_at(offset: i64, timestamp: i64) -> Vec<u8> {
     let mut builder = BatchBuilder::new(Offset(offset));
     let record = NewRecord { timestamp, key: None, value: Some(b"v"), headers: &[] };
@@ -88,8 +229,9 @@ pub(crate) fn copy_files(storage: &MemoryStorage) -> MemoryStorage {
     copy
 }
 
+/// The number of bytes that a read from this offset returns.
 pub(crate) fn bytes_at(log: &Log, offset: i64) -> usize {
-    log.read(Offset(offset), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes.len()
+    log.read(Offset(offset), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read").bytes.len()
 }
 
 /// Calls `attempt` with a fresh copy of the storage and an increasing number of allowed operations, until it succeeds.
@@ -114,12 +256,14 @@ pub(crate) fn write_closed_log(dir: &Fixture, bases: &[i64], end: i64) {
     if bases[0] > 0 {
         log.truncate_fully_and_start_at(Offset(bases[0]), None, NOW).expect("restarted");
     }
+
     for next in bases[1..].iter().chain([&end]) {
         fill(&log, next - log.log_end_offset().0);
         if *next < end || bases.last() == Some(&end) {
             log.roll(NOW).expect("rolled");
         }
     }
+
     assert_eq!(harness::bases(&log), bases);
     log.close().expect("closed");
 }

@@ -7,25 +7,38 @@ use redrive::log::{Log, LogConfig, LogState, ReadUpTo};
 use redrive::segment::SegmentFileKind;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, bases, bounds, every_batch, fill, follow, lead, log_name, memory, on_disk, places,
-    produced, producers, range, segments_of, singles, state, transactional,
+    NOW, bases, bounds, every_batch, fill, follow, lead, log_name, memory, on_disk, places, producers, range,
+    segments_of, singles, state, transactional,
 };
 use redrive_tests::logs::{BatchSpec, RecordSpec, Rng};
 
-use crate::support::small_segments;
+use crate::support::{
+    AT_LEAST_ONE, CRASH, MAGIC_AT, OFFSET_ENTRY_BYTES, TIME_ENTRY_BYTES, from_producer, small_segments,
+};
+
+enum BatchKind {
+    Marker,
+    Plain,
+    Transactional,
+}
 
 /// Batch `offset` of a workload of plain records and overlapping transactions.
 pub(crate) fn batch(seed: u64, offset: i64, value_bytes: usize) -> BatchSpec {
     let rng = &mut Rng::new(seed << 32 | offset.unsigned_abs());
-    let (producer, base_timestamp) = (rng.below(3) as i64, NOW + offset + rng.below(5) as i64);
+    let producer = rng.below(3) as i64;
+    let base_timestamp = NOW + offset + rng.below(5) as i64;
     let records = vec![RecordSpec::new(0, b"key".to_vec(), Some(vec![7; value_bytes]))];
-    match rng.below(4) {
-        0 => BatchSpec { base_timestamp, ..BatchSpec::marker(offset, producer, 0, rng.once_in(3), 0) },
-        1 => BatchSpec { base_timestamp, records, ..range(offset, offset) },
-        _ => BatchSpec {
+
+    let kinds = [BatchKind::Marker, BatchKind::Plain, BatchKind::Transactional, BatchKind::Transactional];
+    match rng.pick(&kinds) {
+        BatchKind::Marker => {
+            BatchSpec { base_timestamp, ..BatchSpec::marker(offset, producer, 0, rng.once_in(3), 0) }
+        }
+        BatchKind::Plain => BatchSpec { base_timestamp, records, ..range(offset, offset) },
+        BatchKind::Transactional => BatchSpec {
             base_timestamp,
             records,
-            ..transactional(produced(offset, 1, producer, 0, offset as i32))
+            ..transactional(from_producer(producer).sequence(offset as i32).at(offset).batch())
         },
     }
 }
@@ -47,9 +60,13 @@ fn the_file_is_replaced_only_while_a_view_uses_it() {
         let log = dir.open(&every_batch());
         let id = || dir.storage.open(&dir.path(log_name(0))).expect("a segment").id();
         fill(&log, 10);
-        let (first, bytes) = (id(), dir.file(log_name(0)));
+        let first = id();
+        let bytes = dir.file(log_name(0));
+
         log.truncate_to(Offset(5), NOW).expect("a truncation");
-        assert_eq!((id(), &dir.file(log_name(0))[..]), (first.clone(), &bytes[..bytes.len() / 2]));
+        assert_eq!(id(), first);
+        assert_eq!(&dir.file(log_name(0))[..], &bytes[..bytes.len() / 2]);
+
         let view = log.view();
         log.truncate_to(Offset(2), NOW).expect("a truncation");
         assert_ne!(id(), first);
@@ -64,14 +81,18 @@ fn views_taken_during_truncations_never_change() {
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for seed in 0..20 {
-                (log.log_end_offset().0..6).for_each(|offset| _ = follow(&log, &[batch(seed, offset, 5000)]));
+                for offset in log.log_end_offset().0..6 {
+                    follow(&log, &[batch(seed, offset, 5000)]);
+                }
                 log.truncate_to(Offset(1), NOW).expect("a truncation");
             }
         });
+
         while !writer.is_finished() {
             let view = log.view();
-            let read =
-                || view.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, true).expect("a read").bytes.to_vec();
+            let read = || {
+                view.read(Offset(0), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read").bytes.to_vec()
+            };
             assert!(read() == read());
         }
     });
@@ -80,19 +101,28 @@ fn views_taken_during_truncations_never_change() {
 #[test]
 fn producer_state_is_rebuilt_without_reading_the_start_of_the_segment() {
     let batches: Vec<_> = (0..80).map(|offset| batch(1, offset, 60_000)).collect();
-    let write = |dir: &Fixture, end: usize| {
-        let log = dir.open(&every_batch());
-        batches[..end].chunks(1).for_each(|batch| _ = follow(&log, batch));
-        log
-    };
-    let (dir, other) = (on_disk(), on_disk());
-    let (log, reference) = (write(&dir, 80), write(&other, 0));
-    let expected = batches.chunks(1).map(|batch| (derived_state(&reference), follow(&reference, batch)).0);
-    let expected: Vec<_> = expected.collect();
+    let dir = on_disk();
+    let log = dir.open(&every_batch());
+    for batch in batches.chunks(1) {
+        follow(&log, batch);
+    }
+
+    // `expected[n]` is the state of a log that has only ever had the first n batches.
+    let other = on_disk();
+    let reference = other.open(&every_batch());
+    let mut expected = Vec::new();
+    for batch in batches.chunks(1) {
+        expected.push(derived_state(&reference));
+        follow(&reference, batch);
+    }
+
     let file = std::fs::File::options().write(true).open(dir.path(log_name(0))).expect("a segment");
     // An invalid magic byte stops any scan from the start, which only the deep truncation needs.
-    for (end, magic) in (70..80).rev().map(|end| (end, 9)).chain([(10, 2)]) {
-        file.write_all_at(&[magic], 16).expect("written");
+    const VALID_MAGIC: u8 = 2;
+    const INVALID_MAGIC: u8 = 9;
+    let shallow = (70..80).rev().map(|end| (end, INVALID_MAGIC));
+    for (end, magic) in shallow.chain([(10, VALID_MAGIC)]) {
+        file.write_all_at(&[magic], MAGIC_AT as u64).expect("written");
         log.truncate_to(Offset(end), NOW).expect("a truncation");
         assert_eq!(derived_state(&log), expected[end as usize], "{end}");
     }
@@ -104,6 +134,7 @@ fn truncation_keeps_exactly_the_batches_below_the_target() {
         let log = dir.open(&segments_of(10));
         fill(&log, 30);
         let size = log.size();
+
         for (target, end) in [(30, 30), (31, 30), (5, 5), (0, 0)] {
             let changes = log.truncate_to(Offset(target), NOW).expect("truncated");
             assert_eq!(changes, end < 30, "{target}");
@@ -121,9 +152,13 @@ fn truncation_below_the_log_start_empties_the_log_and_lowers_its_start() {
         let log = dir.open(&every_batch());
         log.truncate_fully_and_start_at(Offset(1), None, NOW).expect("restarted");
         fill(&log, 10);
+
         assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
-        assert_eq!((log.log_start_offset(), log.log_end_offset()), (Offset(0), Offset(0)));
-        assert_eq!((log.size(), bases(&log)), (0, vec![0]));
+        assert_eq!(log.log_start_offset(), Offset(0));
+        assert_eq!(log.log_end_offset(), Offset(0));
+        assert_eq!(log.size(), 0);
+        assert_eq!(bases(&log), [0]);
+
         fill(&log, 1);
         assert_eq!(bounds(&log), [(0, 0)]);
     }
@@ -138,12 +173,14 @@ fn truncation_restores_the_capacity_of_the_indexes() {
         fill();
         let rolled_at = log.segment_base_offsets()[1].0;
         assert!(log.segments_count() > 2);
+
         log.truncate_to(Offset(0), NOW).expect("truncated");
         let view = log.view();
         let [segment] = view.segments() else { panic!("one segment") };
-        assert_eq!(segment.offset_index().expect("an index").capacity(), 9);
-        assert_eq!(segment.time_index().expect("an index").capacity(), 6);
+        assert_eq!(segment.offset_index().expect("an index").capacity(), 72 / OFFSET_ENTRY_BYTES);
+        assert_eq!(segment.time_index().expect("an index").capacity(), 72 / TIME_ENTRY_BYTES);
         drop(view);
+
         fill();
         assert_eq!(log.segment_base_offsets()[1].0, rolled_at, "the segment holds as many batches as before");
     }
@@ -154,11 +191,13 @@ fn truncation_to_a_negative_offset_fails() {
     let (dir, _) = memory();
     let log = dir.open(&every_batch());
     fill(&log, 3);
+
     let refused = log.truncate_to(Offset(-1), NOW);
     assert!(matches!(refused, Err(Error::NegativeOffset { .. })), "{refused:?}");
     let refused = log.truncate_fully_and_start_at(Offset(-1), None, NOW);
     assert!(matches!(refused, Err(Error::NegativeOffset { .. })), "{refused:?}");
-    assert_eq!((log.log_end_offset(), log.is_poisoned()), (Offset(3), false));
+    assert_eq!(log.log_end_offset(), Offset(3));
+    assert!(!log.is_poisoned());
 }
 
 #[test]
@@ -168,16 +207,19 @@ fn truncation_lowers_the_recovery_point_even_if_its_checkpoint_is_stale() {
         fill(&log, 30);
         log.flush(Offset(i64::MAX)).expect("flushed");
         assert_eq!(log.recovery_point(), Offset(30));
+
         let target = Offset(12);
         log.truncate_to(target, NOW).expect("truncated");
         assert!(log.recovery_point() <= target);
         let segments = log.view().segments().len();
         assert_eq!(segments, 2);
+
         // Crash before the checkpoint file is updated.
         drop(log);
-        let stale = LogState { recovery_point: Offset(30), ..state(false) };
+        let stale = LogState { recovery_point: Offset(30), ..state(CRASH) };
         let (log, report) = dir.open_as(&segments_of(10), &stale);
-        assert_eq!((log.log_end_offset(), log.recovery_point()), (target, target));
+        assert_eq!(log.log_end_offset(), target);
+        assert_eq!(log.recovery_point(), target);
         assert!(!report.lost_records());
         assert!(dir.names().contains(&log_name(10)));
         assert!(log.view().segments()[1].path(SegmentFileKind::Log).ends_with(log_name(10)));
@@ -191,13 +233,19 @@ fn a_reopened_segment_truncated_to_empty_accepts_appends_with_full_size_indexes(
         fill(&log, 100);
         log.close().expect("closed");
         drop(log);
+
         let log = dir.open(&every_batch());
         assert!(log.truncate_to(Offset(0), NOW).expect("truncated"));
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
-        assert_eq!((bases(&log), bounds(&log)), (vec![0], vec![(0, 0)]));
+        assert_eq!(bases(&log), [0]);
+        assert_eq!(bounds(&log), [(0, 0)]);
+
         let view = log.view();
-        assert_eq!(view.segments()[0].offset_index().expect("an index").capacity(), 4096 / 8);
-        assert_eq!(view.segments()[0].time_index().expect("an index").capacity(), 4096 / 12);
+        assert_eq!(
+            view.segments()[0].offset_index().expect("an index").capacity(),
+            4096 / OFFSET_ENTRY_BYTES
+        );
+        assert_eq!(view.segments()[0].time_index().expect("an index").capacity(), 4096 / TIME_ENTRY_BYTES);
     }
 }
 
@@ -210,16 +258,20 @@ fn a_log_truncated_inside_the_batch_that_contains_its_start_reopens() {
         lead(&log, &range(0, 4));
         log.update_high_watermark(Offset(10)).expect("an offset");
         log.increment_log_start_offset(Offset(7)).expect("raised");
+
         log.truncate_to(Offset(8), NOW).expect("truncated");
         let offsets = log.offsets();
-        assert_eq!((offsets.log_start_offset, offsets.log_end_offset), (Offset(7), Offset(8)));
+        assert_eq!(offsets.log_start_offset, Offset(7));
+        assert_eq!(offsets.log_end_offset, Offset(8));
+
         if is_clean {
             log.close().expect("closed");
         }
         drop(log);
         let log_start_offset = Some(Offset(7));
         let (log, _) = dir.open_as(&small_segments(), &LogState { log_start_offset, ..state(is_clean) });
-        assert_eq!((log.log_end_offset(), lead(&log, &range(0, 0)).first_offset), (Offset(8), Offset(8)));
+        assert_eq!(log.log_end_offset(), Offset(8));
+        assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(8));
     }
 }
 
@@ -229,9 +281,11 @@ fn a_log_truncated_inside_the_batch_that_contains_its_start_is_readable_from_its
     lead(&log, &range(0, 4));
     log.update_high_watermark(Offset(5)).expect("an offset");
     log.increment_log_start_offset(Offset(2)).expect("raised");
+
     log.truncate_to(Offset(4), NOW).expect("truncated");
     lead(&log, &range(0, 1));
-    assert_eq!((log.log_start_offset(), bounds(&log)), (Offset(2), vec![(4, 5)]));
+    assert_eq!(log.log_start_offset(), Offset(2));
+    assert_eq!(bounds(&log), [(4, 5)]);
 }
 
 #[test]
@@ -241,10 +295,12 @@ fn truncation_after_a_restart_deletes_later_segments() {
         fill(&log, 100);
         log.close().expect("closed");
         drop(log);
+
         let log = dir.open(&segments_of(10));
         let target = 3;
         assert!(log.truncate_to(Offset(target), NOW).expect("truncated"));
-        assert_eq!((log.segments_count(), log.log_end_offset()), (1, Offset(target)));
+        assert_eq!(log.segments_count(), 1);
+        assert_eq!(log.log_end_offset(), Offset(target));
         assert_eq!(bounds(&log), singles(0..target));
     }
 }
@@ -254,6 +310,7 @@ fn a_full_truncation_with_the_log_start_above_the_end_is_refused_and_keeps_the_l
     let (dir, _) = memory();
     let log = dir.open(&every_batch());
     follow(&log, &[range(0, 2)]);
+
     let refused = log.truncate_fully_and_start_at(Offset(10), Some(Offset(11)), NOW);
     assert!(matches!(refused, Err(Error::OffsetOutOfRange { offset: Offset(11), .. })), "{refused:?}");
     assert_eq!(log.log_start_offset()..log.log_end_offset(), Offset(0)..Offset(3));

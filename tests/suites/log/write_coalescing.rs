@@ -24,19 +24,25 @@ fn append(log: &Log, records: i64) -> Ticket {
 
 #[test]
 fn only_modes_with_pending_tickets_share_a_write_and_all_write_the_same_files() {
+    // Each mode comes with its number of writes for 41 appends. With a buffer, those are the 20 small batches, the
+    // large one, and the other 20.
     let modes = [(Durability::PageCache, 41), (Durability::EachAppend, 41), (Durability::OnFlush, 3)];
     let files = modes.map(|(durability, expected)| {
         let (dir, storage) = memory();
         let log = open(&dir, &every_batch(), durability);
         // The large batch bypasses the buffer.
-        (0..41).for_each(|number| drop(append(&log, if number == 20 { 1500 } else { 1 })));
+        for number in 0..41 {
+            drop(append(&log, if number == 20 { 1500 } else { 1 }));
+        }
         log.close().expect("a clean shutdown");
+
         let mut writes = storage.operations();
         writes.retain(|write| matches!(write, Operation::Write { path, .. } if path.ends_with(log_name(0))));
         assert_eq!(writes.len(), expected, "{durability:?}");
         dir.files()
     });
-    assert!(files[0] == files[1] && files[0] == files[2]);
+    assert!(files[0] == files[1]);
+    assert!(files[0] == files[2]);
 }
 
 #[test]
@@ -46,14 +52,19 @@ fn a_full_disk_fails_the_pending_tickets_even_if_a_reader_triggered_the_write() 
     let log = open(&dir, &every_batch(), Durability::OnFlush);
     let kept = append(&log, 1);
     log.sync().expect("a sync");
+
+    // The read has to write the buffered batches first, and that write fails.
     let mut lost = vec![append(&log, 1), append(&log, 1)];
     storage.set_fault(0, CrashFault::DiskFull);
     assert_eq!(bounds(&log), singles(0..1));
     storage.clear_fault();
+
     lost.push(append(&log, 1));
     assert!(log.sync().expect_err("a gap").to_string().contains("No space left"));
-    assert!(log.is_poisoned() && kept.wait().is_ok());
+    assert!(log.is_poisoned());
+    assert!(kept.wait().is_ok());
     assert!(lost.iter().all(|ticket| matches!(ticket.status(), Some(Err(_)))));
+
     drop(log);
     assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..1));
 }
@@ -64,6 +75,7 @@ fn completed_appends_are_readable_while_other_threads_append() {
     let log = open(&dir, &segments_of(300), Durability::OnFlush);
     let syncer = Syncer::start(NonZero::<usize>::MIN).expect("a thread");
     log.set_durability(Durability::Group(GroupCommit::default()), Some(syncer)).expect("a mode");
+
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
@@ -75,6 +87,7 @@ fn completed_appends_are_readable_while_other_threads_append() {
             });
         }
     });
+
     assert!(log.view().segments().iter().all(|segment| !segment.is_index_wrong()));
     drop(log);
     assert_eq!(bounds(&dir.open_unclean(&every_batch()).0), singles(0..800));

@@ -12,10 +12,10 @@ use redrive::log_dir::{EndedResult, EndedTransaction, LedLog, LogManager, Marker
 use redrive::producer_state::Isolation;
 use redrive::testing::{CrashFault, CrashStorage};
 use redrive::types::{Offset, ProducerId, TopicPartition};
-use redrive_tests::harness::log::{NOW, every_batch, produced, request, transactional};
+use redrive_tests::harness::log::{NOW, every_batch, request, transactional};
 use redrive_tests::logs::Rng;
 
-use crate::support::open_options;
+use crate::support::{ABORT, COMMIT, from_producer, open_options};
 
 const PARTITIONS: i32 = 4;
 
@@ -58,18 +58,21 @@ impl Broker {
     /// Appends a transactional batch to each partition. Returns false if an append fails.
     fn write(&self, producer_id: i64, sequence: i32, partitions: &[i32]) -> bool {
         partitions.iter().all(|number| {
-            let batch = transactional(produced(0, 1, producer_id, 0, sequence));
+            let batch = transactional(from_producer(producer_id).sequence(sequence).batch());
             self.log(*number).append_as_leader(&mut batch.encode(), &request(0, NOW)).is_ok()
         })
     }
 
-    fn end(&self, transactions: &[EndedTransaction]) -> Vec<EndedResult> {
-        let lead = |partition: &TopicPartition| match self.manager.log(partition) {
+    fn lead(&self, partition: &TopicPartition) -> Result<LedLog, MarkerError> {
+        match self.manager.log(partition) {
             Some(log) => Ok(LedLog { log, leader_epoch: 0 }),
             None if partition.topic == "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
             None => Err(MarkerError::UnknownTopicOrPartition),
-        };
-        end_transactions(transactions, NOW, lead, |_, _| {})
+        }
+    }
+
+    fn end(&self, transactions: &[EndedTransaction]) -> Vec<EndedResult> {
+        end_transactions(transactions, NOW, |partition: &TopicPartition| self.lead(partition), |_, _| {})
     }
 }
 
@@ -96,19 +99,18 @@ fn storage(seed: u64) -> CrashStorage {
 #[test]
 fn each_partition_gets_its_own_result() {
     let broker = Broker::open(&storage(0), Durability::PageCache);
-    assert!(broker.write(7, 0, &[0, 1]) && broker.write(8, 0, &[1]));
-    let mut first = ended(7, false, [0, 1]);
+    assert!(broker.write(7, 0, &[0, 1]));
+    assert!(broker.write(8, 0, &[1]));
+    let mut first = ended(7, ABORT, [0, 1]);
     first.partitions.extend([TopicPartition::new("gone", 0), TopicPartition::new("__consumer_offsets", 3)]);
+
     let mut written_markers = Vec::new();
-    let lead = |partition: &TopicPartition| match broker.manager.log(partition) {
-        Some(log) => Ok(LedLog { log, leader_epoch: 0 }),
-        None if partition.topic == "__consumer_offsets" => Err(MarkerError::GroupCoordinatorNotReady),
-        None => Err(MarkerError::UnknownTopicOrPartition),
-    };
-    let transactions = [first, ended(8, true, [1]), ended(9, true, [])];
+    let lead = |partition: &TopicPartition| broker.lead(partition);
+    let transactions = [first, ended(8, COMMIT, [1]), ended(9, COMMIT, [])];
     let results = end_transactions(&transactions, NOW, lead, |partition, written| {
         written_markers.push((partition.partition, written.marker.producer_id.0, written.offset.0));
     });
+
     let names: Vec<Vec<Result<i64, &str>>> = results
         .iter()
         .map(|result| {
@@ -118,9 +120,13 @@ fn each_partition_gets_its_own_result() {
         .collect();
     let refused = [Err("UNKNOWN_TOPIC_OR_PARTITION"), Err("NOT_LEADER_OR_FOLLOWER")];
     assert_eq!(names, [vec![Ok(1), Ok(2), refused[0], refused[1]], vec![Ok(3)], vec![]]);
+
+    // The callback saw the partition, producer id and offset of each marker.
     written_markers.sort_unstable();
     assert_eq!(written_markers, [(0, 7, 1), (1, 7, 2), (1, 8, 3)]);
     assert!(results.iter().all(|result| matches!(result.ticket.status(), Some(Ok(())))));
+
+    // Only producer 8 has committed, with one record in partition 1.
     for (number, expected) in [(0, 0), (1, 1)] {
         let log = broker.log(number);
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
@@ -129,33 +135,47 @@ fn each_partition_gets_its_own_result() {
         while records.next().expect("a record").is_some() {
             found += 1;
         }
-        assert_eq!((found, log.last_stable_offset()), (expected, log.log_end_offset()));
+        assert_eq!(found, expected);
+        assert_eq!(log.last_stable_offset(), log.log_end_offset());
     }
 }
 
 #[test]
 fn a_ticket_completes_when_its_last_marker_is_durable() {
     let broker = Broker::open(&storage(0), Durability::OnFlush);
-    assert!(broker.write(7, 0, &[0, 1]) && broker.write(8, 0, &[1]));
-    let mut results = broker.end(&[ended(7, true, [0, 1]), ended(8, true, [1])]).into_iter();
-    let (first, second) = (results.next().expect("a result"), results.next().expect("a result"));
-    assert!(first.ticket.status().is_none() && second.ticket.status().is_none());
+    assert!(broker.write(7, 0, &[0, 1]));
+    assert!(broker.write(8, 0, &[1]));
+    let mut results = broker.end(&[ended(7, COMMIT, [0, 1]), ended(8, COMMIT, [1])]).into_iter();
+    let first = results.next().expect("a result");
+    let second = results.next().expect("a result");
+    assert!(first.ticket.status().is_none());
+    assert!(second.ticket.status().is_none());
+
     let (sender, notified) = mpsc::channel();
     first.ticket.on_done(move |result| sender.send(result.is_ok()).expect("a receiver"));
     broker.log(1).sync().expect("synced");
     assert!(matches!(second.ticket.status(), Some(Ok(()))));
     assert!(notified.try_recv().is_err(), "one marker is not durable yet");
+
     broker.log(0).sync().expect("synced");
     assert_eq!(notified.recv(), Ok(true));
     second.ticket.wait().expect("done");
+
     // Truncating a marker before it is durable fails the ticket.
-    let [last] = &broker.end(&[ended(9, true, [0, 2])])[..] else { panic!("one result") };
+    let [last] = &broker.end(&[ended(9, COMMIT, [0, 2])])[..] else { panic!("one result") };
     broker.log(0).truncate_to(Offset(0), NOW).expect("truncated");
     assert!(matches!(last.ticket.status(), Some(Err(_))));
 }
 
-/// For each partition: the producer id and offset of each committed record, and whether all transactions have ended.
-fn observed(broker: &Broker) -> BTreeMap<i32, (Vec<(i64, i64)>, bool)> {
+/// A partition as a `read_committed` consumer sees it.
+#[derive(Debug, PartialEq)]
+struct Observed {
+    /// The producer id and offset of each record.
+    committed: Vec<(i64, i64)>,
+    has_open_transaction: bool,
+}
+
+fn observed(broker: &Broker) -> BTreeMap<i32, Observed> {
     let observe = |number| {
         let log = broker.log(number);
         log.sync().expect("synced");
@@ -165,84 +185,121 @@ fn observed(broker: &Broker) -> BTreeMap<i32, (Vec<(i64, i64)>, bool)> {
         while let Some(record) = records.next().expect("a record") {
             found.push((record.batch.producer_id().0, record.offset.0));
         }
-        (number, (found, log.ongoing_transactions().is_empty()))
+        (number, Observed { committed: found, has_open_transaction: !log.ongoing_transactions().is_empty() })
     };
     (0..PARTITIONS).map(observe).collect()
 }
 
-/// Crashes at every storage operation. Afterwards all markers are sent again, which must not change any outcome.
+/// A transaction with a random outcome, on a random set of at least one partition.
+fn random_transaction(rng: &mut Rng, producer_id: i64) -> EndedTransaction {
+    let partition_bits = 1 + rng.below((1 << PARTITIONS) - 1);
+    let partitions = (0..PARTITIONS).filter(|number| partition_bits >> number & 1 == 1);
+    ended(producer_id, rng.once_in(2), partitions)
+}
+
+#[derive(Default)]
+struct History {
+    started: Vec<EndedTransaction>,
+    /// The transactions whose markers were all accepted and reported as durable.
+    acknowledged: Vec<EndedTransaction>,
+}
+
+/// Writes and ends four rounds of three transactions, or stops at the first failed write.
+fn run_transactions(broker: &Broker, durability: Durability, seed: u64) -> History {
+    let rng = &mut Rng::new(seed);
+    let mut history = History::default();
+    for round in 0..4 {
+        let transactions: Vec<_> =
+            (0..3).map(|producer| random_transaction(rng, producer + 10 * round)).collect();
+        history.started.extend(transactions.clone());
+        let is_written = transactions.iter().all(|one| {
+            let partitions: Vec<i32> = one.partitions.iter().map(|one| one.partition).collect();
+            broker.write(one.marker.producer_id.0, 0, &partitions)
+        });
+        if !is_written {
+            break;
+        }
+
+        let results = broker.end(&transactions);
+        if durability == Durability::OnFlush {
+            for number in 0..PARTITIONS {
+                drop(broker.log(number).sync());
+            }
+        }
+        broker.syncer.sync_waiting();
+
+        for (transaction, result) in transactions.iter().zip(&results) {
+            let is_accepted = result.partitions.iter().all(Result::is_ok);
+            if is_accepted && matches!(result.ticket.status(), Some(Ok(()))) {
+                history.acknowledged.push(transaction.clone());
+            }
+        }
+    }
+    history
+}
+
+/// Asserts that each acknowledged transaction has its markers, without their being sent again.
+fn assert_markers_survived(broker: &Broker, history: &History, why: &str) {
+    for EndedTransaction { marker, partitions, .. } in &history.acknowledged {
+        for partition in partitions {
+            let log = broker.manager.log(partition).expect("a log");
+            let open = log.ongoing_transactions();
+            assert!(open.iter().all(|one| one.producer_id != marker.producer_id), "{why}: {open:?}");
+            assert!(log.producer_state().entry(marker.producer_id).is_some(), "{why}");
+        }
+    }
+}
+
+/// Sends all markers twice more. That must end every transaction, and change no outcome.
+fn assert_resending_keeps_outcomes(broker: &Broker, history: &History, why: &str) {
+    let resend = || {
+        let results = broker.end(&history.started);
+        assert!(results.iter().all(|result| result.partitions.iter().all(Result::is_ok)), "{why}");
+    };
+
+    resend();
+    let before = observed(broker);
+    for EndedTransaction { marker, partitions, .. } in &history.acknowledged {
+        for partition in partitions {
+            let records = &before[&partition.partition].committed;
+            let is_seen = records.iter().any(|(producer, _)| *producer == marker.producer_id.0);
+            assert_eq!(is_seen, marker.end.committed, "{why}, {partition}: {marker:?}");
+        }
+    }
+    assert!(before.values().all(|partition| !partition.has_open_transaction), "{why}");
+
+    resend();
+    assert_eq!(observed(broker), before, "{why}: sent again");
+}
+
+/// Crashes at every storage operation.
 #[test]
 fn an_acknowledged_transaction_has_ended_on_all_its_partitions_after_a_crash() {
-    let (mut crashes, mut acknowledged) = (0, 0);
+    let mut crashes = 0;
+    let mut acknowledged = 0;
     let modes = [Durability::EachAppend, Durability::Group(GroupCommit::default()), Durability::OnFlush];
     for seed in 0..6 {
         for (number, durability) in modes.into_iter().enumerate() {
             for at in 0.. {
-                let (rng, storage) = (&mut Rng::new(seed), storage(seed));
+                let storage = storage(seed);
                 let broker = Broker::open(&storage, durability);
-                let before = storage.operations();
-                storage.set_fault(before + at, CrashFault::Stop);
-                let (mut done, mut sent) = (Vec::new(), Vec::new());
-                for round in 0..4 {
-                    let transactions: Vec<_> = (0..3)
-                        .map(|producer| {
-                            let chosen = 1 + rng.below((1 << PARTITIONS) - 1);
-                            let partitions = (0..PARTITIONS).filter(move |number| chosen >> number & 1 == 1);
-                            ended(producer + 10 * round, rng.once_in(2), partitions)
-                        })
-                        .collect();
-                    sent.extend(transactions.clone());
-                    let is_written = transactions.iter().all(|one| {
-                        let partitions: Vec<i32> = one.partitions.iter().map(|one| one.partition).collect();
-                        broker.write(one.marker.producer_id.0, 0, &partitions)
-                    });
-                    if !is_written {
-                        break;
-                    }
-                    let results = broker.end(&transactions);
-                    if durability == Durability::OnFlush {
-                        (0..PARTITIONS).for_each(|number| drop(broker.log(number).sync()));
-                    }
-                    broker.syncer.sync_waiting();
-                    for (transaction, result) in transactions.iter().zip(&results) {
-                        let is_accepted = result.partitions.iter().all(Result::is_ok);
-                        if is_accepted && matches!(result.ticket.status(), Some(Ok(()))) {
-                            done.push(transaction.clone());
-                        }
-                    }
-                }
-                let is_complete = storage.operations() <= before + at;
+                let crash_at = storage.operations() + at;
+                storage.set_fault(crash_at, CrashFault::Stop);
+                let history = run_transactions(&broker, durability, seed);
+                let is_complete = storage.operations() <= crash_at;
+
                 drop(broker);
-                storage.power_loss(seed << 32 | (at as u64) << 8 | number as u64);
+                let loss_seed = seed << 32 | (at as u64) << 8 | number as u64;
+                storage.power_loss(loss_seed);
                 storage.clear_fault();
+
                 let broker = Broker::open(&storage, durability);
-                for transaction in &done {
-                    for partition in &transaction.partitions {
-                        let log = broker.manager.log(partition).expect("a log");
-                        let producer_id = transaction.marker.producer_id;
-                        let open = log.ongoing_transactions();
-                        assert!(
-                            open.iter().all(|one| one.producer_id != producer_id),
-                            "{seed} {at}: {open:?}"
-                        );
-                        assert!(log.producer_state().entry(producer_id).is_some(), "{seed} {at}");
-                    }
-                }
-                let first = broker.end(&sent);
-                assert!(first.iter().all(|result| result.partitions.iter().all(Result::is_ok)));
-                let before = observed(&broker);
-                for transaction in &done {
-                    let EndedTransaction { marker, partitions, .. } = transaction;
-                    for partition in partitions {
-                        let (records, _) = &before[&partition.partition];
-                        let is_seen = records.iter().any(|(producer, _)| *producer == marker.producer_id.0);
-                        assert_eq!(is_seen, marker.end.committed, "{seed} {at} {partition}: {transaction:?}");
-                    }
-                }
-                assert!(before.values().all(|(_, has_ended)| *has_ended));
-                broker.end(&sent);
-                assert_eq!(observed(&broker), before, "sent again");
-                (crashes, acknowledged) = (crashes + 1, acknowledged + done.len());
+                let why = format!("seed {seed}, {durability:?}, operation {at}");
+                assert_markers_survived(&broker, &history, &why);
+                assert_resending_keeps_outcomes(&broker, &history, &why);
+
+                crashes += 1;
+                acknowledged += history.acknowledged.len();
                 if is_complete {
                     break;
                 }

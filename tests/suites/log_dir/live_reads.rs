@@ -22,6 +22,23 @@ use redrive_tests::harness::hooked::{hooked, with_open_hook};
 use redrive_tests::logs::{TransactionValue, encode_key};
 
 const NOW: i64 = 1_700_000_000_000;
+/// The size of the batch with the middle segment's live id.
+const LIVE_BATCH_BYTES: usize = 114;
+/// A delete horizon adds 3 bytes to a tombstone. With this many, the compacted middle segment has a batch boundary at
+/// its old length, just before the live id. A reader that used the old length would miss that id without an error.
+const ALIGNED_TOMBSTONES: usize = LIVE_BATCH_BYTES / 3;
+
+// The kind of record that `put` appends.
+const LIVE: bool = true;
+const TOMBSTONE: bool = false;
+
+// Whether compaction can merge the first two segments.
+const MERGED: bool = true;
+const SEPARATE: bool = false;
+
+// What happens to the files of the segments that compaction has replaced.
+const REMOVE_FILES: bool = true;
+const KEEP_FILES: bool = false;
 
 fn memory() -> Arc<dyn Storage> {
     let storage = MemoryStorage::new();
@@ -44,24 +61,28 @@ fn open(storage: &Arc<dyn Storage>, log_dir: &Path, preallocate: bool) -> Log {
 }
 
 fn put(log: &Log, id: &str, is_live: bool) {
-    let (key, value) = (encode_key(0, id.as_bytes()), is_live.then(|| TransactionValue::default().encode()));
+    let key = encode_key(0, id.as_bytes());
+    let value = is_live.then(|| TransactionValue::default().encode());
     let record = CoordinatorRecord { timestamp_ms: NOW, key: &key, value: value.as_deref() };
     log.append_coordinator_records([record], 0, NOW).expect("an append");
 }
 
-/// Three segments with one live id each. A delete horizon adds 3 bytes to a tombstone, so with 38 tombstones the
-/// compacted
-/// middle segment has a batch boundary at its old length, just before the live id.
+/// Three segments with one live id each. In the middle one, the tombstones come before that id.
 fn three_segments(storage: &Arc<dyn Storage>, log_dir: &Path, tombstones: usize, merges: bool) -> Log {
-    let log = open(storage, log_dir, false);
-    put(&log, "first", true);
+    let preallocate = false;
+    let log = open(storage, log_dir, preallocate);
+    put(&log, "first", LIVE);
     log.roll(NOW).expect("a roll");
-    (0..tombstones).for_each(|number| put(&log, &format!("gone-{number}"), false));
+
+    for number in 0..tombstones {
+        put(&log, &format!("gone-{number}"), TOMBSTONE);
+    }
     let before = log.size();
-    put(&log, "middle-", true);
-    assert_eq!(log.size() - before, 114);
+    put(&log, "middle-", LIVE);
+    assert_eq!(log.size() - before, LIVE_BATCH_BYTES as u64);
     log.roll(NOW).expect("a roll");
-    put(&log, "last", true);
+
+    put(&log, "last", LIVE);
     if !merges {
         log.set_config(LogConfig { segment_bytes: before as u32 + 100, ..log.config() }).expect("a size");
     }
@@ -89,13 +110,18 @@ fn load(storage: Arc<dyn Storage>, log_dir: &Path, io: IoChoice) -> Loaded {
 
 /// Runs `read` repeatedly, with a compaction pass and a roll before its first file access, then its second, and so on.
 fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
-    for (tombstones, merges, removes_files) in
-        [(38, false, true), (38, false, false), (5, false, true), (5, true, true), (5, true, false)]
-    {
+    for (tombstones, merges, removes_files) in [
+        (ALIGNED_TOMBSTONES, SEPARATE, REMOVE_FILES),
+        (ALIGNED_TOMBSTONES, SEPARATE, KEEP_FILES),
+        (5, SEPARATE, REMOVE_FILES),
+        (5, MERGED, REMOVE_FILES),
+        (5, MERGED, KEEP_FILES),
+    ] {
         for at in 0.. {
-            let (storage, accesses) = (memory(), Arc::new(AtomicUsize::new(0)));
-            let (log, counter) =
-                (three_segments(&storage, Path::new("/"), tombstones, merges), accesses.clone());
+            let storage = memory();
+            let accesses = Arc::new(AtomicUsize::new(0));
+            let log = three_segments(&storage, Path::new("/"), tombstones, merges);
+            let counter = accesses.clone();
             let hook = move || {
                 if counter.fetch_add(1, SeqCst) == at {
                     compact(&log, removes_files);
@@ -103,6 +129,7 @@ fn at_every_access(read: impl Fn(Arc<dyn Storage>, usize)) {
                 }
                 Ok(())
             };
+
             read(with_open_hook(storage, hook), tombstones);
             if accesses.load(SeqCst) <= at {
                 assert!(at > 10, "only {at} accesses");
@@ -129,6 +156,7 @@ fn a_reader_that_races_with_compaction_gets_every_record() {
         let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
         assert!(!copy.recovery.lost_records());
         assert_eq!(copy.log.check_transaction_indexes(Offset(1)).expect("a check"), []);
+
         let mut records = copy.log.records(Offset(0), Isolation::ReadCommitted);
         assert_eq!(
             std::iter::from_fn(|| records.next().expect("a record").map(drop)).count(),
@@ -139,19 +167,25 @@ fn a_reader_that_races_with_compaction_gets_every_record() {
 
 #[test]
 fn a_replaced_segment_is_followed_until_it_is_removed() {
-    let (directory, log_dir) = (tempfile::tempdir().expect("a directory"), Path::new("/"));
+    let directory = tempfile::tempdir().expect("a directory");
+    let log_dir = Path::new("/");
     for (storage, log_dir) in [
         (memory(), log_dir),
         (Arc::new(Overlay::new(memory())), log_dir),
         (Arc::new(CrashStorage::new(1)), log_dir),
         (Arc::new(FileSystem), directory.path()),
     ] {
-        let log = three_segments(&storage, log_dir, 38, false);
+        let log = three_segments(&storage, log_dir, ALIGNED_TOMBSTONES, SEPARATE);
         let loaded = load(storage.clone(), log_dir, IoChoice::Pread);
         let dir = LogDir::open(storage, log_dir).expect("a log directory");
         let pinned = dir.pin(&dir.partitions()[0]).expect("a listing");
-        compact(&log, false);
-        assert_eq!(loaded.get("middle-").expect("a lookup").map(|entry| entry.offset()), Some(Offset(39)));
+
+        compact(&log, KEEP_FILES);
+        assert_eq!(
+            loaded.get("middle-").expect("a lookup").map(|entry| entry.offset()),
+            Some(Offset(1 + ALIGNED_TOMBSTONES as i64))
+        );
+
         log.remove_deleted(i64::MAX).expect("a removal");
         let middle = &pinned.snapshot.segments[1];
         let opened = SegmentReader::open(
@@ -169,18 +203,25 @@ fn a_replaced_segment_is_followed_until_it_is_removed() {
 fn preallocated_space_is_not_part_of_the_log() {
     let directory = tempfile::tempdir().expect("a directory");
     for (storage, log_dir) in [(memory(), Path::new("/")), (Arc::new(FileSystem), directory.path())] {
-        let log = open(&storage, log_dir, true);
+        let preallocate = true;
+        let log = open(&storage, log_dir, preallocate);
         for ids in [0, 100, 200] {
             let dir = LogDir::open(storage.clone(), log_dir).expect("a log directory");
             assert_eq!(dir.listing(&dir.partitions()[0]).expect("a listing").0.bytes(), log.size());
             let copy = dir.open_log(&dir.partitions()[0]).expect("a log");
-            assert_eq!((copy.recovery.lost_records(), copy.log.log_end_offset()), (false, Offset(ids)));
+            assert!(!copy.recovery.lost_records());
+            assert_eq!(copy.log.log_end_offset(), Offset(ids));
+
             let outcome = &load(storage.clone(), log_dir, IoChoice::Mmap).partitions[0];
             assert_eq!(outcome.map().map(|map| map.len()), Some(ids as usize));
             assert!(outcome.stats().expect("a load").tail.is_none());
-            (ids..ids + 100).for_each(|id| put(&log, &id.to_string(), true));
+
+            for id in ids..ids + 100 {
+                put(&log, &id.to_string(), LIVE);
+            }
             log.flush(log.log_end_offset()).expect("a flush");
         }
+
         // Anything but zeros after the last batch is still reported.
         let segment = storage.open_writable(&log.directory().join("00000000000000000000.log"));
         segment.and_then(|segment| segment.write_at(3 << 20, b"x")).expect("a write");

@@ -1,4 +1,6 @@
 //! Opening a log directory: the clean-shutdown marker, checkpoints, locks and failed partitions.
+//!
+//! An offset checkpoint has a version line, a count line, and one line of topic, partition and offset per entry.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,15 +18,17 @@ use redrive_tests::harness::log::{NOW, lead, range};
 
 use super::support::{CLEAN, LOG_DIR, config, create, ends, filled, memory_storage, open, opened, partition};
 use crate::support::{
-    append_timestamps, config_for, create_log, empty_storage, open_manager, open_options, test_partition,
+    BROKER_EPOCH, HARMLESS_FAULT, append_timestamps, config_for, create_log, empty_storage, open_manager,
+    open_options, stop_refusing, test_partition,
 };
 
 #[test]
 fn a_crash_during_startup_counts_as_clean_only_while_the_marker_remains() {
     let (memory, storage) = memory_storage();
-    filled(&storage, &[3, 5]).close(1).expect("closed");
+    filled(&storage, &[3, 5]).close(BROKER_EPOCH).expect("closed");
     assert!(memory.content(format!("{LOG_DIR}/{CLEAN}")).is_some());
-    // Fail each storage operation of the startup in turn.
+
+    // A startup without a crash counts the storage operations.
     let from = memory.operations().len();
     let (manager, recovery) = opened(&storage);
     assert!(recovery.was_clean);
@@ -32,13 +36,16 @@ fn a_crash_during_startup_counts_as_clean_only_while_the_marker_remains() {
     assert!(memory.content(format!("{LOG_DIR}/{CLEAN}")).is_none(), "opening removes the marker");
     let operations = memory.operations().len() - from;
     drop(manager);
+
+    // Each of those operations fails in turn.
     for crash in 0..operations {
         let (memory, storage) = memory_storage();
-        filled(&storage, &[3, 5]).close(1).expect("closed");
+        filled(&storage, &[3, 5]).close(BROKER_EPOCH).expect("closed");
         memory.refuse_from(memory.operations().len() + crash, ErrorKind::Other);
         let died = open(&storage, Path::new(LOG_DIR));
         drop(died);
-        memory.refuse_from(usize::MAX, ErrorKind::Other);
+        stop_refusing(&memory);
+
         let is_marked = memory.content(format!("{LOG_DIR}/{CLEAN}")).is_some();
         let (manager, recovery) = opened(&storage);
         assert_eq!(recovery.was_clean, is_marked, "after change {crash}");
@@ -54,10 +61,12 @@ fn a_log_that_fails_to_close_prevents_the_clean_shutdown_marker() {
     memory.inject(format!("{LOG_DIR}/t-1/{:020}.log", 0), Fault::Sync);
     let log = create(&manager, 1);
     lead(&log, &range(0, 0));
-    assert!(matches!(manager.close(1), Err(Error::Io { .. })));
+
+    assert!(matches!(manager.close(BROKER_EPOCH), Err(Error::Io { .. })));
     assert!(memory.content(format!("{LOG_DIR}/{CLEAN}")).is_none());
     drop(log);
-    memory.inject(format!("{LOG_DIR}/t-1/{:020}.log", 0), Fault::ShortReads(1 << 20));
+
+    memory.inject(format!("{LOG_DIR}/t-1/{:020}.log", 0), HARMLESS_FAULT);
     let (manager, recovery) = opened(&storage);
     assert!(!recovery.was_clean);
     assert_eq!(ends(&manager), [3, 1]);
@@ -71,11 +80,13 @@ fn a_partition_in_two_log_directories_is_an_error() {
         directories.each_ref().map(|directory| open(&storage, directory.path()).expect("a log directory").0);
     drop((create(&managers[0], 0), create(&managers[1], 1)));
     check_duplicates(&managers).expect("no partition twice");
+
     drop(create(&managers[1], 0));
     let refused = check_duplicates(&managers);
     let Err(Error::DuplicatePartition { partition, first, second }) = refused else { panic!("{refused:?}") };
     assert_eq!(partition, self::partition(0));
-    assert!(first.starts_with(managers[0].path()) && second.starts_with(managers[1].path()));
+    assert!(first.starts_with(managers[0].path()));
+    assert!(second.starts_with(managers[1].path()));
 }
 
 #[test]
@@ -85,16 +96,21 @@ fn a_partition_that_failed_to_open_prevents_the_clean_shutdown_marker() {
     let epochs = format!("{LOG_DIR}/t-1/leader-epoch-checkpoint");
     let right = memory.content(&epochs).expect("epochs");
     memory.write(&epochs, "0\n9\n");
+
     let (manager, recovery) = opened(&storage);
-    assert!(!recovery.was_clean && manager.failed().contains_key(&partition(1)));
+    assert!(!recovery.was_clean);
+    assert!(manager.failed().contains_key(&partition(1)));
     assert_eq!(ends(&manager), [4]);
-    manager.close(1).expect("closed");
+    manager.close(BROKER_EPOCH).expect("closed");
     assert!(memory.content(format!("{LOG_DIR}/{CLEAN}")).is_none());
+
     memory.write(&epochs, right);
     let (manager, recovery) = opened(&storage);
-    assert!(!recovery.was_clean && manager.failed().is_empty());
+    assert!(!recovery.was_clean);
+    assert!(manager.failed().is_empty());
     assert!(recovery.partitions.values().all(|report| !report.segments.is_empty()), "{recovery:?}");
-    manager.close(1).expect("closed");
+
+    manager.close(BROKER_EPOCH).expect("closed");
     assert!(opened(&storage).1.was_clean);
 }
 
@@ -108,17 +124,21 @@ fn checkpointed_recovery_points_follow_flushes_and_truncations_but_not_recovery(
     let file = format!("{LOG_DIR}/recovery-point-offset-checkpoint");
     let text = || String::from_utf8(memory.content(&file).expect("a file")).expect("text");
     assert_eq!(text(), "0\n1\nt 0 9\n");
+
     log.truncate_to(Offset(4), NOW).expect("truncated");
     manager.checkpoint().expect("written");
     assert_eq!(text(), "0\n1\nt 0 4\n");
     drop((log, manager));
+
     // A checkpoint above the log end is capped.
     memory.write(&file, "0\n1\nt 0 99\n");
     let (manager, _) = opened(&storage);
     let log = manager.log(&partition(0)).expect("a log");
-    assert_eq!((log.recovery_point(), log.log_end_offset()), (Offset(4), Offset(4)));
-    // Recovered data is not assumed to be durable.
+    assert_eq!(log.recovery_point(), Offset(4));
+    assert_eq!(log.log_end_offset(), Offset(4));
     drop((log, manager));
+
+    // Recovered data is not assumed to be durable.
     memory.write(&file, "0\n1\nt 0 2\n");
     drop(opened(&storage));
     assert_eq!(text(), "0\n1\nt 0 2\n");
@@ -140,21 +160,25 @@ fn an_empty_offset_checkpoint_is_accepted_and_a_malformed_one_fails_the_open() {
         ("0\n1\nt 0 x\n", false),
         ("x\n", false),
     ];
+
     for name in names {
         for (content, loads) in contents {
             let (memory, storage) = memory_storage();
             drop(filled(&storage, &[6]));
             memory.write(format!("{LOG_DIR}/{name}"), content);
+
             match open(&storage, Path::new(LOG_DIR)) {
                 Ok((manager, recovery)) => {
                     assert!(loads, "{name}: {content:?} was accepted");
                     let log = manager.log(&partition(0)).expect("a log");
-                    assert_eq!((log.log_start_offset(), log.log_end_offset()), (Offset(0), Offset(6)));
+                    assert_eq!(log.log_start_offset(), Offset(0));
+                    assert_eq!(log.log_end_offset(), Offset(6));
                     assert_eq!(log.recovery_point(), Offset(0));
                     assert!(!recovery.partitions[&partition(0)].segments.is_empty());
                 }
                 Err(Error::Checkpoint { path, reason }) => {
-                    assert!(!loads && path.ends_with(name), "{name}: {content:?}: {reason}");
+                    assert!(!loads, "{name}: {content:?}: {reason}");
+                    assert!(path.ends_with(name), "{name}: {content:?}: {reason}");
                     assert!(!reason.is_empty());
                     let left = memory.content(format!("{LOG_DIR}/{name}")).expect("the file");
                     assert_eq!(left, content.as_bytes());
@@ -169,10 +193,12 @@ fn an_empty_offset_checkpoint_is_accepted_and_a_malformed_one_fails_the_open() {
 fn creating_a_partition_with_a_different_topic_id_fails() {
     let (memory, storage) = memory_storage();
     let manager = filled(&storage, &[1]);
-    let (one, other) = (Uuid([1; 16]), Uuid([2; 16]));
+    let one = Uuid([1; 16]);
+    let other = Uuid([2; 16]);
     let create = |id| manager.create(&partition(0), Some(id), config(&partition(0)), NOW);
     create(one).expect("written");
     create(one).expect("the same");
+
     let error = create(other).expect_err("another");
     assert!(matches!(&error, Error::InconsistentTopicId { .. }), "{error}");
     assert!(error.to_string().contains(&other.to_string()), "{error}");
@@ -186,14 +212,17 @@ fn a_new_partition_ignores_stale_checkpoint_entries_of_its_name() {
     storage.write("/r/log-start-offset-checkpoint", "0\n1\nt 0 5000\n");
     storage.write("/r/recovery-point-offset-checkpoint", "0\n1\nt 0 9000\n");
     let open = || open_manager(Arc::new(storage.clone()), Path::new("/r"));
+
     let first = open();
     let log = create_log(&first);
     // The stale entry is removed before the partition directory is created.
     let point = storage.content("/r/recovery-point-offset-checkpoint").expect("a file");
     assert_eq!(String::from_utf8(point).expect("text"), "0\n0\n");
+
     append_timestamps(&log, 0..10);
     drop(log);
-    first.close(1).expect("closed");
+    first.close(BROKER_EPOCH).expect("closed");
+
     let second = open();
     assert!(second.failed().is_empty(), "{:?}", second.failed());
     assert_eq!(second.logs()[0].log_end_offset(), Offset(10));
@@ -202,13 +231,15 @@ fn a_new_partition_ignores_stale_checkpoint_entries_of_its_name() {
 #[test]
 fn symlinks_out_of_the_log_directory_are_neither_opened_nor_deleted() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (path, precious) = (dir.path().join("logs"), dir.path().join("precious"));
+    let path = dir.path().join("logs");
+    let precious = dir.path().join("precious");
     fs::create_dir_all(&path).expect("a directory");
     fs::create_dir_all(&precious).expect("a directory");
     fs::write(precious.join("file"), b"x").expect("a file");
     let deleted = format!("t-0.{}-delete", "0123456789abcdef".repeat(2));
     symlink(&precious, path.join(deleted)).expect("a link");
     symlink(&precious, path.join("u-0")).expect("a link");
+
     let manager = open_manager(Arc::new(FileSystem), &path);
     assert_eq!(manager.remove_deleted(i64::MAX).expect("nothing to remove"), 0);
     assert!(matches!(manager.failed()[&TopicPartition::new("u", 0)], Error::NotRead { .. }));
@@ -222,8 +253,10 @@ fn a_symlinked_segment_fails_its_partition() {
     let first = open();
     append_timestamps(&create_log(&first), 0..10);
     let last = first.logs()[0].segment_base_offsets().last().expect("a segment").0;
-    first.close(1).expect("closed");
-    let (from, to) = (dir.path().join(format!("logs/t-0/{last:020}.log")), dir.path().join("moved"));
+    first.close(BROKER_EPOCH).expect("closed");
+
+    let from = dir.path().join(format!("logs/t-0/{last:020}.log"));
+    let to = dir.path().join("moved");
     fs::rename(&from, &to).expect("moved");
     symlink(&to, &from).expect("a link");
     assert!(matches!(open().failed()[&test_partition()], Error::NotRead { .. }));
@@ -236,9 +269,11 @@ fn the_directory_stays_locked_while_any_log_is_open() {
     let first = open_manager(Arc::new(FileSystem), &path);
     let log = create_log(&first);
     drop(first);
+
     let options = open_options(1, 1, &config_for);
     let error = LogManager::open(Arc::new(FileSystem), &path, &options).expect_err("locked");
     assert!(matches!(error, Error::HeldByBroker { .. }), "{error}");
+
     append_timestamps(&log, 0..1);
     drop(log);
     open_manager(Arc::new(FileSystem), &path);
@@ -254,15 +289,19 @@ fn a_truncation_lowers_the_checkpointed_recovery_point() {
     append_timestamps(&log, 0..30);
     log.flush(Offset(30)).expect("flushed");
     first.checkpoint().expect("written");
+
     log.truncate_to(Offset(5), 1).expect("truncated");
     let point = storage.content("/r/recovery-point-offset-checkpoint").expect("a file");
     assert_eq!(String::from_utf8(point).expect("text"), "0\n1\nt 0 5\n");
+
+    // A crash loses the bytes of an unsynced segment below the old recovery point.
     append_timestamps(&log, 5..40);
     let base = log.segment_base_offsets()[3].0;
     drop((log, first));
     let path = format!("/r/t-0/{base:020}.log");
     let len = storage.content(&path).expect("a segment").len();
     storage.write(path, vec![0; len]);
+
     let second = open();
     assert!(second.failed().is_empty(), "{:?}", second.failed());
     assert_eq!(second.logs()[0].log_end_offset(), Offset(base));

@@ -13,6 +13,7 @@ use redrive_tests::harness::log::{NOW, lead, range};
 
 use crate::support::open_options;
 
+/// The clean-shutdown marker.
 pub(crate) const CLEAN: &str = ".kafka_cleanshutdown";
 pub(crate) const LOG_DIR: &str = "/logs";
 
@@ -28,6 +29,7 @@ pub(crate) fn partition(number: i32) -> TopicPartition {
     TopicPartition::new("t", number)
 }
 
+/// One storage twice: to inspect it and inject faults, and to open logs on it.
 pub(crate) fn memory_storage() -> (MemoryStorage, Arc<dyn Storage>) {
     let memory = MemoryStorage::new();
     memory.create_directory(LOG_DIR);
@@ -43,7 +45,9 @@ pub(crate) fn filled(storage: &Arc<dyn Storage>, records: &[i64]) -> LogManager 
     let (manager, _) = opened(storage);
     for (number, records) in (0..).zip(records) {
         let log = create(&manager, number);
-        (0..*records).for_each(|_| _ = lead(&log, &range(0, 0)));
+        for _ in 0..*records {
+            lead(&log, &range(0, 0));
+        }
     }
     manager
 }
@@ -52,6 +56,7 @@ pub(crate) fn create(manager: &LogManager, number: i32) -> Arc<Log> {
     manager.create(&partition(number), None, config(&partition(number)), NOW).expect("a log")
 }
 
+/// The log end offset of each partition.
 pub(crate) fn ends(manager: &LogManager) -> Vec<i64> {
     manager.logs().iter().map(|log| log.log_end_offset().0).collect()
 }

@@ -8,25 +8,46 @@ use std::thread;
 use redrive::log::{FetchLimits, Log, LogConfig, LogOffsets};
 use redrive::types::Offset;
 use redrive_tests::harness::log::{
-    Fixture, NOW, every_batch, lead, lead_marker, memory, on_disk, produced, range, transactional,
+    Fixture, NOW, every_batch, lead, lead_marker, memory, on_disk, range, transactional,
 };
 use redrive_tests::logs::Rng;
 
 use super::support::{By, COMMITTED, UNCOMMITTED, append, bounds, consumed, replicate};
+use crate::support::from_producer;
 
 /// The number of producers. Ids start at 1.
 const PRODUCERS: i64 = 8;
-/// The writer's min and max number of steps. In between, it stops once readers have seen enough states.
-const STEPS: [usize; 2] = [3000, 100_000];
+/// Stands for a batch without a producer. It is even, because such records are always delivered.
+const NO_PRODUCER: i64 = 0;
+// Between these numbers of steps, the writer stops once readers have seen enough states.
+const STEPS_MIN: usize = 3000;
+const STEPS_MAX: usize = 100_000;
 /// The number of distinct states that readers must observe.
 const STATES_SEEN: usize = 100;
 
-/// Log start, last stable offset, high watermark and log end.
-type State = [i64; 4];
+/// The offsets of the log at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct State {
+    start: i64,
+    stable: i64,
+    high_watermark: i64,
+    end: i64,
+}
 
 fn state(offsets: &LogOffsets) -> State {
-    let LogOffsets { log_start_offset, last_stable_offset, high_watermark, log_end_offset } = offsets;
-    [log_start_offset, last_stable_offset, high_watermark, log_end_offset].map(|offset| offset.0)
+    State {
+        start: offsets.log_start_offset.0,
+        stable: offsets.last_stable_offset.0,
+        high_watermark: offsets.high_watermark.0,
+        end: offsets.log_end_offset.0,
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Data,
+    Marker,
+    Replicate,
 }
 
 /// An observed state that the log never had, if any.
@@ -55,18 +76,24 @@ impl Writer {
         let undecided =
             self.ended.iter().filter(|(marker, _)| *marker >= self.high_watermark).map(|(_, first)| first);
         let stable = undecided.chain(self.open.values()).min().copied().unwrap_or(i64::MAX);
-        self.states.insert([0, stable.min(self.high_watermark), self.high_watermark, self.end]);
+        self.states.insert(State {
+            start: 0,
+            stable: stable.min(self.high_watermark),
+            high_watermark: self.high_watermark,
+            end: self.end,
+        });
     }
 
     fn data(&mut self, log: &Log, producer: i64, records: usize) {
-        if producer == 0 {
+        if producer == NO_PRODUCER {
             lead(log, &range(0, records as i64 - 1));
         } else {
             let next = self.next_sequences.entry(producer).or_default();
-            lead(log, &transactional(produced(0, records, producer, 0, *next)));
+            lead(log, &transactional(from_producer(producer).sequence(*next).records(records).batch()));
             *next += records as i32;
             self.open.entry(producer).or_insert(self.end);
         }
+
         let offsets = self.end..self.end + records as i64;
         self.end = offsets.end;
         if producer % 2 == 0 {
@@ -92,10 +119,10 @@ impl Writer {
 
     fn step(&mut self, log: &Log, rng: &mut Rng) {
         let producer = rng.below(PRODUCERS as u64 + 1).cast_signed();
-        match rng.below(6) {
-            0..=1 => self.data(log, producer, 1 + rng.below(3) as usize),
-            2..=3 => self.marker(log, producer),
-            _ => {
+        match rng.pick(&[Step::Data, Step::Marker, Step::Replicate]) {
+            Step::Data => self.data(log, producer, 1 + rng.below(3) as usize),
+            Step::Marker => self.marker(log, producer),
+            Step::Replicate => {
                 let ahead = self.end - self.high_watermark;
                 self.replicate(log, self.high_watermark + rng.below(ahead.unsigned_abs() + 1).cast_signed());
             }
@@ -113,7 +140,9 @@ struct Seen {
 
 /// Tails the log until the writer has finished and the log end is reached.
 fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize) -> Seen {
-    let (mut seen, mut rng, mut at) = (Seen::default(), Rng::new(seed), 0);
+    let mut seen = Seen::default();
+    let mut rng = Rng::new(seed);
+    let mut at = 0;
     loop {
         let was_done = is_done.load(Ordering::Acquire);
         // Another reader lags far back, at the other isolation level.
@@ -133,12 +162,14 @@ fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize)
             seen.records.push(record.offset.0);
         }
         at = records.next_offset().0;
+
         for offsets in [other.offsets, fetch.offsets, log.offsets()] {
             if seen.states.insert(state(&offsets)) {
                 states_seen.fetch_add(1, Ordering::Relaxed);
             }
         }
         seen.fetches += 2;
+
         if fetch.bytes.is_empty() {
             if was_done {
                 return seen;
@@ -148,24 +179,33 @@ fn follow(log: &Log, seed: u64, is_done: &AtomicBool, states_seen: &AtomicUsize)
     }
 }
 
+/// Runs one writer against three readers.
 fn run(dir: &Fixture, seed: u64) -> (Writer, Vec<Seen>) {
     let log = dir.open(&LogConfig { segment_bytes: 5000, ..every_batch() });
-    let (is_done, states_seen) = (AtomicBool::new(false), AtomicUsize::new(0));
-    let (mut writer, mut rng) = (Writer::default(), Rng::new(seed));
+    let is_done = AtomicBool::new(false);
+    let states_seen = AtomicUsize::new(0);
+    let mut writer = Writer::default();
+    let mut rng = Rng::new(seed);
     writer.record_state();
+
     let seen = thread::scope(|scope| {
         let readers: Vec<_> = (0..3)
             .map(|reader| {
-                let (log, is_done, states_seen) = (&log, &is_done, &states_seen);
+                let log = &log;
+                let is_done = &is_done;
+                let states_seen = &states_seen;
                 scope.spawn(move || follow(log, reader, is_done, states_seen))
             })
             .collect();
-        for step in 0..STEPS[1] {
+
+        for step in 0..STEPS_MAX {
             writer.step(&log, &mut rng);
-            if step > STEPS[0] && states_seen.load(Ordering::Relaxed) > STATES_SEEN {
+            if step > STEPS_MIN && states_seen.load(Ordering::Relaxed) > STATES_SEEN {
                 break;
             }
         }
+
+        // Ending every transaction lets the readers reach the log end.
         (1..=PRODUCERS).for_each(|producer| writer.marker(&log, producer));
         writer.replicate(&log, writer.end);
         is_done.store(true, Ordering::Release);
@@ -188,9 +228,10 @@ fn readers_see_consistent_offsets_and_each_committed_record_once() {
             assert!(*fetches > 100, "{fetches} fetches");
         }
         assert!(seen.iter().map(|seen| seen.states.len()).sum::<usize>() > STATES_SEEN);
+
         // The check detects offsets mixed from two states.
         let states: Vec<_> = writer.states.iter().collect();
-        let mixed = states.windows(2).map(|pair| [0, pair[0][1], pair[1][2], pair[1][3]]);
+        let mixed = states.windows(2).map(|pair| State { stable: pair[0].stable, ..*pair[1] });
         let mixed: Vec<_> =
             mixed.filter(|mixed| impossible(&[*mixed].into(), &writer.states).is_some()).collect();
         assert!(mixed.len() > 20, "{} mixtures are noticed", mixed.len());
@@ -202,8 +243,9 @@ fn readers_see_consistent_offsets_and_each_committed_record_once() {
 fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
     for (dir, rounds) in [(memory().0, 300), (on_disk(), 60)] {
         let log = dir.open(&every_batch());
-        append(&log, "p1 0, n 1 | n 2 | A(p1)@3, n 4", By::Leader, |_| {});
+        append(&log, "p1 0, n 1 | n 2 | A(p1)@3, n 4", By::Leader);
         replicate(&log);
+
         let is_done = AtomicBool::new(false);
         let reads = thread::scope(|scope| {
             let readers: Vec<_> = (0..2)
@@ -223,15 +265,17 @@ fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
                     })
                 })
                 .collect();
+
             for _ in 0..rounds {
                 // This deletes the marker's whole segment.
                 assert!(log.truncate_to(Offset(2), NOW).expect("truncated"));
-                append(&log, "n 2 | A(p1)@3, n 4", By::Follower, |_| {});
+                append(&log, "n 2 | A(p1)@3, n 4", By::Follower);
                 replicate(&log);
             }
             is_done.store(true, Ordering::Release);
             readers.into_iter().map(|reader| reader.join().expect("nothing aborted")).sum::<usize>()
         });
+
         assert_eq!(consumed(&log, 0, COMMITTED), (vec![1, 2, 4], 5));
         assert!(reads > 100, "{reads} reads");
     }
@@ -241,7 +285,8 @@ fn aborted_records_stay_hidden_while_their_marker_is_truncated() {
 #[test]
 fn a_full_truncation_never_exposes_an_open_transaction() {
     let log = memory().0.open(&every_batch());
-    let (is_done, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let is_done = AtomicBool::new(false);
+    let reads = AtomicUsize::new(0);
     thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -254,8 +299,9 @@ fn a_full_truncation_never_exposes_an_open_transaction() {
                 }
             });
         }
+
         for round in 0..3000 {
-            lead(&log, &transactional(produced(0, 1, 1, 0, 0)));
+            lead(&log, &transactional(from_producer(1).batch()));
             replicate(&log);
             log.truncate_fully_and_start_at(Offset(10 * (round + 1)), Some(Offset(0)), NOW)
                 .expect("restarted");

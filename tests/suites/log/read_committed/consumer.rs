@@ -7,11 +7,11 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{every_batch, log_name, places};
 use redrive_tests::logs::BatchSpec;
 
-use super::support::{By, COMMITTED, UNCOMMITTED, all_batches, append, fetch, offsets, replicate};
+use super::support::{By, COMMITTED, Listed, UNCOMMITTED, all_batches, append, fetch, offsets, replicate};
 
-fn respond(text: &str, from: i64, isolation: Isolation, aborted: &[[i64; 2]]) -> CommittedRecords<Region> {
+fn respond(text: &str, from: i64, isolation: Isolation, aborted: &[Listed]) -> CommittedRecords<Region> {
     let bytes: Vec<u8> = all_batches(text).iter().flat_map(BatchSpec::encode).collect();
-    let aborted = aborted.iter().map(|entry| (ProducerId(entry[0]), Offset(entry[1])));
+    let aborted = aborted.iter().map(|entry| (ProducerId(entry.producer), Offset(entry.first)));
     CommittedRecords::new(Region::from(bytes), Offset(from), isolation, aborted)
 }
 
@@ -20,8 +20,7 @@ fn respond(text: &str, from: i64, isolation: Isolation, aborted: &[[i64; 2]]) ->
 struct Response {
     batches: &'static str,
     from: i64,
-    /// The producer id and first offset of each aborted transaction listed in the response.
-    aborted: &'static [[i64; 2]],
+    aborted: &'static [Listed],
     /// The offsets delivered under `read_committed`.
     committed: Option<&'static str>,
     /// The offsets delivered under `read_uncommitted`.
@@ -43,6 +42,7 @@ fn check_response(response: Response) {
             found.push(record.offset.0);
         }
         assert_eq!(found, offsets(expected), "{isolation:?}");
+
         for (number, position) in positions.iter().enumerate() {
             let mut records = respond(&items[..=number].join(", "), from, isolation, aborted);
             while records.next().expect("a record").is_some() {}
@@ -55,7 +55,7 @@ fn check_response(response: Response) {
 fn aborted_records_are_skipped_and_the_position_advances() {
     check_response(Response {
         batches: "p1 0-1, A(p1)@2",
-        aborted: &[[1, 0]],
+        aborted: &[Listed { producer: 1, first: 0 }],
         committed: Some(""),
         positions: &[2, 3],
         ..Response::default()
@@ -66,7 +66,7 @@ fn aborted_records_are_skipped_and_the_position_advances() {
 fn interleaved_producers_are_filtered_independently() {
     check_response(Response {
         batches: "p1 0-1, p2 2, C(p1)@3, p2 4, A(p2)@5, p1 6, p2 7, p1 8, A(p1)@9, C(p2)@10",
-        aborted: &[[2, 2], [1, 6]],
+        aborted: &[Listed { producer: 2, first: 2 }, Listed { producer: 1, first: 6 }],
         committed: Some("0-1, 7"),
         uncommitted: Some("0-2, 4, 6-8"),
         positions: &[2, 3, 4, 5, 6, 7, 8, 9, 10, 11],
@@ -78,7 +78,7 @@ fn interleaved_producers_are_filtered_independently() {
 fn a_listed_transaction_without_data_ends_at_its_marker() {
     check_response(Response {
         batches: "A(p1)@5, p1 6-8, C(p1)@9",
-        aborted: &[[1, 0]],
+        aborted: &[Listed { producer: 1, first: 0 }],
         committed: Some("6-8"),
         positions: &[6, 9, 10],
         ..Response::default()
@@ -89,7 +89,7 @@ fn a_listed_transaction_without_data_ends_at_its_marker() {
 fn a_repeated_abort_marker_is_ignored() {
     check_response(Response {
         batches: "p1 0-1, A(p1)@2, A(p1)@3, p1 4-5, C(p1)@6",
-        aborted: &[[1, 0]],
+        aborted: &[Listed { producer: 1, first: 0 }],
         committed: Some("4-5"),
         positions: &[2, 3, 4, 6, 7],
         ..Response::default()
@@ -100,7 +100,7 @@ fn a_repeated_abort_marker_is_ignored() {
 fn aborted_records_are_skipped_when_compaction_removed_the_start_of_their_transaction() {
     check_response(Response {
         batches: "p3 3-4, p2 15-17, p1 22-23, A(p2)@28, p3 30-32, C(p3)@35, p1 39-40",
-        aborted: &[[2, 6], [1, 0]],
+        aborted: &[Listed { producer: 2, first: 6 }, Listed { producer: 1, first: 0 }],
         committed: Some("3-4, 30-32"),
         positions: &[5, 18, 24, 29, 33, 36, 41],
         ..Response::default()
@@ -155,7 +155,7 @@ fn the_position_advances_past_records_that_compaction_removed() {
 fn an_emptied_abort_marker_does_not_end_its_transaction() {
     check_response(Response {
         batches: "p1 0, A(p1)@1 emptied, p1 2, A(p1)@3, p1 4",
-        aborted: &[[1, 0]],
+        aborted: &[Listed { producer: 1, first: 0 }],
         committed: Some("4"),
         uncommitted: Some("0, 2, 4"),
         positions: &[1, 2, 3, 4, 5],
@@ -168,31 +168,39 @@ fn a_wrong_crc_stops_the_consumer_at_that_batch_unless_checks_are_off() {
     let damaged = 1;
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, "n 0, n 1, n 2", By::Follower, |_| {});
+        append(&log, "n 0, n 1, n 2", By::Follower);
         log.close().expect("closed");
         drop(log);
+
         let size = all_batches("n 0")[0].encode().len();
         // The last byte of a record is the number of its headers, the one before belongs to its value.
         dir.edit(log_name(0), |bytes| bytes[(damaged as usize + 1) * size - 2] = b'x');
         let log = dir.open(&every_batch());
         replicate(&log);
+
         for isolation in [COMMITTED, UNCOMMITTED] {
             let mut records = log.records(Offset(0), isolation);
             assert_eq!(records.next().expect("a record").map(|record| record.offset), Some(Offset(0)));
             let Err(Error::Corrupt(corruption)) = records.next() else { panic!("a wrong checksum") };
-            assert_eq!((corruption.offset.0, corruption.position), (damaged, damaged as u64 * size as u64));
+            assert_eq!(corruption.offset.0, damaged);
+            assert_eq!(corruption.position, damaged as u64 * size as u64);
             let text = corruption.to_string();
-            assert!(text.contains("t-0") && text.contains(&format!("offset {damaged}")), "{text}");
+            assert!(text.contains("t-0"), "{text}");
+            assert!(text.contains(&format!("offset {damaged}")), "{text}");
             assert_eq!(records.next_offset(), Offset(damaged), "the position does not advance");
             assert!(records.next().is_err());
+
             let unchecked = ConsumeOptions { check_crcs: false, ..ConsumeOptions::default() };
             let mut records = log.records(Offset(damaged), isolation).options(unchecked);
             let record = records.next().expect("a record").expect("a record");
-            assert_eq!((record.offset.0, record.value), (damaged, Some(&b"x"[..])));
+            assert_eq!(record.offset.0, damaged);
+            assert_eq!(record.value, Some(&b"x"[..]));
         }
+
         let mut response = fetch(&log, 0, 1 << 20, COMMITTED).records();
         assert!(response.next().expect("a record").is_some());
         let fault = response.next().map(|_| ()).expect_err("a wrong checksum");
-        assert!(matches!(fault.what, ConsumeErrorKind::Crc(_)) && fault.offset.0 == damaged, "{fault}");
+        assert!(matches!(fault.what, ConsumeErrorKind::Crc(_)), "{fault}");
+        assert_eq!(fault.offset.0, damaged, "{fault}");
     }
 }

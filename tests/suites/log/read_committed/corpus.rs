@@ -29,7 +29,8 @@ fn logs(case: &Case) -> Vec<LogCopy> {
 
 #[test]
 fn fetch_responses_match_the_brokers() {
-    let (mut fetches, mut aborted) = (0, 0);
+    let mut fetches = 0;
+    let mut aborted = 0;
     for case in corpus::cases() {
         for copy in logs(&case) {
             let log = &copy.log;
@@ -64,6 +65,7 @@ fn records_match_those_that_a_java_consumer_received() {
                     assert_eq!(found, expected, "{} {name}, record {number}", case.name);
                 }
                 assert_eq!(found.len(), expected.len(), "{} {name}", case.name);
+
                 let offsets = log.offsets();
                 let limit = match isolation {
                     Isolation::ReadUncommitted => offsets.high_watermark,
@@ -79,7 +81,8 @@ fn records_match_those_that_a_java_consumer_received() {
 
 #[test]
 fn producers_match_those_that_the_broker_described() {
-    let (mut described, mut open) = (0, 0);
+    let mut described = 0;
+    let mut open = 0;
     for case in corpus::cases() {
         let Some(expected) = case.oracle_json("producers.json") else { continue };
         for copy in logs(&case) {

@@ -11,13 +11,14 @@ use redrive::types::{Offset, ProducerId};
 use redrive_tests::harness::log::{Fixture, NOW, places};
 
 use super::support::{all_batches, index_file, index_files};
+use crate::support::Abort;
 
-fn entry(fields: &[i64]) -> AbortedTransaction {
+fn entry(abort: &Abort) -> AbortedTransaction {
     AbortedTransaction {
-        producer_id: ProducerId(fields[0]),
-        first_offset: Offset(fields[1]),
-        last_offset: Offset(fields[2]),
-        last_stable_offset: Offset(fields[3]),
+        producer_id: ProducerId(abort.producer),
+        first_offset: Offset(abort.first),
+        last_offset: Offset(abort.marker),
+        last_stable_offset: Offset(abort.stable),
     }
 }
 
@@ -44,9 +45,13 @@ fn an_entry_whose_marker_offset_does_not_increase_is_rejected() {
     let marker = 10;
     for dir in places() {
         let mut writer = new_segment(&dir, 0);
-        writer.append_aborted(&[entry(&[0, 0, marker, marker + 1])]).expect("an entry");
+        writer
+            .append_aborted(&[entry(&Abort { producer: 0, first: 0, marker, stable: marker + 1 })])
+            .expect("an entry");
+
         for marker in [10, 5] {
-            let refused = writer.append_aborted(&[entry(&[1, 0, marker, marker + 1])]);
+            let refused =
+                writer.append_aborted(&[entry(&Abort { producer: 1, first: 0, marker, stable: marker + 1 })]);
             assert!(matches!(refused, Err(Error::Index { .. })), "{marker}: {refused:?}");
         }
         assert_eq!(entries(writer.segment()).len(), 1);
@@ -55,16 +60,19 @@ fn an_entry_whose_marker_offset_does_not_increase_is_rejected() {
 
 #[test]
 fn a_reopened_index_accepts_further_entries() {
-    let (before, after) = ([1, 0, 10, 11], [1, 11, 12, 13]);
+    let before = Abort { producer: 1, first: 0, marker: 10, stable: 11 };
+    let after = Abort { producer: 1, first: 11, marker: 12, stable: 13 };
     for dir in places() {
         let mut writer = new_segment(&dir, 0);
         writer.append_aborted(&[entry(&before)]).expect("an entry");
         writer.close().expect("closed");
+
         let mut writer =
             SegmentWriter::resume(open_segment(&dir, 0), SegmentConfig::default(), NOW).expect("a segment");
         writer.append_aborted(&[entry(&after)]).expect("an entry");
         let expected = [entry(&before), entry(&after)];
         assert_eq!(entries(writer.segment()), expected);
+
         writer.close().expect("closed");
         assert_eq!(dir.file(format!("{:020}.txnindex", 0)), index_file(&[before, after]));
         assert_eq!(entries(&open_segment(&dir, 0)), expected);
@@ -76,10 +84,13 @@ fn a_missing_or_empty_index_has_no_entries() {
     for dir in places() {
         new_segment(&dir, 0).close().expect("closed");
         let name = format!("{:020}.txnindex", 0);
-        assert!(!dir.names().contains(&name) && entries(&open_segment(&dir, 0)).is_empty());
+        assert!(!dir.names().contains(&name));
+        assert!(entries(&open_segment(&dir, 0)).is_empty());
+
         dir.put(&name, b"");
         assert!(entries(&open_segment(&dir, 0)).is_empty());
-        dir.put(&name, &index_file(&[[1, 0, 1, 2]]));
+
+        dir.put(&name, &index_file(&[Abort { producer: 1, first: 0, marker: 1, stable: 2 }]));
         assert!(!entries(&open_segment(&dir, 0)).is_empty());
     }
 }
@@ -90,7 +101,11 @@ fn an_entry_below_the_base_offset_requires_recovery() {
     for dir in places() {
         new_segment(&dir, base).close().expect("closed");
         assert_eq!(open_segment(&dir, base).check(0).expect("a check"), None);
-        dir.put(format!("{base:020}.txnindex"), &index_file(&[[1, 90, 99, 100]]));
+
+        dir.put(
+            format!("{base:020}.txnindex"),
+            &index_file(&[Abort { producer: 1, first: 90, marker: 99, stable: 100 }]),
+        );
         let needs = open_segment(&dir, base).check(0).expect("a check");
         assert!(matches!(needs, Some(NeedsRecovery::TransactionIndex(_))), "{needs:?}");
     }
@@ -98,7 +113,12 @@ fn an_entry_below_the_base_offset_requires_recovery() {
 
 #[test]
 fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
-    let all = [[0, 0, 10, 11], [1, 5, 15, 13], [2, 18, 35, 25], [3, 32, 50, 40]];
+    let all = [
+        Abort { producer: 0, first: 0, marker: 10, stable: 11 },
+        Abort { producer: 1, first: 5, marker: 15, stable: 13 },
+        Abort { producer: 2, first: 18, marker: 35, stable: 25 },
+        Abort { producer: 3, first: 32, marker: 50, stable: 40 },
+    ];
     for (target, count) in [(51, 4), (50, 3), (0, 0)] {
         for dir in places() {
             let mut writer = new_segment(&dir, 0);
@@ -107,13 +127,13 @@ fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
                 let facts = BatchFacts::of(&BatchFrame::new(&bytes).expect("a batch"));
                 writer.append(&bytes, &[facts]).expect("an append");
             }
-            all.iter().for_each(|fields| writer.append_aborted(&[entry(fields)]).expect("an entry"));
+            for abort in &all {
+                writer.append_aborted(&[entry(abort)]).expect("an entry");
+            }
+
             writer.truncate_to(Offset(target), NOW).expect("truncated");
             let left = &all[..count];
-            assert_eq!(
-                entries(writer.segment()),
-                left.iter().map(|fields| entry(fields)).collect::<Vec<_>>()
-            );
+            assert_eq!(entries(writer.segment()), left.iter().map(entry).collect::<Vec<_>>());
             assert_eq!(index_files(&dir), index_file(left));
         }
     }
@@ -121,11 +141,20 @@ fn truncating_a_segment_removes_the_entries_of_truncated_markers() {
 
 #[test]
 fn two_iterators_over_one_index_are_independent() {
-    let all = [[0, 0, 10, 11], [1, 5, 15, 13], [2, 18, 35, 25], [3, 32, 50, 40]].map(|fields| entry(&fields));
+    let all = [
+        Abort { producer: 0, first: 0, marker: 10, stable: 11 },
+        Abort { producer: 1, first: 5, marker: 15, stable: 13 },
+        Abort { producer: 2, first: 18, marker: 35, stable: 25 },
+        Abort { producer: 3, first: 32, marker: 50, stable: 40 },
+    ]
+    .map(|abort| entry(&abort));
     for dir in places() {
         let mut writer = new_segment(&dir, 0);
-        all.iter().for_each(|entry| writer.append_aborted(&[*entry]).expect("an entry"));
+        for entry in &all {
+            writer.append_aborted(&[*entry]).expect("an entry");
+        }
         let segment = writer.close().expect("closed");
+
         for segment in [segment, open_segment(&dir, 0)] {
             let mut slow = segment.aborted_transactions().expect("entries");
             for expected in all {

@@ -10,9 +10,10 @@ use redrive_tests::harness::log::{
 use redrive_tests::logs::BatchSpec;
 
 use super::support::{
-    By, COMMITTED, Case, READ, Read, Restart, UNCOMMITTED, Watermark, all_batches, append, bounds, check,
-    consumed, fetch, forget_counts, index, offsets, replicate, replicated, restart,
+    By, COMMITTED, Case, Open, READ, Read, Restart, UNCOMMITTED, Watermark, all_batches, append, bounds,
+    check, consumed, fetch, forget_counts, index, offsets, replicate, replicated, restart,
 };
+use crate::support::{ABORT, AT_LEAST_ONE, Abort, CLEAN_SHUTDOWN};
 
 #[test]
 fn without_transactions_the_last_stable_offset_is_the_high_watermark() {
@@ -46,7 +47,7 @@ fn a_transaction_is_unstable_until_its_marker_is_replicated() {
 fn the_oldest_undecided_transaction_sets_the_last_stable_offset() {
     check(Case {
         log: "p1 0-4, n 5-7, p2 8-9, p1 10-13, n 14-15, p1 16-25, C(p1)@26, A(p2)@27",
-        index: &[[2, 8, 27, 28]],
+        index: &[Abort { producer: 2, first: 8, marker: 27, stable: 28 }],
         watermarks: &[
             Watermark { at: 26, stable: 0, uncommitted: None, committed: None },
             Watermark { at: 27, stable: 8, uncommitted: None, committed: None },
@@ -61,8 +62,9 @@ fn no_read_returns_a_batch_at_or_above_its_limit() {
     let text = "p1 0-4, n 5-7, p2 8-9, p1 10-13, p3 14-16, n 17-18, p1 19-28, A(p1)@29, p2 30-35, p4 36-38, n 39-48, p3 49-57, C(p3)@58, p4 59-66, p2 67-73, A(p2)@74, n 75-84, p4 85-88, C(p4)@89";
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, text, By::Follower, |_| {});
+        append(&log, text, By::Follower);
         log.update_high_watermark(Offset(75)).expect("an offset");
+
         let offsets = log.offsets();
         let limits = [
             (ReadUpTo::LogEnd, offsets.log_end_offset),
@@ -70,10 +72,11 @@ fn no_read_returns_a_batch_at_or_above_its_limit() {
             (ReadUpTo::LastStable, offsets.last_stable_offset),
         ];
         assert_eq!(limits.map(|(_, limit)| limit.0), [90, 75, 36]);
+
         for (up_to, limit) in limits {
             for from in 0..=limit.0 {
                 for bytes_max in [1, 200, 1 << 20] {
-                    let read = log.read(Offset(from), bytes_max, up_to, true).expect("a read");
+                    let read = log.read(Offset(from), bytes_max, up_to, AT_LEAST_ONE).expect("a read");
                     assert_eq!(read.bytes.is_empty(), from == limit.0, "from {from} up to {limit}");
                     let found = bounds(&read.bytes);
                     assert!(
@@ -90,13 +93,15 @@ fn no_read_returns_a_batch_at_or_above_its_limit() {
 fn the_last_stable_offset_is_never_below_the_log_start() {
     for dir in places() {
         let log = dir.open(&segments_of(3));
-        append(&log, "p1 0, n 1..13", By::Follower, |_| {});
+        append(&log, "p1 0, n 1..13", By::Follower);
         replicate(&log);
         assert_eq!(log.last_stable_offset(), Offset(0));
+
         for (log_start, stable) in [(5, 5), (8, 8)] {
             log.increment_log_start_offset(Offset(log_start)).expect("moved");
             assert_eq!(log.last_stable_offset(), Offset(stable));
         }
+
         assert!(log.delete_old_segments(NOW).expect("deleted").count() > 0);
         assert_eq!(log.last_stable_offset(), Offset(8));
     }
@@ -106,7 +111,8 @@ fn the_last_stable_offset_is_never_below_the_log_start() {
 fn a_truncated_transaction_no_longer_holds_back_the_last_stable_offset() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, "n 0, p1 1, p2 2, n 3", By::Leader, |_| {});
+        append(&log, "n 0, p1 1, p2 2, n 3", By::Leader);
+
         for (end, stable) in [(2, 1), (1, 1)] {
             log.truncate_to(Offset(end), NOW).expect("truncated");
             replicate(&log);
@@ -121,13 +127,11 @@ fn an_aborted_transaction_is_stable_after_any_restart() {
     for how in Restart::ALL {
         for dir in places() {
             let log = dir.open(&every_batch());
-            append(&log, "p1 0, A(p1)@1", By::Leader, |_| {});
+            append(&log, "p1 0, A(p1)@1", By::Leader);
             let log = restart(&dir, log, &every_batch(), how, None);
             replicate(&log);
-            assert_eq!(
-                (log.last_stable_offset(), log.producer_state().first_unstable_offset()),
-                (Offset(2), None)
-            );
+            assert_eq!(log.last_stable_offset(), Offset(2));
+            assert_eq!(log.producer_state().first_unstable_offset(), None);
         }
     }
 }
@@ -164,7 +168,7 @@ fn committed_records_are_hidden_until_their_marker_is_replicated() {
 fn each_isolation_level_reads_up_to_its_own_limit() {
     check(Case {
         log: "n 0, p1 1, C(p1)@2, p2 3, A(p2)@4, p3 5, C(p3)@6, n 7, p4 8, n 9, n 10",
-        index: &[[2, 3, 4, 5]],
+        index: &[Abort { producer: 2, first: 3, marker: 4, stable: 5 }],
         watermarks: &[
             Watermark { at: 0, stable: 0, uncommitted: Some(""), committed: Some("") },
             Watermark { at: 6, stable: 5, uncommitted: Some("0-1, 3, 5"), committed: Some("0-1") },
@@ -176,7 +180,7 @@ fn each_isolation_level_reads_up_to_its_own_limit() {
                 committed: Some("0-1, 5, 7"),
             },
         ],
-        open: Some(&[[4, 0, 8]]),
+        open: Some(&[Open { producer: 4, epoch: 0, first: 8 }]),
         ..Case::default()
     });
 }
@@ -186,9 +190,9 @@ fn each_isolation_level_reads_up_to_its_own_limit() {
 fn data_written_after_its_marker_opens_a_hanging_transaction() {
     check(Case {
         log: "p7 0, A(p7)@1, p7 2",
-        index: &[[7, 0, 1, 2]],
+        index: &[Abort { producer: 7, first: 0, marker: 1, stable: 2 }],
         stable_after: &[(2, 2)],
-        open: Some(&[[7, 0, 2]]),
+        open: Some(&[Open { producer: 7, epoch: 0, first: 2 }]),
         ..Case::default()
     });
 }
@@ -203,6 +207,7 @@ fn a_transaction_is_late_once_idle_for_the_timeout_plus_five_minutes() {
         let batch = BatchSpec { producer_id: producer, producer_epoch: 0, base_sequence: 0, ..batch };
         lead(&log, &transactional(batch));
     }
+
     let open = log.ongoing_transactions();
     assert_eq!(open.len(), idle_ms.len());
     let late = open.iter().filter(|open| open.is_late(NOW, timeout_ms));
@@ -220,7 +225,7 @@ fn committed_reads_end_at_the_last_stable_offset() {
             Read { from: 0, committed: "0-4", next: 5, uncommitted: Some("0-9"), ..READ },
             Read { from: 7, committed: "", next: 7, uncommitted: Some("7-9"), ..READ },
         ],
-        open: Some(&[[1, 0, 5]]),
+        open: Some(&[Open { producer: 1, epoch: 0, first: 5 }]),
         ..Case::default()
     });
 }
@@ -251,6 +256,7 @@ fn timestamp_lookups_end_at_the_last_stable_offset() {
             follow(&log, &[if offset == 1 { transactional(producer) } else { batch }]);
         }
         replicate(&log);
+
         for (time, committed, uncommitted) in [(100, None, 2), (20, None, 1), (10, Some(0), 0)] {
             for (up_to, expected) in
                 [(ReadUpTo::LastStable, committed), (ReadUpTo::HighWatermark, Some(uncommitted))]
@@ -266,14 +272,17 @@ fn timestamp_lookups_end_at_the_last_stable_offset() {
 fn a_partly_truncated_transaction_stays_open_until_all_of_it_is_truncated() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, "p1 0-2, p1 3-4", By::Leader, |_| {});
+        append(&log, "p1 0-2, p1 3-4", By::Leader);
         log.update_high_watermark(Offset(3)).expect("an offset");
+
         for (target, stable, end) in [(3, 0, 3), (0, 0, 0)] {
             assert!(log.truncate_to(Offset(target), NOW).expect("truncated"));
             let offsets = log.offsets();
-            assert_eq!((offsets.last_stable_offset.0, offsets.log_end_offset.0), (stable, end));
+            assert_eq!(offsets.last_stable_offset.0, stable);
+            assert_eq!(offsets.log_end_offset.0, end);
         }
         assert!(log.ongoing_transactions().is_empty());
+
         assert_eq!(lead(&log, &range(0, 0)).first_offset, Offset(0));
         assert_eq!(log.last_stable_offset(), Offset(0));
         replicate(&log);
@@ -283,39 +292,47 @@ fn a_partly_truncated_transaction_stays_open_until_all_of_it_is_truncated() {
 
 #[test]
 fn a_log_start_inside_a_transaction_or_batch_hides_the_records_below_it() {
-    let (start, [while_open, after_abort]) = (5, [5, 11]);
+    let start = 5;
+    let while_open = 5;
+    let after_abort = 11;
     for dir in places() {
         // One batch that contains the log start offset, or one batch per record.
         for text in ["p1 0-9", "p1 0..9"] {
             let log = dir.open(&every_batch());
-            append(&log, text, By::Leader, |_| {});
+            append(&log, text, By::Leader);
             replicate(&log);
             assert!(log.increment_log_start_offset(Offset(start)).expect("moved"));
             assert_eq!(log.last_stable_offset().0, while_open);
-            lead_marker(&log, 1, 0, false);
+
+            lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
             assert_eq!(log.last_stable_offset().0, after_abort);
-            assert_eq!(index(&log), [[1, 0, 10, 11]]);
+            assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }]);
             for from in start..after_abort {
                 assert_eq!(consumed(&log, from, COMMITTED), (vec![], after_abort));
             }
             log.truncate_fully_and_start_at(Offset(0), None, NOW).expect("emptied");
         }
+
+        // A replica that fetches from the log start gets the whole batch, and so starts below it.
         let served = (offsets("5-9"), 10);
         let log = dir.open(&every_batch());
-        append(&log, "n 0-9", By::Leader, |_| {});
+        append(&log, "n 0-9", By::Leader);
         replicate(&log);
         assert!(log.increment_log_start_offset(Offset(start)).expect("moved"));
-        let read = log.read(Offset(start), 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
+        let read = log.read(Offset(start), 1 << 20, ReadUpTo::LogEnd, AT_LEAST_ONE).expect("a read");
         let replica = memory().0.open(&every_batch());
         replica.truncate_fully_and_start_at(Offset(start), None, NOW).expect("emptied");
         replica.append_as_follower(&read.bytes, 0, NOW).expect("an append").expect("a batch");
-        assert_eq!((replica.log_start_offset(), replica.log_end_offset()), (Offset(0), Offset(10)));
+        assert_eq!(replica.log_start_offset(), Offset(0));
+        assert_eq!(replica.log_end_offset(), Offset(10));
+
         for log in [log, replica] {
             replicate(&log);
             for isolation in [COMMITTED, UNCOMMITTED] {
                 assert_eq!(consumed(&log, start, isolation), served);
             }
+
             // A fetch from a view below the log start is empty instead of failing.
             log.increment_log_start_offset(Offset(start)).expect("moved");
             let below =
@@ -327,18 +344,22 @@ fn a_log_start_inside_a_transaction_or_batch_hides_the_records_below_it() {
 
 #[test]
 fn an_open_transaction_holds_back_the_last_stable_offset_after_any_restart() {
-    let [while_open, after_abort] = [0, 11];
+    let while_open = 0;
+    let after_abort = 11;
     for how in Restart::ALL {
         for dir in places() {
             let log = dir.open(&every_batch());
-            append(&log, "p1 0, n 1..9", By::Leader, |_| {});
+            append(&log, "p1 0, n 1..9", By::Leader);
             replicate(&log);
+
             let log = restart(&dir, log, &every_batch(), how, None);
-            assert_eq!((log.last_stable_offset().0, consumed(&log, 0, COMMITTED)), (while_open, (vec![], 0)));
-            lead_marker(&log, 1, 0, false);
+            assert_eq!(log.last_stable_offset().0, while_open);
+            assert_eq!(consumed(&log, 0, COMMITTED), (vec![], 0));
+
+            lead_marker(&log, 1, 0, ABORT);
             replicate(&log);
             assert_eq!(log.last_stable_offset().0, after_abort, "{how:?}");
-            assert_eq!(index(&log), [[1, 0, 10, 11]], "{how:?}");
+            assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 10, stable: 11 }], "{how:?}");
             let committed = offsets("1-9");
             assert_eq!(consumed(&log, 0, COMMITTED), (committed, after_abort), "{how:?}");
         }
@@ -352,11 +373,13 @@ fn an_unreplicated_marker_stays_undecided_after_truncation_and_restart() {
     for (high_watermark, stable) in [(1, 0), (2, 0), (3, 3), (4, 3), (5, 5)] {
         for dir in places() {
             let log = dir.open(&every_batch());
-            append(&log, text, By::Leader, |_| {});
+            append(&log, text, By::Leader);
             log.update_high_watermark(Offset(high_watermark)).expect("an offset");
             assert_eq!(log.last_stable_offset().0, stable, "{high_watermark}");
+
             assert!(log.truncate_to(Offset(end), NOW).expect("truncated"));
             assert_eq!(log.last_stable_offset().0, stable, "{high_watermark}, truncated");
+
             let mut log = log;
             for how in Restart::ALL {
                 log = restart(&dir, log, &every_batch(), how, None);
@@ -371,13 +394,17 @@ fn an_unreplicated_marker_stays_undecided_after_truncation_and_restart() {
 fn a_transaction_removed_by_compaction_is_not_open() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, "p1 0 | n 1, A(p1)@2 | n 3", By::Leader, |_| {});
+        append(&log, "p1 0 | n 1, A(p1)@2 | n 3", By::Leader);
         log.close().expect("closed");
         drop(log);
+
+        // Only the snapshot from before the marker remains.
         assert_eq!(harness::snapshots(&dir), [1, 3, 4]);
         for newer in [3, 4] {
             dir.remove(format!("{newer:020}.snapshot"));
         }
+
+        // The first two segments become what the cleaner would leave.
         dir.remove(format!("{:020}.txnindex", 1));
         forget_counts(&dir);
         dir.put(harness::log_name(0), b"");
@@ -385,10 +412,12 @@ fn a_transaction_removed_by_compaction_is_not_open() {
         for base in [0, 1] {
             dir.put(harness::index_name(base), b"");
         }
-        let (log, report) = dir.open_as(&every_batch(), &harness::state(true));
+
+        let (log, report) = dir.open_as(&every_batch(), &harness::state(CLEAN_SHUTDOWN));
         assert_eq!(report.producers.snapshot, Some(Offset(1)));
         replicate(&log);
         assert!(log.ongoing_transactions().is_empty());
-        assert_eq!((log.last_stable_offset(), consumed(&log, 0, COMMITTED)), (Offset(4), (vec![1, 3], 4)));
+        assert_eq!(log.last_stable_offset(), Offset(4));
+        assert_eq!(consumed(&log, 0, COMMITTED), (vec![1, 3], 4));
     }
 }

@@ -13,14 +13,17 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::harness::log::{NOW, every_batch, lead_marker, log_name};
 
 use super::support::{By, COMMITTED, append, consumed, index, replicate};
+use crate::support::{ABORT, Abort};
 
+/// Writes and flushes a log, and raises its start in memory only. A crash would bring back the records below it.
 fn starting_at(disk: &CrashStorage, log_start: i64, text: &str) -> (LogManager, Arc<Log>) {
     let threads = NonZero::<usize>::MIN;
     let options =
         OpenOptions { threads, config: &|_| every_batch(), may_reset: false, now_ms: NOW, progress: None };
     let (manager, _) = LogManager::open(Arc::new(disk.clone()), Path::new("/d"), &options).expect("opened");
     let log = manager.create(&TopicPartition::new("topic", 0), None, every_batch(), NOW).expect("a log");
-    append(&log, text, By::Leader, |_| {});
+
+    append(&log, text, By::Leader);
     replicate(&log);
     log.flush(log.log_end_offset()).expect("flushed");
     log.increment_log_start_offset(Offset(log_start)).expect("an offset");
@@ -29,7 +32,8 @@ fn starting_at(disk: &CrashStorage, log_start: i64, text: &str) -> (LogManager, 
 
 fn poison(disk: &CrashStorage, log: &Log) {
     disk.set_fault(disk.operations(), CrashFault::Io);
-    assert!(log.roll(NOW).is_err() && log.is_poisoned());
+    assert!(log.roll(NOW).is_err());
+    assert!(log.is_poisoned());
 }
 
 #[test]
@@ -39,9 +43,14 @@ fn reopening_a_log_keeps_the_aborted_records_that_a_crash_would_bring_back_in_th
         let text = "p1 0-1, p2 2 | C(p2)@3 | n 4, p1 5-6, A(p1)@7, n 8";
         let (manager, log) = starting_at(&disk, log_start, text);
         poison(&disk, &log);
+
         let log = manager.reopen(log.topic_partition(), NOW).expect("reopened").expect("a log");
         assert_eq!(log.log_start_offset(), Offset(log_start));
-        assert_eq!(index(&log), [[1, 0, 7, 8]], "log start {log_start}");
+        assert_eq!(
+            index(&log),
+            [Abort { producer: 1, first: 0, marker: 7, stable: 8 }],
+            "log start {log_start}"
+        );
     }
 }
 
@@ -50,8 +59,12 @@ fn a_truncation_keeps_an_open_transaction_whose_records_a_crash_would_bring_back
     for log_start in 1..=6 {
         let (_manager, log) = starting_at(&CrashStorage::new(0), log_start, "p1 0-1, p2 2 | C(p2)@3, n 4..7");
         assert!(log.truncate_to(Offset(7), NOW).expect("truncated"));
-        lead_marker(&log, 1, 0, false);
-        assert_eq!(index(&log), [[1, 0, 7, 8]], "log start {log_start}");
+        lead_marker(&log, 1, 0, ABORT);
+        assert_eq!(
+            index(&log),
+            [Abort { producer: 1, first: 0, marker: 7, stable: 8 }],
+            "log start {log_start}"
+        );
     }
 }
 
@@ -70,6 +83,7 @@ fn a_reopened_log_that_ends_below_its_start_is_refused() {
     poison(&disk, &log);
     let segment = log.directory().join(log_name(0));
     disk.remove_file(&segment).and_then(|()| disk.create_file(&segment)).expect("an empty segment");
+
     let reopened = manager.reopen(log.topic_partition(), NOW);
     assert!(matches!(reopened, Err(Error::EndsBelowLogStart { end: Offset(0), log_start: Offset(4), .. })));
 }
@@ -81,6 +95,7 @@ fn a_malformed_checkpoint_fails_a_truncation_before_it_removes_anything() {
     manager.checkpoint().expect("written");
     let checkpoint = disk.open_writable(Path::new("/d/log-start-offset-checkpoint")).expect("a file");
     checkpoint.write_at(0, b"?").expect("written");
+
     assert!(matches!(log.truncate_to(Offset(6), NOW), Err(Error::Checkpoint { .. })));
     assert_eq!(consumed(&log, 4, COMMITTED).0, [4, 5, 6, 7]);
 }

@@ -1,5 +1,10 @@
 //! Transactional reads: the last stable offset, transaction indexes and filtering of aborted records.
 
+// Helpers. Read `support` first: it defines the notation in which the tests write logs.
+mod restarts;
+mod support;
+
+// Tests.
 mod aborted_transactions;
 mod concurrent;
 mod consumer;
@@ -8,6 +13,4 @@ mod index_file;
 mod last_stable_offset;
 mod log_start;
 mod random;
-mod restarts;
-mod support;
 mod transaction_index;

@@ -65,7 +65,7 @@ enum Invariant {
     Stable,
     /// No fetched batch reaches the limit of the isolation level.
     Limit,
-    /// A fetch returns the next batches, and at min one if any is readable.
+    /// A fetch returns the next batches, and at least one if any is readable.
     Batches,
     /// No aborted record or marker is delivered.
     NothingElse,
@@ -84,10 +84,12 @@ impl Run {
         &self.workload.model
     }
 
+    /// Fetches from the log, and falsifies the response if the run has a [`Bug`].
     fn fetch(&self, from: i64, bytes_max: u32, isolation: Isolation) -> Fetch {
         let limits = FetchLimits { bytes_max, at_least_one: true };
         let fetch = |isolation| self.log().fetch(Offset(from), &limits, isolation).expect("a fetch");
         let mut fetched = fetch(isolation);
+
         let view = self.log().view();
         let entries =
             || view.segments().iter().flat_map(|segment| segment.aborted_transactions().expect("entries"));
@@ -106,6 +108,7 @@ impl Run {
         fetched
     }
 
+    /// The log's last stable offset, falsified if the run has a [`Bug`].
     fn stable(&self) -> i64 {
         match self.bug {
             Some(Bug::EarlyMarkers) => {
@@ -117,6 +120,7 @@ impl Run {
         }
     }
 
+    /// Checks the batches, the records and the next position of one fetch, which must stay below `limit`.
     fn check_fetch(
         &self,
         from: i64,
@@ -130,6 +134,7 @@ impl Run {
         if found.iter().any(|(_, last)| *last >= limit) {
             return Err((Invariant::Limit, format!("{found:?} {}", context())));
         }
+
         let readable = self.model().readable(from, limit);
         let skipped = usize::from(self.bug == Some(Bug::SkipsBatch) && found.len() > 1);
         let fetched = readable.clone().take(found.len());
@@ -138,6 +143,7 @@ impl Run {
         if !expected.eq(found[skipped..].iter().copied()) || found.is_empty() != readable.is_empty() {
             return Err((Invariant::Batches, format!("{found:?} {}", context())));
         }
+
         let mut records = fetch.records();
         if self.bug == Some(Bug::Markers) {
             records = records.options(ConsumeOptions { control_records: true, ..ConsumeOptions::default() });
@@ -152,6 +158,7 @@ impl Run {
         }
         let shown = |number: usize| self.model().shown(number, isolation == COMMITTED, from);
         check_records(&delivered, &fetched.flat_map(shown).collect::<Vec<_>>(), &context)?;
+
         let next = match self.bug {
             Some(Bug::LastRecord) => delivered.last().map_or(from, |(offset, ..)| offset + 1),
             _ => records.next_offset().0,
@@ -171,10 +178,17 @@ impl Run {
         if !(min..=max).contains(&stable) {
             return Err((Invariant::Stable, format!("{stable}, not {min} to {max}")));
         }
-        *if min == max { &mut totals.exact } else { &mut totals.bounded } += 1;
+        if min == max {
+            totals.exact += 1;
+        } else {
+            totals.bounded += 1;
+        }
+
+        // This call also rebuilds the lost indexes.
         if self.lacks_indexes && self.bug != Some(Bug::LostIndex) {
             self.log().check_transaction_indexes(Offset(0)).expect("a check");
         }
+
         let Partition { start, high_watermark, end, .. } = *model;
         let log = self.log();
         for (isolation, limit) in [(UNCOMMITTED, high_watermark), (COMMITTED, stable)] {
@@ -182,6 +196,7 @@ impl Run {
             let shown = |number: usize| model.shown(number, isolation == COMMITTED, start);
             let expected: Vec<Shown> = model.readable(start, limit).flat_map(shown).collect();
             check_records(&delivered, &expected, &|| format!("all, {isolation:?}, limit {limit}"))?;
+
             let from = if is_thorough { start } else { end.max(start + 8) - 8 };
             for from in from..=end {
                 for bytes_max in [1, 250, 700] {
@@ -190,6 +205,7 @@ impl Run {
             }
             self.check_fetch(start, 1 << 20, isolation, limit)?;
         }
+
         if is_thorough && self.bug != Some(Bug::LostIndex) {
             let wrong = log.check_transaction_indexes(Offset(0)).expect("a check");
             if !wrong.is_empty() {
@@ -208,6 +224,7 @@ fn check_records(
     if delivered == expected {
         return Ok(());
     }
+
     let context = context();
     let delivered: BTreeSet<_> = delivered.iter().collect();
     let expected: BTreeSet<_> = expected.iter().collect();
@@ -220,13 +237,28 @@ fn check_records(
     }
 }
 
-fn config(segment_bytes: u32, segment_index_bytes: u32, index_interval_bytes: u32) -> LogConfig {
-    LogConfig { segment_bytes, segment_index_bytes, index_interval_bytes, ..every_batch() }
-}
-
 /// Small segments; small indexes; one large segment with a sparse index.
 fn configs() -> [LogConfig; 3] {
-    [config(1200, 4096, 0), config(4000, 60, 100), config(1 << 20, 4096, 300)]
+    [
+        LogConfig {
+            segment_bytes: 1200,
+            segment_index_bytes: 4096,
+            index_interval_bytes: 0,
+            ..every_batch()
+        },
+        LogConfig {
+            segment_bytes: 4000,
+            segment_index_bytes: 60,
+            index_interval_bytes: 100,
+            ..every_batch()
+        },
+        LogConfig {
+            segment_bytes: 1 << 20,
+            segment_index_bytes: 4096,
+            index_interval_bytes: 300,
+            ..every_batch()
+        },
+    ]
 }
 
 const STEPS: usize = 160;
@@ -235,13 +267,15 @@ fn run(seed: u64, config: &LogConfig, bug: Option<Bug>, totals: &mut Totals) -> 
     let mut run = Run::new(seed, shape(), config.clone(), bug);
     for step in 0..STEPS {
         let operation = run.step(&WEIGHTS);
-        run.check(step % 16 == 15, totals).map_err(|(invariant, what)| {
+        let is_thorough = step % 16 == 15;
+        run.check(is_thorough, totals).map_err(|(invariant, what)| {
             (
                 invariant,
                 format!("{what}; seed {seed}, step {step}, {operation:?}, {} bytes", config.segment_bytes),
             )
         })?;
     }
+
     totals.kinds.add(&run.workload.counts);
     totals.losses += run.losses;
     Ok(())
@@ -257,10 +291,12 @@ fn reads_match_the_model_after_every_random_step() {
                 .unwrap_or_else(|(invariant, what)| panic!("{invariant:?}: {what}"));
         }
     }
+
     println!("seeds {seeds:?}: {totals:?}");
     let count = seeds.end - seeds.start;
     totals.kinds.assert_at_least(count, &WEIGHTS);
-    assert!(totals.losses >= count && totals.bounded >= count, "{totals:?}");
+    assert!(totals.losses >= count, "{totals:?}");
+    assert!(totals.bounded >= count, "{totals:?}");
     assert!(totals.exact > 3 * totals.bounded, "{totals:?}");
 }
 
@@ -279,6 +315,7 @@ fn each_injected_bug_violates_the_expected_invariant() {
     ];
     let invariants: BTreeSet<Invariant> = bugs.iter().map(|(_, invariant)| *invariant).collect();
     assert_eq!(invariants.len(), 7, "every invariant is covered");
+
     for (bug, invariant) in bugs {
         let found =
             (0..30).find_map(|seed| run(seed, &configs()[0], Some(bug), &mut Totals::default()).err());

@@ -6,11 +6,8 @@ use redrive_tests::harness::log::{Fixture, log_name, memory, on_disk, state};
 use redrive_tests::models::partition::Batch;
 use redrive_tests::workload::{Operation, Shape, Weights, Workload};
 
-use super::support::{DERIVED_FILES, index_file};
-
-/// The size of a transaction index entry, and the bytes of its marker's offset.
-const ENTRY_BYTES: usize = 34;
-const MARKER_BYTES: std::ops::Range<usize> = 18..26;
+use super::support::index_file;
+use crate::support::{ABORT_ENTRY_BYTES, ABORT_MARKER_FIELD, Abort, CLEAN_SHUTDOWN};
 
 /// A bug injected between the log and its readers, to show that the checks detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +32,7 @@ pub(crate) enum Bug {
     ForeignEntry,
 }
 
+/// One random run: a log, and the workload that drives it and its model.
 pub(crate) struct Run {
     dir: Fixture,
     config: LogConfig,
@@ -51,7 +49,7 @@ pub(crate) struct Run {
 }
 
 fn marker_of(entry: &[u8]) -> i64 {
-    i64::from_be_bytes(entry[MARKER_BYTES].try_into().expect("eight bytes"))
+    i64::from_be_bytes(entry[ABORT_MARKER_FIELD].try_into().expect("eight bytes"))
 }
 
 impl Run {
@@ -106,6 +104,7 @@ impl Run {
         if generator.rng.once_in(3) {
             model.high_watermark = model.start + generator.below(model.high_watermark - model.start + 1);
         }
+
         let from = LogState {
             recovery_point,
             log_start_offset: Some(Offset(model.start)),
@@ -114,27 +113,40 @@ impl Run {
         };
         let (log, report) = self.dir.open_as(&self.config, &from);
         assert!(!report.lost_records(), "{report:?}");
-        assert_eq!((log.log_end_offset().0, log.high_watermark().0), (model.end, model.high_watermark));
+        assert_eq!(log.log_end_offset().0, model.end);
+        assert_eq!(log.high_watermark().0, model.high_watermark);
+
         // Crash recovery rebuilds the indexes after the recovery point.
         self.lacks_indexes &= is_clean || recovery_point > Offset(0);
         self.known_from = model.start;
         self.log = Some(log);
     }
 
+    /// Removes random kinds of files from the stopped log, or plants [`Bug::ForeignEntry`].
     fn lose_files(&mut self) {
         let names = self.dir.with_suffix(".txnindex");
         if let (Some(Bug::ForeignEntry), [name, _, ..]) = (self.bug, &names[..]) {
             self.dir.edit(name, |bytes| {
-                let Some(marker) = bytes.rchunks_exact(ENTRY_BYTES).next().map(marker_of) else { return };
-                bytes.extend(index_file(&[[99, marker, marker + 1, marker + 2]]));
+                let Some(marker) = bytes.rchunks_exact(ABORT_ENTRY_BYTES).next().map(marker_of) else {
+                    return;
+                };
+                bytes.extend(index_file(&[Abort {
+                    producer: 99,
+                    first: marker,
+                    marker: marker + 1,
+                    stable: marker + 2,
+                }]));
             });
             return;
         }
+
         // Without the abort counts, a lost transaction index goes unnoticed.
         for suffix in [".txnindex", ".snapshot", "abort-counts"] {
             if self.workload.generator.rng.once_in(3) {
                 let names = self.dir.with_suffix(suffix);
-                names.iter().for_each(|name| self.dir.remove(name));
+                for name in &names {
+                    self.dir.remove(name);
+                }
                 self.lacks_indexes |= suffix == ".txnindex" && !names.is_empty();
                 self.losses += 1;
             }
@@ -144,19 +156,21 @@ impl Run {
     /// Closes the log, and rewrites the segments below `end` as the model's cleaner leaves them.
     fn compact(&mut self, end: i64) {
         let bases: Vec<i64> = self.log().segment_base_offsets().iter().map(|base| base.0).collect();
-        let recovery_point = self.close(true);
+        let recovery_point = self.close(CLEAN_SHUTDOWN);
         let Workload { generator, model, .. } = &mut self.workload;
         model.compact(bases[0], end, &mut generator.rng);
+
         let makes_indexes = generator.rng.once_in(2);
         for pair in bases.windows(2).take_while(|pair| pair[0] < end) {
             let base = pair[0];
             let inside = model.batches.iter().filter(|batch| (base..pair[1]).contains(&batch.base_offset));
             self.dir.put(log_name(base), &inside.clone().map(Batch::bytes).collect::<Vec<_>>().concat());
-            for suffix in &DERIVED_FILES[..2] {
+            for suffix in [".index", ".timeindex"] {
                 let name = format!("{base:020}{suffix}");
                 // Missing indexes trigger recovery; empty ones make lookups take the slow path.
                 if makes_indexes { self.dir.put(name, b"") } else { self.dir.remove(name) }
             }
+
             // An entry stays as long as its marker does.
             let name = format!("{base:020}.txnindex");
             if self.dir.names().contains(&name) {
@@ -164,12 +178,13 @@ impl Run {
                 let markers: Vec<i64> = markers.map(|marker| marker.base_offset).collect();
                 self.dir.edit(name, |bytes| {
                     let entries =
-                        bytes.chunks(ENTRY_BYTES).filter(|entry| markers.contains(&marker_of(entry)));
+                        bytes.chunks(ABORT_ENTRY_BYTES).filter(|entry| markers.contains(&marker_of(entry)));
                     *bytes = entries.collect::<Vec<_>>().concat();
                 });
             }
         }
+
         self.lose_files();
-        self.open(true, recovery_point);
+        self.open(CLEAN_SHUTDOWN, recovery_point);
     }
 }

@@ -18,6 +18,8 @@ use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, follow, lead, lead_marker, memory, state};
 use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, TRANSACTIONAL};
 
+use crate::support::{Abort, HEADER_BYTES, LAST_OFFSET_DELTA_FIELD, LENGTH_FIELD};
+
 pub(crate) const UNCOMMITTED: Isolation = Isolation::ReadUncommitted;
 pub(crate) const COMMITTED: Isolation = Isolation::ReadCommitted;
 
@@ -57,27 +59,34 @@ pub(crate) fn all_batches(text: &str) -> Vec<BatchSpec> {
     segments(text).concat()
 }
 
-fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec> {
-    if let Some((marker, rest)) = item.split_once('@') {
-        let producer = number(marker[3..].trim_end_matches(')'));
-        let (offset, is_emptied) = match rest.strip_suffix(" emptied") {
-            Some(offset) => (offset, true),
-            None => (rest, false),
-        };
-        let mut marker = BatchSpec::marker(number(offset), producer, 0, marker.starts_with('C'), 0);
-        marker.base_timestamp = NOW;
-        if is_emptied {
-            marker.records.clear();
-        }
-        return vec![marker];
+/// Parses a marker from the text before and after its `@`, such as `A(p1)` and `8 emptied`.
+fn marker(name: &str, place: &str) -> BatchSpec {
+    let (outcome, producer) = name.trim_end_matches(')').split_once("(p").expect("a producer");
+    let offset = number(place.trim_end_matches(" emptied"));
+
+    let mut marker = BatchSpec::marker(offset, number(producer), 0, outcome == "C", 0);
+    marker.base_timestamp = NOW;
+    if place.ends_with(" emptied") {
+        marker.records.clear();
     }
+    marker
+}
+
+/// Parses one item of the notation. `next_sequences` has the next sequence of each producer.
+fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec> {
+    if let Some((name, place)) = item.split_once('@') {
+        return vec![marker(name, place)];
+    }
+
     let mut words = item.split(' ');
-    let (producer, range) = (words.next().expect("a word"), words.next().expect("offsets"));
+    let producer = words.next().expect("a word");
+    let range = words.next().expect("offsets");
     let spans = match range.split_once("..") {
         Some((first, last)) => (number(first)..=number(last)).map(|offset| (offset, offset)).collect(),
         None => vec![span(range)],
     };
     let rest: Vec<&str> = words.collect();
+
     let batch = |(first, last): (i64, i64)| {
         let kept = match rest[..] {
             ["emptied"] => Vec::new(),
@@ -88,19 +97,18 @@ fn batches(item: &str, next_sequences: &mut BTreeMap<i64, i32>) -> Vec<BatchSpec
             base_offset: first,
             last_offset_delta: Some((last - first) as i32),
             base_timestamp: NOW,
-            codec: if let [name] = rest[..]
-                && name != "emptied"
-            {
-                codec(name)
-            } else {
-                Codec::None
+            codec: match rest[..] {
+                [name] if name != "emptied" => codec(name),
+                _ => Codec::None,
             },
             records: kept.into_iter().map(|offset| record(first, offset)).collect(),
             ..BatchSpec::default()
         };
         if let Some(producer) = producer.strip_prefix('p').map(number) {
             let next = next_sequences.entry(producer).or_default();
-            (batch.producer_id, batch.producer_epoch, batch.base_sequence) = (producer, 0, *next);
+            batch.producer_id = producer;
+            batch.producer_epoch = 0;
+            batch.base_sequence = *next;
             *next += (last - first + 1) as i32;
             batch.attributes |= TRANSACTIONAL;
         }
@@ -148,12 +156,13 @@ fn layouts(text: &str) -> Vec<Layout> {
         Layout { by: By::Follower, config: small.clone(), is_exact: false },
         Layout { by: By::FollowerAtOnce, config: small_index.clone(), is_exact: false },
     ];
+
     let mut end = 0;
-    let is_fresh = batches.iter().all(|batch| {
+    let has_every_offset = batches.iter().all(|batch| {
         let begins = std::mem::replace(&mut end, batch.last_offset() + 1);
         begins == batch.base_offset && batch.records.len() as i64 == end - begins
     });
-    if is_fresh {
+    if has_every_offset {
         layouts.push(Layout { by: By::Leader, config: every_batch(), is_exact: true });
         layouts.push(Layout { by: By::Leader, config: small, is_exact: false });
         layouts.push(Layout { by: By::Leader, config: small_index, is_exact: false });
@@ -161,8 +170,14 @@ fn layouts(text: &str) -> Vec<Layout> {
     layouts
 }
 
-/// Appends the log, and calls `after` after each append.
-pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log)) {
+/// Appends a log that is written in the notation.
+pub(crate) fn append(log: &Log, text: &str, by: By) {
+    append_and_observe(log, text, by, |_| {});
+}
+
+/// Like [`append`], and calls `after` after each append.
+fn append_and_observe(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log)) {
+    const COMMIT_KEY: &[u8] = &[0, 0, 0, 1];
     for (number, batches) in segments(text).iter().enumerate() {
         if number > 0 {
             log.roll(NOW).expect("rolled");
@@ -181,7 +196,7 @@ pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log))
             By::Leader => {
                 for batch in batches {
                     let info = if batch.attributes & redrive_tests::logs::CONTROL != 0 {
-                        let is_commit = batch.records[0].key.as_deref() == Some(&[0, 0, 0, 1]);
+                        let is_commit = batch.records[0].key.as_deref() == Some(COMMIT_KEY);
                         lead_marker(log, batch.producer_id, batch.producer_epoch, is_commit)
                     } else {
                         // A producer's batch has base offset 0.
@@ -198,7 +213,7 @@ pub(crate) fn append(log: &Log, text: &str, by: By, mut after: impl FnMut(&Log))
 /// A fully replicated log in memory.
 pub(crate) fn replicated(text: &str) -> Log {
     let log = memory().0.open(&every_batch());
-    append(&log, text, By::Follower, |_| {});
+    append(&log, text, By::Follower);
     replicate(&log);
     log
 }
@@ -223,11 +238,13 @@ impl Restart {
 }
 
 /// The suffixes of the files that are derived from batches.
-pub(crate) const DERIVED_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", ".snapshot"];
+const DERIVED_FILES: [&str; 4] = [".index", ".timeindex", ".txnindex", ".snapshot"];
 
 /// Removes the abort counts, which Kafka does not write. Without them a missing transaction index goes unnoticed.
 pub(crate) fn forget_counts(dir: &Fixture) {
-    dir.with_suffix("abort-counts").iter().for_each(|name| dir.remove(name));
+    for name in dir.with_suffix("abort-counts") {
+        dir.remove(name);
+    }
 }
 
 /// Reopens a log with the given high watermark, or else its current one.
@@ -245,23 +262,26 @@ pub(crate) fn restart(
         high_watermark: Some(high_watermark.map_or(log.high_watermark(), Offset)),
         ..state(how == Restart::Clean)
     };
+
     if how == Restart::Clean {
         log.close().expect("closed");
     }
     drop(log);
     if how == Restart::BatchesOnly {
         for suffix in DERIVED_FILES {
-            dir.with_suffix(suffix).iter().for_each(|name| dir.remove(name));
+            for name in dir.with_suffix(suffix) {
+                dir.remove(name);
+            }
         }
     }
+
     dir.open_as(config, &from).0
 }
 
 // ---- reading ----
 
-/// Every transaction index entry, as producer id, first offset, marker offset and last stable offset. Asserts that each
-/// is stored in its marker's segment.
-pub(crate) fn index(log: &Log) -> Vec<[i64; 4]> {
+/// Every transaction index entry. Asserts that each is stored in its marker's segment.
+pub(crate) fn index(log: &Log) -> Vec<Abort> {
     let view = log.view();
     let segments = view.segments();
     let mut found = Vec::new();
@@ -271,16 +291,23 @@ pub(crate) fn index(log: &Log) -> Vec<[i64; 4]> {
             let marker = entry.last_offset.0;
             let base = segment.base_offset().0;
             assert!((base..next).contains(&marker), "the marker at {marker} is not in the segment {base}");
-            found.push([entry.producer_id.0, entry.first_offset.0, marker, entry.last_stable_offset.0]);
+            found.push(Abort::from(entry));
         }
     }
     found
 }
 
 /// The bytes of a transaction index with these entries.
-pub(crate) fn index_file(entries: &[[i64; 4]]) -> Vec<u8> {
-    let fields = |entry: &[i64; 4]| entry.iter().flat_map(|field| field.to_be_bytes()).collect::<Vec<u8>>();
-    entries.iter().flat_map(|entry| [vec![0, 0], fields(entry)].concat()).collect()
+pub(crate) fn index_file(entries: &[Abort]) -> Vec<u8> {
+    const VERSION: i16 = 0;
+    let mut bytes = Vec::new();
+    for entry in entries {
+        bytes.extend(VERSION.to_be_bytes());
+        for field in [entry.producer, entry.first, entry.marker, entry.stable] {
+            bytes.extend(field.to_be_bytes());
+        }
+    }
+    bytes
 }
 
 /// All transaction indexes of a directory, concatenated.
@@ -291,11 +318,11 @@ pub(crate) fn index_files(dir: &Fixture) -> Vec<u8> {
 /// The first and last offset of each whole batch.
 pub(crate) fn bounds(mut bytes: &[u8]) -> Vec<(i64, i64)> {
     let mut found = Vec::new();
-    while let Some((head, _)) = bytes.split_first_chunk::<61>() {
+    while let Some((head, _)) = bytes.split_first_chunk::<HEADER_BYTES>() {
         let field = |at: usize| i64::from(i32::from_be_bytes(std::array::from_fn(|i| head[at + i])));
         let base = i64::from_be_bytes(std::array::from_fn(|i| head[i]));
-        let Some(rest) = bytes.get(field(8) as usize + 12..) else { break };
-        found.push((base, base + field(23)));
+        let Some(rest) = bytes.get(LENGTH_FIELD.end + field(LENGTH_FIELD.start) as usize..) else { break };
+        found.push((base, base + field(LAST_OFFSET_DELTA_FIELD.start)));
         bytes = rest;
     }
     found
@@ -303,18 +330,31 @@ pub(crate) fn bounds(mut bytes: &[u8]) -> Vec<(i64, i64)> {
 
 /// The offsets that a consumer delivers from a fetch, and its next position.
 pub(crate) fn delivered(fetch: &Fetch) -> (Vec<i64>, i64) {
-    let (mut records, mut found) = (fetch.records(), Vec::new());
+    let mut records = fetch.records();
+    let mut found = Vec::new();
     while let Some(record) = records.next().expect("a record") {
         let text = record.offset.0.to_string();
-        assert_eq!((record.key, record.value), (Some(text.as_bytes()), Some(text.as_bytes())));
+        assert_eq!(record.key, Some(text.as_bytes()));
+        assert_eq!(record.value, Some(text.as_bytes()));
         found.push(record.offset.0);
     }
     (found, records.next_offset().0)
 }
 
-/// Producer and first offset of the aborted transactions that come with a fetch.
-pub(crate) fn aborted(fetch: &Fetch) -> Vec<[i64; 2]> {
-    fetch.aborted_transactions.iter().map(|entry| [entry.producer_id.0, entry.first_offset.0]).collect()
+/// An aborted transaction as a fetch response lists it: its producer id and first offset.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Listed {
+    pub(crate) producer: i64,
+    pub(crate) first: i64,
+}
+
+/// The aborted transactions that come with a fetch.
+pub(crate) fn aborted(fetch: &Fetch) -> Vec<Listed> {
+    fetch
+        .aborted_transactions
+        .iter()
+        .map(|entry| Listed { producer: entry.producer_id.0, first: entry.first_offset.0 })
+        .collect()
 }
 
 /// The offsets that a consumer delivers, and its final position. Asserts that the fetch size changes neither.
@@ -325,8 +365,10 @@ pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>,
         found.push(record.offset.0);
     }
     let all = (found, records.next_offset().0);
+
     for bytes_max in [1, 200, 1 << 20] {
-        let (mut at, mut found) = (from, Vec::new());
+        let mut at = from;
+        let mut found = Vec::new();
         loop {
             let fetch = fetch(log, at, bytes_max, isolation);
             let limit = match isolation {
@@ -340,6 +382,7 @@ pub(crate) fn consumed(log: &Log, from: i64, isolation: Isolation) -> (Vec<i64>,
             if fetch.bytes.is_empty() {
                 break;
             }
+
             let (offsets, next) = delivered(&fetch);
             assert!(next > at, "no progress from {at} with {bytes_max} bytes");
             found.extend(offsets);
@@ -362,13 +405,21 @@ pub(crate) fn fetch(log: &Log, from: i64, bytes_max: u32, isolation: Isolation) 
 pub(crate) struct Case {
     pub(crate) log: &'static str,
     /// See [`index`].
-    pub(crate) index: &'static [[i64; 4]],
+    pub(crate) index: &'static [Abort],
     /// The last offset of an append, and the last stable offset once that append is replicated.
     pub(crate) stable_after: &'static [(i64, i64)],
     pub(crate) watermarks: &'static [Watermark],
     pub(crate) reads: &'static [Read],
-    /// The producer id, epoch and first offset of each open transaction.
-    pub(crate) open: Option<&'static [[i64; 3]]>,
+    /// The open transactions. Here and below, `None` is not checked.
+    pub(crate) open: Option<&'static [Open]>,
+}
+
+/// An open transaction: its producer id, producer epoch and first offset.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Open {
+    pub(crate) producer: i64,
+    pub(crate) epoch: i16,
+    pub(crate) first: i64,
 }
 
 /// The expected state at one high watermark.
@@ -392,7 +443,7 @@ pub(crate) struct Read {
     pub(crate) next: i64,
     pub(crate) uncommitted: Option<&'static str>,
     /// The [`aborted`] transactions of the first fetch.
-    pub(crate) aborted: Option<&'static [[i64; 2]]>,
+    pub(crate) aborted: Option<&'static [Listed]>,
 }
 
 pub(crate) const READ: Read =
@@ -405,8 +456,9 @@ pub(crate) fn check(case: Case) {
         let what = format!("{by:?}, {} {}", config.segment_bytes, config.segment_index_bytes);
         let dir = memory().0;
         let mut log = dir.open(config);
-        append(&log, case.log, *by, |log| check_stable(log, &case, &what));
+        append_and_observe(&log, case.log, *by, |log| check_stable(log, &case, &what));
         check_log(&log, &case, &layout, &what);
+
         for how in Restart::ALL {
             let what = format!("{what}, {how:?}");
             for watermark in case.watermarks {
@@ -416,6 +468,7 @@ pub(crate) fn check(case: Case) {
             log = restart(&dir, log, config, how, None);
             check_log(&log, &case, &layout, &what);
         }
+
         log.close().expect("closed");
         assert_eq!(index_files(&dir), index_file(case.index), "{what}");
     }
@@ -432,6 +485,7 @@ fn check_stable(log: &Log, case: &Case, what: &str) {
 
 fn check_log(log: &Log, case: &Case, layout: &Layout, what: &str) {
     assert_eq!(index(log), case.index, "index, {what}");
+
     for watermark in case.watermarks {
         // `check` covers lower ones by reopening the log with them.
         if watermark.at < log.high_watermark().0 {
@@ -447,21 +501,27 @@ fn check_log(log: &Log, case: &Case, layout: &Layout, what: &str) {
             }
         }
     }
+
     replicate(log);
     check_stable(log, case, what);
     if let Some(open) = case.open {
         let found = log.ongoing_transactions();
-        let found =
-            found.iter().map(|open| [open.producer_id.0, open.producer_epoch.into(), open.first_offset.0]);
+        let found = found.iter().map(|open| Open {
+            producer: open.producer_id.0,
+            epoch: open.producer_epoch,
+            first: open.first_offset.0,
+        });
         assert_eq!(found.collect::<Vec<_>>(), open, "open, {what}");
     }
+
     for read in case.reads {
         check_read(log, read, layout, case.log, &format!("{what}, {read:?}"));
     }
 }
 
 fn check_read(log: &Log, read: &Read, layout: &Layout, text: &str, what: &str) {
-    let (from, expected) = (read.from, (offsets(read.committed), read.next));
+    let from = read.from;
+    let expected = (offsets(read.committed), read.next);
     let mut bytes_max = 1 << 20;
     if let Some(count) = read.batches {
         if !layout.is_exact {
@@ -476,6 +536,7 @@ fn check_read(log: &Log, read: &Read, layout: &Layout, text: &str, what: &str) {
         }
         assert_eq!(consumed(log, from, COMMITTED), expected, "{what}");
     }
+
     if let Some(list) = read.aborted.filter(|_| layout.is_exact) {
         assert_eq!(aborted(&fetch(log, from, bytes_max, COMMITTED)), list, "{what}");
     }

@@ -14,52 +14,50 @@ use redrive_tests::harness::log::{self as harness, NOW, every_batch, memory, pla
 use redrive_tests::logs::BatchSpec;
 
 use super::support::{
-    By, COMMITTED, Case, READ, Read, Watermark, aborted, all_batches, append, bounds, check, consumed,
-    delivered, fetch, forget_counts, index, index_file, offsets, replicate,
+    By, COMMITTED, Case, Listed, READ, Read, Watermark, aborted, all_batches, append, bounds, check,
+    consumed, delivered, fetch, forget_counts, index, index_file, offsets, replicate,
 };
+use crate::support::{ABORT, Abort, CLEAN_SHUTDOWN, HARMLESS_FAULT, IndexDamage};
 
 /// See `index_repair` for the rebuilt file.
 #[test]
 fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
     let name = format!("{:020}.txnindex", 0);
     let committed = offsets("2-3");
-    for damage in ["missing", "missing, and never counted", "33 bytes", "version", "below the base"] {
+    let with_counts = IndexDamage::ALL.map(|damage| (damage, true));
+    for (damage, is_counted) in with_counts.into_iter().chain([(IndexDamage::Missing, false)]) {
         for dir in places() {
             let log = dir.open(&every_batch());
-            append(&log, "p1 0, A(p1)@1, n 2 | n 3", By::Leader, |_| {});
+            append(&log, "p1 0, A(p1)@1, n 2 | n 3", By::Leader);
             log.close().expect("closed");
             drop(log);
             let right = dir.file(&name);
-            assert_eq!(right, index_file(&[[1, 0, 1, 2]]));
-            match damage {
-                "missing" => dir.remove(&name),
-                "missing, and never counted" => {
-                    dir.remove(&name);
-                    forget_counts(&dir);
-                }
-                "33 bytes" => dir.edit(&name, |bytes| bytes.truncate(33)),
-                "version" => dir.edit(&name, |bytes| bytes[1] = 1),
-                _ => dir.edit(&name, |bytes| bytes[18..26].copy_from_slice(&(-9i64).to_be_bytes())),
+            assert_eq!(right, index_file(&[Abort { producer: 1, first: 0, marker: 1, stable: 2 }]));
+
+            damage.apply(&dir, &name);
+            if !is_counted {
+                forget_counts(&dir);
             }
-            let opened = dir.try_open(&every_batch(), &harness::state(true));
+            let opened = dir.try_open(&every_batch(), &harness::state(CLEAN_SHUTDOWN));
             let (log, report) = match opened {
-                Err(Error::Index { path, .. }) if damage == "version" => {
+                Err(Error::Index { path, .. }) if damage == IndexDamage::UnknownVersion => {
                     assert!(path.ends_with(&name));
                     continue;
                 }
                 other => other.expect("a log"),
             };
+
             replicate(&log);
-            if damage == "missing, and never counted" {
+            if !is_counted {
                 // Only a scan of the batches shows that an index is missing.
                 let wrong = log.check_transaction_indexes(Offset(0)).expect("a check");
                 assert_eq!(wrong.iter().map(|base| base.0).collect::<Vec<_>>(), [0]);
             } else {
-                assert_eq!(report.segments.len(), 1, "{damage}: {report:?}");
-                assert_eq!(dir.file(&name), right, "{damage}");
+                assert_eq!(report.segments.len(), 1, "{damage:?}: {report:?}");
+                assert_eq!(dir.file(&name), right, "{damage:?}");
             }
-            assert_eq!(consumed(&log, 0, COMMITTED).0, committed, "{damage}");
-            assert!(log.check_transaction_indexes(Offset(0)).expect("a check").is_empty(), "{damage}");
+            assert_eq!(consumed(&log, 0, COMMITTED).0, committed, "{damage:?}");
+            assert!(log.check_transaction_indexes(Offset(0)).expect("a check").is_empty(), "{damage:?}");
         }
     }
 }
@@ -69,17 +67,34 @@ fn aborted_records_stay_hidden_when_the_index_is_missing_or_corrupt() {
 fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
     check(Case {
         log: "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6",
-        index: &[[1, 0, 1, 2], [1, 2, 5, 4]],
-        reads: &[Read { batches: Some(3), committed: "", next: 3, aborted: Some(&[[1, 0], [1, 2]]), ..READ }],
+        index: &[
+            Abort { producer: 1, first: 0, marker: 1, stable: 2 },
+            Abort { producer: 1, first: 2, marker: 5, stable: 4 },
+        ],
+        reads: &[Read {
+            batches: Some(3),
+            committed: "",
+            next: 3,
+            aborted: Some(&[Listed { producer: 1, first: 0 }, Listed { producer: 1, first: 2 }]),
+            ..READ
+        }],
         ..Case::default()
     });
+
     // Kafka followers have written such entries. They are tolerated, then repaired.
     let dir = memory().0;
     let log = dir.open(&every_batch());
-    append(&log, "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6", By::Follower, |_| {});
+    append(&log, "p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6", By::Follower);
     log.close().expect("closed");
     drop(log);
-    dir.put(format!("{:020}.txnindex", 0), &index_file(&[[1, 0, 1, 4], [1, 2, 5, 4]]));
+    dir.put(
+        format!("{:020}.txnindex", 0),
+        &index_file(&[
+            Abort { producer: 1, first: 0, marker: 1, stable: 4 },
+            Abort { producer: 1, first: 2, marker: 5, stable: 4 },
+        ]),
+    );
+
     let log = dir.open(&every_batch());
     replicate(&log);
     let bytes_max = all_batches("p1 0, A(p1)@1, p1 2, n 3, p2 4, A(p1)@5, C(p2)@6")
@@ -88,25 +103,44 @@ fn several_transactions_of_a_producer_in_one_append_get_exact_entries() {
         .map(|batch| batch.encode().len() as u32)
         .sum();
     let fetch = fetch(&log, 0, bytes_max, COMMITTED);
-    assert_eq!((delivered(&fetch).0, aborted(&fetch)), (vec![], vec![[1, 0], [1, 2]]));
+    assert!(delivered(&fetch).0.is_empty());
+    assert_eq!(aborted(&fetch), [Listed { producer: 1, first: 0 }, Listed { producer: 1, first: 2 }]);
+
     assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a check"), [Offset(0)]);
-    assert_eq!(index(&log), [[1, 0, 1, 2], [1, 2, 5, 4]]);
+    assert_eq!(
+        index(&log),
+        [
+            Abort { producer: 1, first: 0, marker: 1, stable: 2 },
+            Abort { producer: 1, first: 2, marker: 5, stable: 4 }
+        ]
+    );
 }
 
 #[test]
 fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
     let committed = offsets("2, 5, 8");
-    let all_entries = [[1, 0, 1, 2], [2, 3, 4, 5], [3, 6, 7, 8], [4, 9, 10, 11]];
+    let all_entries = [
+        Abort { producer: 1, first: 0, marker: 1, stable: 2 },
+        Abort { producer: 2, first: 3, marker: 4, stable: 5 },
+        Abort { producer: 3, first: 6, marker: 7, stable: 8 },
+        Abort { producer: 4, first: 9, marker: 10, stable: 11 },
+    ];
+
+    // Each storage runs with the abort counts and without them.
     for (dir, is_counted) in places().into_iter().chain(places()).zip([true, true, false, false]) {
         let log = dir.open(&every_batch());
-        append(&log, "p1 0, A(p1)@1, n 2 | p2 3, A(p2)@4, n 5 | p3 6, A(p3)@7, n 8", By::Leader, |_| {});
+        append(&log, "p1 0, A(p1)@1, n 2 | p2 3, A(p2)@4, n 5 | p3 6, A(p3)@7, n 8", By::Leader);
         log.close().expect("closed");
         drop(log);
-        dir.with_suffix(".txnindex").iter().for_each(|name| dir.remove(name));
+
+        for name in dir.with_suffix(".txnindex") {
+            dir.remove(name);
+        }
         if !is_counted {
             forget_counts(&dir);
         }
-        let (log, report) = dir.open_as(&every_batch(), &harness::state(true));
+
+        let (log, report) = dir.open_as(&every_batch(), &harness::state(CLEAN_SHUTDOWN));
         replicate(&log);
         let bases = |found: &[Offset]| found.iter().map(|base| base.0).collect::<Vec<_>>();
         if is_counted {
@@ -120,7 +154,7 @@ fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
         assert_eq!(consumed(&log, 0, COMMITTED).0, committed);
         assert!(log.check_transaction_indexes(Offset(0)).expect("a check").is_empty());
 
-        append(&log, "p4 9, A(p4)@10, n 11", By::Follower, |_| {});
+        append(&log, "p4 9, A(p4)@10, n 11", By::Follower);
         replicate(&log);
         for _ in 0..2 {
             assert_eq!(index(&log), all_entries);
@@ -128,6 +162,7 @@ fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
             // After the roll the entries are read from the file.
             log.roll(NOW).expect("rolled");
         }
+
         log.close().expect("closed");
         drop(log);
         let last = format!("{:020}.txnindex", 6);
@@ -138,7 +173,8 @@ fn missing_indexes_are_detected_and_rebuilt_and_later_aborts_are_indexed() {
 /// Includes indexes written by the cleaner, whose entries can refer to removed records.
 #[test]
 fn indexes_of_real_brokers_pass_the_check() {
-    let (mut logs, mut entries) = (0, 0);
+    let mut logs = 0;
+    let mut entries = 0;
     for case in corpus::cases() {
         let Some(dir) = case.data_dirs.first() else { continue };
         let dir = LogDir::open(Arc::new(FileSystem), dir).expect("a log directory");
@@ -147,7 +183,8 @@ fn indexes_of_real_brokers_pass_the_check() {
             let count = index(&copy.log).len();
             let wrong = copy.log.check_transaction_indexes(Offset(0)).expect("a check");
             assert!(wrong.is_empty(), "{} {}: {wrong:?}", case.name, partition.topic_partition);
-            (logs, entries) = (logs + 1, entries + count);
+            logs += 1;
+            entries += count;
         }
     }
     assert!(logs > 100 && entries > 500, "{logs} logs, {entries} entries");
@@ -157,7 +194,11 @@ fn indexes_of_real_brokers_pass_the_check() {
 fn each_entry_records_the_last_stable_offset_at_its_marker() {
     check(Case {
         log: "p1 0, p2 1, p3 2, A(p1)@3, A(p3)@4, A(p2)@5",
-        index: &[[1, 0, 3, 1], [3, 2, 4, 1], [2, 1, 5, 6]],
+        index: &[
+            Abort { producer: 1, first: 0, marker: 3, stable: 1 },
+            Abort { producer: 3, first: 2, marker: 4, stable: 1 },
+            Abort { producer: 2, first: 1, marker: 5, stable: 6 },
+        ],
         ..Case::default()
     });
 }
@@ -166,8 +207,14 @@ fn each_entry_records_the_last_stable_offset_at_its_marker() {
 fn a_transaction_that_spans_two_segments_is_indexed_with_its_marker() {
     check(Case {
         log: "p1 0-1 | p1 2-3, A(p1)@4",
-        index: &[[1, 0, 4, 5]],
-        reads: &[Read { from: 0, committed: "", next: 5, aborted: Some(&[[1, 0]]), ..READ }],
+        index: &[Abort { producer: 1, first: 0, marker: 4, stable: 5 }],
+        reads: &[Read {
+            from: 0,
+            committed: "",
+            next: 5,
+            aborted: Some(&[Listed { producer: 1, first: 0 }]),
+            ..READ
+        }],
         ..Case::default()
     });
 }
@@ -176,7 +223,10 @@ fn a_transaction_that_spans_two_segments_is_indexed_with_its_marker() {
 fn a_log_of_interleaved_producers_has_one_entry_per_abort() {
     check(Case {
         log: "p1 0-4, n 5-7, p2 8-9, p1 10-13, p3 14-16, n 17-18, p1 19-28, A(p1)@29, p2 30-35, p4 36-38, n 39-48, p3 49-57, C(p3)@58, p4 59-66, p2 67-73, A(p2)@74, n 75-84, p4 85-88, C(p4)@89",
-        index: &[[1, 0, 29, 8], [2, 8, 74, 36]],
+        index: &[
+            Abort { producer: 1, first: 0, marker: 29, stable: 8 },
+            Abort { producer: 2, first: 8, marker: 74, stable: 36 },
+        ],
         watermarks: &[
             Watermark { at: 30, stable: 8, uncommitted: None, committed: None },
             Watermark { at: 75, stable: 36, uncommitted: None, committed: None },
@@ -185,7 +235,7 @@ fn a_log_of_interleaved_producers_has_one_entry_per_abort() {
         reads: &[Read {
             committed: "5-7, 14-18, 36-57, 59-66, 75-88",
             next: 90,
-            aborted: Some(&[[1, 0], [2, 8]]),
+            aborted: Some(&[Listed { producer: 1, first: 0 }, Listed { producer: 2, first: 8 }]),
             ..READ
         }],
         ..Case::default()
@@ -196,23 +246,29 @@ fn a_log_of_interleaved_producers_has_one_entry_per_abort() {
 fn a_failed_index_write_keeps_the_transaction_unstable_until_recovery() {
     let (dir, storage) = memory();
     let log = dir.open(&every_batch());
-    append(&log, "p1 0-1", By::Leader, |_| {});
+    append(&log, "p1 0-1", By::Leader);
+
     let name = format!("{:020}.txnindex", 0);
     storage.inject(dir.path(&name), Fault::WriteAt(0));
-    let marker = BatchSpec { base_timestamp: NOW, ..BatchSpec::marker(0, 1, 0, false, 0) };
+    let marker = BatchSpec { base_timestamp: NOW, ..BatchSpec::marker(0, 1, 0, ABORT, 0) };
     let coordinator = LeaderRequest { origin: AppendOrigin::Coordinator, ..request(0, NOW) };
     let failed = log.append_as_leader(&mut marker.encode(), &coordinator).expect_err("no index");
     assert_eq!(failed.error_name(), Some("KAFKA_STORAGE_ERROR"));
-    let (end, stable) = (3, 0);
+
+    let end = 3;
+    let stable = 0;
     replicate(&log);
-    assert_eq!((log.log_end_offset().0, log.last_stable_offset().0), (end, stable));
+    assert_eq!(log.log_end_offset().0, end);
+    assert_eq!(log.last_stable_offset().0, stable);
     assert_eq!(consumed(&log, 0, COMMITTED), (vec![], stable));
+
     drop(log);
-    storage.inject(dir.path(&name), Fault::ShortReads(1 << 20));
+    storage.inject(dir.path(&name), HARMLESS_FAULT);
     let (log, _) = dir.open_unclean(&every_batch());
     replicate(&log);
-    assert_eq!(index(&log), [[1, 0, 2, 3]]);
-    assert_eq!((log.last_stable_offset().0, consumed(&log, 0, COMMITTED)), (end, (vec![], end)));
+    assert_eq!(index(&log), [Abort { producer: 1, first: 0, marker: 2, stable: 3 }]);
+    assert_eq!(log.last_stable_offset().0, end);
+    assert_eq!(consumed(&log, 0, COMMITTED), (vec![], end));
 }
 
 /// Producer 9's entry is in the next segment, so it is returned only if the search continues there.
@@ -220,16 +276,26 @@ fn a_failed_index_write_keeps_the_transaction_unstable_until_recovery() {
 fn a_fetch_lists_the_aborted_transactions_that_overlap_its_range() {
     for dir in places() {
         let log = dir.open(&every_batch());
-        append(&log, "n 0..99 | n 100", By::Follower, |_| {});
+        append(&log, "n 0..99 | n 100", By::Follower);
         log.close().expect("closed");
         drop(log);
+
         dir.put(
             format!("{:020}.txnindex", 0),
-            &index_file(&[[0, 0, 10, 11], [1, 5, 15, 13], [2, 18, 35, 25], [3, 32, 50, 40]]),
+            &index_file(&[
+                Abort { producer: 0, first: 0, marker: 10, stable: 11 },
+                Abort { producer: 1, first: 5, marker: 15, stable: 13 },
+                Abort { producer: 2, first: 18, marker: 35, stable: 25 },
+                Abort { producer: 3, first: 32, marker: 50, stable: 40 },
+            ]),
         );
-        dir.put(format!("{:020}.txnindex", 100), &index_file(&[[9, 0, 100, 101]]));
+        dir.put(
+            format!("{:020}.txnindex", 100),
+            &index_file(&[Abort { producer: 9, first: 0, marker: 100, stable: 101 }]),
+        );
         let log = dir.open(&every_batch());
         replicate(&log);
+
         let sizes: Vec<u32> =
             all_batches("n 0..99").iter().map(|batch| batch.encode().len() as u32).collect();
         for (from, end, producers, continues) in [
@@ -243,6 +309,7 @@ fn a_fetch_lists_the_aborted_transactions_that_overlap_its_range() {
             let bytes_max = sizes[from as usize..end as usize].iter().sum();
             let fetch = fetch(&log, from, bytes_max, COMMITTED);
             assert_eq!(bounds(&fetch.bytes).last(), Some(&(end - 1, end - 1)));
+
             let mut expected = producers.to_vec();
             expected.extend(continues.then_some(9));
             let found: Vec<i64> =

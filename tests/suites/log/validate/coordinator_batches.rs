@@ -13,20 +13,24 @@ fn coordinator_batches_match_those_of_the_general_and_the_independent_writer() {
     let mut rng = Rng::new(7);
     let mut batches = CoordinatorBatches::new(Offset(0), 0);
     for round in 0..50i64 {
-        let (first, epoch) = (round * 1000, round as i32 - 1);
+        let first = round * 1000;
+        let epoch = round as i32 - 1;
         batches.restart(Offset(first), epoch);
         let mut expected = vec![];
         for n in 0..rng.below(30) as i64 {
             let size = |rng: &mut Rng| *rng.pick(&[0, 1, 2, 60, 63, 64, 65, 200, 8_191, 8_192, 20_000]);
-            let (key, value) = (vec![b'k'; size(&mut rng)], vec![n as u8; size(&mut rng)]);
+            let key = vec![b'k'; size(&mut rng)];
+            let value = vec![n as u8; size(&mut rng)];
             let value = (!rng.once_in(4)).then_some(value);
             let time = if rng.once_in(5) { -1 } else { rng.below(1 << 50) as i64 };
             let range = batches.push(time, &key, value.as_deref()).expect("fits");
+
             let mut builder = BatchBuilder::new(Offset(first + n));
             let record =
                 NewRecord { timestamp: time, key: Some(&key), value: value.as_deref(), headers: &[] };
             builder.leader_epoch(epoch).push(&record).expect("fits");
             assert_eq!(batches.bytes()[range], builder.build().expect("built"));
+
             let spec = BatchSpec {
                 partition_leader_epoch: epoch,
                 base_timestamp: time,
@@ -34,10 +38,12 @@ fn coordinator_batches_match_those_of_the_general_and_the_independent_writer() {
             };
             expected.extend(spec.encode());
         }
+
         assert!(batches.bytes() == expected);
         let config = LogConfig { segment_bytes: i32::MAX as u32, ..LogConfig::default() };
         scan(batches.bytes(), &config, first, epoch).expect("accepted by a follower");
     }
+
     let mut batches = CoordinatorBatches::new(Offset(i64::MAX - 1), 0);
     batches.push(0, b"k", None).expect("the last offset");
     assert!(batches.push(0, b"k", None).is_err());

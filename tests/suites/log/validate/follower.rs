@@ -10,7 +10,7 @@ use redrive_tests::vectors::hex;
 use super::support::*;
 
 fn at_offsets(base_offset: i64, records: i64) -> Vec<u8> {
-    BatchSpec { base_offset, ..batch(some(records)) }.encode()
+    BatchSpec { base_offset, ..batch(keyed_records(records)) }.encode()
 }
 
 #[test]
@@ -25,6 +25,7 @@ fn decreasing_or_overlapping_offsets_are_rejected() {
     };
     assert_eq!(scan(&bytes, &config, 0, 0), Err(expected.clone()));
     assert_eq!(expected.error_name(), None, "not a protocol error");
+
     // Ranges must not overlap either; gaps are allowed.
     assert!(scan(&[at_offsets(0, 3), at_offsets(2, 5)].concat(), &config, 0, 0).is_err());
     scan(&[at_offsets(0, 3), at_offsets(3, 5), at_offsets(20, 1)].concat(), &config, 0, 0).expect("accepted");
@@ -60,24 +61,32 @@ fn an_append_entirely_below_an_empty_log_offers_no_restart_offset() {
 fn a_batch_that_spans_the_end_of_an_empty_log_offers_a_restart_offset() {
     let restart = unexpected(7, 4, 8).restart_offset(Offset(7)).expect("an offset");
     assert_eq!(restart.0, 4);
+
     let bytes = at_offsets(4, 5);
-    let (_, batches, _) = scan(&bytes, &LogConfig::default(), restart.0, 0).expect("accepted");
+    let Scanned { batches, .. } = scan(&bytes, &LogConfig::default(), restart.0, 0).expect("accepted");
     assert_eq!(batches[0].last_offset.0 + 1, 9);
 }
 
 #[test]
 fn batches_of_a_newer_leader_epoch_are_skipped() {
     let encode = |(partition_leader_epoch, first, last)| {
-        BatchSpec { base_offset: first, partition_leader_epoch, ..batch(some(last - first + 1)) }.encode()
+        BatchSpec { base_offset: first, partition_leader_epoch, ..batch(keyed_records(last - first + 1)) }
+            .encode()
     };
     let bytes = [(5, 0, 9), (6, 10, 12)].map(encode).concat();
+
     let epoch = 5;
-    let (_, batches, skipped) = scan(&bytes, &LogConfig::default(), 0, epoch).expect("accepted");
-    assert!(skipped);
+    let Scanned { batches, skipped_newer_epoch, .. } =
+        scan(&bytes, &LogConfig::default(), 0, epoch).expect("accepted");
+    assert!(skipped_newer_epoch);
     assert_eq!(batches.last().expect("one").last_offset.0 + 1, 10);
     assert_eq!(batches.last().expect("one").leader_epoch, Some(epoch));
-    let (valid, _, skipped) = scan(&bytes, &LogConfig::default(), 0, epoch + 1).expect("accepted");
-    assert_eq!((valid, skipped), (bytes.len(), false));
+
+    let Scanned { valid_bytes, skipped_newer_epoch, .. } =
+        scan(&bytes, &LogConfig::default(), 0, epoch + 1).expect("accepted");
+    assert_eq!(valid_bytes, bytes.len());
+    assert!(!skipped_newer_epoch);
+
     let mut damaged = bytes.clone();
     *damaged.last_mut().expect("bytes") ^= 1;
     scan(&damaged, &LogConfig::default(), 0, epoch).expect("skipped batches are not validated");
@@ -90,11 +99,13 @@ fn duplicate_batches_are_accepted() {
         producer_id: 1,
         producer_epoch: 0,
         base_sequence: 0,
-        ..batch(some(2))
+        ..batch(keyed_records(2))
     };
+
     let bytes: Vec<u8> = [0, 2].into_iter().flat_map(|offset| of_producer(offset).encode()).collect();
-    let (valid, batches, _) = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
-    assert_eq!((valid, batches.len()), (bytes.len(), 2));
+    let Scanned { valid_bytes, batches, .. } = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
+    assert_eq!(valid_bytes, bytes.len());
+    assert_eq!(batches.len(), 2);
     assert_eq!(batches[1].last_offset.0 + 1, 4);
     assert_eq!(batches[1].base_offset.0, 2);
 }
@@ -106,21 +117,24 @@ fn a_sequence_that_repeats_within_one_append_is_accepted() {
         producer_id: 1,
         producer_epoch: 0,
         base_sequence: sequence as i32,
-        ..batch(some(1))
+        ..batch(keyed_records(1))
     };
+
     let bytes: Vec<u8> = (0..)
         .zip([0, 1, 2, 3, 0])
         .flat_map(|offset_and_sequence| of_sequence(offset_and_sequence).encode())
         .collect();
-    let (_, batches, _) = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
+    let Scanned { batches, .. } = scan(&bytes, &LogConfig::default(), 0, 0).expect("accepted");
     assert_eq!(batches.last().expect("some").last_offset.0 + 1, 5);
 }
 
 #[test]
 fn a_legacy_message_is_accepted_without_an_epoch_and_rejected_by_a_leader() {
     let message = hex(text(&vectors::list("legacy_messages")[0]["hex"]));
-    let (_, batches, _) = scan(&message, &LogConfig::default(), 0, 0).expect("accepted");
-    assert_eq!((batches.len(), batches[0].leader_epoch), (1, None));
+    let Scanned { batches, .. } = scan(&message, &LogConfig::default(), 0, 0).expect("accepted");
+    assert_eq!(batches.len(), 1);
+    assert_eq!(batches[0].leader_epoch, None);
+
     let error = validate(&message, &LogConfig::default()).expect_err("refused").error_name();
     assert_eq!(error, Some("INVALID_RECORD"));
 }

@@ -4,16 +4,18 @@ use redrive::batch::Compression;
 use redrive::log::LogConfig;
 use redrive::log::config::CompressionType;
 use redrive::log::validate::AppendOrigin;
-use redrive_tests::logs::reseal;
+use redrive_tests::logs::{LOG_APPEND_TIME, reseal};
 use redrive_tests::vectors;
 use redrive_tests::vectors::hex;
 
 use super::support::*;
+use crate::support::{ATTRIBUTES_FIELD, BASE_OFFSET_FIELD, LEADER_EPOCH_FIELD};
 
 #[test]
 fn valid_batches_are_stamped_and_otherwise_unchanged() {
     let config = LogConfig { message_timestamp_after_max_ms: i64::MAX, ..LogConfig::default() };
-    let (mut taken, mut refused) = (0, 0);
+    let mut taken = 0;
+    let mut refused = 0;
     for vector in vectors::list("record_batches") {
         let bytes = hex(text(&vector["hex"]));
         let decoded = &vector["decoded"];
@@ -23,34 +25,39 @@ fn valid_batches_are_stamped_and_otherwise_unchanged() {
         let is_whole = count > 0
             && int(&decoded["last_offset_delta"]) == count - 1
             && offsets.eq(int(&decoded["base_offset"])..=int(&decoded["last_offset"]));
+
         let result = validate_as(&bytes, &append(&config, AppendOrigin::Coordinator));
         // A follower also accepts compacted batches.
-        let (valid, ..) = scan(&bytes, &config, 0, i32::MAX).expect("accepted");
-        assert_eq!(valid, bytes.len());
+        let Scanned { valid_bytes, .. } = scan(&bytes, &config, 0, i32::MAX).expect("accepted");
+        assert_eq!(valid_bytes, bytes.len());
         if !is_whole {
             assert!(result.is_err(), "{}", vector["name"]);
             refused += 1;
             continue;
         }
+
         let (batch, stored) = accepted(result);
         assert!(batch.rewritten.is_none(), "{}", vector["name"]);
         let is_append_time = decoded["timestamp_type"] == "LogAppendTime";
         let mut expected = bytes.clone();
-        expected[..8].copy_from_slice(&100i64.to_be_bytes());
-        expected[12..16].copy_from_slice(&3i32.to_be_bytes());
+        expected[BASE_OFFSET_FIELD].copy_from_slice(&FIRST_OFFSET.to_be_bytes());
+        expected[LEADER_EPOCH_FIELD].copy_from_slice(&LEADER_EPOCH.to_be_bytes());
         if is_append_time {
-            expected[22] &= !8;
+            // The topic uses create time, so the leader clears this attribute.
+            expected[ATTRIBUTES_FIELD.end - 1] &= !(LOG_APPEND_TIME as u8);
             reseal(&mut expected);
         }
         assert_eq!(stored, expected, "{}", vector["name"]);
+
         // A client may send each of them with base offset 0, except control batches.
         let mut sent = bytes.clone();
-        sent[..8].fill(0);
+        sent[BASE_OFFSET_FIELD].fill(0);
         let is_control = decoded["is_control"] == true;
         assert_eq!(validate(&sent, &config).is_err(), is_control, "{}", vector["name"]);
         taken += 1;
     }
-    assert!(taken >= 15 && refused >= 3, "{taken}, {refused}");
+    assert!(taken >= 15, "{taken}, {refused}");
+    assert!(refused >= 3, "{taken}, {refused}");
 }
 
 #[test]
@@ -69,6 +76,7 @@ fn damaged_batches_are_rejected_unless_the_damage_is_harmless() {
         "control_value_version_1",
     ];
     let incomplete = ["truncated_tail", "short_header_17", "short_header_18"];
+
     for vector in vectors::list("invalid_batches") {
         let bytes = hex(text(&vector["hex"]));
         let name = text(&vector["name"]);
@@ -79,6 +87,7 @@ fn damaged_batches_are_rejected_unless_the_damage_is_harmless() {
                 .iter()
                 .any(|what| text(what).contains("CorruptRecord"))
         });
+
         let result = validate_as(&bytes, &append(&config, AppendOrigin::Coordinator));
         let decided = result.map(|batch| batch.is_some()).map_err(|rejection| rejection.error_name());
         let expected = match name {
@@ -94,7 +103,8 @@ fn damaged_batches_are_rejected_unless_the_damage_is_harmless() {
 #[test]
 fn compression_framings_are_accepted_exactly_when_kafka_reads_them() {
     let config = LogConfig { message_timestamp_after_max_ms: i64::MAX, ..LogConfig::default() };
-    let (mut taken, mut refused) = (0, 0);
+    let mut taken = 0;
+    let mut refused = 0;
     for vector in vectors::list("compressed_variants") {
         let bytes = hex(text(&vector["hex"]));
         let is_read = text(&vector["kafka_file_reader"][0]).contains("records read=");
@@ -117,5 +127,6 @@ fn compression_framings_are_accepted_exactly_when_kafka_reads_them() {
             }
         }
     }
-    assert_eq!((taken, refused), (26, 20));
+    assert_eq!(taken, 26);
+    assert_eq!(refused, 20);
 }

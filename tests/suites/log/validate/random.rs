@@ -13,8 +13,14 @@ use redrive_tests::logs::{
 use redrive_tests::naive;
 use redrive_tests::scale::scaled;
 
+use crate::support::{
+    ATTRIBUTES_FIELD, BASE_OFFSET_FIELD, HEADER_BYTES, LEADER_EPOCH_FIELD, MAGIC_AT, NO_TIMESTAMP,
+};
+
 const NOW: i64 = 1_700_000_000_000;
+/// The codecs, in the order of their ids.
 const NAMES: [&str; 5] = ["none", "gzip", "snappy", "lz4", "zstd"];
+const RESERVED_ATTRIBUTE: i16 = 0x80;
 
 /// The expected result of an append.
 #[derive(Debug)]
@@ -26,6 +32,21 @@ enum Verdict {
     InPlace(Vec<u8>),
     /// The batch is rebuilt to match this description.
     Rewritten(BatchSpec),
+}
+
+fn says_append_time(spec: &BatchSpec) -> bool {
+    spec.attributes & LOG_APPEND_TIME != 0
+}
+
+/// The max timestamp in the header as it was sent.
+fn header_max(spec: &BatchSpec) -> i64 {
+    let deltas = spec.records.iter().map(|record| record.timestamp_delta);
+    spec.max_timestamp.unwrap_or_else(|| spec.base_timestamp + deltas.max().expect("records"))
+}
+
+/// The timestamp that a reader of the sent batch would report for a record.
+fn timestamp_of(spec: &BatchSpec, record: &RecordSpec) -> i64 {
+    if says_append_time(spec) { header_max(spec) } else { spec.base_timestamp + record.timestamp_delta }
 }
 
 struct Model<'a> {
@@ -49,64 +70,90 @@ impl Model<'_> {
                 return Verdict::Refused("CORRUPT_MESSAGE", vec![]);
             }
         }
+
         let spec = match specs {
             [] => return Verdict::Nothing,
             [spec] => spec,
             _ => return Verdict::Refused("INVALID_RECORD", vec![]),
         };
+        if self.has_bad_header(spec) {
+            return Verdict::Refused("INVALID_RECORD", vec![]);
+        }
+        self.refuse_records(spec).unwrap_or_else(|| self.stored_form(spec))
+    }
+
+    fn has_bad_header(&self, spec: &BatchSpec) -> bool {
         let records = spec.records.len() as i32;
         let count = spec.records_count.unwrap_or(records);
         let last_delta = i64::from(
             spec.last_offset_delta.unwrap_or_else(|| spec.records.last().map_or(0, |r| r.offset_delta)),
         );
         let is_control = spec.attributes & CONTROL != 0;
-        let is_bad_header = count < 1
+        let lacks_sequence = spec.producer_id >= 0 && spec.base_sequence < 0;
+
+        count < 1
             || last_delta + 1 != i64::from(count)
             || count != records
-            || self.is_client && (is_control || spec.producer_id >= 0 && spec.base_sequence < 0)
-            || spec.base_timestamp < -1
-            || spec.base_sequence < -1;
-        if is_bad_header {
-            return Verdict::Refused("INVALID_RECORD", vec![]);
-        }
+            || self.is_client && (is_control || lacks_sequence)
+            || spec.base_timestamp < NO_TIMESTAMP
+            || spec.base_sequence < -1
+    }
 
-        let says_append_time = spec.attributes & LOG_APPEND_TIME != 0;
-        let header_max = spec.max_timestamp.unwrap_or_else(|| {
-            spec.base_timestamp + spec.records.iter().map(|r| r.timestamp_delta).max().expect("records")
-        });
-        let time = |record: &RecordSpec| {
-            if says_append_time { header_max } else { spec.base_timestamp + record.timestamp_delta }
-        };
-        let source = spec.codec.id();
-        let target = match config.compression_type {
-            CompressionType::Target(codec) if !is_control => {
+    /// The id of the codec in which the batch is stored.
+    fn target_codec(&self, spec: &BatchSpec) -> i16 {
+        match self.config.compression_type {
+            CompressionType::Target(codec) if spec.attributes & CONTROL == 0 => {
                 NAMES.iter().position(|name| *name == codec.name()).expect("a codec") as i16
             }
-            _ => source,
-        };
-        let append_time = config.message_timestamp_type == TimestampType::LogAppendTime;
-        let (mut failed, mut is_about_time) = (vec![], false);
+            _ => spec.codec.id(),
+        }
+    }
+
+    fn uses_append_time(&self) -> bool {
+        self.config.message_timestamp_type == TimestampType::LogAppendTime
+    }
+
+    fn has_bad_timestamp(&self, spec: &BatchSpec, record: &RecordSpec) -> bool {
+        let time = timestamp_of(spec, record);
+        if time < NO_TIMESTAMP {
+            return true;
+        }
+        if self.uses_append_time() || time == NO_TIMESTAMP {
+            return says_append_time(spec);
+        }
+
+        let age = i128::from(NOW) - i128::from(time);
+        age > i128::from(self.config.message_timestamp_before_max_ms)
+            || -age > i128::from(self.config.message_timestamp_after_max_ms)
+    }
+
+    /// Refuses the batch if any of its records is invalid.
+    fn refuse_records(&self, spec: &BatchSpec) -> Option<Verdict> {
+        // In any other batch, the leader renumbers the records.
+        let needs_right_deltas = self.target_codec(spec) == spec.codec.id()
+            && (spec.codec == Codec::None || spec.attributes & CONTROL != 0);
+
+        let mut failed = vec![];
+        let mut is_about_time = false;
         for (index, record) in (0..).zip(&spec.records) {
-            let time = time(record);
-            let too_far = i128::from(NOW) - i128::from(time) > config.message_timestamp_before_max_ms.into()
-                || i128::from(time) - i128::from(NOW) > config.message_timestamp_after_max_ms.into();
-            let no_key = config.cleanup_policy.compact && record.key.is_none();
-            let ranged = !append_time && time != -1;
-            let bad_time = if ranged { too_far } else { says_append_time } || time < -1;
-            let bad_delta = record.offset_delta != index && target == source && (source == 0 || is_control);
+            let no_key = self.config.cleanup_policy.compact && record.key.is_none();
+            let bad_time = self.has_bad_timestamp(spec, record);
+            let bad_delta = needs_right_deltas && record.offset_delta != index;
             if no_key || bad_time || bad_delta {
                 failed.push(index);
                 is_about_time |= bad_time && !no_key;
             }
         }
-        if !failed.is_empty() {
-            return Verdict::Refused(
-                if is_about_time { "INVALID_TIMESTAMP" } else { "INVALID_RECORD" },
-                failed,
-            );
-        }
 
-        let max = spec.records.iter().map(time).max().expect("records").max(-1);
+        let error = if is_about_time { "INVALID_TIMESTAMP" } else { "INVALID_RECORD" };
+        (!failed.is_empty()).then_some(Verdict::Refused(error, failed))
+    }
+
+    /// The result for a batch whose header and records are valid.
+    fn stored_form(&self, spec: &BatchSpec) -> Verdict {
+        let append_time = self.uses_append_time();
+        let time = |record: &RecordSpec| timestamp_of(spec, record);
+        let max = spec.records.iter().map(time).max().expect("records").max(NO_TIMESTAMP);
         let max = if append_time { NOW } else { max };
         let type_bit = if append_time { LOG_APPEND_TIME } else { 0 };
         let is_consecutive = (0..).zip(&spec.records).all(|(index, record)| record.offset_delta == index);
@@ -116,19 +163,22 @@ impl Model<'_> {
             max_timestamp: Some(max),
             ..spec.clone()
         };
-        if target == source && is_consecutive {
-            let is_changed = says_append_time != append_time || header_max != max;
+
+        let target = self.target_codec(spec);
+        if target == spec.codec.id() && is_consecutive {
+            let is_changed = says_append_time(spec) != append_time || header_max(spec) != max;
             let attributes = if is_changed {
                 spec.attributes & (TRANSACTIONAL | CONTROL | DELETE_HORIZON) | type_bit
             } else {
                 spec.attributes
             };
             let bytes = BatchSpec { attributes, ..stamped }.encode();
-            return match bytes.len() > config.segment_bytes as usize {
+            return match bytes.len() > self.config.segment_bytes as usize {
                 true => Verdict::Refused("RECORD_LIST_TOO_LARGE", vec![]),
                 false => Verdict::InPlace(bytes),
             };
         }
+
         let base_timestamp = time(&spec.records[0]);
         let records = (0..).zip(&spec.records).map(|(index, record)| RecordSpec {
             attributes: 0,
@@ -148,35 +198,54 @@ impl Model<'_> {
     }
 }
 
+/// Picks each of the `rare` values once in `times`, and otherwise none.
+fn rarely<T: Copy>(rng: &mut Rng, times: u64, rare: &[T]) -> Option<T> {
+    rare.get(rng.below(times) as usize).copied()
+}
+
+fn random_record(rng: &mut Rng, offset_delta: i32) -> RecordSpec {
+    const FAR_FUTURE: i64 = 5_000_000;
+    const FAR_PAST: i64 = -5_000_000;
+    const BELOW_ZERO: i64 = -NOW - 7;
+
+    let key = (!rng.once_in(12)).then(|| vec![b'k'; rng.below(5) as usize]);
+    let value = (!rng.once_in(5)).then(|| vec![offset_delta as u8; rng.below(80) as usize]);
+    let headers = (0..rng.below(5).saturating_sub(2))
+        .map(|n| (vec![b'h'; n as usize], (!rng.once_in(3)).then(|| vec![1, 2, 3])))
+        .collect();
+    let timestamp_delta = rarely(rng, 24, &[FAR_FUTURE, FAR_PAST, BELOW_ZERO])
+        .unwrap_or_else(|| rng.below(2_000) as i64 - 1_000);
+    let attributes = if rng.once_in(9) { 0x55 } else { 0 };
+    RecordSpec { attributes, timestamp_delta, offset_delta, key, value, headers }
+}
+
+/// A max timestamp in the header that does not come from the records.
+#[derive(Clone, Copy)]
+enum WrongMax {
+    Arbitrary,
+    Missing,
+}
+
+/// A batch in which each field is usually valid.
 fn random_spec(rng: &mut Rng) -> BatchSpec {
     let count = if rng.once_in(20) { 0 } else { 1 + rng.below(6) as i32 };
-    let mut records: Vec<_> = (0..count)
-        .map(|n| {
-            let key = (!rng.once_in(12)).then(|| vec![b'k'; rng.below(5) as usize]);
-            let value = (!rng.once_in(5)).then(|| vec![n as u8; rng.below(80) as usize]);
-            let headers = (0..rng.below(5).saturating_sub(2))
-                .map(|n| (vec![b'h'; n as usize], (!rng.once_in(3)).then(|| vec![1, 2, 3])))
-                .collect();
-            let timestamp_delta = match rng.below(24) {
-                0 => 5_000_000,
-                1 => -5_000_000,
-                2 => -NOW - 7,
-                _ => rng.below(2_000) as i64 - 1_000,
-            };
-            let attributes = if rng.once_in(9) { 0x55 } else { 0 };
-            RecordSpec { attributes, timestamp_delta, offset_delta: n, key, value, headers }
-        })
-        .collect();
+    let mut records: Vec<_> = (0..count).map(|delta| random_record(rng, delta)).collect();
     if rng.once_in(8) && count > 1 {
         // Keep the last delta, which determines the header's offset range.
         records[0].offset_delta = rng.below(9) as i32;
     }
+
     let mut attributes = 0;
-    for (bit, times) in
-        [(LOG_APPEND_TIME, 12), (TRANSACTIONAL, 3), (CONTROL, 12), (DELETE_HORIZON, 20), (0x80, 15)]
-    {
+    for (bit, times) in [
+        (LOG_APPEND_TIME, 12),
+        (TRANSACTIONAL, 3),
+        (CONTROL, 12),
+        (DELETE_HORIZON, 20),
+        (RESERVED_ATTRIBUTE, 15),
+    ] {
         attributes |= if rng.once_in(times) { bit } else { 0 };
     }
+
     let has_producer = rng.once_in(2);
     BatchSpec {
         base_offset: if rng.once_in(20) { 3 } else { 0 },
@@ -191,11 +260,10 @@ fn random_spec(rng: &mut Rng) -> BatchSpec {
         } else {
             NOW
         },
-        max_timestamp: match rng.below(8) {
-            0 => Some(NOW + rng.below(5_000) as i64),
-            1 => Some(-1),
-            _ => None,
-        },
+        max_timestamp: rarely(rng, 8, &[WrongMax::Arbitrary, WrongMax::Missing]).map(|wrong| match wrong {
+            WrongMax::Arbitrary => NOW + rng.below(5_000) as i64,
+            WrongMax::Missing => NO_TIMESTAMP,
+        }),
         producer_id: if has_producer { 77 } else { -1 },
         producer_epoch: if has_producer { 4 } else { -1 },
         base_sequence: if has_producer { rng.below(9) as i32 - 1 } else { -1 },
@@ -233,9 +301,11 @@ fn validation_of_random_appends_matches_the_model() {
         let mut specs: Vec<_> = (0..batches).map(|_| random_spec(&mut rng)).collect();
         let mut bytes: Vec<u8> = specs.iter().flat_map(BatchSpec::encode).collect();
         if rng.once_in(20) {
+            // An incomplete last batch counts as absent.
             let last = specs.pop().expect("one").encode().len();
             bytes.truncate(bytes.len() - 1 - rng.below(last as u64 - 1) as usize);
         }
+
         let origin = if rng.once_in(3) { AppendOrigin::Coordinator } else { AppendOrigin::Client };
         let model = Model {
             config: &config,
@@ -250,11 +320,13 @@ fn validation_of_random_appends_matches_the_model() {
             leader_epoch: model.leader_epoch,
             now_ms: NOW,
         };
+
         let expected = model.expected_result(&specs);
         let mut buffer = bytes.clone();
         let found = validator.validate(&mut buffer, &append);
         let what =
             || format!("round {round}: {specs:?}, {config:?}, {origin:?}: {expected:?}, found {found:?}");
+
         let outcome = match (&expected, &found) {
             (Verdict::Nothing, Ok(None)) => {
                 assert_eq!(buffer, bytes);
@@ -280,15 +352,21 @@ fn validation_of_random_appends_matches_the_model() {
                 let stored = batch.rewritten.as_deref().unwrap_or_else(|| panic!("{}", what()));
                 let most = config.max_message_bytes.min(config.segment_bytes) as usize;
                 assert!(stored.len() <= most, "{}", what());
+
                 let plain: Vec<u8> = spec.records.iter().flat_map(encode_record).collect();
                 if spec.codec == Codec::None {
                     assert!(stored == spec.encode(), "{}", what());
                 }
                 let read = naive::next_batch(stored, stored.len() as u64).expect("a batch").expect("whole");
                 assert_eq!(read.decompress(1 << 20).expect("records"), plain, "{}", what());
+
                 // Apart from length and CRC the header is the one of the reference model's batch.
                 let header = spec.encode();
-                for range in [0..8, 12..17, 21..61] {
+                for range in [
+                    BASE_OFFSET_FIELD,
+                    LEADER_EPOCH_FIELD.start..MAGIC_AT + 1,
+                    ATTRIBUTES_FIELD.start..HEADER_BYTES,
+                ] {
                     assert_eq!(stored[range.clone()], header[range], "{}", what());
                 }
                 "rewritten"
@@ -305,6 +383,8 @@ fn validation_of_random_appends_matches_the_model() {
         };
         *seen.entry(outcome).or_default() += 1;
     }
+
+    // The ten outcomes are five errors and the five results that are named above.
     println!("{seen:?}");
     assert_eq!(seen.len(), 10, "{seen:?}");
     assert!(seen.values().all(|times| *times > rounds / 1000), "{seen:?}");

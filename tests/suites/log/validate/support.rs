@@ -35,12 +35,22 @@ pub(crate) fn records_of(records: &[(i64, i32, Option<&str>)]) -> Vec<RecordSpec
 }
 
 /// `count` small keyed records at the batch's base timestamp.
-pub(crate) fn some(count: i64) -> Vec<RecordSpec> {
+pub(crate) fn keyed_records(count: i64) -> Vec<RecordSpec> {
     (0..count).map(|n| RecordSpec::new(n as i32, vec![b'k'], Some(vec![b'v']))).collect()
 }
 
+// The base offset and the epoch that the leader assigns to an accepted batch.
+pub(crate) const FIRST_OFFSET: i64 = 100;
+pub(crate) const LEADER_EPOCH: i32 = 3;
+
 pub(crate) fn append(config: &LogConfig, origin: AppendOrigin) -> LeaderAppend<'_> {
-    LeaderAppend { config, origin, first_offset: Offset(100), leader_epoch: 3, now_ms: NOW }
+    LeaderAppend {
+        config,
+        origin,
+        first_offset: Offset(FIRST_OFFSET),
+        leader_epoch: LEADER_EPOCH,
+        now_ms: NOW,
+    }
 }
 
 /// The result of validation. An accepted batch comes with the bytes to write.
@@ -58,6 +68,7 @@ pub(crate) fn validate_as(bytes: &[u8], append: &LeaderAppend<'_>) -> Validated 
     }))
 }
 
+/// Validates a client's bytes as a leader does.
 pub(crate) fn validate(bytes: &[u8], config: &LogConfig) -> Validated {
     validate_as(bytes, &append(config, AppendOrigin::Client))
 }
@@ -68,7 +79,8 @@ pub(crate) fn accepted(result: Validated) -> (ValidatedBatch, Vec<u8>) {
     let (frame, rest) = BatchFrame::parse(&bytes).expect("a header in range");
     assert!(rest.is_empty());
     frame.verify().expect("a valid CRC");
-    assert_eq!((batch.first_offset, batch.last_offset), (frame.base_offset(), frame.last_offset()));
+    assert_eq!(batch.first_offset, frame.base_offset());
+    assert_eq!(batch.last_offset, frame.last_offset());
     assert_eq!(batch.max_timestamp, frame.max_timestamp());
     (batch, bytes)
 }
@@ -81,7 +93,7 @@ pub(crate) fn refused(result: Validated, error: &str) -> AppendRejection {
 }
 
 /// The indexes of the rejected records.
-pub(crate) fn failed(rejection: &AppendRejection) -> Vec<i64> {
+pub(crate) fn rejected_indexes(rejection: &AppendRejection) -> Vec<i64> {
     match rejection {
         AppendRejection::Records { records, failed, .. } => {
             assert_eq!(records.len(), *failed as usize);
@@ -91,8 +103,15 @@ pub(crate) fn failed(rejection: &AppendRejection) -> Vec<i64> {
     }
 }
 
-/// The offset, timestamp and value of each record.
-pub(crate) fn read(bytes: &[u8]) -> Vec<(i64, i64, Option<Vec<u8>>)> {
+#[derive(Debug, PartialEq)]
+pub(crate) struct StoredRecord {
+    pub(crate) offset: i64,
+    pub(crate) timestamp: i64,
+    pub(crate) value: Option<Vec<u8>>,
+}
+
+/// The records of a batch.
+pub(crate) fn read(bytes: &[u8]) -> Vec<StoredRecord> {
     let (frame, _) = BatchFrame::parse(bytes).expect("a batch");
     let mut decompressor = Decompressor::new();
     let batch = frame.verify().expect("a valid CRC");
@@ -100,7 +119,11 @@ pub(crate) fn read(bytes: &[u8]) -> Vec<(i64, i64, Option<Vec<u8>>)> {
     records
         .map(|record| {
             let record = record.expect("a record");
-            (record.offset.0, record.timestamp, record.value.map(<[u8]>::to_vec))
+            StoredRecord {
+                offset: record.offset.0,
+                timestamp: record.timestamp,
+                value: record.value.map(<[u8]>::to_vec),
+            }
         })
         .collect()
 }
@@ -109,15 +132,24 @@ pub(crate) fn compact() -> LogConfig {
     LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() }
 }
 
+/// The part of an append that a follower accepts.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Scanned {
+    pub(crate) valid_bytes: usize,
+    pub(crate) batches: Vec<StoredBatch>,
+    pub(crate) skipped_newer_epoch: bool,
+}
+
+/// Validates bytes as a follower with this log end and leader epoch does.
 pub(crate) fn scan(
     bytes: &[u8],
     config: &LogConfig,
     log_end_offset: i64,
     leader_epoch: i32,
-) -> Result<(usize, Vec<StoredBatch>, bool), AppendRejection> {
+) -> Result<Scanned, AppendRejection> {
     let append = FollowerAppend { config, log_end_offset: Offset(log_end_offset), leader_epoch };
     let mut batches = vec![];
     let scan = append.scan(bytes, &mut batches)?;
     assert_eq!(scan.valid_bytes, batches.iter().map(|batch| batch.size).sum::<usize>());
-    Ok((scan.valid_bytes, batches, scan.skipped_newer_epoch))
+    Ok(Scanned { valid_bytes: scan.valid_bytes, batches, skipped_newer_epoch: scan.skipped_newer_epoch })
 }
