@@ -21,7 +21,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::models::compaction::parse;
 use redrive_tests::scale::scaled;
 
-use crate::harness::{ABORT, Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS, V2, pick_weighted};
+use crate::harness::{ABORT, Answer, COMMIT, NOW, TRANSACTION_TIMEOUT_MS, V2};
 
 /// Allocates consecutive producer ids, and fails while the counter is negative.
 struct Counter(AtomicI64);
@@ -503,7 +503,7 @@ fn step(
     let id = *rng.pick(&IDS);
     let producer = producers.get(id).copied().unwrap_or(ProducerIdAndEpoch::first(ProducerId(1)));
     let mut request = None;
-    match pick_weighted(rng, &ACTIONS) {
+    match rng.pick_weighted(&ACTIONS) {
         Action::Init => request = Some(fixture.init(id)),
         Action::Add => {
             let partition = rng.below(3) as i32;

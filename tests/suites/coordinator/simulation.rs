@@ -29,7 +29,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
 use crate::harness::error_codes::{KAFKA_STORAGE_ERROR, NO_ERROR};
-use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS, V2, pick_weighted};
+use crate::harness::{ABORT, COMMIT, TRANSACTION_TIMEOUT_MS, V2};
 
 const IDS: [&str; 2] = ["a", "b"];
 const PARTITIONS: i32 = 2;
@@ -246,7 +246,7 @@ impl Simulation {
     }
 
     fn step(&mut self) -> Result<(), Violation> {
-        match pick_weighted(&mut self.rng, &ACTIONS) {
+        match self.rng.pick_weighted(&ACTIONS) {
             Action::RunClient => {
                 let id = self.rng.below(IDS.len() as u64) as usize;
                 self.client(id)?;

@@ -16,7 +16,7 @@ use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
 use crate::harness::replica::{Pass, Replica, Shutdown, eager, id};
-use crate::harness::{DAY_MS, NOW, TRANSACTION_TIMEOUT_MS, pick_weighted};
+use crate::harness::{DAY_MS, NOW, TRANSACTION_TIMEOUT_MS};
 
 const IDS: u64 = 40;
 const STEPS: usize = 200;
@@ -84,7 +84,7 @@ impl History<'_> {
     }
 
     fn step(&mut self, mut replica: Replica) -> Replica {
-        match pick_weighted(&mut self.rng, &ACTIONS) {
+        match self.rng.pick_weighted(&ACTIONS) {
             Action::Write => self.write(&replica),
             Action::Replicate => replica.replicate(),
             Action::Roll => _ = replica.log.roll(replica.clock.now_ms()).expect("a roll"),
@@ -164,7 +164,7 @@ impl History<'_> {
             self.crashes.as_ref().inspect(|crashes| crashes.power_loss(self.rng.draw()));
             let Some(mut bytes) = read(&*storage, &path).filter(|bytes| !bytes.is_empty()) else { return };
             let at = self.rng.below(bytes.len() as u64) as usize;
-            match pick_weighted(&mut self.rng, &DAMAGES) {
+            match self.rng.pick_weighted(&DAMAGES) {
                 Damage::FlippedBit => bytes[at] ^= 1 << self.rng.below(8),
                 Damage::Truncated => bytes.truncate(at),
                 Damage::Outdated if !self.old_checkpoints.is_empty() => {

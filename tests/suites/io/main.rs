@@ -3,6 +3,4 @@
 mod crash_storage;
 mod file_cache;
 mod overlay;
-#[path = "../replay/weighted.rs"]
-mod weighted;
 mod writable_file;

@@ -16,8 +16,6 @@ use redrive::types::{Offset, TopicPartition};
 use redrive_tests::logs::{BatchSpec, Rng};
 use redrive_tests::scale::{scaled, scratch_dir};
 
-use crate::weighted::pick_weighted;
-
 const NAMES: [&str; 9] = ["a", "b", "d", "e", "d/a", "d/b", "d/f", "e/a", "d/f/a"];
 
 /// The initial files of each storage.
@@ -180,7 +178,7 @@ impl Pair<'_> {
         let other = *self.rng.pick(&NAMES);
         let is_directory = self.theirs.is_directory(name);
 
-        match pick_weighted(&mut self.rng, &STEP_WEIGHTS) {
+        match self.rng.pick_weighted(&STEP_WEIGHTS) {
             Step::CreateFile => {
                 self.open("create_file", name, |tree| tree.storage.create_file(&tree.path(name)))
             }
@@ -355,7 +353,7 @@ fn step_file(
     assert_eq!(ours.written(), theirs.written(), "{name}");
 
     let steps = [(FileStep::Write, 2), (FileStep::SetLen, 1), (FileStep::Read, 1), (FileStep::Borrow, 2)];
-    match pick_weighted(rng, &steps) {
+    match rng.pick_weighted(&steps) {
         FileStep::Write => {
             let position = if rng.once_in(2) { size } else { rng.below(size + 50) };
             let bytes: Vec<u8> = (0..rng.below(200)).map(|_| rng.below(256) as u8).collect();

@@ -178,7 +178,7 @@ fn a_replicated_store_opens_with_a_gap_between_segments_only_if_the_topic_is_com
         let dir = tempfile::tempdir().unwrap();
         write_log(&file_system(), dir.path());
         let store = Store::options().replicated().open(&dir).unwrap();
-        store.topic("t", TopicConfig::default().set("cleanup.policy", policy)).unwrap();
+        store.topic("t", TopicConfig::partitions(1).set("cleanup.policy", policy)).unwrap();
         store.close().unwrap();
 
         remove_segment(&FileSystem, dir.path(), 20);

@@ -11,5 +11,3 @@ mod sequences;
 mod snapshots;
 mod support;
 mod verification;
-#[path = "../replay/weighted.rs"]
-mod weighted;

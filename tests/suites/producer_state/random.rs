@@ -13,8 +13,6 @@ use redrive_tests::models::producer_state::{
 };
 use redrive_tests::scale::scaled;
 
-use crate::weighted::pick_weighted;
-
 const SEEDS: u64 = 160;
 const STEPS: usize = 300;
 const EXPIRATION_MS: i64 = 400;
@@ -125,7 +123,7 @@ impl Pair {
 
     fn epoch(&mut self, known: i16) -> i16 {
         let choices = [(Epoch::Next, 1), (Epoch::Previous, 1), (Epoch::RarelyMax, 1), (Epoch::Same, 9)];
-        match pick_weighted(&mut self.rng, &choices) {
+        match self.rng.pick_weighted(&choices) {
             Epoch::Next => known.saturating_add(1).max(0),
             Epoch::Previous => known.saturating_sub(1).max(0),
             Epoch::RarelyMax if self.rng.once_in(20) => i16::MAX,
@@ -157,7 +155,7 @@ impl Pair {
             (Sequence::FirstNearMax, 1),
             (Sequence::Next, 6),
         ];
-        batch.sequence = match (pick_weighted(&mut self.rng, &choices), batches.last()) {
+        batch.sequence = match (self.rng.pick_weighted(&choices), batches.last()) {
             (Sequence::Arbitrary, _) => i32::try_from(self.below(6)).expect("small"),
             (Sequence::Retry, Some(_)) => {
                 // Retry one of the last seven batches. Only five are retained.
@@ -200,10 +198,11 @@ impl Pair {
     }
 
     fn append_random_batches(&mut self) {
-        let origin = pick_weighted(
-            &mut self.rng,
-            &[(Origin::Client, 5), (Origin::Coordinator, 2), (Origin::Replication, 3)],
-        );
+        let origin = self.rng.pick_weighted(&[
+            (Origin::Client, 5),
+            (Origin::Coordinator, 2),
+            (Origin::Replication, 3),
+        ]);
         let batches = match origin {
             Origin::Replication => 1 + self.below(6),
             Origin::Client | Origin::Coordinator => *self.rng.pick(&[1, 1, 1, 1, 1, 1, 1, 2]),
@@ -420,7 +419,7 @@ impl Pair {
             (Step::RaiseLogStart, 1),
             (Step::SwitchVerification, 1),
         ];
-        match pick_weighted(&mut self.rng, &steps) {
+        match self.rng.pick_weighted(&steps) {
             Step::Append => self.append_random_batches(),
             Step::RaiseHighWatermark => self.raise_high_watermark(),
             Step::Verify => self.verify(),

@@ -7,7 +7,6 @@
 
 // Helpers.
 mod support;
-mod weighted;
 
 // Tests.
 mod corpus;

@@ -17,9 +17,7 @@ use super::protocol::{
     COORDINATOR_NOT_AVAILABLE, INVALID_COMMIT_OFFSET_SIZE, INVALID_PRODUCER_EPOCH, OFFSET_COMMIT,
     TRANSACTION_ABORTABLE,
 };
-use super::support::{
-    ABORT, COMMIT, DIR, Outcome, START_MS, eager, eventually, in_memory, init, on, pick_weighted,
-};
+use super::support::{ABORT, COMMIT, DIR, Outcome, START_MS, eager, eventually, in_memory, init, on};
 
 /// An OffsetFetch result, without the commit's metadata.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -257,7 +255,7 @@ fn run_random_operations(seed: u64) -> Outcome<Vec<Answer>> {
         let key = Key { group, partition: rng.below(2) as i32 };
         let committer = rng.below(2) as usize;
 
-        match pick_weighted(&mut rng, &OPERATION_WEIGHTS) {
+        match rng.pick_weighted(&OPERATION_WEIGHTS) {
             Operation::Restart => {
                 store.close()?;
                 store = open()?;

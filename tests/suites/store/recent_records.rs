@@ -8,9 +8,7 @@ use redrive::coordinator::{PartitionSet, TransactionVersion};
 use redrive::{Error, Store, StoreError, Topic, block_on};
 use redrive_tests::logs::Rng;
 
-use super::support::{
-    ABORT, COMMIT, Outcome, append_as_client, batch_of_keys, eventually, in_memory, init, pick_weighted,
-};
+use super::support::{ABORT, COMMIT, Outcome, append_as_client, batch_of_keys, eventually, in_memory, init};
 use super::tables::{get, one_partition, with_stock, write};
 
 /// Has a broker's client write a key, calls `while_open`, and then aborts its transaction.
@@ -73,7 +71,7 @@ fn gets_between_random_commits_appends_and_aborts_give_the_values_of_a_map() -> 
     for step in 0..1500 {
         let key = format!("key-{}", random.below(40));
         let value = format!("{step:01000}");
-        match pick_weighted(&mut random, &OPERATION_WEIGHTS) {
+        match random.pick_weighted(&OPERATION_WEIGHTS) {
             Operation::Abort => write_and_abort(&store, &stock, &key, || Ok(()))?,
             Operation::GetBeforeAbort => write_and_abort(&store, &stock, &key, || {
                 assert_eq!(get(&table, &key)?.as_ref(), model.get(&key), "step {step}, while it is open");

@@ -14,7 +14,6 @@ use redrive::store::{
 use redrive::testing::{CrashStorage, ManualClock};
 use redrive::types::Offset;
 use redrive::{Clock, SystemClock};
-use redrive_tests::logs::Rng;
 pub(super) use redrive_tests::thread_probe::{eventually, spawn_until_blocked};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -196,16 +195,4 @@ pub(super) fn client_transaction(
     block_on(broker.end_transaction(b"client", producer, commits, version))?;
     eventually(|| partition.offsets().last_stable_offset == partition.offsets().log_end_offset);
     Ok(())
-}
-
-/// Picks one of the choices, each with a chance in proportion to its weight.
-pub(super) fn pick_weighted<T: Copy>(rng: &mut Rng, choices: &[(T, u64)]) -> T {
-    let mut rest = rng.below(choices.iter().map(|(_, weight)| weight).sum());
-    for &(choice, weight) in choices {
-        if rest < weight {
-            return choice;
-        }
-        rest -= weight;
-    }
-    unreachable!("the number is below the sum of the weights")
 }

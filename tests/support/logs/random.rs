@@ -149,6 +149,18 @@ impl Rng {
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len() as u64) as usize]
     }
+
+    /// Picks one of the choices, each with a chance in proportion to its weight.
+    pub fn pick_weighted<T: Copy>(&mut self, choices: &[(T, u64)]) -> T {
+        let mut rest = self.below(choices.iter().map(|(_, weight)| weight).sum());
+        for &(choice, weight) in choices {
+            if rest < weight {
+                return choice;
+            }
+            rest -= weight;
+        }
+        unreachable!("the number is below the sum of the weights")
+    }
 }
 
 /// Draws a log. The same seed and shape give the same descriptions, and the same bytes where no codec is used.

@@ -15,7 +15,6 @@ pub(crate) mod replica;
 pub(crate) mod topic;
 
 use redrive::coordinator::{CoordinatorError, IdleValues, ProducerIdAndEpoch, TransactionVersion};
-use redrive_tests::logs::Rng;
 
 pub(crate) const NOW: i64 = 1_700_000_000_000;
 pub(crate) const DAY_MS: i64 = 86_400_000;
@@ -47,15 +46,3 @@ pub(crate) const ANY_RECORD_FITS: u32 = 1 << 20;
 /// The response to a client's request.
 pub(crate) type Answer = Result<ProducerIdAndEpoch, CoordinatorError>;
 pub(crate) const CONCURRENT: Answer = Err(CoordinatorError::ConcurrentTransactions);
-
-/// Picks one of the choices, each with a chance in proportion to its weight.
-pub(crate) fn pick_weighted<T: Copy>(rng: &mut Rng, choices: &[(T, u64)]) -> T {
-    let mut rest = rng.below(choices.iter().map(|(_, weight)| weight).sum());
-    for &(choice, weight) in choices {
-        if rest < weight {
-            return choice;
-        }
-        rest -= weight;
-    }
-    unreachable!("the number is below the sum of the weights")
-}

@@ -19,7 +19,6 @@ use redrive_tests::{corpus, vectors};
 
 use super::model::{Model, append, key, keyed, settings};
 use crate::support::HEADER_BYTES;
-use crate::weighted::pick_weighted;
 
 #[derive(Clone, Copy)]
 enum BatchKind {
@@ -117,7 +116,7 @@ impl History {
             (BatchKind::Transactional, 3),
             (BatchKind::Plain, 4),
         ];
-        let batch = match pick_weighted(&mut self.rng, &kinds) {
+        let batch = match self.rng.pick_weighted(&kinds) {
             BatchKind::Marker => BatchSpec::marker(base_offset, producer_id, 0, !self.rng.once_in(3), 0),
             BatchKind::SometimesEmptied if self.rng.once_in(3) => BatchSpec::emptied(base_offset, 3),
             BatchKind::SometimesEmptied | BatchKind::Transactional => BatchSpec {
@@ -157,7 +156,7 @@ impl History {
             (LogEvent::NewLogStart, 1),
             (LogEvent::Nothing, 11),
         ];
-        match pick_weighted(&mut self.rng, &events) {
+        match self.rng.pick_weighted(&events) {
             LogEvent::Roll => drop(self.log.roll(NOW).expect("a roll")),
             LogEvent::Truncation => {
                 let end = self.boundary();
@@ -216,7 +215,7 @@ fn random_histories_give_the_tables_of_the_model() {
             assert!(table.is_current(log), "{what}");
 
             let events = [(TableEvent::Checkpoint, 1), (TableEvent::Load, 1), (TableEvent::Nothing, 4)];
-            match pick_weighted(&mut history.rng, &events) {
+            match history.rng.pick_weighted(&events) {
                 TableEvent::Checkpoint => drop(table.write_checkpoint(&checkpoint).expect(&what)),
                 TableEvent::Load => {
                     table = TableSnapshot::load(log, &settings).expect(&what);
@@ -226,8 +225,7 @@ fn random_histories_give_the_tables_of_the_model() {
             }
 
             // Some snapshots are first read after everything else has happened to their log.
-            match pick_weighted(&mut history.rng, &[(Check::AtTheEnd, 1), (Check::Now, 2), (Check::Never, 3)])
-            {
+            match history.rng.pick_weighted(&[(Check::AtTheEnd, 1), (Check::Now, 2), (Check::Never, 3)]) {
                 Check::AtTheEnd => kept.push((table.clone(), model, what)),
                 Check::Now => model.check(&table, &what),
                 Check::Never => {}

@@ -14,7 +14,6 @@ use redrive::Store;
 use redrive::store::StoreOptions;
 use redrive_kafka::{Process, Signal, output};
 use redrive_server::{Config, Server};
-use redrive_tests::logs::Rng;
 use redrive_tests::scale::scratch_dir;
 use redrive_wire::{Client, Producer, Protocol, connect_tcp, decode_response};
 use tempfile::TempDir;
@@ -38,12 +37,6 @@ pub(crate) fn config(dir: &TempDir, flags: &[&str]) -> Config {
 /// Waits for a condition, and fails the test after [`TIMEOUT`].
 pub(crate) fn eventually(what: &str, mut is_true: impl FnMut() -> bool) {
     redrive_kafka::wait_for(what, TIMEOUT, || Ok(is_true().then_some(()))).unwrap();
-}
-
-/// Picks one of the choices, each in proportion to its weight.
-pub(crate) fn pick_weighted<T: Copy>(rng: &mut Rng, weights: &[(T, usize)]) -> T {
-    let choices = weights.iter().flat_map(|&(choice, weight)| std::iter::repeat_n(choice, weight));
-    *rng.pick(&Vec::from_iter(choices))
 }
 
 pub(crate) fn send_signal(process: &Process, signal: Signal) {

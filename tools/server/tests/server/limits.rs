@@ -18,7 +18,7 @@ use redrive_tests::harness::hooked::hooked;
 use redrive_tests::logs::Rng;
 use redrive_tests::scale::scaled;
 
-use crate::harness::{Socket, TestServer, config, encode, eventually, pick_weighted};
+use crate::harness::{Socket, TestServer, config, encode, eventually};
 use crate::outcome::{HasOutcome, outcome_of};
 use crate::requests::*;
 use crate::versions::{
@@ -315,7 +315,7 @@ fn mutate(rng: &mut Rng, request: &mut Vec<u8>) {
         [&[0; 4], &[0xff; 8], b"\x7f\xff\xff\xff\xff\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff\x0f"];
 
     let position = rng.below(request.len() as u64) as usize;
-    match pick_weighted(rng, &[(Truncate, 1), (InsertByte, 1), (FlipBit, 3), (WriteExtreme, 3)]) {
+    match rng.pick_weighted(&[(Truncate, 1), (InsertByte, 1), (FlipBit, 3), (WriteExtreme, 3)]) {
         Truncate => request.truncate(position + 1),
         InsertByte => request.insert(position, rng.draw() as u8),
         FlipBit => request[position] ^= 1 << rng.below(8),

@@ -25,7 +25,6 @@ use super::writer::{
     CLASSIC_GROUP, COMMIT, NO_PRODUCER, OFFSET_COMMIT, Written, commits, empty_classic_group, expected,
     group_key, marker, of_producer, offset_key, random_batches,
 };
-use crate::weighted::pick_weighted;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -269,7 +268,7 @@ fn random_appends_truncations_and_restarts_of_a_follower_equal_the_model() -> Ou
 
         for step in 0..30 {
             let loads = replica.observed.loads.load(SeqCst);
-            match pick_weighted(&mut rng, &EVENT_WEIGHTS) {
+            match rng.pick_weighted(&EVENT_WEIGHTS) {
                 Event::Restart => {
                     replica.store.close()?;
                     checkpoints += replica.observed.checkpoints.load(SeqCst);
