@@ -7,7 +7,7 @@ use redrive::internals::{RecoverOptions, recover_store};
 use redrive::io::{FileSystem, Storage};
 use redrive::log::Log;
 use redrive::log_dir::{LogDir, LogManager, PartitionDir};
-use redrive::{Durability, Error, Offset, Store, TopicConfig};
+use redrive::{Durability, Error, Offset, Store};
 use redrive_tests::harness::faults::{IO_ERROR, KILL, POWER_LOSS, Sweep, disk_with};
 use redrive_tests::harness::log::{NOW, bounds, lead_at, log_name, range};
 use redrive_tests::scale::scaled;
@@ -173,22 +173,13 @@ fn a_store_refuses_a_lost_middle_segment_without_a_journal_until_the_loss_is_acc
 
 /// A follower of 0.7.0 could leave these files, if its leader had compacted the records of the gap away.
 #[test]
-fn a_replicated_store_opens_with_a_gap_between_segments_only_if_the_topic_is_compacted() {
-    let open_with_gap = |policy: &str| {
-        let dir = tempfile::tempdir().unwrap();
-        write_log(&file_system(), dir.path());
-        let store = Store::options().replicated().open(&dir).unwrap();
-        store.topic("t", TopicConfig::partitions(1).set("cleanup.policy", policy)).unwrap();
-        store.close().unwrap();
+fn a_replicated_store_opens_with_a_gap_between_segments() {
+    let dir = without_middle_segment();
 
-        remove_segment(&FileSystem, dir.path(), 20);
-        std::fs::write(dir.path().join("cleaner-offset-checkpoint"), "0\n0\n").unwrap();
-        Store::options().replicated().open(&dir).map(drop)
-    };
+    let store = Store::options().replicated().open(&dir).unwrap();
 
-    open_with_gap("compact").unwrap();
-    let error = open_with_gap("delete").unwrap_err().to_string();
-    assert!(error.contains("records from offset 20 up to 40 are missing"), "{error}");
+    let partition = store.get_topic("t").unwrap().partition(0).unwrap();
+    assert_eq!(partition.log().log_end_offset(), Offset(80));
 }
 
 #[test]

@@ -274,12 +274,6 @@ fn log_config(topic: &str, file: &ConfigFile, settings: &Settings) -> LogConfig 
     stored.unwrap_or_else(|| settings.unmanaged(topic))
 }
 
-/// Whether a leader may have compacted a topic. One without stored settings, such as an internal topic, has no policy here.
-fn may_be_compacted(topic: &str, file: &ConfigFile, settings: &Settings) -> bool {
-    let policy = log_config(topic, file, settings).cleanup_policy;
-    policy.compact || !policy.delete
-}
-
 /// Creates the journal of this run, which reuses the old journal's files. A replicated store has no `plan`, and gets
 /// no journal. Neither does a read-only store.
 fn next_journal(
@@ -399,20 +393,19 @@ fn prepare(
     let locked = dir.under_own_lock();
     let repaired = plan.repaired(&locked)?;
     let repaired = repaired.as_ref().unwrap_or(&locked);
-    let unused_from =
-        match check_directory(repaired, options, settings, file, &interrupted, &mut plan, threads) {
-            Ok(unused_from) => Some(unused_from),
-            // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
-            Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
-            Err(error) if options.accepts_data_loss => {
-                tracing::warn!(%error, "accepting data loss");
-                dir.partitions().iter().try_for_each(|partition| locked.accept_gaps(partition))?;
-                plan.distrust_logs(dir)?;
-                topics::create_missing(dir, file)?;
-                None
-            }
-            Err(error) => return Err(error),
-        };
+    let unused_from = match check_directory(repaired, options, file, &interrupted, &mut plan, threads) {
+        Ok(unused_from) => Some(unused_from),
+        // Do not accept these errors as a loss. The directory may be intact once their cause is removed.
+        Err(error @ (Error::Io { .. } | Error::Checkpoint { .. })) => return Err(error),
+        Err(error) if options.accepts_data_loss => {
+            tracing::warn!(%error, "accepting data loss");
+            dir.partitions().iter().try_for_each(|partition| locked.accept_gaps(partition))?;
+            plan.distrust_logs(dir)?;
+            topics::create_missing(dir, file)?;
+            None
+        }
+        Err(error) => return Err(error),
+    };
     phases.finish("check");
 
     plan.apply()?;
@@ -439,7 +432,6 @@ fn coordinates_alone(options: &StoreOptions) -> bool {
 fn check_directory(
     dir: &LogDir,
     options: &StoreOptions,
-    settings: &Settings,
     file: &ConfigFile,
     interrupted: &Interrupted,
     plan: &mut JournalRecovery,
@@ -459,22 +451,6 @@ fn check_directory(
         if matches!(found, Ok(Some(_))) && plan.lists(&partition.topic_partition) {
             // The journal reveals a lost segment by its size. A gap that it does not mind was accepted earlier.
             found = dir.missing_apart_from_gaps(partition);
-        }
-        // A follower of Kafka, or of redrive before 0.8, could start a segment after a gap from its leader's compaction.
-        // Such a healthy log has the same files as one that has lost a segment, and it must keep opening.
-        if let Ok(Some(gap)) = &found
-            && options.is_replicated
-            && may_be_compacted(&partition.topic_partition.topic, file, settings)
-        {
-            let other_loss = dir.missing_apart_from_gaps(partition);
-            if matches!(other_loss, Ok(None)) {
-                tracing::warn!(
-                    partition = %partition.topic_partition,
-                    offsets = ?gap.offsets,
-                    "a leader's compaction or a lost segment has left a gap; compare this log with another replica"
-                );
-            }
-            found = other_loss;
         }
         match found {
             Ok(Some(missing)) if !missing.may_be_unflushed => Err(Error::MissingRecords(Box::new(missing))),
