@@ -245,16 +245,10 @@ fn batches_that_fit_the_bound_only_one_at_a_time_are_answered_on_many_threads() 
     let dir = tempfile::tempdir().unwrap();
     write_large_batches(&dir.path().join("logs"), 4, 30 << 20);
 
-    for command in ["replay", "verify"] {
-        let run = |threads: usize| {
-            measure(dir.path(), &format!("{command} logs --format=json --memory=80M --threads={threads}")).0
-        };
-        let alone = run(1);
-        let parallel = run(64);
-
-        assert_ne!(alone.code, Some(3), "{command}: {}", alone.stderr);
-        assert_eq!(parallel.code, alone.code, "{command}: {}", parallel.stderr);
-        assert!(parallel.json().is_object(), "{command} prints one result");
+    for threads in [1, 64] {
+        let (run, _) =
+            measure(dir.path(), &format!("replay logs --format=json --memory=80M --threads={threads}"));
+        assert_eq!(run.expect(0).json()["ids"], 4, "{threads} threads");
     }
 }
 

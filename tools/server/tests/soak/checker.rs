@@ -110,7 +110,8 @@ impl Checker {
         }
 
         if image.roots.len() > 1 {
-            self.verify(image, &image.roots);
+            // `verify` has itself recorded any false alarm in its report.
+            let _ = self.verify(image, &image.roots);
             self.count("clusters", true);
         }
     }
