@@ -39,10 +39,15 @@ use crate::types::TopicPartition;
 /// # let dir = tempfile::tempdir()?;
 /// # let now_ms = SystemClock.now_ms();
 /// # let threads = std::num::NonZero::<usize>::MIN;
-/// # let options = OpenOptions { threads, config: &|_| LogConfig::default(), may_reset: false, now_ms, progress: None };
-/// # let (manager, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options)?;
 /// let stock = TopicPartition::new("stock", 0);
-/// let config = LogConfig { cleanup_policy: CleanupPolicy::COMPACT, ..LogConfig::default() };
+/// let config = LogConfig {
+///     cleanup_policy: CleanupPolicy::COMPACT,
+///     min_cleanable_dirty_ratio: 0.0, // Compact however little is new, so that the wait below ends.
+///     ..LogConfig::default()
+/// };
+/// # let options = OpenOptions { threads, config: &|_| config.clone(), may_reset: false, now_ms, progress: None };
+/// # let (manager, _) = LogManager::open(Arc::new(FileSystem), dir.path(), &options)?;
+/// // A log that already exists keeps the settings from `OpenOptions::config`, so return the same ones there.
 /// let log = manager.create(&stock, None, config, now_ms)?;
 /// for value in [b"12", b"11"] {
 ///     let record = NewRecord { timestamp: now_ms, key: Some(b"apples"), value: Some(value), headers: &[] };
@@ -54,7 +59,8 @@ use crate::types::TopicPartition;
 ///
 /// let manager = Arc::new(manager);
 /// let cleaner = LogCleaner::start(vec![Arc::clone(&manager)], LogCleanerConfig::default(), || SystemClock.now_ms())?;
-/// while manager.cleaner_offset(&stock).is_none() {
+/// // The cleaner offset survives a restart, so wait until it has passed the new records.
+/// while manager.cleaner_offset(&stock) < Some(log.log_end_offset()) {
 ///     assert!(cleaner.metrics().uncleanable.is_empty());
 ///     std::thread::sleep(Duration::from_millis(10));
 /// }

@@ -62,6 +62,8 @@ impl Log {
     /// Fetches from one segment, starting at the first batch that ends at or after `offset`. Stops at the high
     /// watermark, or at the last stable offset for `ReadCommitted`.
     ///
+    /// To simply iterate over the records of all segments, use [`Log::records`].
+    ///
     /// The bytes are a [`Region`] of the mapped segment, not a copy. **An append does not raise the high watermark,** so
     /// a fetch is empty until you call [`update_high_watermark`](Self::update_high_watermark).
     ///

@@ -46,6 +46,9 @@ pub struct TransactionMetadata {
     /// State of the transaction.
     pub state: TransactionState,
     /// Partitions of the transaction, in stored order. `None` if and only if the state is Empty.
+    ///
+    /// In CompleteCommit and CompleteAbort, a coordinator writes an empty list, because no partition still waits for a
+    /// marker. The partitions of that transaction are in the preceding PrepareCommit or PrepareAbort record.
     pub partitions: Option<Vec<TopicPartitions>>,
     /// Time of the last state change, as Unix time in ms.
     pub last_update_timestamp_ms: i64,

@@ -157,7 +157,8 @@ pub(super) struct TieredStart {
 /// The recovery that [`LogManager::open`] performed.
 #[derive(Debug, Default)]
 pub struct LogDirRecovery {
-    /// Whether the previous shutdown was clean.
+    /// Whether the previous shutdown was clean: the directory had a clean-shutdown marker. A new directory has none, so
+    /// this is `false` at the first start too, although there is nothing to recover.
     pub was_clean: bool,
     /// The recovery of each partition that was opened.
     pub partitions: BTreeMap<TopicPartition, LogRecovery>,
@@ -191,8 +192,10 @@ impl LogManager {
     /// Like [`open`](Self::open), but calls `check` before opening each partition. A rejected partition is reported in
     /// [`failed`](Self::failed), and its files and checkpoint entries stay unchanged.
     ///
-    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments, as [above](Self). Call it on the thread
-    /// that runs `check`. It then uses the checkpoints that this call has read under the directory's lock.
+    /// Pass [`LogDir::check_complete`] to refuse a log that has lost segments, as [above](Self). Call it directly in
+    /// the `check` closure, as that example does. It then uses the checkpoints that this call has read under the
+    /// directory's lock. If the closure hands it to another thread, it may take that lock for a running broker's, and
+    /// miss a loss.
     ///
     /// # Errors
     /// As [`open`](Self::open).
