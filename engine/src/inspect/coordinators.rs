@@ -12,14 +12,15 @@ use std::sync::Arc;
 
 use super::history::IdHistory;
 use super::inspector::{Inspector, Reads, ReplicaRead};
-use super::scan::{Evidence, Scan, Watch, gcd, narrow};
+use super::placement::{LivePlacement, gcd, infer_count};
+use super::scan::{Evidence, Scan, Watch};
 use super::server_nodes::ServerLag;
 use crate::cold::ColdCollect;
 use crate::error::Error;
 use crate::log_dir::{LogDir, Notice, PartitionDir};
 use crate::machine::memory::memory_limit;
-use crate::replay::{EntryRef, Replay, TransactionEntry};
-use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState, partition_for};
+use crate::replay::{EntryRef, PartitionMap, Replay};
+use crate::transaction_log::{TRANSACTION_STATE_TOPIC, TransactionMetadata, TransactionState};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
 /// States in which a coordinator will still write markers.
@@ -29,11 +30,6 @@ const OPEN: [TransactionState; 4] = [
     TransactionState::PrepareAbort,
     TransactionState::PrepareEpochFence,
 ];
-/// The number of ids needed to infer the partition count, in the way that [`narrow`] explains. With fewer ids, the
-/// result is likely to be a multiple of the count.
-const IDS_MIN: u64 = 8;
-/// Largest partition count that is inferred.
-pub(super) const PARTITIONS_MAX: u32 = 10_000;
 const MISSING_LISTED_MAX: usize = 1000;
 /// Findings of one kind listed per partition; further ones are only counted.
 pub(super) const LISTED_MAX: usize = 20;
@@ -75,7 +71,7 @@ pub(super) enum Depth<'a> {
     Scanned {
         /// The scan of each partition directory.
         scans: &'a BTreeMap<PathBuf, Scan<'a>>,
-        /// If set, also find the ids that are in the wrong partition for this partition count.
+        /// If set, also check the [placement](super::placement) of the live ids for this partition count.
         placement_count: Option<NonZero<u32>>,
     },
 }
@@ -112,9 +108,7 @@ pub(super) struct Coordinator<'a> {
     /// The latest records of the ids that concern the data partitions.
     pub(super) states: Vec<Arc<IdState>>,
     pub(super) evidence: Evidence,
-    /// The number of ids that are not in the partition that their hash selects, and the first `LISTED_MAX` of them.
-    pub(super) misplaced: u64,
-    pub(super) first_misplaced: Vec<TransactionEntry>,
+    pub(super) placement: LivePlacement,
 }
 
 impl<'a> Coordinators<'a> {
@@ -241,15 +235,15 @@ impl<'a> Coordinators<'a> {
         self.partitions.values().map(|coordinator| coordinator.ids).sum()
     }
 
-    /// The greatest common divisor of `hash(id) - partition` over all ids. An id belongs in partition `hash(id)` modulo
-    /// the partition count. So if every id is in its right partition, the result is a multiple of that count.
+    /// The [divisor](super::placement) of the live ids if the load has checked them, or else of the scanned ids.
     pub(super) fn divisor(&self) -> u32 {
-        self.partitions.values().map(|coordinator| coordinator.evidence.divisor).fold(0, gcd)
+        let divisor_of = |one: &Coordinator<'_>| one.placement.live_divisor.unwrap_or(one.evidence.divisor);
+        self.partitions.values().map(divisor_of).fold(0, gcd)
     }
 
     /// The partition count that the placement of the ids implies.
     pub(super) fn inferred_count(&self) -> Option<u32> {
-        Some(self.divisor()).filter(|divisor| self.ids() >= IDS_MIN && *divisor <= PARTITIONS_MAX)
+        infer_count(self.divisor(), self.ids())
     }
 }
 
@@ -267,7 +261,7 @@ impl<'a> Coordinator<'a> {
         let outcome = replay.run_with(&mut (), &inspector.cancel)?.partitions.pop();
         let (map, stats) = outcome.and_then(Arc::into_inner).ok_or_else(incomplete)?.result?;
 
-        let mut evidence = match depth {
+        let evidence = match depth {
             Depth::OpenIds => Evidence::default(),
             Depth::Scanned { scans, .. } => {
                 scans.get(&partition.path).ok_or_else(incomplete)?.evidence.clone()
@@ -276,53 +270,13 @@ impl<'a> Coordinator<'a> {
         };
 
         // Only the ids that concern the data partitions are kept, so that the map can be freed.
-        let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).cold_collect();
-        let mut states = Vec::new();
-        let mut keep_if_relevant = |entry: EntryRef<'_>| {
-            // The load validated every value.
-            let Ok(view) = entry.view() else { return };
-            let producers = [view.fields().producer_id, view.fields().previous_producer_id];
-            let mut transaction_topics = view.partitions().into_iter().flatten();
-            let is_watched = producers.iter().any(|id| watch.producers.contains_key(id));
-            // Verification also reports the ongoing transactions that have written nothing to a data partition. Their
-            // producers may not be watched, so it needs every id whose transaction includes one of the topics.
-            let is_verification = matches!(depth, Depth::Scanned { .. });
-            if is_watched
-                || (is_verification
-                    && transaction_topics.any(|topic| topics.contains(topic.topic_name().as_bytes())))
-            {
-                let id = entry.stored_id().to_vec();
-                let metadata = view.to_metadata();
-                states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
+        let states = relevant_states(&map, watch, &evidence, depth)?;
+        let placement = match depth {
+            Depth::Scanned { placement_count: Some(count), .. } => {
+                LivePlacement::check(&map, number, count, LISTED_MAX)?
             }
+            _ => LivePlacement::default(),
         };
-        // Consider all ids with an open transaction, and then the other ids that the scan has found.
-        map.for_each(&OPEN, |entry| {
-            keep_if_relevant(entry);
-            ControlFlow::Continue(())
-        })?;
-        for id in &evidence.ids {
-            if let Some(entry) = map.get(id)?.filter(|entry| !OPEN.contains(&entry.state())) {
-                keep_if_relevant(entry.as_ref());
-            }
-        }
-
-        let mut misplaced = 0;
-        let mut first_misplaced = Vec::new();
-        if let Depth::Scanned { placement_count: Some(count), .. } = depth {
-            // Compute the divisor again from the live ids, because the scan also counted ids that have expired since.
-            evidence.divisor = 0;
-            map.for_each(&TransactionState::ALL, |entry| {
-                evidence.divisor = narrow(evidence.divisor, entry.stored_id(), number);
-                if partition_for(entry.stored_id(), count) != number {
-                    misplaced += 1;
-                    if first_misplaced.len() < LISTED_MAX {
-                        first_misplaced.push(entry.to_entry());
-                    }
-                }
-                ControlFlow::Continue(())
-            })?;
-        }
 
         let is_uncompacted = stats.log_start_offset == Offset(0) && stats.gaps == 0 && stats.tail.is_none();
         Ok(Self {
@@ -333,10 +287,50 @@ impl<'a> Coordinator<'a> {
             ids: map.len() as u64,
             states,
             evidence,
-            misplaced,
-            first_misplaced,
+            placement,
         })
     }
+}
+
+/// Copies the latest records of the ids that concern the data partitions.
+fn relevant_states(
+    map: &PartitionMap,
+    watch: &Watch<'_>,
+    evidence: &Evidence,
+    depth: Depth<'_>,
+) -> Result<Vec<Arc<IdState>>, Error> {
+    let topics: BTreeSet<_> = watch.data.keys().map(|name| name.topic.as_bytes()).cold_collect();
+    let mut states = Vec::new();
+    let mut keep_if_relevant = |entry: EntryRef<'_>| {
+        // The load validated every value.
+        let Ok(view) = entry.view() else { return };
+        let producers = [view.fields().producer_id, view.fields().previous_producer_id];
+        let mut transaction_topics = view.partitions().into_iter().flatten();
+        let is_watched = producers.iter().any(|id| watch.producers.contains_key(id));
+        // Verification also reports the ongoing transactions that have written nothing to a data partition. Their
+        // producers may not be watched, so it needs every id whose transaction includes one of the topics.
+        let is_verification = matches!(depth, Depth::Scanned { .. });
+        if is_watched
+            || (is_verification
+                && transaction_topics.any(|topic| topics.contains(topic.topic_name().as_bytes())))
+        {
+            let id = entry.stored_id().to_vec();
+            let metadata = view.to_metadata();
+            states.push(Arc::new(IdState { id, offset: entry.offset(), metadata }));
+        }
+    };
+
+    // Consider all ids with an open transaction, and then the other ids that the scan has found.
+    map.for_each(&OPEN, |entry| {
+        keep_if_relevant(entry);
+        ControlFlow::Continue(())
+    })?;
+    for id in &evidence.ids {
+        if let Some(entry) = map.get(id)?.filter(|entry| !OPEN.contains(&entry.state())) {
+            keep_if_relevant(entry.as_ref());
+        }
+    }
+    Ok(states)
 }
 
 /// Reads all records of a transaction log partition, and returns what they say about the watched producers. The

@@ -1,8 +1,8 @@
 //! Checks coordinator state against the data partitions.
 //!
 //! It finds hanging transactions, markers that no coordinator issued, transactions that were completed without a
-//! marker, and ids in the wrong partition of `__transaction_state`. It uses the evidence that a [scan](super::scan) has
-//! collected about the [watched](super::coordinators) producers.
+//! marker, and ids in the [wrong partition](super::placement) of `__transaction_state`. It uses the evidence that a
+//! [scan](super::scan) has collected about the [watched](super::coordinators) producers.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::NonZero;
@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::assignment::Assignments;
-use super::coordinators::{
-    Coordinator, Coordinators, Depth, IdState, LISTED_MAX, PARTITIONS_MAX, partitions_of,
-};
+use super::coordinators::{Coordinator, Coordinators, Depth, IdState, LISTED_MAX, partitions_of};
 use super::hanging::{Diagnosis, OpenTransactions, Verdict, diagnose};
 use super::inspector::Inspector;
+use super::placement::{CountHints, gcd};
 use super::producers::{LatestMarkers, Producers};
-use super::scan::{Decision, Watch, gcd};
+use super::scan::{Decision, Watch};
 use super::verify::{Finding, FindingKind, LeftOut, Severity, Verify, VerifyProgress, VerifyReport};
 use crate::cold::{ColdCollect, ColdSort};
 use crate::error::{Error, Reason};
@@ -111,32 +110,6 @@ struct PartitionFinding {
     kind: InconsistencyKind,
 }
 
-/// The hints at the partition count of `__transaction_state`, which no file records.
-#[derive(Clone, Copy)]
-struct CountHints {
-    /// The count that the caller has given.
-    given: Option<NonZero<u32>>,
-    /// The highest partition number among the inputs, plus one.
-    seen: NonZero<u32>,
-}
-
-impl CountHints {
-    fn assumed(self) -> NonZero<u32> {
-        self.given.unwrap_or(self.seen)
-    }
-
-    /// Whether all ids are in their right partitions. `divisor` is the greatest common divisor of
-    /// `hash(id) - partition` over the ids, so the ids are placed correctly for any count that divides it.
-    fn is_placement_right(self, divisor: u32) -> bool {
-        let count = self.assumed();
-        let fits_assumed_count = divisor % count == 0 && self.seen <= count;
-        // The last partitions may be on other brokers. So unless the count is given, the divisor itself may be the
-        // count.
-        let may_be_count = self.given.is_none() && (self.seen.get()..=PARTITIONS_MAX).contains(&divisor);
-        fits_assumed_count || may_be_count
-    }
-}
-
 impl Inspector {
     /// Runs [`Verify`] and, from the same pass, checks coordinator state against the data partitions. The cross-check
     /// is `None` without a `__transaction_state` partition, and under a running broker.
@@ -167,8 +140,7 @@ impl Inspector {
         let watch = Watch::new(&data);
         let (mut files, scans) = verify.run_watching(&self.cancel.flag(), Some(&watch), progress)?;
 
-        // Test whether every id is in its right partition; `scan::narrow` explains the divisor. The scan also counts
-        // expired ids, so a failure is checked again below, on the live ones.
+        // The first of the two passes in `placement.rs`. If it fails, the load below makes the second.
         let scanned_divisor = scans.values().map(|scan| scan.evidence.divisor).fold(0, gcd);
         let is_placed = hints.is_placement_right(scanned_divisor);
 
@@ -189,12 +161,14 @@ impl Inspector {
         let may_lag = stopped_ms.is_some();
 
         self.check_open_transactions(&mut check, &files, &watch, &coordinators, is_complete, stopped_ms);
-        check.markers(&watch, &coordinators, is_complete, may_lag);
-        coordinators.partitions.values().for_each(|coordinator| check.transactions(&watch, coordinator));
+        check.report_stray_markers(&watch, &coordinators, is_complete, may_lag);
+        for coordinator in coordinators.partitions.values() {
+            check.report_incomplete_transactions(&watch, coordinator);
+        }
 
-        // If the first test of placement failed, the load has computed this divisor from the live ids alone.
+        // After a second pass, this is the divisor of the live ids alone.
         if !hints.is_placement_right(coordinators.divisor()) {
-            check.placement(&self.dirs[0], &coordinators, hints);
+            check.report_misplaced_ids(&self.dirs[0], &coordinators, hints);
         }
         check
             .findings
@@ -361,7 +335,7 @@ impl CrossCheck {
 
     /// Reports the markers whose producer id or epoch no coordinator has issued. `is_complete` says whether every
     /// partition of the transaction log was loaded, and `may_lag` whether the inputs lack some replicas.
-    fn markers(
+    fn report_stray_markers(
         &mut self,
         watch: &Watch<'_>,
         coordinators: &Coordinators<'_>,
@@ -405,7 +379,7 @@ impl CrossCheck {
     }
 
     /// Notes the transactions of one coordinator that were completed without a marker, or are ongoing without data.
-    fn transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
+    fn report_incomplete_transactions(&mut self, watch: &Watch<'_>, coordinator: &Coordinator<'_>) {
         let completed = without_marker(watch, coordinator).into_iter().map(|(offset, decision)| {
             let kind = InconsistencyKind::CompletedWithoutMarker(decision);
             PartitionFinding { severity: Severity::Note, offset: Some(offset), kind }
@@ -433,10 +407,10 @@ impl CrossCheck {
 
     /// Reports the ids that are not in the partition that their hash selects. If the partition count is only assumed
     /// and most ids do not fit it, this reports the count as unknown instead.
-    fn placement(&mut self, dir: &LogDir, coordinators: &Coordinators<'_>, hints: CountHints) {
+    fn report_misplaced_ids(&mut self, dir: &LogDir, coordinators: &Coordinators<'_>, hints: CountHints) {
         let count = hints.assumed();
         let ids = coordinators.ids();
-        let misplaced = coordinators.partitions.values().map(|one| one.misplaced).sum();
+        let misplaced = coordinators.partitions.values().map(|one| one.placement.misplaced).sum();
         if hints.given.is_none() && misplaced > ids / 2 {
             let kind = InconsistencyKind::PartitionCountUnknown { assumed: count.get(), misplaced, ids };
             let severity = Severity::Note;
@@ -445,15 +419,15 @@ impl CrossCheck {
             return;
         }
 
-        for Coordinator { partition, misplaced, first_misplaced, .. } in coordinators.partitions.values() {
-            let findings = first_misplaced.iter().map(|entry| {
+        for Coordinator { partition, placement, .. } in coordinators.partitions.values() {
+            let findings = placement.first_misplaced.iter().map(|entry| {
                 let id = entry.stored_id().to_vec();
                 let expected = partition_for(entry.stored_id(), count);
                 let kind = InconsistencyKind::MisplacedId { id, expected, partition_count: count.get() };
                 PartitionFinding { severity: Severity::Error, offset: Some(entry.offset()), kind }
             });
             self.add(partition, findings);
-            let omitted = misplaced - first_misplaced.len() as u64;
+            let omitted = placement.misplaced - placement.first_misplaced.len() as u64;
             if omitted > 0 {
                 self.left_out.push(LeftOut { path: partition.path.clone(), errors: omitted, notes: 0 });
             }

@@ -41,6 +41,7 @@ mod history;
 mod inspector;
 mod markers;
 mod origin;
+mod placement;
 mod producers;
 mod scan;
 pub(crate) mod server_nodes;

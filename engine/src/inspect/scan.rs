@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use super::placement::narrow;
 use super::producers::DataPartitions;
 use crate::log_dir::EPOCH_FOR_EACH_TRANSACTION;
 use crate::producer_state::ProducerHash;
-use crate::transaction_log::partitioner::java_string_hash;
 use crate::transaction_log::{Key, TransactionState, TransactionView, Value, ValueFields, plain_producers};
 use crate::types::{Offset, ProducerId, TopicPartition};
 
@@ -93,7 +93,7 @@ pub(super) struct Scan<'a> {
 pub(super) struct Evidence {
     /// The largest timestamp of any record, as Unix time in ms.
     pub(super) newest_ms: Option<i64>,
-    /// A multiple of the topic's partition count; see [`narrow`].
+    /// The [divisor](super::placement) of the scanned ids, including expired ones.
     pub(super) divisor: u32,
     /// Whether a key or value cannot be decoded.
     pub(super) has_invalid: bool,
@@ -232,25 +232,4 @@ impl<'a> Scan<'a> {
             }
         }
     }
-}
-
-/// Returns the greatest common divisor of `divisor` and `hash(id) - partition`.
-///
-/// No file records the topic's partition count, but it divides that difference for every correctly placed id. So
-/// folding many ids with this function narrows the divisor down to the count.
-#[inline(always)]
-pub(super) fn narrow(divisor: u32, id: &[u8], partition: i32) -> u32 {
-    // Kafka takes the absolute value of the hash, and maps `i32::MIN` to 0.
-    let hash = java_string_hash(id).checked_abs().unwrap_or(0);
-    gcd(hash.abs_diff(partition), divisor)
-}
-
-#[inline]
-pub(super) fn gcd(mut a: u32, mut b: u32) -> u32 {
-    while b > 0 {
-        let remainder = a % b;
-        a = b;
-        b = remainder;
-    }
-    a
 }

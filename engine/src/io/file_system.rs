@@ -280,7 +280,7 @@ impl WritableFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.process.check()?;
-        if len < self.written() && self.mapped.is_borrowed() {
+        if len < self.written() && self.mapped.is_mapped() {
             return Err(borrowed_bytes());
         }
         self.mapped.set_len(len, &self.written)
@@ -356,7 +356,7 @@ impl WritableFile for SystemFile {
     }
 
     fn reserve(&self, len: u64) {
-        self.mapped.reserve(len);
+        self.mapped.set_expected_len(len);
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// A message inside a buffer. It starts at byte `padding`, which is below 32, and ends at a multiple of 32 bytes. The
-/// caller passes that end separately, as a number of 32-byte blocks. The padding may hold any bytes.
+/// caller passes that end separately, as `len_in_32_bytes`. The padding may hold any bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Padded<'a> {
     pub(crate) bytes: &'a [u8; 512],
@@ -170,6 +170,8 @@ const SHORT_MAX: usize = 511;
 /// - Add `START[n]` to the last four bytes of a block that ends after n bytes of the message.
 /// - Add `START[n + 4]` to the result for a message of n bytes. The index is 4 higher because the result has already
 ///   been multiplied by x^32.
+///
+/// A [`Padded`] message has up to `SHORT_MAX + 1` bytes and is looked up at n + 4, so the last index is `SHORT_MAX + 5`.
 static START: [u32; SHORT_MAX + 6] = {
     let mut table = [0; SHORT_MAX + 6];
     // Divide `ones` by x^32 to get the first entry.
@@ -252,16 +254,19 @@ pub(super) mod x86 {
         }
     }
 
-    /// [`inlined`] for messages that end after `blocks` 32-byte blocks.
+    /// [`inlined`] for several [`Padded`] messages with the same end.
     ///
     /// # Safety
     /// The CPU has the features of [`kernel`].
     #[inline(always)]
-    pub(crate) unsafe fn padded_each<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
+    pub(crate) unsafe fn padded_each<const N: usize>(
+        messages: [Padded<'_>; N],
+        len_in_32_bytes: usize,
+    ) -> [u32; N] {
         let mut sums = [0; N];
         for at in 0..N {
             // SAFETY: guaranteed by the caller.
-            sums[at] = unsafe { padded(messages[at], blocks) };
+            sums[at] = unsafe { padded(messages[at], len_in_32_bytes) };
         }
         sums
     }
@@ -271,8 +276,8 @@ pub(super) mod x86 {
     /// # Safety
     /// The CPU has the features of [`kernel`].
     #[inline(always)]
-    unsafe fn padded(Padded { bytes, padding }: Padded<'_>, blocks: usize) -> u32 {
-        let bytes = &bytes[..32 * blocks.clamp(1, 16)];
+    unsafe fn padded(Padded { bytes, padding }: Padded<'_>, len_in_32_bytes: usize) -> u32 {
+        let bytes = &bytes[..32 * len_in_32_bytes.clamp(1, 16)];
         // `first` has 32 or 64 bytes, so that whole 64-byte blocks follow it.
         let (first, rest) = bytes.split_at(64 - bytes.len() % 64);
         let rest = rest.as_chunks::<64>().0;
@@ -438,6 +443,7 @@ pub(super) mod scalar {
         let mut table = [[0; 2]; 8];
         let mut n = 0;
         while n < 8 {
+            // The factor is 2^(64 - 8n), written so that n = 0 gives 0 without an overflowing shift.
             table[n] = [2 << (63 - 8 * n), (START[n] as u64) << 32];
             n += 1;
         }
@@ -517,12 +523,15 @@ pub(super) mod scalar {
     }
 
     /// The CRC of each message. It advances the messages in turn, so that their instructions overlap: within one
-    /// message, each instruction waits three cycles for the previous one.
+    /// message, each instruction waits three cycles for the previous one. This kernel has blocks of 32 bytes.
     ///
     /// # Safety
     /// The CPU has CRC instructions.
     #[inline(always)]
-    pub(crate) unsafe fn padded<const N: usize>(messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
+    pub(crate) unsafe fn padded_each<const N: usize>(
+        messages: [Padded<'_>; N],
+        len_in_32_bytes: usize,
+    ) -> [u32; N] {
         /// The index of the start value's contribution in a row of `FIRST`.
         const START_AT: usize = 4;
         /// A row for each length of padding. Its first four entries are masks that clear the padding in the four words
@@ -557,7 +566,7 @@ pub(super) mod scalar {
         }
 
         // Sum the other blocks, of four words each.
-        for block in 1..blocks.min(16) {
+        for block in 1..len_in_32_bytes.min(16) {
             for at in 4 * block..4 * block + 4 {
                 for (sum, message) in sums.iter_mut().zip(&messages) {
                     // SAFETY: guaranteed by the caller.

@@ -6,6 +6,9 @@
 //! A write or truncation that would touch a leased range fails. The table of inodes is process-wide, because any code
 //! in the process can open any path.
 //!
+//! A writer may preallocate: it extends the file first, and fills that space later. A lease there would make its appends
+//! fail, so [`MappedFile::preallocated_from`] tells the other handles where that space starts.
+//!
 //! Read-ahead is a property of a whole mapping, so a file that serves both scans and lookups has a mapping for each.
 //!
 //! No mapping can be protected from writers that bypass this crate, such as another process. Readers therefore treat
@@ -117,7 +120,7 @@ struct SharedInode {
     leases: Mutex<Vec<Weak<RangeLease>>>,
     /// The written length of a handle that has preallocated space, if there is such a handle. The space from this
     /// position on is still to be filled.
-    unwritten: Mutex<Weak<AtomicU64>>,
+    preallocated_from: Mutex<Weak<AtomicU64>>,
     /// The mappings of all handles, including outgrown ones. No other lock is taken while this one is held.
     mappings: Mutex<Vec<Weak<Mapping>>>,
     process: Process,
@@ -203,7 +206,7 @@ impl MappedFile {
 
     /// Tells other handles where the preallocated space starts, if there is any.
     pub(crate) fn set_preallocated(&self, written: Option<&Arc<AtomicU64>>) {
-        *self.lease.inode.unwritten.lock() = written.map_or_else(Weak::new, Arc::downgrade);
+        *self.lease.inode.preallocated_from.lock() = written.map_or_else(Weak::new, Arc::downgrade);
     }
 
     /// Whether the file has no other handle, and no part of another handle is alive.
@@ -213,16 +216,16 @@ impl MappedFile {
 
     /// The start of the space that an open handle has preallocated. Borrowing it would make that handle's appends fail.
     pub(crate) fn preallocated_from(&self) -> Option<u64> {
-        self.lease.inode.unwritten.lock().upgrade().map(|written| written.load(Ordering::Acquire))
+        self.lease.inode.preallocated_from.lock().upgrade().map(|written| written.load(Ordering::Acquire))
     }
 
     /// Sets the length at which the mapping stops doubling, unless it is already set.
-    pub(crate) fn reserve(&self, len: u64) {
+    pub(crate) fn set_expected_len(&self, len: u64) {
         let _ = self.expected_len.set(len);
     }
 
     /// Whether this handle has ever lent out bytes, which maps the file.
-    pub(crate) fn is_borrowed(&self) -> bool {
+    pub(crate) fn is_mapped(&self) -> bool {
         self.map.load().is_some() || self.lookup_map.load().is_some()
     }
 
@@ -399,7 +402,7 @@ impl SharedInode {
             writer: Mutex::default(),
             known_len: AtomicU64::new(0),
             leases: Mutex::default(),
-            unwritten: Mutex::default(),
+            preallocated_from: Mutex::default(),
             mappings: Mutex::default(),
             process: Process::current(),
         });

@@ -122,12 +122,35 @@ enum ValueFacts {
         is_simple: bool,
     },
     ClassicTombstone,
-    /// `epoch` is `None` for a tombstone, and has no meaning for a type of value without an epoch.
     Modern {
         group_type: GroupType,
-        epoch: Option<i32>,
+        value: ModernValue,
         is_preview: bool,
     },
+}
+
+/// The value of a record of a [`ModernGroup`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ModernValue {
+    Tombstone,
+    /// A member's current assignment or the group's target assignment, with its epoch.
+    WithEpoch(i32),
+    /// A value whose content does not affect later records.
+    Other,
+}
+
+impl ModernValue {
+    /// `value` must be known to decode.
+    fn of(part: GroupPart, value: Option<&[u8]>) -> Self {
+        let Some(value) = value else { return Self::Tombstone };
+        match part {
+            GroupPart::CurrentAssignment | GroupPart::TargetAssignment => {
+                // The epoch follows the two bytes of the version.
+                Self::WithEpoch(value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes)))
+            }
+            _ => Self::Other,
+        }
+    }
 }
 
 impl LoadEffect {
@@ -201,9 +224,8 @@ impl ValueFacts {
             }
         }
 
-        // The values that have an epoch begin with it, after their version.
-        let epoch = value.map(|value| value[2..].first_chunk().map_or(0, |bytes| i32::from_be_bytes(*bytes)));
-        Ok(Self::Modern { group_type, epoch, is_preview })
+        let value = ModernValue::of(GroupPart::of(record_type), value);
+        Ok(Self::Modern { group_type, value, is_preview })
     }
 }
 
@@ -235,10 +257,10 @@ impl LoadCheck {
                 self.last_commit_group = None;
                 self.groups.remove(group);
             }
-            (Key::Group { record_type, .. }, ValueFacts::Modern { group_type, epoch, is_preview }) => {
+            (Key::Group { record_type, .. }, ValueFacts::Modern { group_type, value, is_preview }) => {
                 self.last_commit_group = None;
                 self.has_preview_records |= is_preview;
-                self.apply_modern(group_type, record_type, key, epoch)?;
+                self.apply_modern(group_type, record_type, key, value)?;
             }
             _ => {}
         }
@@ -271,14 +293,14 @@ impl LoadCheck {
         }
     }
 
-    /// Applies a record of a consumer, share or streams group. `epoch` is `None` for a tombstone.
+    /// Applies a record of a consumer, share or streams group.
     #[inline(never)]
     fn apply_modern(
         &mut self,
         group_type: GroupType,
         record_type: i16,
         key: &[u8],
-        epoch: Option<i32>,
+        value: ModernValue,
     ) -> Result<(), LoadFailure> {
         // The key is its two-byte type, the group id, and for some types a member id.
         let mut fields = Reader::of_key(&key[2..]);
@@ -287,7 +309,7 @@ impl LoadCheck {
 
         let creates_group = match self.groups.get(id) {
             // The tombstone of an unknown group is ignored.
-            None if epoch.is_none() => return Ok(()),
+            None if value == ModernValue::Tombstone => return Ok(()),
             None => true,
             Some(LoadedGroup::Simple) if group_type != GroupType::Share => true,
             Some(LoadedGroup::Modern(group)) if group.group_type == group_type => false,
@@ -304,11 +326,11 @@ impl LoadCheck {
 
         let Some(LoadedGroup::Modern(group)) = self.groups.get_mut(id) else { return Ok(()) };
         let part = GroupPart::of(record_type);
-        match epoch {
-            Some(epoch) => group.update(part, member, epoch),
-            None => group.delete(part, member).map_err(|text| conflict(id, text))?,
+        match value {
+            ModernValue::Tombstone => group.delete(part, member).map_err(|text| conflict(id, text))?,
+            ModernValue::WithEpoch(_) | ModernValue::Other => group.update(part, member, value),
         }
-        if part == GroupPart::Group && epoch.is_none() {
+        if part == GroupPart::Group && value == ModernValue::Tombstone {
             self.groups.remove(id);
         }
         Ok(())
@@ -335,19 +357,19 @@ impl ModernGroup {
     }
 
     /// Applies a value that is known to decode.
-    fn update(&mut self, part: GroupPart, member: &[u8], epoch: i32) {
-        match part {
-            GroupPart::Member => {
+    fn update(&mut self, part: GroupPart, member: &[u8], value: ModernValue) {
+        match (part, value) {
+            (GroupPart::Member, _) => {
                 self.member_epochs.entry(member.into()).or_insert(0);
             }
-            GroupPart::CurrentAssignment => {
+            (GroupPart::CurrentAssignment, ModernValue::WithEpoch(epoch)) => {
                 self.member_epochs.insert(member.into(), epoch);
             }
-            GroupPart::MemberTarget => {
+            (GroupPart::MemberTarget, _) => {
                 self.members_with_target.insert(member.into());
             }
-            GroupPart::TargetAssignment => self.assignment_epoch = epoch,
-            GroupPart::Group | GroupPart::Other => {}
+            (GroupPart::TargetAssignment, ModernValue::WithEpoch(epoch)) => self.assignment_epoch = epoch,
+            _ => {}
         }
     }
 

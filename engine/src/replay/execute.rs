@@ -37,7 +37,8 @@ pub(super) struct Callbacks<'a, O> {
     pub(super) announce: fn(&mut dyn Observer, &O),
     /// Runs for each outcome on the load's threads, after all are published and before the log is released.
     pub(super) revisit: Option<Revisit<O>>,
-    pub(super) announced: Announced,
+    /// The outcomes and the progress that the observer has seen, also in earlier attempts at this load.
+    pub(super) already_reported: Announced,
 }
 
 /// The result of [`execute`].
@@ -67,22 +68,58 @@ pub(super) fn execute<K: LogKind>(
     cancel: &Cancel,
     preparing: EnteredSpan,
 ) -> Result<LoadAttempt<K::Outcome>, Error> {
-    match execute_on(Workers::Planned { preparing }, kind, plan, callbacks, cancel) {
+    let workers = Workers::choose(plan, callbacks);
+    // A standby coordinator keeps its map current by loading the new end of its open log again and again. A log line
+    // for each of those short loads would flood the output.
+    let logs_outcomes = plan.settings.open_log.is_none() || matches!(workers, Workers::Pool(_));
+
+    match execute_on(workers, kind, plan, callbacks, cancel, logs_outcomes, Some(preparing)) {
         // A pool that failed to start has taken no job, so the plan can be run again.
         Err(error @ Error::Threads { .. }) => {
             tracing::warn!(%error, "loading on the calling thread");
-            execute_on(Workers::Caller, kind, plan, callbacks, cancel)
+            execute_on(Workers::without_pool(plan), kind, plan, callbacks, cancel, logs_outcomes, None)
         }
         executed => executed,
     }
 }
 
 /// The threads that run a load.
+#[derive(Clone, Copy)]
 enum Workers {
-    /// The threads of the plan. The tracing span `preparing` ends when they have work.
-    Planned { preparing: EnteredSpan },
-    /// The calling thread, as a fallback if the pool cannot be started.
+    /// A rayon pool of this many threads. The calling thread reports while they work.
+    Pool(usize),
+    /// As many plain threads as listed the partitions, including the calling thread. They have nothing to scan.
+    ListingThreads(usize),
+    /// The calling thread alone.
     Caller,
+}
+
+impl Workers {
+    fn choose<K: LogKind>(plan: &Plan<'_, K>, callbacks: &Callbacks<'_, K::Outcome>) -> Self {
+        // Starting a pool takes longer than a short load. A one-thread load is expected to be short if it reads a log
+        // that this process has open, or if checkpoints or an earlier load cover everything.
+        let expects_little_to_scan = plan.settings.open_log.is_some() || plan.is_covered;
+        let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.revisit.is_none();
+        if is_short { Self::without_pool(plan) } else { Self::Pool(plan.threads) }
+    }
+
+    /// The choice for a short load, and for one whose pool cannot be started.
+    fn without_pool<K: LogKind>(plan: &Plan<'_, K>) -> Self {
+        if plan.is_covered {
+            // With nothing to scan, loading a partition is about as much work as listing it.
+            Self::ListingThreads(plan.settings.listing_threads(plan.jobs.len()))
+        } else {
+            Self::Caller
+        }
+    }
+
+    /// The number of threads that can share a scan.
+    fn scan_threads(self) -> usize {
+        match self {
+            Self::Pool(threads) => threads,
+            Self::ListingThreads(_) | Self::Caller => 1,
+        }
+    }
 }
 
 /// Makes one attempt at the load: sets up the scheduler, runs it on `workers`, and collects the outcomes.
@@ -92,12 +129,10 @@ fn execute_on<K: LogKind>(
     plan: &Plan<'_, K>,
     callbacks: &mut Callbacks<'_, K::Outcome>,
     cancel: &Cancel,
+    logs_outcomes: bool,
+    preparing: Option<EnteredSpan>,
 ) -> Result<LoadAttempt<K::Outcome>, Error> {
-    let threads = match workers {
-        Workers::Planned { .. } => plan.threads,
-        Workers::Caller => 1,
-    };
-
+    let threads = workers.scan_threads();
     let settings = plan.settings;
     let bytes_total = plan.bytes();
     let budget = &MapBudget::new(settings.budget_on(threads));
@@ -115,7 +150,7 @@ fn execute_on<K: LogKind>(
         },
         hasher: &Arc::new(IdHasher::new(settings.identity == Identity::Hash, plan.cpu)),
         threads,
-        segments: plan.jobs.iter().map(|job| job.segments().count()).sum(),
+        segments: plan.jobs.iter().map(|job| job.segments_of_full_scan().count()).sum(),
         bytes: bytes_total,
         chunk_bytes: settings.chunk_bytes,
         budget,
@@ -126,33 +161,26 @@ fn execute_on<K: LogKind>(
     let job_contexts: Vec<_> = plan.jobs.iter().map(|job| job.context(&context)).collect();
     let scheduler = LoadScheduler::new(kind, &plan.jobs, &context, &job_contexts, plan.started);
 
-    let is_open_log = settings.open_log.is_some();
-    if !is_open_log {
+    if settings.open_log.is_none() {
         let partitions = plan.jobs.len();
         tracing::info!(partitions, bytes = bytes_total, threads, io = plan.io.name(), cpu = %plan.cpu.path(), "loading");
     }
 
-    // Starting a pool takes longer than a short load. A one-thread load is expected to be short if it reads a log that
-    // this process has open, or if checkpoints or an earlier load cover everything, so that nothing is left to scan.
-    let expects_little_to_scan = is_open_log || plan.is_covered;
-    let is_short = plan.threads == 1 && expects_little_to_scan && callbacks.revisit.is_none();
-    // A standby coordinator keeps its map current by loading the new end of its open log again and again. A log line
-    // for each of those loads would flood the output.
-    let is_tail_load = is_short && is_open_log;
     let mut collector = Collector {
         plan,
         context: &context,
         scheduler: &scheduler,
         callbacks,
         bytes_total,
-        logs_outcomes: !is_tail_load,
+        logs_outcomes,
         published: Vec::with_capacity(plan.jobs.len()),
         elapsed: Duration::ZERO,
         fallback: None,
     };
     match workers {
-        Workers::Planned { preparing } if !is_short => collector.run_with_pool(preparing)?,
-        _ => collector.run_without_pool()?,
+        Workers::Pool(threads) => collector.run_with_pool(threads, preparing)?,
+        Workers::ListingThreads(threads) => collector.run_without_pool(threads)?,
+        Workers::Caller => collector.run_without_pool(1)?,
     }
     if let Some(fallback) = collector.fallback {
         return Ok(LoadAttempt::Abandoned(fallback));
@@ -185,10 +213,9 @@ struct Collector<'a, 's, 'c, K: LogKind> {
 
 impl<K: LogKind> Collector<'_, '_, '_, K> {
     /// Runs the scheduler on every thread of a pool, and reports while it runs.
-    fn run_with_pool(&mut self, preparing: EnteredSpan) -> Result<(), Error> {
+    fn run_with_pool(&mut self, threads: usize, mut preparing: Option<EnteredSpan>) -> Result<(), Error> {
         let scheduler = self.scheduler;
         let is_abandoned = self.context.is_abandoned;
-        let threads = self.plan.threads;
         // The channel closes when the last worker is done.
         let (sender, receiver) = channel::unbounded();
         let load = move || {
@@ -204,7 +231,6 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         };
 
         // `load` runs on the pool, while the closure below runs on this thread.
-        let mut preparing = Some(preparing);
         run_on_pool(threads, Box::new(load), &mut || {
             // If the observer panics, the workers stop early.
             let _abandon = SetOnDrop(is_abandoned);
@@ -232,15 +258,11 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         Ok(())
     }
 
-    /// Runs the scheduler without a rayon pool, usually on this thread alone, and reports afterwards.
-    fn run_without_pool(&mut self) -> Result<(), Error> {
+    /// Runs the scheduler on `threads` plain threads, including this one, and reports afterwards.
+    fn run_without_pool(&mut self, threads: usize) -> Result<(), Error> {
         let scheduler = self.scheduler;
         let (sender, receiver) = channel::unbounded();
-        // With nothing to scan, loading a partition is about as much work as listing it. So use as many threads as the
-        // listing did, each with one scheduler loop.
-        let loops =
-            if self.plan.is_covered { self.plan.settings.listing_threads(self.plan.jobs.len()) } else { 1 };
-        for_each_on_threads(loops, loops, &|_| scheduler.load(&sender));
+        for_each_on_threads(threads, threads, &|_| scheduler.load(&sender));
 
         receiver.try_iter().for_each(|published| self.receive(published));
         self.check_not_cancelled()?;
@@ -274,14 +296,14 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
         {
             tracing::info!(partition = %summary.partition, %error, ?fallback, "starting the load again");
             self.fallback = Some(fallback);
-            self.callbacks.announced.is_repeated = true;
+            self.callbacks.already_reported.is_repeated = true;
             self.context.is_abandoned.store(true, Ordering::Relaxed);
         }
 
         // After a cancellation or a fallback, partitions are refused only because of it. Do not report those refusals.
         let is_stopped = self.context.cancel.is_cancelled() || self.fallback.is_some();
         if !is_stopped
-            && self.callbacks.announced.is_news(summary.partition.partition, summary.result.is_ok())
+            && self.callbacks.already_reported.is_news(summary.partition.partition, summary.result.is_ok())
         {
             if self.logs_outcomes {
                 log_outcome(summary);
@@ -297,7 +319,7 @@ impl<K: LogKind> Collector<'_, '_, '_, K> {
             return;
         }
         let totals = self.context.totals;
-        let progress = self.callbacks.announced.advance(Progress {
+        let progress = self.callbacks.already_reported.advance(Progress {
             bytes: totals.bytes.load(Ordering::Relaxed),
             bytes_total: self.bytes_total,
             records: totals.records.load(Ordering::Relaxed),

@@ -86,15 +86,33 @@ impl LogOrigin<'_> {
 }
 
 impl<'a, C: Covered> PartitionJob<'a, C> {
-    /// Lists the segments of the chosen replica. `notices` is an error if no replica could be chosen. Any error is kept
-    /// as the job's refusal, so that it affects only this partition.
+    /// Lists the segments of the chosen replica. An error is kept as the job's refusal, so that it affects only this
+    /// partition.
     pub(super) fn list(
         origin: LogOrigin<'a>,
         partition: &PartitionDir,
-        notices: Result<Vec<Notice>, Error>,
+        notices: Vec<Notice>,
         begun: Instant,
     ) -> Self {
-        let mut job = Self {
+        let mut job = Self::unlisted(origin, partition);
+        let listed = job.list_segments(partition, notices);
+        *job.refusal.get_mut() = listed.err();
+        job.open = begun.elapsed();
+        job
+    }
+
+    /// A job that only reports `error`.
+    pub(super) fn refused(
+        origin: LogOrigin<'a>,
+        partition: &PartitionDir,
+        error: Error,
+        begun: Instant,
+    ) -> Self {
+        Self { refusal: Mutex::new(Some(error)), open: begun.elapsed(), ..Self::unlisted(origin, partition) }
+    }
+
+    fn unlisted(origin: LogOrigin<'a>, partition: &PartitionDir) -> Self {
+        Self {
             origin,
             storage: origin.storage(),
             covered: C::default(),
@@ -105,12 +123,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
             addresses: Addresses::default(),
             refusal: Mutex::new(None),
             open: Duration::ZERO,
-        };
-
-        let listed = notices.and_then(|notices| job.list_segments(partition, notices));
-        *job.refusal.get_mut() = listed.err();
-        job.open = begun.elapsed();
-        job
+        }
     }
 
     /// Fills in the job's storage, listing, addresses and notices. After an error, the job still has no listing.
@@ -142,8 +155,8 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
         Ok(())
     }
 
-    /// The bytes to replay.
-    pub(super) fn bytes(&self) -> u64 {
+    /// The size of the log without its covered part.
+    pub(super) fn bytes_to_scan(&self) -> u64 {
         self.listing.as_ref().map_or(0, |log| self.covered.end().remaining(log))
     }
 
@@ -207,7 +220,7 @@ impl<'a, C: Covered> PartitionJob<'a, C> {
     }
 
     /// The non-empty segments, or none if the scan resumes in the middle of the log.
-    pub(super) fn segments(&self) -> impl Iterator<Item = &SegmentInfo> {
+    pub(super) fn segments_of_full_scan(&self) -> impl Iterator<Item = &SegmentInfo> {
         let listing = self.listing.as_ref().filter(|_| !self.covered.end().is_resumed());
         listing.into_iter().flat_map(|listing| &listing.segments).filter(|segment| segment.len > 0)
     }

@@ -66,12 +66,14 @@ impl<'a, K: LogKind> Plan<'a, K> {
         sort(&mut jobs, settings);
         let cache = sample_cache(&*settings.storage, &mut jobs);
 
-        let bytes_to_scan: u64 = jobs.iter().map(PartitionJob::bytes).sum();
+        let bytes_to_scan: u64 = jobs.iter().map(PartitionJob::bytes_to_scan).sum();
         let is_covered = bytes_to_scan == 0 && jobs.iter().all(|job| job.covered.end().is_resumed());
         let threads = if is_covered { 1 } else { useful_threads(settings, bytes_to_scan, jobs.len()) };
 
         let storage: &dyn Storage = settings.open_log.as_ref().map_or(&*settings.storage, |log| &log.files);
-        let paths = || jobs.iter().flat_map(PartitionJob::segments).map(|segment| segment.path.as_path());
+        let paths = || {
+            jobs.iter().flat_map(PartitionJob::segments_of_full_scan).map(|segment| segment.path.as_path())
+        };
         let are_small = io_mode::are_small(paths().count(), bytes_to_scan);
         let io = match settings.io {
             IoChoice::Auto if are_small => IoUsed::Pread,
@@ -120,7 +122,7 @@ fn list_open_log<'a, K: LogKind>(
 ) -> PartitionJob<'a, K::Covered> {
     let LogListing { topic_partition, directory, .. } = log.whole();
     let partition = PartitionDir { topic_partition: topic_partition.clone(), path: directory.clone() };
-    let mut job = PartitionJob::list(LogOrigin::Open(log), &partition, Ok(Vec::new()), started);
+    let mut job = PartitionJob::list(LogOrigin::Open(log), &partition, Vec::new(), started);
     K::resume(settings, &mut job, cancel);
     job
 }
@@ -150,19 +152,21 @@ fn list_partitions<'a, K: LogKind>(
     let list = |name| {
         let _span = tracing::trace_span!("list").entered();
         let begun = Instant::now();
-        let ((log_dir, partition), notices) = match cluster.authoritative(name) {
-            Ok(replica) => ((replica.dir, replica.partition), Ok(replica.notices)),
-            // No replica could be chosen, and the job will report that error. It still needs a directory to name, so
-            // it gets that of the first replica.
-            Err(error) => (cluster.replicas(name)[0], Err(error)),
-        };
-        let origin = LogOrigin::Directory {
+        let chosen = cluster.authoritative(name);
+        let origin = |log_dir| LogOrigin::Directory {
             log_dir,
             is_own: settings.is_own,
             durable_only: settings.durable_only,
             until: settings.until.get(&name.partition).copied(),
         };
-        let mut job = PartitionJob::list(origin, partition, notices, begun);
+        let mut job = match chosen {
+            Ok(replica) => PartitionJob::list(origin(replica.dir), replica.partition, replica.notices, begun),
+            Err(error) => {
+                // No replica could be chosen. The job still needs a directory to name, so it gets that of the first.
+                let (log_dir, partition) = cluster.replicas(name)[0];
+                PartitionJob::refused(origin(log_dir), partition, error, begun)
+            }
+        };
         K::resume(settings, &mut job, cancel);
         job
     };
@@ -174,8 +178,8 @@ fn sort(jobs: &mut [PartitionJob<'_, impl Covered>], settings: &LoadSettings) {
     jobs.cold_sort_by_key(|job| {
         let number = job.topic_partition.partition;
         let rank = match (settings.order, &settings.partitions) {
-            (Order::LargestFirst, _) => u64::MAX - job.bytes(),
-            (Order::SmallestFirst, _) => job.bytes(),
+            (Order::LargestFirst, _) => u64::MAX - job.bytes_to_scan(),
+            (Order::SmallestFirst, _) => job.bytes_to_scan(),
             (Order::AsGiven, Some(given)) => {
                 // The partition's position in the given list.
                 given.iter().take_while(|other| **other != number).count() as u64
@@ -191,7 +195,7 @@ fn sample_cache(storage: &dyn Storage, jobs: &mut [PartitionJob<'_, impl Covered
     // Each segment, with the index of its job.
     let mut files: Vec<(usize, SegmentInfo)> = Vec::new();
     for (job_index, job) in jobs.iter().enumerate() {
-        files.extend(job.segments().map(|segment| (job_index, segment.clone())));
+        files.extend(job.segments_of_full_scan().map(|segment| (job_index, segment.clone())));
     }
 
     let total_bytes: u64 = files.iter().map(|(_, segment)| segment.len).sum();

@@ -380,7 +380,7 @@ impl Replay {
             observer,
             announce: |observer, outcome| observer.partition(outcome),
             revisit: if live_bytes == LiveBytesCount::DuringLoad { Some(count_live_bytes) } else { None },
-            announced: Announced::default(),
+            already_reported: Announced::default(),
         };
         self.load(&kind, callbacks, cancel).map(Report::into_loaded)
     }
@@ -422,8 +422,12 @@ impl Replay {
         cancel: &Cancel,
     ) -> Result<LoadedOffsets, Error> {
         let replay = self.clone().checkpoints(Checkpoints::Off).identity(Identity::Exact);
-        let callbacks =
-            Callbacks { observer, announce: |_, _| {}, revisit: None, announced: Announced::default() };
+        let callbacks = Callbacks {
+            observer,
+            announce: |_, _| {},
+            revisit: None,
+            already_reported: Announced::default(),
+        };
         replay.load(&OffsetsLog, callbacks, cancel).map(Report::into_loaded_offsets)
     }
 

@@ -131,7 +131,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
     }
 
     fn queue_first_segment(&self, job: usize, direct: &mut Direct) {
-        if let Some(segment) = self.jobs[job].segments().next() {
+        if let Some(segment) = self.jobs[job].segments_of_full_scan().next() {
             direct.queue(self.job_contexts[job].storage, segment);
         }
     }
@@ -202,7 +202,7 @@ impl<'a, K: LogKind> LoadScheduler<'a, K> {
         let partition =
             PartitionDir { topic_partition: job.topic_partition.clone(), path: job.directory.clone() };
         let nothing_covered = job.covered.rejected(reason);
-        let no_notices = Ok(Vec::new());
+        let no_notices = Vec::new();
         let mut job = PartitionJob::list(job.origin, &partition, no_notices, Instant::now());
         job.covered = nothing_covered;
 

@@ -142,10 +142,14 @@ fn pending_completions_beyond_the_read_ahead_are_listed_once() {
 
 #[test]
 fn only_pending_completions_within_the_limit_are_read_ahead() {
+    // With the constants that `pending.rs` has in tests, each of four partitions may read 1 KiB ahead, which is
+    // estimated as two entries. Partition 1 has too many entries, and partition 3 has one that is too large.
     let storage = MemoryStorage::new();
     let large = segment(&storage, 3, 0, &[batch(0, &[(&"x".repeat(2000), Some(PrepareAbort))])]);
     let (loaded, paths) = load_prepared(&storage, &[2, 3, 1]);
     let entries = loaded.pending_completion();
+
+    // Emptying the files shows which partitions were read ahead.
     paths.iter().chain([&large]).for_each(|path| storage.write(path, Vec::new()));
     assert_eq!(ids_or_changed(entries), ["0-0", "0-1", "changed", "2-0", "changed"]);
 }
@@ -191,24 +195,46 @@ fn a_torn_tail_is_tolerated_only_where_an_append_can_have_torn() {
     let torn = batch(1, &[("a", Some(Ongoing))]);
     let truncated = torn[..torn.len() - 1].to_vec();
     let position = whole.len() as u64;
+    let torn_log = |recovery_point: Option<i64>, empty_files: &[&str]| {
+        let storage = MemoryStorage::new();
+        segment(&storage, 0, 0, &[whole.clone(), truncated.clone()]);
+        if let Some(offset) = recovery_point {
+            let text = format!("0\n1\n__transaction_state 0 {offset}\n");
+            storage.write(format!("{ROOT}/recovery-point-offset-checkpoint"), text.into_bytes());
+        }
+        for name in empty_files {
+            storage.write(format!("{ROOT}/{name}"), Vec::new());
+        }
+        storage
+    };
+    let clean_shutdown = ".kafka_cleanshutdown";
+    let index = "__transaction_state-0/00000000000000000000.index";
 
-    let storage = MemoryStorage::new();
-    segment(&storage, 0, 0, &[whole.clone(), truncated.clone()]);
+    // Tolerated: a crash, with no recovery point.
+    let storage = torn_log(None, &[]);
     let loaded = load(&storage, IoChoice::Pread);
     let tail = loaded.partitions[0].stats().expect("loaded").tail.clone().expect("a tail");
     assert_eq!((tail.position, tail.bytes, tail.offset), (position, truncated.len() as u64, Offset(1)));
     assert_eq!(loaded.get("a").expect("loaded").expect("there").state(), Empty);
 
-    storage.write(format!("{ROOT}/recovery-point-offset-checkpoint"), *b"0\n1\n__transaction_state 0 2\n");
+    // Refused: the torn batch is below the recovery point, so it had been flushed.
+    let storage = torn_log(Some(2), &[]);
     assert!(matches!(refusal(&storage), (Reason::Frame(_), at, BrokerView::Cuts { .. }) if at == position));
-    storage.write(format!("{ROOT}/recovery-point-offset-checkpoint"), *b"0\n1\n__transaction_state 0 1\n");
+
+    // Tolerated: the torn batch starts at the recovery point.
+    let storage = torn_log(Some(1), &[]);
     assert!(load(&storage, IoChoice::Mmap).is_complete());
-    storage.write(format!("{ROOT}/.kafka_cleanshutdown"), *b"");
-    // A segment without index is recovered even so.
+
+    // Refused: the shutdown was clean. A broker would still recover the segment, because it has no index.
+    let storage = torn_log(Some(1), &[clean_shutdown]);
     assert!(matches!(refusal(&storage), (Reason::Frame(_), at, BrokerView::Cuts { .. }) if at == position));
-    storage.write(format!("{ROOT}/__transaction_state-0/00000000000000000000.index"), *b"");
+
+    // Refused: the same with an index, so that a broker would not notice.
+    let storage = torn_log(Some(1), &[clean_shutdown, index]);
     assert!(matches!(refusal(&storage), (Reason::Frame(_), at, BrokerView::Serves) if at == position));
-    storage.remove(format!("{ROOT}/.kafka_cleanshutdown"));
+
+    // Refused: a crash, but another segment follows the torn one.
+    let storage = torn_log(Some(1), &[index]);
     segment(&storage, 0, 9, &[batch(9, &[("b", Some(Empty))])]);
     assert!(matches!(
         refusal(&storage),
@@ -481,16 +507,19 @@ fn check_many_records(records: i64, id_of: impl Fn(i64) -> i64) -> u64 {
 #[test]
 #[cfg_attr(miri, ignore = "megabytes")]
 fn threads_that_grow_a_table_together_lose_no_id() {
-    assert!(
-        check_many_records(20_000, |offset| offset) < 20_000 * 30,
-        "a compacted log needs no copies of ids"
-    );
+    // The ids have about 50 bytes on average, so copies would take more than this.
+    let bytes_without_copied_ids_max = 20_000 * 30;
+    let peak_bytes = check_many_records(20_000, |offset| offset);
+    assert!(peak_bytes < bytes_without_copied_ids_max, "a compacted log needs no copies of ids");
 }
 
 #[test]
 #[cfg_attr(miri, ignore = "megabytes")]
 fn ids_that_are_only_updated_after_the_start_are_copied_during_a_mapped_load() {
-    assert!(check_many_records(20_000, |offset| offset * 7 % 2_000) > 2_000 * 50);
+    // There are 2,000 ids of about 50 bytes on average.
+    let bytes_of_copied_ids = 2_000 * 50;
+    let peak_bytes = check_many_records(20_000, |offset| offset * 7 % 2_000);
+    assert!(peak_bytes > bytes_of_copied_ids);
 }
 
 #[test]

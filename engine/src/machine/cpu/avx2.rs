@@ -72,7 +72,7 @@ impl Cpu for Avx2 {
     #[inline(always)]
     fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         // SAFETY: `self` proves SSE4.2.
-        unsafe { crc::scalar::padded(messages, blocks) }
+        unsafe { crc::scalar::padded_each(messages, blocks) }
     }
 
     #[inline(always)]

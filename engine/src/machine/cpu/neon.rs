@@ -56,7 +56,7 @@ impl Cpu for Neon {
     #[inline(always)]
     fn crc32c_padded<const N: usize>(self, messages: [Padded<'_>; N], blocks: usize) -> [u32; N] {
         // SAFETY: `self` proves the CRC extension.
-        unsafe { crc::scalar::padded(messages, blocks) }
+        unsafe { crc::scalar::padded_each(messages, blocks) }
     }
 
     #[inline(always)]

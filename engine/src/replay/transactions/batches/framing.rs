@@ -75,6 +75,12 @@ impl Single {
     pub(crate) fn start(&self) -> usize {
         self.newest.position()
     }
+
+    /// Whether the record has no value. `start` is the position of its batch, which `value_at` then holds.
+    #[inline(always)]
+    pub(crate) fn is_tombstone(&self, start: usize) -> bool {
+        usize::from(self.value_at) == start
+    }
 }
 
 /// Up to [`BATCHES`] spans in each of [`CLASSES`] lists. A loop over one list has predictable branches.

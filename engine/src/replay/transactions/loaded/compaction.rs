@@ -57,7 +57,7 @@ impl ReplayedPartition {
         now_ms: i64,
         pace: &dyn Fn(u64) -> ControlFlow<()>,
     ) -> Result<CleaningReport, Error> {
-        let (map, stats) = self.complete()?;
+        let (map, stats) = self.require_every_record_indexed()?;
         let _only_pass = map.compacting.lock();
         let live = self.find_live_positions()?;
 

@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::partition_map::PartitionMap;
-use super::replayed_partition::{Decoded, ReplayedPartition};
+use super::replayed_partition::{CountedLiveBytes, ReplayedPartition};
 use crate::batch::Limits;
 use crate::error::Error;
 use crate::log::LogListing;
@@ -79,7 +79,7 @@ impl LogKind for TransactionLog {
             directory: job.directory.clone(),
             notices: job.notices.clone(),
             result,
-            decoded: OnceLock::new(),
+            counted_live_bytes: OnceLock::new(),
             counts_on_use: self.counts_live_bytes_on_use,
             storage: job.origin.storage(),
         })
@@ -110,6 +110,8 @@ pub(in crate::replay) fn count_live_bytes(
     cancel: &Cancel,
 ) {
     if let Some(map) = outcome.map() {
-        outcome.decoded.get_or_init(|| Decoded::count(map, mapped, &|| cancel.is_cancelled()));
+        outcome
+            .counted_live_bytes
+            .get_or_init(|| CountedLiveBytes::count(map, mapped, &|| cancel.is_cancelled()));
     }
 }

@@ -1,8 +1,7 @@
 //! The public results of loading `__transaction_state`: a [`ReplayedPartition`] for each partition, and [`Loaded`] for
 //! all of them.
 //!
-//! In this file, to *decode* a partition means to count its live bytes. `Stack::whole` gives one layer for the whole
-//! log, and replays the log if necessary.
+//! `Stack::whole` gives one layer for the whole log, and replays the log if necessary.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -36,8 +35,8 @@ pub struct ReplayedPartition {
     /// The complete map, or the reason for refusing the partition.
     pub result: Result<(PartitionMap, PartitionStats), Error>,
     /// The live bytes, once they are counted.
-    pub(in crate::replay) decoded: OnceLock<Decoded>,
-    /// Whether `decoded` is computed when it is first needed.
+    pub(in crate::replay) counted_live_bytes: OnceLock<CountedLiveBytes>,
+    /// Whether `counted_live_bytes` is computed when it is first needed.
     pub(in crate::replay) counts_on_use: bool,
     /// Where checkpoints are written.
     pub(in crate::replay) storage: Arc<dyn Storage>,
@@ -45,12 +44,12 @@ pub struct ReplayedPartition {
 
 /// The live bytes, and the time that counting them took. They are counted after the map was published.
 #[derive(Debug)]
-pub(in crate::replay) struct Decoded {
+pub(in crate::replay) struct CountedLiveBytes {
     pub(in crate::replay) live_bytes: Result<u64, Error>,
     pub(in crate::replay) elapsed: Duration,
 }
 
-impl Decoded {
+impl CountedLiveBytes {
     /// Counts the live bytes of a map. `mapped` has the load's mappings of the log, if they still exist.
     pub(in crate::replay) fn count(
         map: &PartitionMap,
@@ -70,14 +69,17 @@ impl Decoded {
 
 impl ReplayedPartition {
     /// The count of the live bytes. Computes it now if that is done on first use.
-    fn decoded(&self) -> Option<&Decoded> {
+    fn counted_live_bytes(&self) -> Option<&CountedLiveBytes> {
         match self.map() {
             Some(map) if self.counts_on_use => {
                 let mappings = None;
                 let is_stopped = || false;
-                Some(self.decoded.get_or_init(|| Decoded::count(map, mappings, &is_stopped)))
+                Some(
+                    self.counted_live_bytes
+                        .get_or_init(|| CountedLiveBytes::count(map, mappings, &is_stopped)),
+                )
             }
-            _ => self.decoded.get(),
+            _ => self.counted_live_bytes.get(),
         }
     }
 
@@ -98,7 +100,7 @@ impl ReplayedPartition {
     /// `None` for a refused partition, or if the log could not be read again. With `counts_live_bytes(true)` it is also
     /// `None` until the whole load has ended. With `counts_live_bytes(false)` it is always `None`.
     pub fn live_bytes(&self) -> Option<u64> {
-        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().ok().copied())
+        self.counted_live_bytes().and_then(|counted| counted.live_bytes.as_ref().ok().copied())
     }
 
     /// The position of each id's newest record, including tombstones, in log order: the input of
@@ -109,7 +111,7 @@ impl ReplayedPartition {
     /// [`Error::Config`] if the map may lack a live record, because ids were compared by hash or records were skipped;
     /// [`Error::Io`] or [`Error::Changed`] if a tombstone batch cannot be read again.
     pub(crate) fn find_live_positions(&self) -> Result<Vec<LivePosition>, Error> {
-        let (map, _) = self.complete()?;
+        let (map, _) = self.require_every_record_indexed()?;
         let stack = map.stack();
         let layer = stack.whole()?;
         if layer.is_by_hash() {
@@ -175,8 +177,17 @@ impl ReplayedPartition {
             .map_err(|error| Error::NotLoaded { partition: partition(), reason: error.to_string() })
     }
 
-    /// The map and its statistics. Fails if the load skipped any record, or found a torn tail.
-    pub(in crate::replay) fn complete(&self) -> Result<(&PartitionMap, &PartitionStats), Error> {
+    /// The map and its statistics. Fails if the partition was refused, or if its log has any of these:
+    ///
+    /// - a record of an unknown version;
+    /// - a control batch;
+    /// - a torn tail;
+    /// - a range that a lenient load skipped.
+    ///
+    /// [`Loaded::is_complete`] accepts the first three.
+    pub(in crate::replay) fn require_every_record_indexed(
+        &self,
+    ) -> Result<(&PartitionMap, &PartitionStats), Error> {
         let (map, stats) = self.loaded()?;
         let has_ignored_records = stats.unknown_records + stats.control_batches > 0;
         if has_ignored_records || stats.skipped.any() || stats.tail.is_some() {
@@ -195,12 +206,12 @@ impl ReplayedPartition {
 
     /// Time spent on [`live_bytes`](Self::live_bytes) after the map was published. Computes them first if necessary.
     pub fn decode_time(&self) -> Option<Duration> {
-        self.decoded().map(|decoded| decoded.elapsed)
+        self.counted_live_bytes().map(|counted| counted.elapsed)
     }
 
     /// The error from computing [`live_bytes`](Self::live_bytes), if any. Computes them first if necessary.
     pub fn decode_error(&self) -> Option<&Error> {
-        self.decoded().and_then(|decoded| decoded.live_bytes.as_ref().err())
+        self.counted_live_bytes().and_then(|counted| counted.live_bytes.as_ref().err())
     }
 
     /// Why the partition was refused, if it was.

@@ -5,6 +5,9 @@
 //! runs, it reuses the framing and CRC checks of the replay's [fast path](crate::replay::transactions::batches). That
 //! path returns the run's view, and a `Single` with the positions of each record's fields in the view. The walk reads
 //! any other batch record by record.
+//!
+//! [`LogWalk`] is the entry point. It lends a [`SharedWalk`] to the threads. Each range gets a [`Walker`], whose fast
+//! path is [`WalkRun`].
 
 use std::hint::select_unpredictable;
 use std::ops::ControlFlow;
@@ -297,10 +300,10 @@ impl Walker<'_> {
                 return Err(self.replaced(position));
             }
 
-            let first_index = (position - window.at) as usize;
-            let walked = self.walk_window(window, first_index, scratch, visit)?;
-            if walked > 0 {
-                reader.skip_to(position + walked as u64);
+            let first_byte = (position - window.at) as usize;
+            let walked_bytes = self.walk_window(window, first_byte, scratch, visit)?;
+            if walked_bytes > 0 {
+                reader.skip_to(position + walked_bytes as u64);
                 continue;
             }
 
@@ -312,30 +315,31 @@ impl Walker<'_> {
         Ok(())
     }
 
-    /// Visits the batches that are completely in the window, from its byte `first_index` on. Returns their total size.
+    /// Visits the batches that are completely in the window, from its byte `first_byte` on. Returns their total size.
     fn walk_window(
         &mut self,
         window: ScanWindow<'_>,
-        first_index: usize,
+        first_byte: usize,
         scratch: &mut RunScratch,
         visit: RangeVisitor<'_>,
     ) -> Result<usize, Error> {
         scratch.forget_window();
-        let mut index = first_index;
+        let mut window_byte = first_byte;
         while !self.is_stopped {
-            let walked = self.layer.cpu().run(WalkRun { walker: self, window, index, scratch, visit });
-            index += walked;
+            let walked_bytes =
+                self.layer.cpu().run(WalkRun { walker: self, window, window_byte, scratch, visit });
+            window_byte += walked_bytes;
             // The fast path took nothing, so read one batch of any kind.
-            if walked == 0 {
-                let Ok((frame, _)) = BatchFrame::parse(&window.log()[index..]) else {
+            if walked_bytes == 0 {
+                let Ok((frame, _)) = BatchFrame::parse(&window.log()[window_byte..]) else {
                     break;
                 };
-                let position = window.at + index as u64;
+                let position = window.at + window_byte as u64;
                 self.walk_batch(&frame, position, visit)?;
-                index += frame.size();
+                window_byte += frame.size();
             }
         }
-        Ok(index - first_index)
+        Ok(window_byte - first_byte)
     }
 
     /// The record of the single-record batch at `start` in a view. `position` is the batch's position in its segment.
@@ -351,7 +355,7 @@ impl Walker<'_> {
         let start = usize::from(start);
         let size = batch_size(view, start);
         let value_at = usize::from(single.value_at);
-        let is_tombstone = value_at == start;
+        let is_tombstone = single.is_tombstone(start);
         // A value ends before the batch's last byte, the header count.
         let value = if is_tombstone { None } else { Some(view.get(value_at..start + size - 1)?) };
 
@@ -422,8 +426,8 @@ impl Walker<'_> {
 struct WalkRun<'a, 'w> {
     walker: &'a mut Walker<'w>,
     window: ScanWindow<'a>,
-    /// The index in the window of the run's first byte.
-    index: usize,
+    /// The position in the window of the run's first byte.
+    window_byte: usize,
     scratch: &'a mut RunScratch,
     visit: RangeVisitor<'a>,
 }
@@ -434,29 +438,31 @@ impl Work for WalkRun<'_, '_> {
 
     #[inline(always)]
     fn run<C: Cpu>(self, cpu: C) -> usize {
-        let Self { walker, window, index, scratch, visit } = self;
+        let Self { walker, window, window_byte, scratch, visit } = self;
         let checks_crcs = !walker.is_mapped;
         // Each step of the prefetcher fetches a cache line of the next run. It is tuned to four steps for each batch:
         // one in the framing loop, one in the CRC loop, and one in each of the two loops below.
-        let Some((view, singles, mut prefetcher)) = scratch.frame(cpu, window, index, checks_crcs) else {
+        let Some((view, singles, mut prefetcher)) = scratch.frame(cpu, window, window_byte, checks_crcs)
+        else {
             return 0;
         };
 
         let hasher = &*walker.layer.hasher;
-        let run_position = window.at + index as u64;
+        let run_position = window.at + window_byte as u64;
         let mut records = [WalkedRecord::NONE; RECORDS_PER_VISIT];
         let mut hashes = [0; RECORDS_PER_VISIT];
-        let mut walked = 0;
+        let mut walked_bytes = 0;
         for singles in singles.chunks(RECORDS_PER_VISIT) {
             let mut count = 0;
             for (slot, single) in records.iter_mut().zip(singles) {
                 prefetcher.step(view);
-                let start = (RUN_START + walked) as u16;
-                let Some(record) = walker.single_record(view, single, start, run_position + walked as u64)
+                let start = (RUN_START + walked_bytes) as u16;
+                let Some(record) =
+                    walker.single_record(view, single, start, run_position + walked_bytes as u64)
                 else {
                     break;
                 };
-                walked += HEADER_LEN + record.size;
+                walked_bytes += HEADER_LEN + record.size;
                 *slot = record;
                 count += 1;
             }
@@ -480,7 +486,7 @@ impl Work for WalkRun<'_, '_> {
                 break;
             }
         }
-        walked
+        walked_bytes
     }
 }
 

@@ -126,9 +126,9 @@ fn resume_checkpoint(
 /// Continues from the id offsets of an open log instead, if they match it and save enough bytes.
 fn resume_id_offsets(job: &mut PartitionJob<'_, Resumed>, saved_bytes_min: u64) {
     let (LogOrigin::Open(_), Some(log)) = (job.origin, &job.listing) else { return };
-    // `job.bytes()` is what the load must scan without the id offsets. With them, the tail that is left to scan must be
+    // `bytes_to_scan` is what the load reads without the id offsets. With them, the tail that is left to scan must be
     // smaller by at least `saved_bytes_min`.
-    let Some(tail_bytes_max) = job.bytes().checked_sub(saved_bytes_min) else { return };
+    let Some(tail_bytes_max) = job.bytes_to_scan().checked_sub(saved_bytes_min) else { return };
     let begun = Instant::now();
     match IdOffsets::open(&*job.storage, log) {
         Ok((id_offsets, end)) if end.remaining(log) <= tail_bytes_max => {
