@@ -165,16 +165,23 @@ fn uncompressed_batches_are_rebuilt_byte_for_byte() {
     assert_eq!(rebuilt, 18);
 }
 
-/// Reads a file. Returns the record count or error of each batch, and the error that ended the file, if any.
-fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
+#[derive(Debug)]
+struct FileRead {
+    /// The record count or the error of each batch.
+    batches: Vec<Result<usize, String>>,
+    /// Why the rest of the file is not a batch, if there is a rest.
+    framing_error: Option<String>,
+}
+
+fn read_file(bytes: &[u8]) -> FileRead {
     let mut rest = bytes;
     let mut batches = Vec::new();
     loop {
         if rest.is_empty() {
-            return (batches, None);
+            return FileRead { batches, framing_error: None };
         }
         match BatchFrame::parse(rest) {
-            Err(fault) => return (batches, Some(format!("{fault:?}"))),
+            Err(fault) => return FileRead { batches, framing_error: Some(format!("{fault:?}")) },
             Ok((frame, after)) => {
                 let read = frame.verify().map_err(|fault| format!("{fault:?}"));
                 batches.push(read.and_then(|batch| records_json(&batch)).map(|records| records.len()));
@@ -184,54 +191,73 @@ fn walk(bytes: &[u8]) -> (Vec<Result<usize, String>>, Option<String>) {
     }
 }
 
+/// The record count of each batch as Kafka's file reader found it, or `None` where it threw an exception. For example,
+/// `["batch size=118, valid, records read=3", "iteration -> CorruptRecordException"]` gives `[Some(3), None]`.
+fn kafka_record_counts(vector: &Value) -> Vec<Option<usize>> {
+    let count_of = |outcome: &Value| {
+        let (_, count) = outcome.as_str().expect("text").split_once("valid, records read=")?;
+        Some(count.parse().expect("a count"))
+    };
+    vector["kafka_file_reader"].as_array().expect("outcomes").iter().map(count_of).collect()
+}
+
+/// Kafka's file reader accepts these: it treats any magic above 2 as 2, and checks no other header field.
+const REFUSED_ONLY_BY_REDRIVE: [&str; 2] = ["magic_3", "last_offset_delta_negative"];
+
+fn is_control(vector: &Value) -> bool {
+    name(vector).starts_with("control_")
+}
+
 #[test]
 fn invalid_batches_are_refused_as_in_kafka() {
-    // Kafka's file reader accepts these: it treats any magic above 2 as 2, and checks no other header field.
-    let refused_only_by_redrive = ["magic_3", "last_offset_delta_negative"];
-    let mut decided = 0;
+    let mut checked = 0;
     for vector in vectors::list("invalid_batches") {
-        let bytes = bytes_of(vector);
-        let (batches, end) = walk(&bytes);
-        let kafka = vector["kafka_file_reader"].as_array().expect("outcomes");
-        let kafka: Vec<&str> = kafka.iter().map(|outcome| outcome.as_str().expect("text")).collect();
-        let what = format!("{}: {batches:?}, {end:?}", name(vector));
-
-        if refused_only_by_redrive.contains(&name(vector)) {
-            assert!(batches.is_empty(), "{what}");
-            assert!(end.is_some(), "{what}");
-            decided += 1;
+        if is_control(vector) || REFUSED_ONLY_BY_REDRIVE.contains(&name(vector)) {
             continue;
         }
+        let read = read_file(&bytes_of(vector));
+        let kafka = kafka_record_counts(vector);
+        let what = format!("{}: {read:?}, Kafka {kafka:?}", name(vector));
 
-        let is_read = |outcome: &str| outcome.contains("valid, records read=");
-        let expected: Vec<&str> = kafka.iter().copied().filter(|outcome| is_read(outcome)).collect();
-        let read: Vec<usize> = batches.iter().filter_map(|batch| batch.as_ref().ok().copied()).collect();
-        if name(vector).starts_with("control_") {
-            // Kafka parses the record of a control batch too, so its outcome is that of the control record.
-            let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
-            let batch = frame.verify().expect("a right CRC");
-            let mut decompressor = Decompressor::new();
-            let record = batch.records(&mut decompressor, &Limits::default()).expect("records").next();
-            let record = record.expect("a record").expect("well-formed");
-            let parsed = ControlRecord::parse(&record);
-            assert_eq!(parsed.is_ok(), !expected.is_empty(), "{what}: {parsed:?}");
-        } else {
-            let counts: Vec<String> = read.iter().map(|count| format!("records read={count}")).collect();
-            assert_eq!(counts.len(), expected.len(), "{what}, Kafka {kafka:?}");
-            for (count, outcome) in counts.iter().zip(&expected) {
-                assert!(outcome.ends_with(count), "{what}, Kafka {kafka:?}");
-            }
-            // A batch that Kafka does not read is refused, not skipped.
-            let is_whole = batches.iter().all(Result::is_ok) && end.is_none();
-            assert_eq!(
-                is_whole,
-                kafka.len() == expected.len() && int(vector, "kafka_bytes_left") == 0,
-                "{what}"
-            );
-        }
-        decided += 1;
+        // The readable batches have the same record counts.
+        assert!(read.batches.iter().flatten().eq(kafka.iter().flatten()), "{what}");
+
+        // A batch that Kafka does not read is refused, not skipped.
+        let is_whole = read.batches.iter().all(Result::is_ok) && read.framing_error.is_none();
+        let is_whole_in_kafka = kafka.iter().all(Option::is_some) && int(vector, "kafka_bytes_left") == 0;
+        assert_eq!(is_whole, is_whole_in_kafka, "{what}");
+        checked += 1;
     }
-    assert_eq!(decided, 33);
+    assert_eq!(checked, 27);
+}
+
+#[test]
+fn invalid_headers_that_kafka_accepts_are_refused() {
+    for name in REFUSED_ONLY_BY_REDRIVE {
+        let read = read_file(&bytes_of(vectors::named("invalid_batches", name)));
+        assert!(read.batches.is_empty(), "{name}: {read:?}");
+        assert!(read.framing_error.is_some(), "{name}: {read:?}");
+    }
+}
+
+#[test]
+fn invalid_control_records_are_refused_as_in_kafka() {
+    let mut checked = 0;
+    for vector in vectors::list("invalid_batches").iter().filter(|vector| is_control(vector)) {
+        let bytes = bytes_of(vector);
+        let (frame, _) = BatchFrame::parse(&bytes).expect("a frame");
+        let batch = frame.verify().expect("a right CRC");
+        let mut decompressor = Decompressor::new();
+        let record = batch.records(&mut decompressor, &Limits::default()).expect("records").next();
+        let record = record.expect("a record").expect("well-formed");
+
+        // Kafka parses the record of a control batch too, so its outcome is that of the control record.
+        let is_read_by_kafka = kafka_record_counts(vector).iter().any(Option::is_some);
+        let parsed = ControlRecord::parse(&record);
+        assert_eq!(parsed.is_ok(), is_read_by_kafka, "{}: {parsed:?}", name(vector));
+        checked += 1;
+    }
+    assert_eq!(checked, 4);
 }
 
 #[test]
@@ -258,9 +284,9 @@ fn compressed_variants_are_read_or_refused_as_by_kafka() {
     let mut refused = 0;
     for vector in vectors::list("compressed_variants") {
         let bytes = bytes_of(vector);
-        let (batches, end) = walk(&bytes);
+        let FileRead { batches, framing_error } = read_file(&bytes);
         assert_eq!(batches.len(), 1, "{}", name(vector));
-        assert_eq!(end, None, "{}", name(vector));
+        assert_eq!(framing_error, None, "{}", name(vector));
         let kafka = vector["kafka_file_reader"][0].as_str().expect("an outcome");
         match &batches[0] {
             Ok(count) => {

@@ -35,8 +35,12 @@ fn copy(name: &str) -> TempDir {
     copy
 }
 
-/// Checks that everything that was written is there.
-fn open(path: &Path) -> RootRecovery {
+/// Checks that a directory of version 0.0.1 has everything that was written, and returns the recovery of its open.
+///
+/// Each of two clients ran ten transactions of one record, and aborted numbers 4 and 9. Each transaction raised the
+/// producer epoch, which ended at 10. So `orders-0` has 20 records and 20 markers. The transaction log has 62 records:
+/// one to register each client, and three for each transaction.
+fn assert_contents_and_recover(path: &Path) -> RootRecovery {
     let loaded = redrive::replay(path).expect("a log directory").run().expect("a load");
     assert!(loaded.is_complete());
     let map = loaded.maps().next().expect("a partition");
@@ -84,7 +88,7 @@ fn open(path: &Path) -> RootRecovery {
 
 #[test]
 fn a_clean_directory_opens_without_recovery() {
-    let recovery = open(copy("released-5575be3/clean").path());
+    let recovery = assert_contents_and_recover(copy("released-5575be3/clean").path());
     assert!(recovery.was_clean && recovery.partitions.values().all(|done| done.segments.is_empty()));
 }
 
@@ -94,7 +98,7 @@ fn abort_counts_reveal_a_lost_transaction_index() {
     let index = copy.path().join("orders-0/00000000000000000000.txnindex");
     let entries = fs::read(&index).expect("an index");
     fs::remove_file(&index).expect("removed");
-    open(copy.path());
+    assert_contents_and_recover(copy.path());
     assert_eq!(fs::read(&index).expect("rebuilt"), entries);
 }
 
@@ -103,26 +107,39 @@ fn a_directory_with_a_failed_sync_recovers() {
     let copy = copy("released-5575be3/sync-failed");
     let marker = copy.path().join("orders-0/redrive-sync-failed");
     assert!(marker.exists());
-    assert!(!open(copy.path()).was_clean);
+    assert!(!assert_contents_and_recover(copy.path()).was_clean);
     assert!(!marker.exists());
 }
 
+/// The stores that version 0.1.0 wrote.
+const FIRST_STORES: [&str; 2] = ["released-56e8cf9/store-clean", "released-56e8cf9/store-killed"];
+
+/// The clock stands still, so that no transaction times out and no id expires.
+fn open_with_transactions_kept(path: &Path) -> Result<Store, StoreError> {
+    Store::options()
+        .keep_open_transactions()
+        .clock(Arc::new(redrive::testing::ManualClock::new(0)))
+        .open(path)
+}
+
 #[test]
-fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
--> Result<(), Box<dyn std::error::Error>> {
-    for name in ["store-clean", "store-killed"] {
-        let dir = copy(&format!("released-56e8cf9/{name}"));
+fn a_replay_uses_the_checkpoint_of_a_store() -> Result<(), Box<dyn std::error::Error>> {
+    for name in FIRST_STORES {
+        let dir = copy(name);
         let loaded = redrive::replay(&dir)?.checkpoints(Checkpoints::Auto).run()?;
         let checkpoint = loaded.partitions[0].checkpoint();
         assert!(checkpoint.is_used, "{name}: {checkpoint:?}");
         loaded.partitions[0].verify_skipped(&|_| std::ops::ControlFlow::Continue(()))?;
         assert_eq!(loaded.partitions[0].checkpoint().rejected, None);
-        drop(loaded);
+    }
+    Ok(())
+}
 
-        let store = Store::options()
-            .keep_open_transactions()
-            .clock(Arc::new(redrive::testing::ManualClock::new(0)))
-            .open(&dir)?;
+#[test]
+fn a_store_opens_with_its_transactions() -> Result<(), Box<dyn std::error::Error>> {
+    for name in FIRST_STORES {
+        let dir = copy(name);
+        let store = open_with_transactions_kept(dir.path())?;
         for (id, state, producer_epoch) in [
             ("billing", TransactionState::CompleteCommit, 4),
             ("refunds", TransactionState::CompleteAbort, 1),
@@ -135,12 +152,24 @@ fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
                 "{name}: {id}"
             );
         }
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_opens_with_its_settings() -> Result<(), Box<dyn std::error::Error>> {
+    for name in FIRST_STORES {
+        let dir = copy(name);
+        let store = open_with_transactions_kept(dir.path())?;
         let orders = store.topic_by_id("BwcHBwcHBwcHBwcHBwcHBw".parse()?).ok_or("no topic")?;
         assert_eq!((orders.name(), orders.partition_count()), ("orders", 2));
         assert_eq!(orders.partition(0)?.log().config().retention_ms, -1);
 
         // Aborts the open transaction.
         store.producer("shipping")?;
+
+        // The stored `buffer.memory` is 100,000 bytes. The default would admit this record.
         let producer = store.producer("new")?;
         let mut txn = producer.begin()?;
         let too_large = txn.send(&orders, 0, "", vec![0; 100_000]);
@@ -148,8 +177,31 @@ fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
             matches!(too_large, Err(StoreError::TooLarge { property: "buffer.memory", .. })),
             "{too_large:?}"
         );
+
+        // The transaction goes on without the refused record, and adds one to the four stored records.
         txn.send(&orders, 0, "order-4", "4 apples")?;
         txn.commit()?;
+        assert_eq!(orders.read_committed(0, ..)?.collect::<Result<Vec<_>, _>>()?.len(), 5, "{name}");
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_opens_with_its_records_and_takes_more_from_a_new_producer()
+-> Result<(), Box<dyn std::error::Error>> {
+    for name in FIRST_STORES {
+        let dir = copy(name);
+        let store = open_with_transactions_kept(dir.path())?;
+        let orders = store.get_topic("orders").ok_or("no topic")?;
+
+        // Aborts the open transaction.
+        store.producer("shipping")?;
+        let producer = store.producer("new")?;
+        let mut txn = producer.begin()?;
+        txn.send(&orders, 0, "order-4", "4 apples")?;
+        txn.commit()?;
+
         let values = |partition| -> Vec<_> {
             let records = orders
                 .read_committed(partition, ..)
@@ -161,6 +213,7 @@ fn a_store_opens_with_its_records_transactions_settings_and_checkpoints()
         };
         assert_eq!(values(0), ["0 apples", "1 apples", "2 apples", "3 apples", "4 apples"], "{name}");
         assert_eq!(values(1), ["0 pears", "1 pears", "2 pears"], "{name}");
+
         let id = |id: &[u8]| {
             block_on(store.broker().describe_transaction(id)).map(|found| found.producer().producer_id)
         };

@@ -18,6 +18,15 @@ use redrive_tests::isolation::ran_in_child;
 
 use crate::ALLOCATOR;
 
+const ID_BYTES: usize = 36;
+
+// Table sizes are powers of two, so the cost of an id depends on the load factor. A hash map doubles when it is more
+// than 7/8 full, and the key index of a replay when it is more than 13/16 full.
+const IDS_OF_FULLEST_HASH_MAP: usize = 57_000;
+const IDS_OF_EMPTIEST_HASH_MAP: usize = 58_000;
+const IDS_OF_EMPTIEST_KEY_INDEX: usize = 110_000;
+const ID_COUNTS: [usize; 3] = [IDS_OF_FULLEST_HASH_MAP, IDS_OF_EMPTIEST_HASH_MAP, IDS_OF_EMPTIEST_KEY_INDEX];
+
 struct Counter(AtomicI64);
 
 impl ProducerIds for Counter {
@@ -26,7 +35,11 @@ impl ProducerIds for Counter {
     }
 }
 
-/// Appends a completed transaction for each of `ids` ids of 36 bytes.
+fn transactional_id(number: usize) -> String {
+    format!("{number:0ID_BYTES$}")
+}
+
+/// Appends a completed transaction for each of `ids` ids.
 fn write(log: &Log, ids: usize) {
     let metadata = TransactionMetadata {
         producer_id: ProducerId(4000),
@@ -48,7 +61,7 @@ fn write(log: &Log, ids: usize) {
     for first in (0..ids).step_by(1000) {
         let keys = (first..ids.min(first + 1000)).map(|id| {
             let mut key = Vec::new();
-            encode_key(format!("{id:036}").as_bytes(), &mut key).expect("a key");
+            encode_key(transactional_id(id).as_bytes(), &mut key).expect("a key");
             key
         });
         let keys: Vec<_> = keys.collect();
@@ -58,24 +71,27 @@ fn write(log: &Log, ids: usize) {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
 
+fn log_with_ids(root: &Path, ids: usize) -> Arc<Log> {
+    let partition = TopicPartition::new("__transaction_state", 0);
+    let storage = Arc::new(FileSystem) as Arc<dyn Storage>;
+    let directory = root.join("__transaction_state-0");
+    let state = LogState::default();
+    let log = Log::open(storage, &directory, partition, LogConfig::default(), &state);
+    let log = Arc::new(log.expect("a log").0);
+    write(&log, ids);
+    log
+}
+
 #[test]
-fn an_idle_id_stays_within_its_memory_bound() {
+fn an_idle_id_stays_within_its_memory_bound_after_an_election() {
     if ran_in_child() {
         return;
     }
 
-    // Table sizes are powers of two, so try the highest and the lowest load factor.
-    for ids in [57_000, 58_000, 110_000] {
+    for ids in ID_COUNTS {
         let dir = tempfile::tempdir().expect("a directory");
-        let partition = TopicPartition::new("__transaction_state", 0);
-        let storage = Arc::new(FileSystem) as Arc<dyn Storage>;
-        let directory = dir.path().join("__transaction_state-0");
-        let state = LogState::default();
-        let log = Log::open(Arc::clone(&storage), &directory, partition, LogConfig::default(), &state);
-        let log = Arc::new(log.expect("a log").0);
-        write(&log, ids);
+        let log = log_with_ids(dir.path(), ids);
 
-        // A partition that the state manager loads after an election.
         for io in [IoChoice::Auto, IoChoice::Pread] {
             let count = NonZero::<u32>::MIN;
             let producer_ids = Arc::new(Counter(AtomicI64::new(1)));
@@ -88,12 +104,24 @@ fn an_idle_id_stays_within_its_memory_bound() {
             let bytes = ALLOCATOR.current_usage().saturating_sub(before) + shard.map_bytes();
             println!("{ids} ids after an election, {io:?}: {} bytes each", bytes / ids);
             assert!((8 * ids..=24 * ids).contains(&bytes), "{ids} ids, {io:?}: {bytes} bytes");
-            assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
+            assert!(shard.describe(transactional_id(ids / 2).as_bytes()).expect("the leader").is_some());
         }
+    }
+}
 
-        // A shard that is built from a replay. Each mode has its limit in bytes per id.
+#[test]
+fn an_idle_id_stays_within_its_memory_bound_in_a_shard_built_from_a_replay() {
+    if ran_in_child() {
+        return;
+    }
+
+    for ids in ID_COUNTS {
+        let dir = tempfile::tempdir().expect("a directory");
+        let log = log_with_ids(dir.path(), ids);
+
+        // Each mode has its limit in bytes per id.
         for (idle_values, limit) in [(IdleValues::InLog, 32), (IdleValues::Decoded, 160)] {
-            let loaded = Replay::open(Arc::clone(&storage), [dir.path() as &Path]).expect("a root");
+            let loaded = Replay::open(Arc::new(FileSystem), [dir.path()]).expect("a root");
             let loaded = Arc::clone(&loaded.run().expect("a load").partitions[0]);
             // The map is mapped memory, which the allocator does not count.
             let map = loaded.map().expect("loaded").bytes();
@@ -105,12 +133,12 @@ fn an_idle_id_stays_within_its_memory_bound() {
             let allocated = ALLOCATOR.current_usage().saturating_sub(before);
             let bytes = match idle_values {
                 IdleValues::InLog => allocated + map,
-                // With the bytes of the ids themselves.
-                IdleValues::Decoded => allocated - 36 * ids,
+                // The limit excludes the ids themselves.
+                IdleValues::Decoded => allocated - ID_BYTES * ids,
             };
             println!("{ids} ids, {idle_values:?}: {} bytes each", bytes / ids);
             assert!(bytes <= limit * ids && bytes >= 8 * ids, "{ids} ids, {idle_values:?}: {bytes} bytes");
-            assert!(shard.describe(format!("{:036}", ids / 2).as_bytes()).expect("the leader").is_some());
+            assert!(shard.describe(transactional_id(ids / 2).as_bytes()).expect("the leader").is_some());
         }
     }
 }

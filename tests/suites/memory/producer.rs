@@ -9,6 +9,9 @@ use redrive_tests::logs::BatchSpec;
 
 use crate::ALLOCATOR;
 
+/// `producer.id.expiration.ms`.
+const EXPIRATION_MS: i64 = 1000;
+
 /// A value, and the memory that making it took.
 struct Measured<T> {
     value: T,
@@ -18,6 +21,9 @@ struct Measured<T> {
 }
 
 fn measure<T>(work: impl FnOnce() -> T) -> Measured<T> {
+    // Keep any one-time allocations of the process out of the measurement.
+    drop(state_of(1, 2));
+
     let before = ALLOCATOR.current_usage();
     ALLOCATOR.reset_peak_usage();
     let value = work();
@@ -38,7 +44,7 @@ fn batches(producer_id: i64, count: i32) -> Vec<Vec<u8>> {
 
 /// A state in which every producer stays active.
 fn state_of(producers: i64, batches_each: i32) -> ProducerStateManager {
-    let mut state = ProducerStateManager::new(1000);
+    let mut state = ProducerStateManager::new(EXPIRATION_MS);
     state.keep_active_producers(20_000);
     fill(state, producers, batches_each)
 }
@@ -53,7 +59,7 @@ fn fill(mut state: ProducerStateManager, producers: i64, batches_each: i32) -> P
 }
 
 #[test]
-fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
+fn an_active_producer_stays_within_its_memory_bound() {
     if ran_in_child() {
         return;
     }
@@ -71,15 +77,38 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
         assert!(each <= limit, "{each} bytes");
         assert!(each >= 56, "{each} bytes is too few: nothing was measured");
     }
+}
 
-    let Measured { value: state, peak, .. } = measure(|| fill(ProducerStateManager::new(1000), 50_000, 1));
+#[test]
+fn an_idle_producer_takes_at_most_16_bytes() {
+    if ran_in_child() {
+        return;
+    }
+
+    // Without `keep_active_producers`, only about a thousand producers stay in the hash map. The others become idle,
+    // and are packed into pages, which costs far less.
+    let Measured { value: state, peak, .. } =
+        measure(|| fill(ProducerStateManager::new(EXPIRATION_MS), 50_000, 1));
     assert!(peak / state.len() <= 16, "{peak} bytes for producers that are mostly idle");
+}
+
+#[test]
+fn a_state_with_one_producer_is_small() {
+    if ran_in_child() {
+        return;
+    }
 
     let Measured { bytes, .. } = measure(|| state_of(1, 1));
     println!("one producer with one batch: {bytes} bytes");
     assert!(bytes <= 400, "{bytes} bytes for one producer");
+}
 
-    // Appends of a known producer allocate nothing.
+#[test]
+fn appends_of_a_known_producer_allocate_nothing() {
+    if ran_in_child() {
+        return;
+    }
+
     let batches = batches(0, 200);
     let mut state = state_of(1, 9);
     let Measured { peak, .. } = measure(|| {
@@ -91,8 +120,14 @@ fn a_producer_stays_within_its_memory_bound_and_frees_it_on_expiry() {
         }
     });
     assert_eq!(peak, 0, "bytes for an append");
+}
 
-    // Expiry frees the memory.
+#[test]
+fn expiry_frees_the_memory_of_producers() {
+    if ran_in_child() {
+        return;
+    }
+
     let Measured { value: kept, bytes, .. } = measure(|| {
         let mut state = state_of(10_000, 2);
         assert_eq!(state.remove_expired(i64::MAX), 10_000);

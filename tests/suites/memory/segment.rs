@@ -1,5 +1,6 @@
 //! Appending to a segment allocates nothing per batch, and reading from it a fixed amount.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use redrive::batch::BatchFrame;
@@ -20,46 +21,73 @@ fn peak_of(work: impl FnOnce()) -> usize {
     ALLOCATOR.peak_usage() - before
 }
 
+/// 64 batches of one record each, all of the same size.
+struct ReusedBatches {
+    bytes: Vec<u8>,
+    facts: Vec<BatchFacts>,
+}
+
+impl ReusedBatches {
+    fn new() -> Self {
+        let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), Some(vec![7; 100])).encode();
+        let batches: Vec<_> = (0..64).map(batch).collect();
+        let facts =
+            batches.iter().map(|bytes| BatchFacts::of(&BatchFrame::new(bytes).expect("a batch"))).collect();
+        Self { bytes: batches.concat(), facts }
+    }
+
+    /// Appends all batches `times` times. It restamps their offsets in place, so that the test allocates nothing.
+    fn append_to(&mut self, writer: &mut SegmentWriter, times: usize) {
+        let batch_bytes = self.bytes.len() / self.facts.len();
+        for _ in 0..times {
+            let first_offset = (writer.size() / batch_bytes as u64) as i64;
+            for (number, facts) in self.facts.iter_mut().enumerate() {
+                let offset = Offset(first_offset + number as i64);
+                facts.base_offset = offset;
+                facts.last_offset = offset;
+                // A batch starts with its base offset, which the CRC does not cover.
+                self.bytes[number * batch_bytes..][..8].copy_from_slice(&offset.0.to_be_bytes());
+            }
+            writer.append(&self.bytes, &self.facts).expect("an append");
+        }
+    }
+}
+
+fn create_segment(dir: &Path, index_interval_bytes: u32) -> SegmentWriter {
+    let config = SegmentConfig { index_interval_bytes, ..SegmentConfig::default() };
+    SegmentWriter::create(Arc::new(FileSystem), dir, Offset(0), config, 0).expect("created")
+}
+
 #[test]
-fn appends_allocate_only_index_entries_and_reads_a_fixed_amount() {
+fn appends_allocate_only_index_entries() {
     if ran_in_child() {
         return;
     }
 
     let dir = tempfile::tempdir().expect("a directory");
-    let batch = |offset| BatchSpec::single(offset, b"key".to_vec(), Some(vec![7; 100])).encode();
-    let batches: Vec<_> = (0..64).map(batch).collect();
-    let mut bytes = batches.concat();
-    let mut facts: Vec<_> =
-        batches.iter().map(|bytes| BatchFacts::of(&BatchFrame::new(bytes).expect("a batch"))).collect();
-    let create = |index_interval_bytes| {
-        let config = SegmentConfig { index_interval_bytes, ..SegmentConfig::default() };
-        SegmentWriter::create(Arc::new(FileSystem), dir.path(), Offset(0), config, 0).expect("created")
-    };
-    let size = batches[0].len();
-    let mut append = |writer: &mut SegmentWriter, times: i64| {
-        for _ in 0..times {
-            let first = (writer.size() / size as u64) as i64;
-            for (number, facts) in facts.iter_mut().enumerate() {
-                let offset = Offset(first + number as i64);
-                facts.base_offset = offset;
-                facts.last_offset = offset;
-                bytes[number * size..number * size + 8].copy_from_slice(&offset.0.to_be_bytes());
-            }
-            writer.append(&bytes, &facts).expect("an append");
-        }
-    };
-
-    let mut writer = create(u32::MAX);
-    // The test harness makes its concurrent allocations only once.
-    let least = (0..4).map(|_| peak_of(|| append(&mut writer, 50))).min();
+    let mut writer = create_segment(dir.path(), u32::MAX);
+    let mut batches = ReusedBatches::new();
+    // Take the least of four runs, because the test harness may allocate during one.
+    let least = (0..4).map(|_| peak_of(|| batches.append_to(&mut writer, 50))).min();
     assert_eq!(least, Some(0), "without index entries");
+
     // Index entries take 8 bytes (offset) and 16 bytes (time), in blocks that double.
-    let mut writer = create(4096);
-    append(&mut writer, 10);
-    let peak = peak_of(|| append(&mut writer, 100));
+    let mut writer = create_segment(dir.path(), 4096);
+    batches.append_to(&mut writer, 10);
+    let peak = peak_of(|| batches.append_to(&mut writer, 100));
     let entries = writer.segment().offset_index().expect("an index").len();
     assert!(entries > 200 && peak <= entries * 2 * 24, "{peak} bytes for {entries} entries");
+}
+
+#[test]
+fn reads_allocate_a_fixed_amount() {
+    if ran_in_child() {
+        return;
+    }
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut writer = create_segment(dir.path(), 4096);
+    ReusedBatches::new().append_to(&mut writer, 110);
 
     let segment = writer.segment();
     assert!(segment.find(Offset(100)).expect("a search").is_some());

@@ -23,6 +23,9 @@ use super::support::{LENGTH, TORN_TAIL};
 
 const FILE: &str = "__transaction_state-0/redrive-checkpoint";
 
+/// The size of a block of the table that ends a checkpoint file.
+const TABLE_BLOCK_BYTES: usize = 512;
+
 fn unpaced(_: u64) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
@@ -66,10 +69,14 @@ fn assert_same(found: &ReplayedPartition, full: &ReplayedPartition, others: &BTr
 fn prefix(segments: &[SegmentFile], rng: &mut Rng) -> Vec<SegmentFile> {
     let mut segments = segments[..=rng.below(segments.len() as u64) as usize].to_vec();
     let bytes = &mut segments.last_mut().unwrap().bytes;
-    let mut boundaries = vec![0];
-    while let Some(length) = bytes.get(boundaries[0] + LENGTH.start..).and_then(<[u8]>::first_chunk) {
-        boundaries.insert(0, boundaries[0] + LENGTH.end + u32::from_be_bytes(*length) as usize);
+    let mut at = 0;
+    let mut boundaries = vec![at];
+    while let Some(length) = bytes.get(at + LENGTH.start..).and_then(<[u8]>::first_chunk) {
+        at += LENGTH.end + u32::from_be_bytes(*length) as usize;
+        boundaries.push(at);
     }
+    // Longest prefix first.
+    boundaries.reverse();
     bytes.truncate(*rng.pick(&boundaries));
     segments
 }
@@ -204,21 +211,25 @@ fn damage_anywhere_in_the_file_is_reported_and_changes_no_answer() {
     let log = [segment(0, 0..10, 0), segment(10, 5..12, 0)];
     let file = checkpoint_of(&log[..1]);
     let full = run_one(&Root::of(&log).replay());
-    let mut while_serving = 0;
+    // The table of ten ids has one block. The zeros before it are padding, in which damage may go unnoticed.
+    let table_start = file.len() - TABLE_BLOCK_BYTES;
+
+    let mut detected_after_load = 0;
     for at in (0..file.len()).step_by(scaled(13, 1)) {
         let mut flipped = file.clone();
         flipped[at] ^= 1 << (at % 8);
-        let is_padding =
-            file.get(at..file.len() - 512).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
+        let is_padding = file.get(at..table_start).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
 
         for damaged in [&flipped[..], &file[..at]] {
             let found = resumed(&Root::of(&log).file(FILE, damaged).replay());
-            while_serving += u32::from(found.checkpoint().is_used && !is_padding);
+            // The load reads only part of the file. If it accepts the checkpoint, the queries of `assert_same` reach
+            // the damage and cause the rejection.
+            detected_after_load += u32::from(found.checkpoint().is_used && !is_padding);
             assert_same(&found, &full, &BTreeSet::new());
             assert!(found.checkpoint().rejected.is_some() || is_padding, "byte {at}");
         }
     }
-    assert!(while_serving > 30, "{while_serving}");
+    assert!(detected_after_load > 30, "{detected_after_load}");
 }
 
 /// Two segments of 100 ids on disk, with a checkpoint.
@@ -287,7 +298,8 @@ fn a_copy_is_verified_by_content() {
 fn segments_are_skipped_only_if_their_files_have_birth_times() {
     let (_dir, replay, paths) = on_disk();
     let has_birth_times = paths[0].metadata().unwrap().created().is_ok();
-    assert_eq!(resumed(&replay).checkpoint().is_verified, !has_birth_times);
+    let was_skipped = !resumed(&replay).checkpoint().is_verified;
+    assert_eq!(was_skipped, has_birth_times);
 }
 
 #[test]

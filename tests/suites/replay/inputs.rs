@@ -17,6 +17,9 @@ use redrive_tests::harness::replay::{self as harness, PARTITION, ROOT, Root, run
 const EPOCHS: &str = "__transaction_state-0/leader-epoch-checkpoint";
 const CLEANER: &str = "cleaner-offset-checkpoint";
 const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
+const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
+/// The content of an index that is in use. Any bytes do whose first entry is neither zero nor negative.
+const NONZERO_INDEX: &str = "entry-in-use";
 
 fn segment(offsets: Range<i64>, partition_leader_epoch: i32) -> SegmentFile {
     let batch = |offset: i64| {
@@ -33,11 +36,11 @@ fn log(bases: &[i64]) -> Root {
 }
 
 /// An offset checkpoint file with this offset for the partition.
-fn entry(offset: i64) -> String {
+fn offset_checkpoint(offset: i64) -> String {
     format!("0\n1\n__transaction_state 0 {offset}\n")
 }
 
-fn name(offset: i64, suffix: &str) -> String {
+fn segment_file(offset: i64, suffix: &str) -> String {
     format!("{PARTITION}/{offset:020}.{suffix}")
 }
 
@@ -67,33 +70,74 @@ fn broker(node: i32, epochs: &[(i32, Range<i64>)]) -> Root {
 
 #[test]
 fn each_kind_of_evidence_proves_a_loss() {
-    let index = "entry-in-use".to_owned();
-
-    // Each row has a log, the name and content of the file that proves the loss, and the lost offsets.
-    for (root, evidence, content, offsets) in [
-        (log(&[0]), "recovery-point-offset-checkpoint", entry(20), 10..20),
-        (log(&[]), "recovery-point-offset-checkpoint", entry(20), 0..20),
-        (log(&[0]), HIGH_WATERMARKS, entry(20), 10..20),
-        (log(&[0]), &name(20, "snapshot"), String::new(), 10..20),
-        (log(&[0]), EPOCHS, "0\n2\n0 0\n1 15\n".to_owned(), 10..15),
-        (log(&[0]), &name(10, "index"), index.clone(), 10..11),
-        (log(&[0, 20]), &name(10, "timeindex"), index.clone(), 10..20),
-        (log(&[10]), &name(0, "timeindex"), index, 0..10),
-        (log(&[10]), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
-        (log(&[10]).file(&name(5, "index.deleted"), ""), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
-        (log(&[0, 20]), &name(10, "snapshot"), String::new(), 10..20),
-        (log(&[0, 20]), CLEANER, String::new(), 10..20),
-        (log(&[0]).file(&name(20, "log"), ""), CLEANER, String::new(), 10..20),
-        (log(&[0, 20]).file(CLEANER, entry(15)), &name(15, "snapshot"), String::new(), 15..20),
+    // Each row has a rule, a log, the name and content of the file that proves the loss, and the lost offsets.
+    // A snapshot is evidence by its name alone. An empty cleaner checkpoint shows that the log was never compacted.
+    for (rule, root, evidence, content, offsets) in [
+        ("recovery point after the end", log(&[0]), RECOVERY_POINTS, offset_checkpoint(20), 10..20),
+        ("recovery point without any segment", log(&[]), RECOVERY_POINTS, offset_checkpoint(20), 0..20),
+        ("high watermark after the end", log(&[0]), HIGH_WATERMARKS, offset_checkpoint(20), 10..20),
+        ("snapshot after the end", log(&[0]), &segment_file(20, "snapshot"), String::new(), 10..20),
+        ("leader epoch after the end", log(&[0]), EPOCHS, "0\n2\n0 0\n1 15\n".to_owned(), 10..15),
+        (
+            "index of a lost last segment",
+            log(&[0]),
+            &segment_file(10, "index"),
+            NONZERO_INDEX.to_owned(),
+            10..11,
+        ),
+        (
+            "index of a lost middle segment",
+            log(&[0, 20]),
+            &segment_file(10, "timeindex"),
+            NONZERO_INDEX.to_owned(),
+            10..20,
+        ),
+        (
+            "index of a lost first segment",
+            log(&[10]),
+            &segment_file(0, "timeindex"),
+            NONZERO_INDEX.to_owned(),
+            0..10,
+        ),
+        ("leader epoch before the start", log(&[10]), EPOCHS, "0\n1\n0 0\n".to_owned(), 0..10),
+        (
+            "leader epoch before the start, which a deleted index does not explain",
+            log(&[10]).file(&segment_file(5, "index.deleted"), ""),
+            EPOCHS,
+            "0\n1\n0 0\n".to_owned(),
+            0..10,
+        ),
+        (
+            "snapshot at the start of a gap",
+            log(&[0, 20]),
+            &segment_file(10, "snapshot"),
+            String::new(),
+            10..20,
+        ),
+        ("gap in a log that was never compacted", log(&[0, 20]), CLEANER, String::new(), 10..20),
+        (
+            "gap before an empty last segment",
+            log(&[0]).file(&segment_file(20, "log"), ""),
+            CLEANER,
+            String::new(),
+            10..20,
+        ),
+        (
+            "snapshot in a gap, at the first dirty offset",
+            log(&[0, 20]).file(CLEANER, offset_checkpoint(15)),
+            &segment_file(15, "snapshot"),
+            String::new(),
+            15..20,
+        ),
     ] {
         let root = root.file(evidence, content);
         let outcome = run_one(&root.replay());
-        let Some(Error::MissingRecords(missing)) = outcome.error() else { panic!("{evidence}: {outcome:?}") };
-        assert_eq!(missing.offsets, Offset(offsets.start)..Offset(offsets.end), "{evidence}");
-        assert_eq!(missing.evidence, Path::new(ROOT).join(evidence));
+        let Some(Error::MissingRecords(missing)) = outcome.error() else { panic!("{rule}: {outcome:?}") };
+        assert_eq!(missing.offsets, Offset(offsets.start)..Offset(offsets.end), "{rule}");
+        assert_eq!(missing.evidence, Path::new(ROOT).join(evidence), "{rule}");
 
         let lenient = root.replay().lenient(true).run().unwrap();
-        assert!(lenient.refused().count() == 0 && !lenient.is_complete(), "{evidence}");
+        assert!(lenient.refused().count() == 0 && !lenient.is_complete(), "{rule}");
     }
 }
 
@@ -108,25 +152,31 @@ fn outdated_epochs_do_not_hide_a_lost_middle_segment() {
 #[test]
 fn compaction_retention_and_truncation_are_not_losses() {
     let compacted = SegmentFile { base_offset: 0, ..segment(5..8, 0) };
-    let indexed = |root: Root, offset| root.file(&name(offset, "timeindex"), "entry-in-use");
+    let indexed = |root: Root, offset| root.file(&segment_file(offset, "timeindex"), NONZERO_INDEX);
     for (what, root) in [
         ("bare copy", log(&[10, 30])),
-        ("compacted", log(&[0, 20]).file(CLEANER, entry(20)).file(&name(12, "snapshot"), "")),
+        (
+            "compacted",
+            log(&[0, 20]).file(CLEANER, offset_checkpoint(20)).file(&segment_file(12, "snapshot"), ""),
+        ),
         ("follower of a compacted log", Root::of(&[compacted, segment(20..30, 0)]).file(CLEANER, "")),
-        ("half renamed", indexed(log(&[0, 20]), 10).file(&name(10, "log.deleted"), "").file(CLEANER, "")),
+        (
+            "half renamed",
+            indexed(log(&[0, 20]), 10).file(&segment_file(10, "log.deleted"), "").file(CLEANER, ""),
+        ),
         ("one record compacted away", log(&[0, 11]).file(CLEANER, "")),
-        ("no cleaner checkpoint", log(&[0, 20]).file(&name(12, "snapshot"), "")),
+        ("no cleaner checkpoint", log(&[0, 20]).file(&segment_file(12, "snapshot"), "")),
         ("covered index", indexed(log(&[0]), 5)),
-        ("unused index", log(&[0]).file(&name(10, "index"), [0; 64])),
+        ("unused index", log(&[0]).file(&segment_file(10, "index"), [0; 64])),
         ("expired", indexed(log(&[10]), 0).file(EPOCHS, "0\n1\n0 10\n")),
-        ("expiring", log(&[10]).file(&name(0, "log.deleted"), "").file(EPOCHS, "0\n1\n0 0\n")),
+        ("expiring", log(&[10]).file(&segment_file(0, "log.deleted"), "").file(EPOCHS, "0\n1\n0 0\n")),
         ("new leader", log(&[0]).file(EPOCHS, "0\n2\n0 0\n1 10\n").recovery_point(10)),
     ] {
         assert!(root.replay().run().unwrap().is_complete(), "{what}");
     }
 
     // A running broker may have truncated its log since it wrote the high watermark.
-    let truncated = log(&[0]).file(HIGH_WATERMARKS, entry(20)).file(".lock", "").in_memory();
+    let truncated = log(&[0]).file(HIGH_WATERMARKS, offset_checkpoint(20)).file(".lock", "").in_memory();
     truncated.lock(format!("{ROOT}/.lock"));
     assert!(harness::open(truncated).run().unwrap().is_complete());
 
@@ -210,7 +260,7 @@ fn a_symlinked_partition_belongs_to_the_directory_with_the_link() {
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     let moved = temp.path().join("elsewhere");
-    log(&[0]).file("log-start-offset-checkpoint", entry(4)).on_disk(&root);
+    log(&[0]).file("log-start-offset-checkpoint", offset_checkpoint(4)).on_disk(&root);
     std::fs::rename(root.join(PARTITION), &moved).unwrap();
     std::os::unix::fs::symlink(&moved, root.join(PARTITION)).unwrap();
 

@@ -16,6 +16,7 @@ mod directory_layout;
 mod index_checkpoints;
 mod inputs;
 mod io_modes;
+mod limits;
 mod many_threads;
 mod offsets;
 mod parallel;

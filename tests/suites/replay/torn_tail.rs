@@ -235,10 +235,10 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
 
     // Recovery begins with the segment that holds the recovery point: 3 is in this segment, 4 in the next.
     assert_eq!(refusal_of(&Root::of(&middle).recovery_point(3)).broker, expected);
-    let serves = refusal_of(&Root::of(&middle).indexed().recovery_point(4));
+    let serves = refusal_of(&Root::of(&middle).with_empty_indexes().recovery_point(4));
     assert_eq!(serves.broker, BrokerView::Serves);
     assert!(serves.to_string().ends_with("a broker would skip recovery here and serve the log as is"));
-    assert_eq!(refusal_of(&Root::of(&middle).indexed().clean()).broker, BrokerView::Serves);
+    assert_eq!(refusal_of(&Root::of(&middle).with_empty_indexes().clean()).broker, BrokerView::Serves);
 
     // A segment without an index is recovered anyway, and later segments stay.
     let alone = BrokerView::Cuts { bytes: left_in_segment, later_segments: 0, later_bytes: 0 };
@@ -247,7 +247,7 @@ fn a_refusal_says_what_a_brokers_recovery_would_do() {
     // A broker scans a cleanly closed log to find its end, and fails at a length of 0.
     let mut zeros = torn();
     zeros[2] = segment(4, &[batch(4, "e"), vec![0; 64]]);
-    assert_eq!(refusal_of(&Root::of(&zeros).indexed().clean()).broker, BrokerView::RefusesToLoad);
+    assert_eq!(refusal_of(&Root::of(&zeros).with_empty_indexes().clean()).broker, BrokerView::RefusesToLoad);
 
     // An offset that its segment cannot hold.
     let mut far = torn();

@@ -51,7 +51,7 @@ impl Root {
     }
 
     /// Adds an index without entries beside every segment: a broker recovers a segment that has none.
-    pub fn indexed(mut self) -> Self {
+    pub fn with_empty_indexes(mut self) -> Self {
         let logs: Vec<_> =
             self.0.keys().filter_map(|name| name.strip_suffix(".log")).map(str::to_owned).collect();
         self.0.extend(logs.into_iter().map(|name| (name + ".index", Vec::new())));
