@@ -12,7 +12,7 @@ use crate::batch::BatchFrame;
 #[derive(Debug, Default)]
 pub(crate) struct OffsetCandidates {
     pub(super) updates: Vec<Update>,
-    /// The runs that the fast path has read, in log order. It stays empty while `repeats` is paused.
+    /// The runs that the fast path has read, in log order. It stays empty unless `repeats` needs them.
     pub(super) runs: Vec<StemRun>,
     /// The updates of groups and members, which no transaction holds back.
     pub(super) group_updates: Vec<Update>,

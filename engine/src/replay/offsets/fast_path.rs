@@ -104,17 +104,17 @@ impl Work for ReadOffsetBatches<'_, '_> {
                 stats.control_batches += 1;
             } else {
                 let runs_before = found.runs.len();
-                let read = if found.repeats.is_paused() {
+                let read = if found.repeats.needs_runs() {
                     cpu.call(
                         loops::ReadOffsetCommits,
                         #[inline(always)]
-                        || read_commits::<BY_SHAPE>(cpu, hasher, window, at, &frame, found),
+                        || read_commits::<BY_STEM>(cpu, hasher, window, at, &frame, found),
                     )
                 } else {
                     cpu.call(
                         loops::ReadOffsetCommits,
                         #[inline(always)]
-                        || read_commits::<BY_STEM>(cpu, hasher, window, at, &frame, found),
+                        || read_commits::<BY_SHAPE>(cpu, hasher, window, at, &frame, found),
                     )
                 };
                 let Some(tombstones) = read else {
@@ -166,7 +166,7 @@ fn parse_marker(frame: &BatchFrame<'_>) -> Option<bool> {
 ///
 /// It reads the records in runs that have one shape. If `IS_BY_STEM`, a run also has one [stem](row_hash), as the
 /// partitions of a topic do. That stem is hashed once, and the run is listed for the [filter](super::repeats). Where
-/// neighbours have different stems, this is half again as slow, so it is done only while the filter pays.
+/// neighbours have different stems, this is half again as slow, so it is done only while the filter asks for it.
 #[inline(always)]
 fn read_commits<const IS_BY_STEM: bool>(
     cpu: impl Cpu,

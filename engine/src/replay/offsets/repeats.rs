@@ -4,14 +4,19 @@
 //! updates, and keeps only the first commit that it meets for each key. The map also counts the values of each
 //! [row], so one more update for each row carries the number of its dropped commits.
 //!
-//! The fast path has already found the runs of records with one [stem](row::row_hash), so only one key of a run is compared.
+//! A consumer usually commits several partitions of a topic together. The fast path then lists those [runs](StemRun), and only
+//! one key of a run is compared. Where neighbours have different topics, a run costs more than it saves. So after a step
+//! with short runs, the next steps do without them, and every key is compared.
 //!
 //! The filter runs once the step's transactions are decided, so a committed transactional value is dropped like any other.
 //! Tombstones and uncommitted values are always kept, and supersede nothing here. Every record has been validated before.
 
+use std::ops::Range;
+
 use super::row::{self, COLUMNS};
 use super::update::{Effect, Update};
 use crate::machine::cpu::{Cpu, CpuKind, Work, cold_path, loops};
+use crate::machine::prefetch::prefetch_at;
 
 /// The size of the direct-mapped cache of stems. A stem whose place is taken keeps all its updates.
 const PLACES: usize = 4096;
@@ -22,9 +27,15 @@ const COMMITS_PER_COUNT: usize = 4;
 /// The bounds for the steps that are left unfiltered after the filter has not paid twice in a row.
 const PAUSE_STEPS_MIN: u32 = 8;
 const PAUSE_STEPS_MAX: u32 = 256;
+/// Runs pay from this average length on.
+const RUN_LEN_MIN: usize = 3;
+/// The filtered steps that do without runs before they are tried again. A failed try makes one step half again as slow.
+const STEPS_WITHOUT_RUNS: u32 = 32;
+/// How far before the current key the log is prefetched while every key is compared. A step does not fit the L1 cache.
+const PREFETCH_BYTES: usize = 2 << 10;
 
-/// Consecutive records of one batch that have one shape and one stem. A transaction treats them alike, so their updates stay
-/// together and have one effect.
+/// Consecutive records of one batch that have one shape and one [stem](row::row_hash). A transaction treats them alike, so
+/// their updates stay together and have one effect.
 #[derive(Debug)]
 pub(super) struct StemRun {
     /// The position of the last key in the window. It identifies the run after held updates were removed from the list.
@@ -37,6 +48,8 @@ pub(super) struct StemRun {
 struct SeenStem {
     /// The position of a key with this stem.
     key_at: u32,
+    /// The rows from this one on have no commit. Most topics need only the first few.
+    rows_end: u8,
     rows: [SeenRow; ROWS_PER_STEM],
 }
 
@@ -56,13 +69,14 @@ pub(super) struct RepeatFilter {
     /// The length of the last pause, in steps. It grows while keys do not repeat, so that such a log costs almost nothing.
     pause_steps: u32,
     paused_steps_left: u32,
+    steps_without_runs_left: u32,
 }
 
 impl RepeatFilter {
-    /// Whether the next call of [`Self::filter`] does nothing, and so needs no runs.
+    /// Whether the next call of [`Self::filter`] needs the runs of its step.
     #[inline(always)]
-    pub(super) fn is_paused(&self) -> bool {
-        self.paused_steps_left > 0
+    pub(super) fn needs_runs(&self) -> bool {
+        self.paused_steps_left == 0 && self.steps_without_runs_left == 0
     }
 
     /// Replaces a step's updates, which are in log order, by fewer updates with the same effect on a table.
@@ -73,15 +87,18 @@ impl RepeatFilter {
         runs: &[StemRun],
         window: &[u8],
     ) {
-        if self.is_paused() {
+        if self.paused_steps_left > 0 {
             self.paused_steps_left -= 1;
             return;
         }
 
         self.stems.clear();
+        let runs = self.needs_runs().then_some(runs);
         let dropped = cpu.run(DropRepeats { updates, runs, window, stems: &mut self.stems });
         let kept = updates.len() - dropped;
-        for row in self.stems.iter().flat_map(|stem| &stem.rows).filter(|row| row.dropped > 0) {
+
+        let rows = self.stems.iter().flat_map(|stem| &stem.rows[..stem.rows_end.into()]);
+        for row in rows.filter(|row| row.dropped > 0) {
             updates.push(Update {
                 effect: Effect::Superseded,
                 value_len: row.dropped,
@@ -89,6 +106,12 @@ impl RepeatFilter {
             });
         }
         updates.drain(..dropped);
+
+        match runs {
+            Some(runs) if are_short(runs) => self.steps_without_runs_left = STEPS_WITHOUT_RUNS,
+            Some(_) => {}
+            None => self.steps_without_runs_left -= 1,
+        }
 
         // Filtering an update costs less than half as much as applying it.
         let counts = updates.len() - kept;
@@ -101,10 +124,15 @@ impl RepeatFilter {
     }
 }
 
+fn are_short(runs: &[StemRun]) -> bool {
+    let records: usize = runs.iter().map(|run| run.len as usize).sum();
+    records < RUN_LEN_MIN * runs.len()
+}
+
 /// Moves the updates that are to be kept to the end, and returns the number of the others.
 struct DropRepeats<'a> {
     updates: &'a mut [Update],
-    runs: &'a [StemRun],
+    runs: Option<&'a [StemRun]>,
     window: &'a [u8],
     /// Empty at first.
     stems: &'a mut Vec<SeenStem>,
@@ -118,48 +146,78 @@ impl Work for DropRepeats<'_> {
     fn run<C: Cpu>(self, cpu: C) -> usize {
         let Self { updates, runs, window, stems } = self;
         let mut places = [u16::MAX; PLACES];
-        let mut earlier_runs = runs.iter();
-        // The updates before `unvisited` are still to be filtered, and those from `first_kept` on are the result.
-        let mut unvisited = updates.len();
+        // The updates from here on are the result.
         let mut first_kept = updates.len();
 
+        let Some(runs) = runs else {
+            for number in (0..updates.len()).rev() {
+                let update = &updates[number];
+                prefetch_at(window, (update.key_at as usize).wrapping_sub(PREFETCH_BYTES));
+                let mut stem = None;
+                if takes_part(update) {
+                    stem = find_or_add_stem(cpu, &mut places, stems, update, window);
+                }
+                filter_run(updates, number..number + 1, stem, &mut first_kept);
+            }
+            return first_kept;
+        };
+
+        let mut earlier_runs = runs.iter();
+        let mut unvisited = updates.len();
         while let Some(last) = updates[..unvisited].last() {
-            // Only the fast path's commits take part. Those of the slow path are copies, and in a lenient load their
-            // offsets may go back.
             let mut run_len = 1;
             let mut stem = None;
-            if last.effect == Effect::Commit && !last.is_copied {
+            if takes_part(last) {
                 let run =
                     earlier_runs.rfind(|run| run.last_key_at == last.key_at).expect("its run is listed");
                 run_len = run.len as usize;
                 stem = find_or_add_stem(cpu, &mut places, stems, last, window);
             }
-            let run = unvisited - run_len..unvisited;
-            unvisited = run.start;
-
-            let Some(stem) = stem else {
-                first_kept -= run_len;
-                updates.copy_within(run, first_kept);
-                continue;
-            };
-            for number in run.rev() {
-                let update = &updates[number];
-                debug_assert!(update.effect == Effect::Commit && !update.is_copied);
-                let row = &mut stem.rows[usize::from(update.last_byte) / COLUMNS];
-                let column = 1 << row::column(update.last_byte);
-                if row.columns & column != 0 {
-                    debug_assert!(update.offset < updates[row.kept as usize].offset);
-                    debug_assert_eq!(update.hash, updates[row.kept as usize].hash);
-                    row.dropped += 1;
-                } else {
-                    first_kept -= 1;
-                    updates[first_kept] = updates[number];
-                    row.columns |= column;
-                    row.kept = first_kept as u32;
-                }
-            }
+            filter_run(updates, unvisited - run_len..unvisited, stem, &mut first_kept);
+            unvisited -= run_len;
         }
         first_kept
+    }
+}
+
+/// Only the fast path's commits are dropped or supersede others. Those of the slow path are copies, and in a lenient load
+/// their offsets may go back.
+#[inline(always)]
+fn takes_part(update: &Update) -> bool {
+    update.effect == Effect::Commit && !update.is_copied
+}
+
+/// Moves the updates of `run` in front of `first_kept`, except those whose key `stem` has seen.
+#[inline(always)]
+fn filter_run(
+    updates: &mut [Update],
+    run: Range<usize>,
+    stem: Option<&mut SeenStem>,
+    first_kept: &mut usize,
+) {
+    let Some(stem) = stem else {
+        *first_kept -= run.len();
+        updates.copy_within(run, *first_kept);
+        return;
+    };
+
+    for number in run.rev() {
+        let update = &updates[number];
+        debug_assert!(takes_part(update));
+        let row_number = update.last_byte / COLUMNS as u8;
+        let row = &mut stem.rows[usize::from(row_number)];
+        let column = 1 << row::column(update.last_byte);
+        if row.columns & column != 0 {
+            debug_assert!(update.offset < updates[row.kept as usize].offset);
+            debug_assert_eq!(update.hash, updates[row.kept as usize].hash);
+            row.dropped += 1;
+        } else {
+            *first_kept -= 1;
+            updates[*first_kept] = updates[number];
+            row.columns |= column;
+            row.kept = *first_kept as u32;
+            stem.rows_end = stem.rows_end.max(row_number + 1);
+        }
     }
 }
 
@@ -177,7 +235,7 @@ fn find_or_add_stem<'a>(
     if usize::from(*place) >= stems.len() {
         cold_path();
         *place = stems.len() as u16;
-        stems.push(SeenStem { key_at: update.key_at, rows: Default::default() });
+        stems.push(SeenStem { key_at: update.key_at, rows_end: 0, rows: Default::default() });
         return stems.last_mut();
     }
 
@@ -186,4 +244,49 @@ fn find_or_add_stem<'a>(
     let stem_len = update.key_len as usize - 1;
     cpu.is_same_start(&window[stem.key_at as usize..], &window[update.key_at as usize..], stem_len)
         .then_some(stem)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Offset;
+
+    /// Filters a step of 60 commits of one key, which the fast path has read in runs of this length.
+    fn filter_step(filter: &mut RepeatFilter, run_len: u32) {
+        // The window has only zeros, so the key is the same at every position.
+        let window = [0; 256];
+        let commit =
+            |key_at: u32| Update { offset: Offset(key_at.into()), key_at, key_len: 10, ..Update::NONE };
+        let mut updates = Vec::from_iter((0..60).map(commit));
+        let mut runs = Vec::new();
+        if filter.needs_runs() {
+            runs.extend(
+                (1..=60 / run_len).map(|run| StemRun { last_key_at: run * run_len - 1, len: run_len }),
+            );
+        }
+
+        filter.filter(CpuKind::detect(), &mut updates, &runs, &window);
+
+        let count = Update { effect: Effect::Superseded, value_len: 59, ..commit(59) };
+        assert_eq!(updates, [commit(59), count]);
+    }
+
+    #[test]
+    fn after_short_runs_repeats_are_dropped_without_runs_until_the_next_try() {
+        let mut filter = RepeatFilter::default();
+        filter_step(&mut filter, 1);
+
+        for _ in 0..STEPS_WITHOUT_RUNS {
+            assert!(!filter.needs_runs());
+            filter_step(&mut filter, 1);
+        }
+        assert!(filter.needs_runs());
+    }
+
+    #[test]
+    fn after_long_runs_the_next_step_has_runs_too() {
+        let mut filter = RepeatFilter::default();
+        filter_step(&mut filter, 6);
+        assert!(filter.needs_runs());
+    }
 }

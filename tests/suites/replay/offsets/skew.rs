@@ -108,9 +108,16 @@ fn neighbouring_records_that_differ_in_one_byte_of_their_stems_equal_the_model()
         // A broker puts the commits of several consumers in one batch.
         let batch = |base_offset: i64| {
             let (mut batch, mut steps) = commits(base_offset, NO_PRODUCER, "", &[]);
+            // The filter compares one key of each long run, and every key where runs are short. The log has both.
+            let run_len = if (800..1200).contains(&base_offset) { 1 } else { 5 };
+            let mut group = String::new();
+            let mut first_partition = 0;
             for offset_delta in 0..20 {
-                let group = rng.pick(&groups).clone();
-                let partition = *rng.pick(&[0, 1, 16, 255, 256, 1 << 16]);
+                if offset_delta % run_len == 0 {
+                    group = rng.pick(&groups).clone();
+                    first_partition = *rng.pick(&[0, 256, 1 << 16]);
+                }
+                let partition = first_partition + rng.pick(&[0, 1, 16, 255]);
                 let offsets = [(partition, base_offset + i64::from(offset_delta))];
                 let (mut single, step) = commits(base_offset, NO_PRODUCER, &group, &offsets);
                 single.records[0].offset_delta = offset_delta;
