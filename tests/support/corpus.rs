@@ -259,6 +259,7 @@ fn map_entry(line: &Value) -> MapEntry {
         }
         other => panic!("partitions are {other}"),
     };
+
     MapEntry {
         id: text("id"),
         partition: number(line, "partition"),
@@ -292,6 +293,7 @@ fn unpacked(name: &str) -> PathBuf {
     let parent = target_dir().join("redrive-corpus");
     let unpacked = parent.join(&checksum[..16]);
     let is_whole = || fs::read_to_string(unpacked.join(MARKER)).is_ok_and(|marker| marker == checksum);
+
     if !is_whole() {
         let temporary = parent.join(format!("{}.{}", &checksum[..16], process::id()));
         unpack(&archive, &temporary, &checksum).expect("the corpus archive can be unpacked");
@@ -301,6 +303,7 @@ fn unpacked(name: &str) -> PathBuf {
             assert!(is_whole(), "{} is no unpacked corpus: remove it", unpacked.display());
         }
     }
+
     // As the engine names it, so that paths can be compared.
     unpacked.canonicalize().expect("the unpacked corpus")
 }

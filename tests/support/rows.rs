@@ -16,6 +16,7 @@ fn read(file: &str) -> Value {
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
+/// Panics if `value`, which is at `path` in the case `name`, has a key at any depth that `keys` does not declare.
 fn check_keys(keys: &Value, name: &str, path: &str, value: &Value) {
     for item in value.as_array().into_iter().flatten() {
         check_keys(keys, name, path, item);
@@ -34,7 +35,8 @@ fn check_keys(keys: &Value, name: &str, path: &str, value: &Value) {
 /// # Panics
 /// If a case has an unknown key.
 pub fn all(file: &str) -> Value {
-    let (all, keys) = (read(file), read(&format!("keys/{file}")));
+    let all = read(file);
+    let keys = read(&format!("keys/{file}"));
     for (name, case) in all.as_object().expect("cases by name") {
         check_keys(&keys, name, "/", case);
     }

@@ -14,8 +14,15 @@ const LENGTH_END: u64 = 12;
 const LEFT_MIN: u64 = 18;
 /// A length field below this is none, in any format: it would not even reach the CRC of the oldest one.
 const LENGTH_MIN: i32 = 14;
+/// Byte position of the magic, which is the number of the format.
+const MAGIC_AT: usize = 16;
 /// Byte position from which on the CRC covers the batch.
 const CRC_END: usize = 21;
+
+// Bits of the attributes.
+const CODEC_MASK: i16 = 0x07;
+const LOG_APPEND_TIME: i16 = 0x08;
+const CONTROL: i16 = 0x20;
 
 /// Fields of the header, in their order, all big-endian.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,11 +83,11 @@ impl Header {
 
     /// Whether the records are markers or other control records.
     pub fn is_control(&self) -> bool {
-        self.attributes & 0x20 != 0
+        self.attributes & CONTROL != 0
     }
 
     fn has_append_time(&self) -> bool {
-        self.attributes & 0x08 != 0
+        self.attributes & LOG_APPEND_TIME != 0
     }
 }
 
@@ -117,6 +124,7 @@ pub fn next_batch(bytes: &[u8], file_bytes: u64) -> Result<Option<Batch<'_>>, Re
     if file_bytes < LEFT_MIN {
         return Err(Reason::Truncated { bytes: file_bytes });
     }
+
     let Some(size) = batch_bytes(bytes) else { return Ok(None) };
     if size < LENGTH_END + LENGTH_MIN as u64 {
         return Err(Reason::Header("the length is too small for a batch"));
@@ -124,13 +132,15 @@ pub fn next_batch(bytes: &[u8], file_bytes: u64) -> Result<Option<Batch<'_>>, Re
     if size > file_bytes {
         return Err(Reason::Truncated { bytes: file_bytes });
     }
+
     let Some(bytes) = usize::try_from(size).ok().and_then(|size| bytes.get(..size)) else { return Ok(None) };
-    match bytes[16] {
+    match bytes[MAGIC_AT] {
         2 if size >= HEADER_BYTES => {}
         2 => return Err(Reason::Header("the length is too small for a batch of format 2")),
         0 | 1 => return Err(Reason::Header("a message of format 0 or 1 is not allowed in this log")),
         _ => return Err(Reason::Header("unknown format")),
     }
+
     let header = Header::read(bytes).map_err(Reason::Header)?;
     let computed = crc32c::crc32c(&bytes[CRC_END..]);
     if header.crc != computed {
@@ -156,7 +166,7 @@ impl<'a> Batch<'a> {
         if self.header.records_count == 0 {
             return Ok(Cow::Borrowed(&[]));
         }
-        codecs::decompress(self.header.attributes & 7, payload, bytes_max).map_err(Reason::Codec)
+        codecs::decompress(self.header.attributes & CODEC_MASK, payload, bytes_max).map_err(Reason::Codec)
     }
 
     /// All records: as many as the header says, no byte left over.
@@ -184,6 +194,7 @@ impl<'a> Batch<'a> {
         let offset_delta = reader.varint()?;
         let key = nullable(&mut reader)?;
         let value = nullable(&mut reader)?;
+
         let mut headers = Vec::new();
         let headers_count = reader.varint()?;
         if headers_count < 0 {
@@ -193,12 +204,14 @@ impl<'a> Batch<'a> {
             let key = nullable(&mut reader)?.ok_or("a header without a key")?;
             headers.push((key, nullable(&mut reader)?));
         }
+
         if !reader.0.is_empty() {
             return Err("the fields are shorter than the record's length");
         }
         if !(0..=self.header.last_offset_delta).contains(&offset_delta) {
             return Err("the offset is outside the batch");
         }
+
         let timestamp = if self.header.has_append_time() {
             self.header.max_timestamp
         } else {

@@ -15,6 +15,15 @@ const SNAPPY_RATIO_MAX: usize = 32;
 const LZ4_MARK: &[u8; 4] = b"\x04\x22\x4d\x18";
 const LZ4_TRUNCATED: &str = "the LZ4 frame is truncated";
 
+// The flags of an LZ4 frame. The mask has the version, and the two lowest bits, which must be zero.
+const LZ4_VERSION_MASK: u8 = 0b1100_0011;
+const LZ4_VERSION_1: u8 = 0b0100_0000;
+const LZ4_INDEPENDENT_BLOCKS: u8 = 0b0010_0000;
+const LZ4_BLOCK_CHECKSUMS: u8 = 0b0001_0000;
+const LZ4_CONTENT_SIZE: u8 = 0b0000_1000;
+/// The bit of a block's size that marks the block as not compressed.
+const LZ4_UNCOMPRESSED: u32 = 1 << 31;
+
 /// Decompresses the records of a batch to at most `bytes_max` bytes. `codec` is the number in the attributes.
 pub(super) fn decompress(codec: i16, input: &[u8], bytes_max: usize) -> Result<Cow<'_, [u8]>, String> {
     match codec {
@@ -94,10 +103,10 @@ fn snappy_block(block: &[u8], bytes_max: usize, output: &mut Vec<u8>) -> Result<
 fn lz4(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
     let mut rest = input.strip_prefix(LZ4_MARK).ok_or("no LZ4 frame")?;
     let [flags, block_descriptor] = *lz4_array(&mut rest)?;
-    if flags & 0b1100_0011 != 0b0100_0000 {
+    if flags & LZ4_VERSION_MASK != LZ4_VERSION_1 {
         return Err("LZ4 frame of another version".to_owned());
     }
-    if flags & 0b0010_0000 == 0 {
+    if flags & LZ4_INDEPENDENT_BLOCKS == 0 {
         return Err("LZ4 blocks that need the one before them".to_owned());
     }
     let block_bytes_max: usize = match block_descriptor {
@@ -107,13 +116,15 @@ fn lz4(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
         0x70 => 4 << 20,
         _ => return Err("bad LZ4 block size".to_owned()),
     };
+
     let mut descriptor = vec![flags, block_descriptor];
-    if flags & 0b0000_1000 != 0 {
+    if flags & LZ4_CONTENT_SIZE != 0 {
         descriptor.extend(lz4_array::<8>(&mut rest)?);
     }
     if *lz4_array(&mut rest)? != [(XxHash32::oneshot(0, &descriptor) >> 8) as u8] {
         return Err("the LZ4 header's checksum differs".to_owned());
     }
+
     let mut output = Vec::new();
     let mut block = vec![0; block_bytes_max];
     loop {
@@ -121,15 +132,17 @@ fn lz4(input: &[u8], bytes_max: usize) -> Result<Vec<u8>, String> {
         if size == 0 {
             return Ok(output);
         }
-        let (stored, after) = rest.split_at_checked((size & 0x7fff_ffff) as usize).ok_or(LZ4_TRUNCATED)?;
+        let (stored, after) =
+            rest.split_at_checked((size & !LZ4_UNCOMPRESSED) as usize).ok_or(LZ4_TRUNCATED)?;
         rest = after;
-        if flags & 0b0001_0000 != 0 {
+        if flags & LZ4_BLOCK_CHECKSUMS != 0 {
             let checksum = u32::from_le_bytes(*lz4_array(&mut rest)?);
             if checksum != XxHash32::oneshot(0, stored) {
                 return Err("an LZ4 block's checksum differs".to_owned());
             }
         }
-        if size >> 31 == 1 {
+
+        if size & LZ4_UNCOMPRESSED != 0 {
             if stored.len() > block_bytes_max {
                 return Err("an LZ4 block is larger than its frame allows".to_owned());
             }

@@ -121,6 +121,7 @@ pub fn load_partition(dir: &Path, options: &NaiveOptions) -> Result<NaiveMap, Na
             map.tail = Some(error);
         }
     }
+
     if let Some((base_offset, _)) = segments.last() {
         // The offsets before an active segment without a batch may all have been cleaned away.
         map.log_end_offset = map.log_end_offset.max(*base_offset);
@@ -140,23 +141,25 @@ fn load_segment(
     let io = |position, error| fail(position, None, Reason::Io(format!("{error}")));
     let file = File::open(path).map_err(|error| io(0, error))?;
     let file_bytes = file.metadata().map_err(|error| io(0, error))?.len();
+
     let mut position = 0;
     while position < file_bytes {
         let left = file_bytes - position;
         let filled = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         file.read_exact_at(&mut buffer[..filled], position).map_err(|error| io(position, error))?;
+
         let mut rest = &buffer[..filled];
-        while let Some(batch) = next_batch(rest, left - (filled - rest.len()) as u64)
-            .map_err(|reason| fail(position + (filled - rest.len()) as u64, None, reason))?
+        while let Some(batch) =
+            next_batch(rest, file_bytes - position).map_err(|reason| fail(position, None, reason))?
         {
-            load_batch(&batch, base_offset, map, options).map_err(|reason| {
-                fail(position + (filled - rest.len()) as u64, Some(batch.header.base_offset), reason)
-            })?;
+            load_batch(&batch, base_offset, map, options)
+                .map_err(|reason| fail(position, Some(batch.header.base_offset), reason))?;
             rest = &rest[batch.bytes.len()..];
+            position += batch.bytes.len() as u64;
         }
-        let consumed = filled - rest.len();
-        position += consumed as u64;
-        if consumed == 0 {
+
+        let is_buffer_too_small = rest.len() == filled;
+        if is_buffer_too_small {
             // `next_batch` has checked that the file holds the whole batch, so the buffer may grow to its size.
             let larger = batch::batch_bytes(rest).map_or(buffer.len() * 2, |bytes| bytes as usize);
             buffer.resize(larger, 0);
@@ -178,11 +181,13 @@ fn load_batch(
     if map.batches > 0 && batch.header.base_offset > map.log_end_offset {
         map.offset_gaps += 1;
     }
+
     let last_offset = batch.header.last_offset()?;
     map.log_end_offset =
         last_offset.checked_add(1).ok_or(Reason::Header("the last offset is out of range"))?;
     map.batches += 1;
     map.bytes += batch.bytes.len() as u64;
+
     if batch.header.is_control() {
         map.control_batches += 1;
         return Ok(());
@@ -193,6 +198,7 @@ fn load_batch(
     if last_offset < options.log_start_offset {
         return Ok(());
     }
+
     let payload = batch.decompress(options.decompressed_bytes_max)?;
     for record in batch.records(&payload)? {
         load_record(&record, map)?;
@@ -249,6 +255,7 @@ fn file_names(dir: &Path) -> Result<Vec<String>, NaiveError> {
 /// read counts as one without entries: then the first segment says where the log starts.
 fn log_start_offsets(root: &Path) -> HashMap<String, i64> {
     let text = fs::read_to_string(root.join("log-start-offset-checkpoint")).unwrap_or_default();
+    // The first two lines are the version and the number of entries.
     let entries = text.lines().skip(2).map(|line| {
         let (partition, offset) = line.rsplit_once(' ')?;
         Some((partition.to_owned(), offset.parse().ok()?))

@@ -7,6 +7,8 @@ use super::text::java_text;
 
 /// Longest string that Kafka reads, in bytes.
 const STRING_BYTES_MAX: u32 = 32_767;
+/// The number of the state Empty.
+const EMPTY: i8 = 0;
 
 /// The last value of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +74,7 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
     if !(0..=1).contains(&value_version) {
         return Ok(None);
     }
+
     let producer_id = reader.i64()?;
     let producer_epoch = reader.i16()?;
     let transaction_timeout_ms = reader.i32()?;
@@ -79,9 +82,10 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
     let state = state_name(status).ok_or("unknown state")?;
     let partitions =
         if value_version == 0 { partitions_v0(&mut reader) } else { partitions_v1(&mut reader) }?;
-    if partitions.is_none() && status != 0 {
+    if partitions.is_none() && status != EMPTY {
         return Err("no partitions array in a state other than Empty");
     }
+
     let mut entry = NaiveEntry {
         offset: 0,
         value_version,
@@ -91,7 +95,7 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
         status,
         state,
         // The partitions of an Empty transaction are ignored.
-        partitions: partitions.filter(|_| status != 0),
+        partitions: partitions.filter(|_| status != EMPTY),
         last_update_timestamp_ms: reader.i64()?,
         start_timestamp_ms: reader.i64()?,
         previous_producer_id: -1,
@@ -99,6 +103,7 @@ pub fn read_value(value: &[u8]) -> Result<Option<NaiveEntry>, &'static str> {
         client_transaction_version: 0,
         next_producer_epoch: -1,
     };
+
     if value_version == 1 {
         for _ in 0..reader.unsigned_varint()? {
             let tag = reader.unsigned_varint()?;

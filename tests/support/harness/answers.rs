@@ -32,10 +32,14 @@ pub fn fetched(log: &Log, asked: &Value) -> Value {
     })
 }
 
+/// The longest key or value that the corpus stores in full.
+const INLINE_BYTES_MAX: usize = 96;
+
+/// A key or value as the corpus stores it: in base64 if it is short, or else as its length and hash.
 fn bytes(value: Option<&[u8]>) -> Value {
     match value {
         None => Value::Null,
-        Some(value) if value.len() > 96 => {
+        Some(value) if value.len() > INLINE_BYTES_MAX => {
             json!({ "len": value.len(), "sha256": to_hex(&Sha256::digest(value)) })
         }
         Some(value) => json!(STANDARD.encode(value)),
@@ -65,7 +69,7 @@ pub fn consumed(log: &Log, isolation: Isolation) -> (Vec<Value>, Offset) {
     (found, records.next_offset())
 }
 
-/// DescribeProducers.
+/// The producers as DescribeProducers reports them, sorted by id.
 pub fn producers(log: &Log) -> Vec<Value> {
     let state = log.producer_state();
     let described = state.entries().map(|entry| {

@@ -52,6 +52,7 @@ pub fn disk_with(directory: &str, seed: u64) -> CrashStorage {
     let storage = CrashStorage::new(seed);
     storage.create_dir(Path::new(directory)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
+    // A kill restarts the count of operations.
     storage.kill();
     storage
 }

@@ -77,6 +77,7 @@ impl Hooked {
     }
 }
 
+/// Implements methods of [`Storage`] that take only paths: each calls [`Hooks::before`], and then forwards.
 macro_rules! hook_paths {
     ($($name:ident($($argument:ident),*) -> $result:ty;)*) => {
         $(fn $name(&self, path: &Path, $($argument: &Path),*) -> io::Result<$result> {
@@ -86,6 +87,7 @@ macro_rules! hook_paths {
     };
 }
 
+/// Like `hook_paths`, for the methods of a file.
 macro_rules! hook_file {
     ($($name:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {
         $(fn $name(&self, $($argument: $type),*) -> io::Result<$result> {

@@ -1,4 +1,7 @@
 //! Fixtures, batch builders and accessors for tests of partition logs.
+//!
+//! The `lead` functions append as a leader, which assigns the offsets. The `follow` functions append as a follower, which
+//! keeps them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -32,6 +35,7 @@ pub fn places() -> [Fixture; 2] {
     [memory().0, on_disk()]
 }
 
+/// A fixture in memory, and its storage.
 pub fn memory() -> (Fixture, MemoryStorage) {
     let memory = MemoryStorage::new();
     memory.create_directory("/log");
@@ -39,6 +43,7 @@ pub fn memory() -> (Fixture, MemoryStorage) {
     (Fixture { storage, directory: "/log/t-0".into(), _temporary: None }, memory)
 }
 
+/// A fixture in a temporary directory, which is removed with it.
 pub fn on_disk() -> Fixture {
     let temporary = scratch_dir().expect("a directory");
     let directory = temporary.path().join("t-0");
@@ -74,7 +79,7 @@ pub fn singles(offsets: std::ops::Range<i64>) -> Vec<(i64, i64)> {
     offsets.map(|offset| (offset, offset)).collect()
 }
 
-/// After a clean or unclean shutdown.
+/// The state with which a log opens at [`NOW`], after a clean or unclean shutdown.
 pub fn state(clean_shutdown: bool) -> LogState {
     LogState { clean_shutdown, now_ms: NOW, ..LogState::default() }
 }
@@ -94,10 +99,12 @@ impl Fixture {
         self.try_open(config, state).expect("a log that opens")
     }
 
+    /// Opens the log as after a clean shutdown.
     pub fn open(&self, config: &LogConfig) -> Log {
         self.open_as(config, &state(true)).0
     }
 
+    /// Opens the log as after a crash.
     pub fn open_unclean(&self, config: &LogConfig) -> (Log, LogRecovery) {
         self.open_as(config, &state(false))
     }
@@ -110,6 +117,7 @@ impl Fixture {
         names
     }
 
+    /// The [names](Self::names) that end with `suffix`.
     pub fn with_suffix(&self, suffix: &str) -> Vec<String> {
         self.names().into_iter().filter(|name| name.ends_with(suffix)).collect()
     }
@@ -118,6 +126,7 @@ impl Fixture {
         self.directory.join(name)
     }
 
+    /// The content of a file.
     pub fn file(&self, name: impl AsRef<Path>) -> Vec<u8> {
         let path = self.path(name);
         read_small(&*self.storage, &path, 1 << 30).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
@@ -187,6 +196,7 @@ pub fn transactional(batch: BatchSpec) -> BatchSpec {
     BatchSpec { attributes: batch.attributes | TRANSACTIONAL, ..batch }
 }
 
+/// A client's request, without transaction verification.
 pub fn request(leader_epoch: i32, now_ms: i64) -> LeaderRequest {
     LeaderRequest {
         origin: AppendOrigin::Client,
@@ -197,6 +207,7 @@ pub fn request(leader_epoch: i32, now_ms: i64) -> LeaderRequest {
     }
 }
 
+/// Appends a client's batch in leader epoch 0, at [`NOW`].
 pub fn lead(log: &Log, batch: &BatchSpec) -> AppendInfo {
     lead_at(log, batch, 0, NOW).expect("an append").expect("a batch")
 }
@@ -219,6 +230,7 @@ pub fn lead_marker(log: &Log, producer_id: i64, epoch: i16, is_commit: bool) -> 
     log.append_as_leader(&mut marker.encode(), &request).expect("an append").expect("a batch").info
 }
 
+/// Appends as a follower whose leader epoch is so high that it holds back none of the batches.
 pub fn follow(log: &Log, batches: &[BatchSpec]) -> Option<AppendInfo> {
     follow_at(log, batches, 1 << 20).expect("an append")
 }
@@ -234,19 +246,22 @@ pub fn follow_at(
 
 /// The bytes of every batch from `start` on.
 pub fn batches_from(log: &Log, start: i64) -> Vec<Vec<u8>> {
-    let (mut at, mut found) = (Offset(start), Vec::new());
+    let mut at = Offset(start);
+    let mut found = Vec::new();
     loop {
         let read = log.read(at, 1 << 20, ReadUpTo::LogEnd, true).expect("a read");
         if read.bytes.is_empty() {
             return found;
         }
+
         let mut rest = &read.bytes[..];
         while !rest.is_empty() {
             let (frame, after) = BatchFrame::parse(rest).expect("a whole batch");
             frame.verify().expect("a good checksum");
             assert!(frame.last_offset() >= at || found.is_empty(), "reads go forward");
             found.push(frame.bytes().to_vec());
-            (at, rest) = (frame.last_offset().next(), after);
+            at = frame.last_offset().next();
+            rest = after;
         }
     }
 }
@@ -260,6 +275,7 @@ pub fn bounds(log: &Log) -> Vec<(i64, i64)> {
     batches_from(log, log.log_start_offset().0).iter().map(bounds_of).collect()
 }
 
+/// The base offsets of the segments.
 pub fn bases(log: &Log) -> Vec<i64> {
     log.segment_base_offsets().iter().map(|base| base.0).collect()
 }

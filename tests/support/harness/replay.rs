@@ -94,7 +94,7 @@ pub fn open(storage: MemoryStorage) -> Replay {
     Replay::open(Arc::new(storage), [ROOT]).expect("a log directory").threads(NonZero::<usize>::MIN)
 }
 
-/// The I/O modes to test, each with a buffer size.
+/// The I/O modes to test, each with a buffer size. The smallest buffer holds only a batch header.
 pub fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
     [(IoChoice::Mmap, 1 << 20), (IoChoice::Pread, 61), (IoChoice::Pread, 4096), (IoChoice::Pread, 1 << 20)]
         .into_iter()
@@ -103,13 +103,15 @@ pub fn ways() -> impl Iterator<Item = (IoChoice, usize)> {
 /// Fails the calling test unless the kernel allows io_uring, and direct I/O on the segments under `root`.
 pub fn require_uring(root: &Path) {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    let refuses_direct_io =
-        list(root).flat_map(|partition| list(&partition)).find(|path| path.is_file()).is_some_and(|path| {
-            let opened = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
-            opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
-        });
+
     crate::kernel_probe::require_uring();
+
+    let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+    let any_file = list(root).flat_map(|partition| list(&partition)).find(|path| path.is_file());
+    let refuses_direct_io = any_file.is_some_and(|path| {
+        let opened = fs::File::options().read(true).custom_flags(nix::libc::O_DIRECT).open(path);
+        opened.is_err_and(|error| error.raw_os_error() == Some(nix::libc::EINVAL))
+    });
     assert!(!refuses_direct_io, "this test needs direct I/O in {}", root.display());
 }
 

@@ -12,6 +12,8 @@ pub const CONTROL: i16 = 0x20;
 /// Attribute: the base timestamp is a delete horizon.
 pub const DELETE_HORIZON: i16 = 0x40;
 
+/// Byte positions of the length field, which counts the bytes after it.
+const LENGTH_FIELD: std::ops::Range<usize> = 8..12;
 /// Byte position of the CRC; what follows its four bytes is covered by it.
 const CRC_AT: usize = 17;
 
@@ -121,6 +123,7 @@ impl BatchSpec {
         is_commit: bool,
         coordinator_epoch: i32,
     ) -> Self {
+        // Both begin with a 16-bit version, 0. The key continues with the 16-bit type, which is 1 for a commit.
         let key = vec![0, 0, 0, is_commit.into()];
         let value = [&[0; 2], &coordinator_epoch.to_be_bytes()[..]].concat();
         Self {
@@ -143,12 +146,13 @@ impl BatchSpec {
         let payload = self.payload.clone().unwrap_or_else(|| self.codec.compress(&records));
         let largest_delta = self.records.iter().map(|record| record.timestamp_delta).max().unwrap_or(0);
         let max_timestamp = self.max_timestamp.unwrap_or(self.base_timestamp.wrapping_add(largest_delta));
+
         let mut batch = Vec::new();
         batch.extend(self.base_offset.to_be_bytes());
-        batch.extend([0; 4]);
+        batch.extend([0; 4]); // The length, set below.
         batch.extend(self.partition_leader_epoch.to_be_bytes());
         batch.extend(self.magic.to_be_bytes());
-        batch.extend([0; 4]);
+        batch.extend([0; 4]); // The CRC, set below.
         batch.extend((self.attributes | self.codec.id()).to_be_bytes());
         batch.extend(self.last_delta().to_be_bytes());
         batch.extend(self.base_timestamp.to_be_bytes());
@@ -158,8 +162,9 @@ impl BatchSpec {
         batch.extend(self.base_sequence.to_be_bytes());
         batch.extend(self.records_count.unwrap_or(self.records.len() as i32).to_be_bytes());
         batch.extend(payload);
-        let length = batch.len() as u32 - 12;
-        batch[8..12].copy_from_slice(&length.to_be_bytes());
+
+        let length = (batch.len() - LENGTH_FIELD.end) as u32;
+        batch[LENGTH_FIELD].copy_from_slice(&length.to_be_bytes());
         reseal(&mut batch);
         for (byte, flip) in batch[CRC_AT..].iter_mut().zip(self.crc_flip.to_be_bytes()) {
             *byte ^= flip;

@@ -38,7 +38,7 @@ impl Codec {
         }
     }
 
-    /// Compresses. Memory does not fail here, and nothing else can.
+    /// Compresses the encoded records of a batch.
     pub fn compress(self, plain: &[u8]) -> Vec<u8> {
         match self {
             Self::None => plain.to_vec(),
@@ -47,6 +47,7 @@ impl Codec {
                 encoder.write_all(plain).and_then(|()| encoder.finish()).expect("gzip in memory")
             }
             Self::Snappy => {
+                // The magic, then the version and the oldest compatible version, both 1.
                 let mut stream = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01".to_vec();
                 for block in plain.chunks(32 << 10) {
                     let block = snappy_block(block);
@@ -68,10 +69,17 @@ fn snappy_block(plain: &[u8]) -> Vec<u8> {
 
 #[expect(clippy::little_endian_bytes, reason = "the inside of an LZ4 frame is little-endian")]
 fn lz4_frame(plain: &[u8]) -> Vec<u8> {
-    let descriptor = [0x60, 0x40];
-    let mut frame = b"\x04\x22\x4d\x18".to_vec();
+    const MAGIC: &[u8] = b"\x04\x22\x4d\x18";
+    const VERSION_1_WITH_INDEPENDENT_BLOCKS: u8 = 0x60;
+    const BLOCKS_OF_64_KIB: u8 = 0x40;
+    const END_MARK: [u8; 4] = [0; 4];
+
+    let descriptor = [VERSION_1_WITH_INDEPENDENT_BLOCKS, BLOCKS_OF_64_KIB];
+    let mut frame = MAGIC.to_vec();
     frame.extend(descriptor);
+    // The header's checksum is the second byte of the hash.
     frame.push((XxHash32::oneshot(0, &descriptor) >> 8) as u8);
+
     for block in plain.chunks(64 << 10) {
         let packed = lz4_flex::block::compress(block);
         // A block that would grow is stored as it is, which the top bit of its length says.
@@ -80,6 +88,7 @@ fn lz4_frame(plain: &[u8]) -> Vec<u8> {
         frame.extend((bytes.len() as u32 | flag).to_le_bytes());
         frame.extend(bytes);
     }
-    frame.extend([0; 4]);
+
+    frame.extend(END_MARK);
     frame
 }

@@ -9,6 +9,19 @@ use super::batch::{BatchSpec, CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, RecordSp
 use super::codecs::Codec;
 use super::transaction_log::{TopicPartitions, TransactionValue, encode_key};
 
+// Kafka's numbers of transaction states. It never writes the two after CompleteAbort.
+const EMPTY: i8 = 0;
+const COMPLETE_COMMIT: i8 = 4;
+const COMPLETE_ABORT: i8 = 5;
+const PREPARE_EPOCH_FENCE: i8 = 7;
+
+// The tagged fields of a value.
+const PREVIOUS_PRODUCER_ID_TAG: u32 = 0;
+const NEXT_PRODUCER_ID_TAG: u32 = 1;
+const CLIENT_TRANSACTION_VERSION_TAG: u32 = 2;
+const NEXT_PRODUCER_EPOCH_TAG: u32 = 3;
+const FIRST_UNKNOWN_TAG: u32 = 4;
+
 /// The features of a random log. Bounds are inclusive.
 #[derive(Clone, Debug)]
 pub struct Shape {
@@ -201,6 +214,7 @@ fn id_pool(shape: &Shape) -> Vec<(Vec<u8>, String)> {
         ids.extend(odd.map(str::to_owned));
         ids.push("x".repeat(32_767));
     }
+
     let mut pool: Vec<_> = ids.into_iter().map(|id| (id.clone().into_bytes(), id)).collect();
     if shape.odd_ids {
         // The first three are one id to Kafka; it also is the last of the valid ones above.
@@ -217,6 +231,34 @@ fn id_pool(shape: &Shape) -> Vec<(Vec<u8>, String)> {
     pool
 }
 
+#[derive(Clone, Copy)]
+enum BatchKind {
+    Emptied,
+    Control,
+    WithDeleteHorizon,
+    WithAppendTime,
+    Transactional,
+    Ordinary,
+}
+
+/// The weight of each kind under [`Shape::odd_batches`].
+const BATCH_KINDS: [(BatchKind, u64); 6] = [
+    (BatchKind::Emptied, 1),
+    (BatchKind::Control, 1),
+    (BatchKind::WithDeleteHorizon, 1),
+    (BatchKind::WithAppendTime, 1),
+    (BatchKind::Transactional, 1),
+    (BatchKind::Ordinary, 7),
+];
+
+#[derive(Clone, Copy)]
+enum ControlKind {
+    Emptied,
+    WithoutProducer,
+    Marker,
+}
+
+/// Draws the batches of a log, and updates the expected map and counts with each.
 struct Writer<'a> {
     rng: Rng,
     shape: &'a Shape,
@@ -232,6 +274,7 @@ impl Writer<'_> {
         if self.shape.gaps && self.rng.once_in(2) {
             self.next_offset = self.rng.below(1 << 40) as i64;
         }
+
         for index in 0..segments {
             self.skip_offsets();
             let mut segment = SegmentFile { base_offset: self.next_offset, bytes: Vec::new() };
@@ -239,25 +282,34 @@ impl Writer<'_> {
             let batches_min = u64::from(!self.shape.gaps && index + 1 < segments);
             let batches = self.rng.below(self.shape.batches_per_segment_max + 1).max(batches_min);
             for _ in 0..batches {
-                self.skip_offsets();
-                let batch = self.batch();
-                let is_gap = self.last_batch_end.is_some_and(|end| batch.base_offset > end);
-                self.log.counts.offset_gaps += u64::from(is_gap);
-                self.next_offset = batch.last_offset() + 1;
-                self.last_batch_end = Some(self.next_offset);
-                let bytes = batch.encode();
-                self.log.counts.batches += 1;
-                self.log.counts.bytes += bytes.len() as u64;
-                segment.bytes.extend(bytes);
+                self.write_batch(&mut segment);
             }
+
             self.log.log_end_offset = self.next_offset;
             if batches == 0 {
+                // The next segment needs a base offset of its own.
                 self.next_offset += 1;
             }
             self.log.segments.push(segment);
         }
     }
 
+    fn write_batch(&mut self, segment: &mut SegmentFile) {
+        self.skip_offsets();
+        let batch = self.batch();
+        let bytes = batch.encode();
+
+        let is_gap = self.last_batch_end.is_some_and(|end| batch.base_offset > end);
+        self.log.counts.offset_gaps += u64::from(is_gap);
+        self.log.counts.batches += 1;
+        self.log.counts.bytes += bytes.len() as u64;
+
+        self.next_offset = batch.last_offset() + 1;
+        self.last_batch_end = Some(self.next_offset);
+        segment.bytes.extend(bytes);
+    }
+
+    /// Sometimes leaves a gap before the next batch or segment.
     fn skip_offsets(&mut self) {
         if self.shape.gaps && self.rng.once_in(5) {
             self.next_offset += 1 + self.rng.below(40) as i64;
@@ -272,24 +324,25 @@ impl Writer<'_> {
             ..BatchSpec::default()
         };
         if self.shape.odd_batches {
-            match self.rng.below(12) {
-                0 => return self.emptied(batch),
-                1 => return self.control(batch),
-                2 => batch.attributes |= DELETE_HORIZON,
-                3 => batch.attributes |= LOG_APPEND_TIME,
-                4 => {
+            match self.rng.pick_weighted(&BATCH_KINDS) {
+                BatchKind::Emptied => return self.emptied(batch),
+                BatchKind::Control => return self.control(batch),
+                BatchKind::WithDeleteHorizon => batch.attributes |= DELETE_HORIZON,
+                BatchKind::WithAppendTime => batch.attributes |= LOG_APPEND_TIME,
+                BatchKind::Transactional => {
                     // Never written to this topic, but a batch all the same.
                     batch.attributes |= TRANSACTIONAL;
                     batch.producer_id = self.rng.below(100) as i64;
                     batch.producer_epoch = self.rng.below(100) as i16;
                     batch.base_sequence = self.rng.below(1 << 31) as i32;
                 }
-                _ => {}
+                BatchKind::Ordinary => {}
             }
         }
         if self.shape.codecs && self.rng.once_in(2) {
             batch.codec = *self.rng.pick(&Codec::ALL);
         }
+
         let records = 1 + self.rng.below(self.shape.records_per_batch_max.max(1));
         let mut offset_delta = 0;
         for _ in 0..records {
@@ -302,6 +355,7 @@ impl Writer<'_> {
         batch
     }
 
+    /// How many offsets to skip inside a batch. Usually none.
     fn gap(&mut self) -> i32 {
         if self.shape.gaps && self.rng.once_in(6) { self.rng.below(9) as i32 } else { 0 }
     }
@@ -317,20 +371,22 @@ impl Writer<'_> {
     fn control(&mut self, batch: BatchSpec) -> BatchSpec {
         self.log.counts.control_batches += 1;
         let producer_id = self.rng.below(100) as i64;
-        match self.rng.below(3) {
-            0 => BatchSpec {
+        match self.rng.pick(&[ControlKind::Emptied, ControlKind::WithoutProducer, ControlKind::Marker]) {
+            ControlKind::Emptied => BatchSpec {
                 attributes: CONTROL | TRANSACTIONAL,
                 producer_id,
                 producer_epoch: 0,
                 ..BatchSpec::emptied(batch.base_offset, 0)
             },
-            1 => BatchSpec {
+            ControlKind::WithoutProducer => BatchSpec {
                 producer_id: -1,
                 producer_epoch: -1,
                 attributes: CONTROL,
                 ..BatchSpec::marker(batch.base_offset, 0, 0, true, 3)
             },
-            _ => BatchSpec::marker(batch.base_offset, producer_id, 1, self.rng.once_in(2), 7),
+            ControlKind::Marker => {
+                BatchSpec::marker(batch.base_offset, producer_id, 1, self.rng.once_in(2), 7)
+            }
         }
     }
 
@@ -343,6 +399,7 @@ impl Writer<'_> {
             record.attributes = self.rng.draw() as i8;
             record.headers = vec![(b"h".to_vec(), Some(vec![1, 2])), (Vec::new(), None)];
         }
+
         if self.shape.unknown_versions && self.rng.once_in(10) {
             self.log.counts.unknown_keys += 1;
             let version = *self.rng.pick(&[1, 2, -1, i16::MAX, i16::MIN]);
@@ -374,13 +431,15 @@ impl Writer<'_> {
     }
 
     fn value(&mut self) -> TransactionValue {
-        let status = self.rng.below(if self.shape.odd_values { 8 } else { 6 }) as i8;
+        let last_status = if self.shape.odd_values { PREPARE_EPOCH_FENCE } else { COMPLETE_ABORT };
+        let status = self.rng.below(last_status as u64 + 1) as i8;
         let partitions = match status {
-            0 if self.shape.odd_values && self.rng.once_in(10) => Some(self.partitions()),
-            0 => None,
-            4 | 5 => Some(Vec::new()),
+            EMPTY if self.shape.odd_values && self.rng.once_in(10) => Some(self.partitions()),
+            EMPTY => None,
+            COMPLETE_COMMIT | COMPLETE_ABORT => Some(Vec::new()),
             _ => Some(self.partitions()),
         };
+
         let version = if self.shape.odd_values && self.rng.once_in(3) { 0 } else { 1 };
         let tags = if version == 1 { self.tags() } else { Vec::new() };
         TransactionValue {
@@ -391,7 +450,7 @@ impl Writer<'_> {
             status,
             partitions,
             last_update_timestamp_ms: self.time(),
-            start_timestamp_ms: if status == 0 { -1 } else { self.time() },
+            start_timestamp_ms: if status == EMPTY { -1 } else { self.time() },
             tags,
             trailing: if self.shape.odd_values && self.rng.once_in(12) { vec![0, 255] } else { Vec::new() },
         }
@@ -410,6 +469,7 @@ impl Writer<'_> {
                 Vec::new()
             };
             let first_id = self.rng.below(100) as i32;
+            // The strides wrap around without a repeat, which gives distinct numbers that are not always sorted.
             partitions.push(TopicPartitions {
                 topic: format!("topic.{}", (first + topic * 17) % 51).into_bytes(),
                 partition_ids: (0..ids as i32).map(|id| first_id + id * 31 % 7).collect(),
@@ -422,21 +482,22 @@ impl Writer<'_> {
     fn tags(&mut self) -> Vec<(u32, Vec<u8>)> {
         let mut tags = Vec::new();
         if self.rng.once_in(2) {
-            tags.push((0, self.rng.below(1 << 40).to_be_bytes().to_vec()));
+            tags.push((PREVIOUS_PRODUCER_ID_TAG, self.rng.below(1 << 40).to_be_bytes().to_vec()));
         }
         if self.rng.once_in(4) {
-            tags.push((1, self.rng.below(1 << 40).to_be_bytes().to_vec()));
+            tags.push((NEXT_PRODUCER_ID_TAG, self.rng.below(1 << 40).to_be_bytes().to_vec()));
         }
         if self.rng.once_in(2) {
             let versions: &[i16] = if self.shape.odd_values { &[0, 1, 2, 9, -1] } else { &[1, 2] };
-            tags.push((2, self.rng.pick(versions).to_be_bytes().to_vec()));
+            tags.push((CLIENT_TRANSACTION_VERSION_TAG, self.rng.pick(versions).to_be_bytes().to_vec()));
         }
+
         if self.shape.odd_values {
             if self.rng.once_in(4) {
-                tags.push((3, (self.rng.below(1 << 15) as i16).to_be_bytes().to_vec()));
+                tags.push((NEXT_PRODUCER_EPOCH_TAG, (self.rng.below(1 << 15) as i16).to_be_bytes().to_vec()));
             }
             if self.rng.once_in(4) {
-                tags.push((4, vec![0, 1]));
+                tags.push((FIRST_UNKNOWN_TAG, vec![0, 1]));
                 tags.push((*self.rng.pick(&[300, u32::MAX]), Vec::new()));
             }
             if self.rng.once_in(4) {

@@ -103,6 +103,7 @@ impl TransactionValue {
         }
     }
 
+    /// Writes compact arrays and strings: each length is stored plus one, and 0 is null.
     fn partitions_v1(&self, value: &mut Vec<u8>) {
         let Some(topics) = &self.partitions else {
             value.push(0);

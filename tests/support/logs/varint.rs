@@ -15,6 +15,7 @@ pub fn varlong(value: i64) -> Vec<u8> {
     groups(((value << 1) ^ (value >> 63)).cast_unsigned())
 }
 
+/// Groups of seven bits, lowest first. The top bit of a byte says that another follows.
 fn groups(mut value: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     while value > 0x7f {

@@ -125,6 +125,7 @@ impl ParsedBatch {
 
     /// Returns whether a marker commits, or `None` for any other batch, including an emptied marker.
     pub fn commits(&self) -> Option<bool> {
+        // The key is a 16-bit version and a 16-bit type: 0 aborts, 1 commits, and the others are not markers.
         let [_, _, _, kind] = self.records.first()?.key.as_deref()? else { return None };
         (self.has(CONTROL) && *kind < 2).then_some(*kind == 1)
     }
@@ -135,10 +136,13 @@ impl ParsedBatch {
 enum Kind {
     Data,
     AbortedData,
+    /// A control batch that must stay, such as the marker of a transaction that still has data.
     Marker,
+    /// A marker whose transaction has no data left. Its record stays until the delete horizon.
     DiscardableMarker,
 }
 
+/// The log before the pass. A batch's `number` is its index in `batches`.
 struct Log<'a> {
     input: &'a PassInput,
     batches: Vec<ParsedBatch>,
@@ -147,7 +151,8 @@ struct Log<'a> {
 impl Log<'_> {
     /// Whether a batch is data that some entry of the transaction indexes covers.
     fn is_aborted_data(&self, batch: &ParsedBatch) -> bool {
-        let (id, last) = (batch.header.producer_id, batch.last_offset());
+        let id = batch.header.producer_id;
+        let last = batch.last_offset();
         let covers =
             |[producer, first, marker, _]: &AbortEntry| *producer == id && *first <= last && last < *marker;
         batch.has(TRANSACTIONAL) && !batch.has(CONTROL) && self.input.aborted.iter().any(covers)
@@ -176,18 +181,23 @@ impl Log<'_> {
         if is_needed { Kind::Marker } else { Kind::DiscardableMarker }
     }
 
-    /// Builds the offset map of the dirty range, and returns it with the range's end.
-    fn keys(&self) -> (BTreeMap<Vec<u8>, i64>, i64) {
+    /// Builds the offset map, which has the newest offset of each key in the dirty range. Returns it with the offset at
+    /// which it ends: the end of the range, or earlier if the map fills up.
+    fn offset_map(&self) -> (BTreeMap<Vec<u8>, i64>, i64) {
         let PassInput { first_dirty_offset, first_uncleanable_offset, .. } = *self.input;
-        let (mut keys, mut latest) = (BTreeMap::new(), first_dirty_offset - 1);
+        let mut keys = BTreeMap::new();
+        let mut last_covered = first_dirty_offset - 1;
+
         let bases: Vec<i64> = self.input.segments.iter().map(|(base, _)| *base).collect();
         for (number, base) in bases.iter().enumerate() {
-            let next = bases.get(number + 1).copied().unwrap_or(i64::MAX).min(first_uncleanable_offset);
-            if next <= first_dirty_offset || *base >= first_uncleanable_offset {
+            let segment_end =
+                bases.get(number + 1).copied().unwrap_or(i64::MAX).min(first_uncleanable_offset);
+            if segment_end <= first_dirty_offset || *base >= first_uncleanable_offset {
                 continue;
             }
+
             for (at, batch) in self.batches.iter().enumerate() {
-                if !(*base..next).contains(&batch.header.base_offset)
+                if !(*base..segment_end).contains(&batch.header.base_offset)
                     || batch.last_offset() < first_dirty_offset
                 {
                     continue;
@@ -199,20 +209,22 @@ impl Log<'_> {
                             continue;
                         }
                         if keys.len() >= self.input.keys_max {
-                            return (keys, latest + 1);
+                            return (keys, last_covered + 1);
                         }
                         keys.insert(key.clone(), record.offset);
-                        latest = record.offset;
+                        last_covered = record.offset;
                     }
                 }
-                latest = batch.last_offset();
+                last_covered = batch.last_offset();
             }
-            latest = next - 1;
+            // The map also covers a gap at the end of the segment.
+            last_covered = segment_end - 1;
         }
-        (keys, latest + 1)
+        (keys, last_covered + 1)
     }
 
-    /// Returns whether a batch is retained even when empty.
+    /// Returns whether a batch is retained even when empty. The header of an active producer's last batch preserves its
+    /// epoch and sequence, and that of the batch before the high watermark preserves the last offset.
     fn is_retained_when_empty(&self, batch: &ParsedBatch) -> bool {
         let is_last = match self.input.last_records.get(&batch.header.producer_id) {
             Some((Some(offset), _)) => *offset == batch.last_offset(),
@@ -224,28 +236,31 @@ impl Log<'_> {
 
     /// Filters a batch. Returns `None` if it is deleted.
     fn clean(&self, number: usize, keys: &BTreeMap<Vec<u8>, i64>, end_offset: i64) -> Option<RetainedBatch> {
-        let (batch, kind) = (&self.batches[number], self.kind(number));
-        let is_due = batch.horizon().is_some_and(|horizon| self.input.now_ms >= horizon);
+        let batch = &self.batches[number];
+        let kind = self.kind(number);
+        let is_past_horizon = batch.horizon().is_some_and(|horizon| self.input.now_ms >= horizon);
         let is_retained = |record: &&ParsedRecord| match kind {
             Kind::AbortedData => false,
             Kind::Marker => true,
-            Kind::DiscardableMarker => !is_due,
+            Kind::DiscardableMarker => !is_past_horizon,
             Kind::Data if record.offset >= end_offset => true,
             Kind::Data => {
                 let Some(key) = &record.key else { return false };
                 let is_newest = keys.get(key).is_none_or(|newest| record.offset >= *newest);
-                is_newest && (record.value.is_some() || !is_due)
+                is_newest && (record.value.is_some() || !is_past_horizon)
             }
         };
         let retained: Vec<&ParsedRecord> = batch.records.iter().filter(is_retained).collect();
         if retained.is_empty() {
             return self.is_retained_when_empty(batch).then(|| emptied(batch));
         }
+
         let has_tombstone = retained.iter().any(|record| record.value.is_none());
         let gets_horizon = batch.horizon().is_none() && (has_tombstone || kind == Kind::DiscardableMarker);
         if retained.len() == batch.records.len() && !gets_horizon {
             return Some(RetainedBatch { bytes: batch.bytes.clone(), is_recompressed: false });
         }
+
         let new_horizon = self.input.now_ms + self.input.delete_retention_ms;
         Some(rewritten(batch, &retained, if gets_horizon { Some(new_horizon) } else { batch.horizon() }))
     }
@@ -272,9 +287,12 @@ fn emptied(batch: &ParsedBatch) -> RetainedBatch {
     RetainedBatch { bytes, is_recompressed: false }
 }
 
+/// Encodes the batch again with only the retained records. A delete horizon takes the place of the base timestamp.
 fn rewritten(batch: &ParsedBatch, retained: &[&ParsedRecord], horizon: Option<i64>) -> RetainedBatch {
-    let codec = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd]
-        [batch.header.attributes as usize & 7];
+    const CODECS_BY_ID: [Codec; 5] = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+    const CODEC_MASK: usize = 0x07;
+
+    let codec = CODECS_BY_ID[batch.header.attributes as usize & CODEC_MASK];
     let base_timestamp = horizon.unwrap_or(retained[0].timestamp);
     let records = retained.iter().map(|record| RecordSpec {
         attributes: 0,
@@ -284,6 +302,7 @@ fn rewritten(batch: &ParsedBatch, retained: &[&ParsedRecord], horizon: Option<i6
         value: record.value.clone(),
         headers: record.headers.clone(),
     });
+
     let same = same_header(batch);
     let newest = retained.iter().map(|record| record.timestamp).max();
     let spec = BatchSpec {
@@ -302,23 +321,26 @@ fn rewritten(batch: &ParsedBatch, retained: &[&ParsedRecord], horizon: Option<i6
 pub fn clean(input: &PassInput) -> PassOutput {
     let batches = input.segments.iter().flat_map(|(_, bytes)| parse(bytes)).collect();
     let log = Log { input, batches };
-    let (keys, end_offset) = log.keys();
+    let (keys, end_offset) = log.offset_map();
+
     // A pass covers whole segments, including the one in which the offset map ends.
     let bases = input.segments.iter().map(|(base, _)| *base);
     let untouched_from = bases.filter(|base| *base >= end_offset).min().unwrap_or(i64::MAX);
     let mut cleaned = PassOutput { end_offset, ..PassOutput::default() };
-    let mut needed = Vec::new();
+    let mut needed_markers = Vec::new();
     for (number, batch) in log.batches.iter().enumerate() {
         if batch.header.base_offset >= untouched_from {
             cleaned.batches.push(RetainedBatch { bytes: batch.bytes.clone(), is_recompressed: false });
             continue;
         }
         if log.kind(number) == Kind::Marker {
-            needed.push(batch.header.base_offset);
+            needed_markers.push(batch.header.base_offset);
         }
         cleaned.batches.extend(log.clean(number, &keys, end_offset));
     }
-    let is_retained = |entry: &&AbortEntry| entry[2] >= untouched_from || needed.contains(&entry[2]);
+
+    let is_retained =
+        |[_, _, marker, _]: &&AbortEntry| *marker >= untouched_from || needed_markers.contains(marker);
     cleaned.aborted = input.aborted.iter().filter(is_retained).copied().collect();
     cleaned
 }

@@ -1,5 +1,12 @@
 //! Reference model of producer state. It keeps the full history in one unbounded list and scans it for every answer.
 
+/// How many of a producer's last batches Kafka compares with a new one to find a duplicate.
+const DUPLICATE_WINDOW: usize = 5;
+/// How long after the timeout Kafka counts an open transaction as late.
+const LATE_AFTER_MS: i64 = 300_000;
+/// The epoch of a producer that the partition does not know.
+const NO_EPOCH: i16 = -1;
+
 /// The content of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -43,11 +50,11 @@ impl Batch {
         if self.sequence == -1 {
             return -1;
         }
-        (self.base..self.last).fold(self.sequence, |sequence, _| following(sequence))
+        (self.base..self.last).fold(self.sequence, |sequence, _| next_sequence(sequence))
     }
 }
 
-fn following(sequence: i32) -> i32 {
+fn next_sequence(sequence: i32) -> i32 {
     if sequence == i32::MAX { 0 } else { sequence + 1 }
 }
 
@@ -123,22 +130,27 @@ pub struct Verification {
     pub producer_id: i64,
     /// When it began.
     pub began: i64,
-    /// The guard.
+    /// The token that the append must present. In the model, it is the index of the event that began the verification.
     pub guard: usize,
-    /// Lowest sequence.
+    /// The lowest sequence that has asked for verification in this epoch.
     pub lowest: i32,
-    /// Epoch.
+    /// The highest producer epoch that has asked.
     pub epoch: i16,
-    /// Transaction version 2.
+    /// Whether each marker bumps the producer's epoch, as in transaction version 2.
     pub bump: bool,
 }
 
 #[derive(Clone, Debug)]
 enum Event {
+    /// A batch was appended.
     Batch(Batch),
+    /// A snapshot replaced all producers.
     Loaded(Vec<Entry>),
+    /// The expiry task ran at this time.
     Expired(i64),
+    /// A producer asked for a [`Verification`].
     Verified { producer_id: i64, sequence: i32, epoch: i16, bump: bool, now: i64 },
+    /// The high watermark or the log start moved to this offset.
     Replicated(i64),
 }
 
@@ -146,8 +158,9 @@ enum Event {
 #[derive(Clone, Debug)]
 pub struct ProducerModel {
     events: Vec<Event>,
+    /// `producer.id.expiration.ms`
     expiration: i64,
-    /// Whether a guard is asked for.
+    /// Whether the first batch of a transaction needs a [guard](Verification::guard).
     pub verifies: bool,
 }
 
@@ -180,7 +193,7 @@ impl ProducerModel {
 
     fn entry(&self, producer_id: i64) -> Entry {
         let found = self.entries().into_iter().find(|entry| entry.producer_id == producer_id);
-        found.unwrap_or_else(|| nothing(producer_id))
+        found.unwrap_or_else(|| unknown_producer(producer_id))
     }
 
     /// All transactions since the newest load, by first offset.
@@ -204,8 +217,11 @@ impl ProducerModel {
                             open.marker = Some((batch.base, !committed));
                         }
                         (Kind::Data, None) if batch.transactional => {
-                            let (producer_id, first) = (batch.producer_id, batch.base);
-                            transactions.push(Transaction { producer_id, first, marker: None });
+                            transactions.push(Transaction {
+                                producer_id: batch.producer_id,
+                                first: batch.base,
+                                marker: None,
+                            });
                         }
                         _ => {}
                     }
@@ -217,7 +233,8 @@ impl ProducerModel {
         transactions
     }
 
-    /// First undecided and first unstable offset.
+    /// The first offsets of the oldest undecided transaction, which has no marker, and of the oldest unstable one, which
+    /// has no replicated marker.
     pub fn first_offsets(&self) -> (Option<i64>, Option<i64>) {
         let loaded = self.events.iter().rposition(|event| matches!(event, Event::Loaded(_)));
         // A high watermark update removes the transactions that ended below it.
@@ -230,6 +247,7 @@ impl ProducerModel {
             let from = ended_at(marker).max(loaded.unwrap_or(0));
             self.events[from..].iter().any(|event| matches!(event, Event::Replicated(end) if marker < *end))
         };
+
         let undecided = transactions.iter().find(|one| one.marker.is_none());
         let unstable =
             transactions.iter().find(|one| one.marker.is_none_or(|(marker, _)| !is_replicated(marker)));
@@ -247,7 +265,7 @@ impl ProducerModel {
     pub fn is_late(&self, now: i64, timeout: i64) -> bool {
         let oldest = self.transactions().into_iter().find(|one| one.marker.is_none());
         let time = oldest.map_or(-1, |one| self.entry(one.producer_id).time);
-        time > 0 && now - time > timeout + 300_000
+        time > 0 && now - time > timeout + LATE_AFTER_MS
     }
 
     /// Verifications in flight, by producer id.
@@ -266,13 +284,16 @@ impl ProducerModel {
                             bump,
                         }),
                         Some(entry) if epoch > entry.epoch => {
-                            (entry.epoch, entry.lowest) = (epoch, sequence);
+                            entry.epoch = epoch;
+                            entry.lowest = sequence;
                         }
                         Some(entry) if epoch == entry.epoch => entry.lowest = entry.lowest.min(sequence),
                         Some(_) => {}
                     }
                 }
                 Event::Batch(batch) if batch.transactional && batch.kind != Kind::EmptyControl => {
+                    // A batch ends its producer's verification, unless it is a marker that bumps to the epoch being
+                    // verified: that verification belongs to the next transaction.
                     let is_marker = batch.kind != Kind::Data;
                     entries.retain(|entry| {
                         entry.producer_id != batch.producer_id
@@ -285,6 +306,10 @@ impl ProducerModel {
         }
         entries.sort_by_key(|entry| entry.producer_id);
         entries
+    }
+
+    fn verification(&self, producer_id: i64) -> Option<Verification> {
+        self.verifications().into_iter().find(|entry| entry.producer_id == producer_id)
     }
 
     /// Begins a verification; the guard, or `None` where none is needed.
@@ -303,9 +328,9 @@ impl ProducerModel {
         if entry.epoch == epoch && entry.open.is_some() {
             return Ok(None);
         }
+
         self.events.push(Event::Verified { producer_id, sequence, epoch, bump, now });
-        let entry = self.verifications().into_iter().find(|entry| entry.producer_id == producer_id);
-        Ok(entry.map(|entry| entry.guard))
+        Ok(self.verification(producer_id).map(|entry| entry.guard))
     }
 
     /// Appends the batches if all are valid. Otherwise returns the verdict on the first invalid one.
@@ -314,97 +339,66 @@ impl ProducerModel {
         batches: &[Batch],
         origin: Origin,
         guard: Option<usize>,
-        version: i16,
+        transaction_version: i16,
     ) -> Verdict {
-        let mut with_call = self.clone();
+        let mut updated = self.clone();
         for batch in batches {
-            let verdict = self.validate(&with_call, batch, origin, guard, version);
+            let known = updated.entry(batch.producer_id);
+            let verdict = match batch.kind {
+                Kind::Data => self.validate_data(&known, batch, origin, guard),
+                Kind::Marker { coordinator_epoch, .. } if origin != Origin::Replication => {
+                    validate_marker(&known, batch.epoch, coordinator_epoch, transaction_version)
+                }
+                Kind::Marker { .. } | Kind::EmptyControl => Verdict::Accepted,
+            };
             if verdict != Verdict::Accepted {
                 return verdict;
             }
-            with_call.events.push(Event::Batch(*batch));
+            updated.events.push(Event::Batch(*batch));
         }
-        *self = with_call;
+        *self = updated;
         Verdict::Accepted
     }
 
-    fn validate(
-        &self,
-        with_call: &Self,
-        batch: &Batch,
-        origin: Origin,
-        guard: Option<usize>,
-        version: i16,
-    ) -> Verdict {
-        let installed = self.entry(batch.producer_id);
-        let known = with_call.entry(batch.producer_id);
-        let verification =
-            self.verifications().into_iter().find(|entry| entry.producer_id == batch.producer_id);
+    /// The recent batch of the same epoch and sequences, if there is one.
+    fn original_of(&self, batch: &Batch) -> Option<Remembered> {
+        let entry = self.entry(batch.producer_id);
+        if entry.epoch != batch.epoch {
+            return None;
+        }
+
+        let sequences = (batch.sequence, batch.last_sequence());
+        let recent = &entry.batches[entry.batches.len().saturating_sub(DUPLICATE_WINDOW)..];
+        recent.iter().find(|old| (old.first_sequence, old.last_sequence) == sequences).copied()
+    }
+
+    /// `known` is the producer's state after the earlier batches of the same append, which `self` does not have yet.
+    fn validate_data(&self, known: &Entry, batch: &Batch, origin: Origin, guard: Option<usize>) -> Verdict {
         let is_client = origin == Origin::Client;
+        if is_client && let Some(original) = self.original_of(batch) {
+            return Verdict::Duplicate(original.first, original.last, original.time);
+        }
+
         let is_checked = origin != Origin::Replication;
-        if let Kind::Marker { coordinator_epoch, .. } = batch.kind {
-            return match version {
-                _ if !is_checked => Verdict::Accepted,
-                0 | 1 if batch.epoch < known.epoch => FENCED,
-                2 if batch.epoch < known.epoch => FENCED,
-                2 if batch.epoch == known.epoch && known.open.is_some() && batch.epoch != 32767 => FENCED,
-                0..=2 if coordinator_epoch < known.coordinator_epoch => {
-                    Verdict::Refused("TRANSACTION_COORDINATOR_FENCED")
-                }
-                0..=2 => Verdict::Accepted,
-                _ => Verdict::Refused("UNKNOWN_SERVER_ERROR"),
-            };
-        }
-        if batch.kind == Kind::EmptyControl {
-            return Verdict::Accepted;
-        }
-        let last_sequence = batch.last_sequence();
-        if is_client && installed.epoch == batch.epoch {
-            let newest = installed.batches.len().saturating_sub(5);
-            for old in &installed.batches[newest..] {
-                if (old.first_sequence, old.last_sequence) == (batch.sequence, last_sequence) {
-                    return Verdict::Duplicate(old.first, old.last, old.time);
-                }
-            }
-        }
-        let is_ongoing = known.open.is_some() && known.epoch == batch.epoch;
-        if is_checked && batch.transactional && !is_ongoing {
-            if known.epoch > batch.epoch {
-                return FENCED;
-            }
-            let stored = verification.map(|entry| entry.guard);
-            if self.verifies && (guard.is_none() || guard != stored) {
-                return INVALID_TXN_STATE;
-            }
-        }
         if is_checked && batch.epoch < known.epoch {
             return FENCED;
         }
-        if is_client {
-            let last = known.batches.last();
-            if let Some(entry) = verification {
-                if entry.bump && batch.sequence != 0 && last.is_none() {
-                    return OUT_OF_ORDER;
-                }
-                if batch.sequence > entry.lowest {
-                    return OUT_OF_ORDER;
-                }
-            }
-            let expected = match last {
-                _ if batch.base == 0 => 0,
-                _ if known.epoch == -1 => batch.sequence,
-                _ if known.epoch != batch.epoch => 0,
-                None => 0,
-                Some(last) => following(last.last_sequence),
-            };
-            if batch.sequence != expected {
-                return OUT_OF_ORDER;
-            }
+
+        let verification = self.verification(batch.producer_id);
+        let is_ongoing = known.open.is_some() && known.epoch == batch.epoch;
+        let needs_guard = self.verifies && is_checked && batch.transactional && !is_ongoing;
+        let has_guard = verification.is_some_and(|entry| guard == Some(entry.guard));
+        if needs_guard && !has_guard {
+            return INVALID_TXN_STATE;
+        }
+
+        if is_client && !is_in_sequence(known, batch, verification) {
+            return OUT_OF_ORDER;
         }
         if known.open.is_some() && !batch.transactional { INVALID_TXN_STATE } else { Verdict::Accepted }
     }
 
-    /// Returns the entries of a snapshot.
+    /// Returns the entries of a snapshot, which has only the last batch of each producer.
     pub fn snapshot(&self) -> Vec<Entry> {
         let mut entries = self.entries();
         for entry in &mut entries {
@@ -436,13 +430,52 @@ impl ProducerModel {
     }
 }
 
-fn nothing(producer_id: i64) -> Entry {
-    Entry { producer_id, epoch: -1, coordinator_epoch: -1, time: -1, open: None, batches: Vec::new() }
+fn validate_marker(known: &Entry, epoch: i16, coordinator_epoch: i32, transaction_version: i16) -> Verdict {
+    let must_bump_epoch = match transaction_version {
+        0 | 1 => false,
+        // Without an open transaction, the marker may be a retry. The highest epoch cannot be bumped.
+        2 => known.open.is_some() && epoch != i16::MAX,
+        _ => return Verdict::Refused("UNKNOWN_SERVER_ERROR"),
+    };
+
+    if epoch < known.epoch || (must_bump_epoch && epoch == known.epoch) {
+        FENCED
+    } else if coordinator_epoch < known.coordinator_epoch {
+        Verdict::Refused("TRANSACTION_COORDINATOR_FENCED")
+    } else {
+        Verdict::Accepted
+    }
 }
 
+/// Whether a client's batch has the sequence that the partition expects.
+fn is_in_sequence(known: &Entry, batch: &Batch, verification: Option<Verification>) -> bool {
+    let last = known.batches.last();
+    if let Some(verification) = verification {
+        let must_start_at_zero = verification.bump && last.is_none();
+        let overtakes_earlier_batch = batch.sequence > verification.lowest;
+        if (must_start_at_zero && batch.sequence != 0) || overtakes_earlier_batch {
+            return false;
+        }
+    }
+
+    let expected = match last {
+        // A log that never had a record cannot have forgotten the producer. Any other log may have.
+        _ if batch.base == 0 => 0,
+        _ if known.epoch == NO_EPOCH => batch.sequence,
+        Some(last) if known.epoch == batch.epoch => next_sequence(last.last_sequence),
+        _ => 0,
+    };
+    batch.sequence == expected
+}
+
+fn unknown_producer(producer_id: i64) -> Entry {
+    Entry { producer_id, epoch: NO_EPOCH, coordinator_epoch: -1, time: -1, open: None, batches: Vec::new() }
+}
+
+/// Updates the producer's entry with a batch that was accepted.
 fn apply(entries: &mut Vec<Entry>, batch: &Batch) {
     if !entries.iter().any(|entry| entry.producer_id == batch.producer_id) {
-        entries.push(nothing(batch.producer_id));
+        entries.push(unknown_producer(batch.producer_id));
     }
     let entry = entries
         .iter_mut()
@@ -451,11 +484,13 @@ fn apply(entries: &mut Vec<Entry>, batch: &Batch) {
     if batch.kind == Kind::EmptyControl && batch.epoch < entry.epoch {
         return;
     }
+
     if entry.epoch != batch.epoch {
         entry.batches.clear();
     }
     entry.epoch = batch.epoch;
     entry.time = batch.time;
+
     match batch.kind {
         Kind::Marker { coordinator_epoch, .. } => {
             entry.coordinator_epoch = coordinator_epoch;

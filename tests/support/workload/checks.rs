@@ -1,5 +1,6 @@
 //! Reads a log for its model, and checks its producer state.
 
+use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -60,6 +61,7 @@ pub fn found(log: &Log) -> Result<Found, Violation> {
     for segment in view.segments() {
         split(&segment.bytes().map_err(unreadable)?, &mut batches)?;
     }
+
     let offsets = log.offsets();
     // In the synced modes, reads end at the durable offset.
     let limit = if log.durability().is_synced() { log.durable_offset() } else { offsets.log_end_offset };
@@ -70,6 +72,7 @@ pub fn found(log: &Log) -> Result<Found, Violation> {
         let what = format!("reads return batches {:?} of {:?}, {offsets:?}", ends(&read), ends(&batches));
         return violated(Invariant::Kept, what);
     }
+
     Ok(Found {
         first_segment: view.segments()[0].base_offset().0,
         start: offsets.log_start_offset.0,
@@ -107,25 +110,42 @@ pub fn check_stays_ended(log: &Log, model: &Partition) -> Result<(), Violation> 
 pub fn check_producers(log: &Log, model: &Partition) -> Result<(), Violation> {
     check_stays_ended(log, model)?;
     let rebuilt = rebuild(log)?;
-    let differs = |own: &dyn std::fmt::Debug, expected: &dyn std::fmt::Debug| {
-        violated(Invariant::Producers, format!("{own:?} instead of {expected:?}"))
-    };
-    let own = producers(log);
+
     if model.is_compacted() {
-        // Snapshots remember epochs, timestamps and first offsets whose batches are gone.
-        let is_open =
-            |id| own.iter().any(|own| own.producer_id == id && own.current_txn_first_offset.is_some());
-        let open = rebuilt.ongoing_transactions();
-        let is_same =
-            open.iter().all(|open| open.first_offset.0 < model.deleted || is_open(open.producer_id));
-        return if is_same { Ok(()) } else { differs(&own, &open) };
+        check_open_transactions(log, &rebuilt, model.deleted)
+    } else if model.deleted == 0 {
+        check_whole_state(log, &rebuilt)
+    } else {
+        check_producers_after_deletion(log, &rebuilt)
     }
-    if model.deleted == 0 {
-        let own = (own, log.ongoing_transactions(), aborted(log)?);
-        let expected = (producers(&rebuilt), rebuilt.ongoing_transactions(), aborted(&rebuilt)?);
-        return if own == expected { Ok(()) } else { differs(&own, &expected) };
-    }
-    for mut expected in producers(&rebuilt) {
+}
+
+fn differs(own: &dyn Debug, expected: &dyn Debug) -> Result<(), Violation> {
+    violated(Invariant::Producers, format!("{own:?} instead of {expected:?}"))
+}
+
+/// After compaction, snapshots remember epochs, timestamps and first offsets whose batches are gone. So this checks only
+/// that each open transaction of `rebuilt` is open in `log`, unless it began below `deleted`.
+fn check_open_transactions(log: &Log, rebuilt: &Log, deleted: i64) -> Result<(), Violation> {
+    let own = producers(log);
+    let is_open = |id| own.iter().any(|own| own.producer_id == id && own.current_txn_first_offset.is_some());
+
+    let open = rebuilt.ongoing_transactions();
+    let is_same = open.iter().all(|open| open.first_offset.0 < deleted || is_open(open.producer_id));
+    if is_same { Ok(()) } else { differs(&own, &open) }
+}
+
+/// A log that still has every batch must have exactly the rebuilt state.
+fn check_whole_state(log: &Log, rebuilt: &Log) -> Result<(), Violation> {
+    let own = (producers(log), log.ongoing_transactions(), aborted(log)?);
+    let expected = (producers(rebuilt), rebuilt.ongoing_transactions(), aborted(rebuilt)?);
+    if own == expected { Ok(()) } else { differs(&own, &expected) }
+}
+
+/// After a deletion, the log must know each producer of `rebuilt`, and may know more.
+fn check_producers_after_deletion(log: &Log, rebuilt: &Log) -> Result<(), Violation> {
+    let own = producers(log);
+    for mut expected in producers(rebuilt) {
         let found = own.iter().find(|own| own.producer_id == expected.producer_id);
         if let Some(found) = found {
             // Snapshots also cover deleted markers, transaction starts and data batches.
@@ -143,6 +163,7 @@ pub fn check_producers(log: &Log, model: &Partition) -> Result<(), Violation> {
     Ok(())
 }
 
+/// Recovers a copy of the log that has no snapshots or indexes.
 fn rebuild(log: &Log) -> Result<Log, Violation> {
     let memory = MemoryStorage::new();
     let directory = Path::new("/bare").join(log.topic_partition().to_string());
@@ -150,6 +171,7 @@ fn rebuild(log: &Log) -> Result<Log, Violation> {
         let bytes = segment.bytes().map_err(unreadable)?;
         memory.write(directory.join(log_name(segment.base_offset().0)), bytes.to_vec());
     }
+
     let state = LogState {
         log_start_offset: Some(log.log_start_offset()),
         high_watermark: Some(log.high_watermark()),

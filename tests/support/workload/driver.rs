@@ -134,15 +134,18 @@ impl Workload {
             }
             (Err(error), _) => violated(Invariant::Answers, format!("{operation:?} was refused: {error}"))?,
         };
+
         if !self.is_expected(log, operation, &outcome, segments) {
             let what = format!("{operation:?} gave {outcome:?} and left {:?}", log.offsets());
             violated::<()>(Invariant::Answers, what)?;
         }
+
         self.apply(log, operation, &outcome)?;
         self.model.pending = Pending::Nothing;
         Ok(outcome)
     }
 
+    /// What the operation may leave behind if it fails halfway.
     fn pending(&self, operation: &Operation) -> Pending {
         match *operation {
             Operation::Lead(ref batch) => Pending::Append(vec![batch.clone()]),
@@ -182,6 +185,7 @@ impl Workload {
             (Operation::Lead(batch), _) => is_stored_as(std::slice::from_ref(batch), false),
             (Operation::Retry(batch), _) => is_stored_as(std::slice::from_ref(batch), true),
             (Operation::Follow(batches) | Operation::Coordinate(batches), _) => is_stored_as(batches, false),
+            // The log should have refused the batch.
             (Operation::Fenced(_), _) => false,
             (Operation::Flush(offset), _) => log.recovery_point().0 >= model.end.min(*offset),
             (Operation::SetHighWatermark(offset), _) => {
@@ -200,6 +204,7 @@ impl Workload {
         }
     }
 
+    /// Applies an operation that has succeeded to the model and the generator.
     fn apply(&mut self, log: &Log, operation: &Operation, outcome: &Outcome) -> Result<(), Violation> {
         match *operation {
             Operation::Lead(ref batch) => self.model.append(batch.clone()),
@@ -224,6 +229,7 @@ impl Workload {
             Operation::AdvanceClock(step_ms) => self.generator.now_ms += step_ms,
             _ => {}
         }
+
         if let Outcome::Compacted(report) = outcome {
             self.model.check(&found(log)?, Survival::All)?;
             self.model.first_dirty = report.end_offset.0;
@@ -237,11 +243,14 @@ impl Workload {
         let may_restart = self.may_restart_at(offset);
         let is_effective = offset < self.model.end;
         self.model.truncate(offset);
-        if may_restart && log.size() == 0 && log.leader_epochs().entries().is_empty() {
+
+        let has_restarted = may_restart && log.size() == 0 && log.leader_epochs().entries().is_empty();
+        if has_restarted {
             self.model.epochs.clear();
             self.model.high_watermark = log.high_watermark().0;
             self.model.deleted = self.model.deleted.max(offset);
         }
+
         if is_effective {
             // A truncation syncs the log.
             self.promise(offset);

@@ -83,7 +83,34 @@ pub struct Generator {
     values: u64,
 }
 
-/// What a producer's next batch continues.
+/// The role in which the log gets a batch. Only a follower gets [leftovers](Shape::has_leftovers).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// A batch in a follower's append.
+#[derive(Clone, Copy)]
+enum Replicated {
+    /// The marker of an open transaction. If none is open, a transactional batch takes its place.
+    ClosingMarker,
+    /// A marker, whether or not its producer has an open transaction.
+    AnyMarker,
+    Plain,
+    Idempotent,
+    Transactional,
+}
+
+const REPLICATED_WEIGHTS: [(Replicated, u64); 5] = [
+    (Replicated::ClosingMarker, 6),
+    (Replicated::AnyMarker, 1),
+    (Replicated::Plain, 3),
+    (Replicated::Idempotent, 3),
+    (Replicated::Transactional, 7),
+];
+
+/// The epoch and sequence of a producer's next batch, and whether the producer has an open transaction.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
     epoch: i16,
@@ -123,14 +150,7 @@ impl Generator {
 
     /// Picks a kind by its weight.
     pub fn kind(&mut self, weights: &Weights) -> Kind {
-        let mut left = self.rng.below(weights.iter().map(|(_, weight)| weight).sum());
-        for (kind, weight) in weights {
-            match left.checked_sub(*weight) {
-                Some(rest) => left = rest,
-                None => return *kind,
-            }
-        }
-        unreachable!("the draw is below the sum of the weights")
+        self.rng.pick_weighted(weights)
     }
 
     // ---- operations ----
@@ -143,17 +163,17 @@ impl Generator {
             Kind::Plain => Operation::Lead(Batch::new(self.data(end))),
             Kind::Idempotent => {
                 let id = transactional_ids + 1 + self.below(idempotent_ids);
-                Operation::Lead(self.produced(end, id, self.position(model, log, id), false))
+                Operation::Lead(self.produced(end, id, self.position(model, log, id), Role::Leader))
             }
             Kind::Transactional => {
                 let id = 1 + self.below(transactional_ids);
-                Operation::Lead(self.produced(end, id, self.position(model, log, id), false))
+                Operation::Lead(self.produced(end, id, self.position(model, log, id), Role::Leader))
             }
             Kind::Marker | Kind::SpareMarker => {
                 let is_wanted = |id: &i64| Position::in_model(model, *id).is_open == (kind == Kind::Marker);
                 let ids: Vec<i64> = (1..=transactional_ids).filter(is_wanted).collect();
                 let id = self.pick(&ids)?;
-                Operation::Lead(self.next_marker(end, id, self.position(model, log, id), false))
+                Operation::Lead(self.next_marker(end, id, self.position(model, log, id), Role::Leader))
             }
             Kind::Retry => Operation::Retry(self.retry(model)?),
             Kind::Fenced => Operation::Fenced(self.fenced(model)?),
@@ -194,7 +214,7 @@ impl Generator {
             Kind::CheckpointRecovery => Operation::CheckpointRecovery,
             Kind::AdvanceClock => Operation::AdvanceClock(*self.rng.pick(&CLOCK_STEPS_MS)),
             Kind::ExpireProducers => Operation::ExpireProducers,
-            Kind::Compact => self.pass(model, log)?,
+            Kind::Compact => self.compaction_pass(model, log)?,
             Kind::CompactElsewhere => {
                 let end = cleanable_from(log, 0).first_uncleanable_offset;
                 (end > log.segment_base_offsets()[0]).then_some(Operation::CompactElsewhere(end.0))?
@@ -212,7 +232,12 @@ impl Generator {
         for id in 1..=self.shape.transactional_ids {
             let position = Position::in_model(model, id);
             if position.is_open {
-                markers.push(self.next_marker(model.end + markers.len() as i64, id, position, true));
+                markers.push(self.next_marker(
+                    model.end + markers.len() as i64,
+                    id,
+                    position,
+                    Role::Follower,
+                ));
             }
         }
         markers
@@ -249,7 +274,7 @@ impl Generator {
         }
     }
 
-    fn pass(&mut self, model: &Partition, log: &Log) -> Option<Operation> {
+    fn compaction_pass(&mut self, model: &Partition, log: &Log) -> Option<Operation> {
         // The cleaner checkpoint may have been lost.
         let first_dirty =
             if self.rng.once_in(6) { self.within(0..=model.first_dirty) } else { model.first_dirty };
@@ -271,6 +296,7 @@ impl Generator {
             // The log may know only a later marker, and then expects sequence 0. A new epoch is right in both cases.
             return Position { epoch: position.epoch + 1, sequence: 0, is_open: false };
         }
+
         if self.shape.asks_log
             && let Some(known) = log.producer_state().entry(ProducerId(producer_id))
         {
@@ -282,17 +308,12 @@ impl Generator {
     }
 
     /// A producer's next batch. Between transactions it sometimes starts a new epoch.
-    fn produced(
-        &mut self,
-        base_offset: i64,
-        producer_id: i64,
-        mut position: Position,
-        is_replicated: bool,
-    ) -> Batch {
+    fn produced(&mut self, base_offset: i64, producer_id: i64, mut position: Position, role: Role) -> Batch {
         if !position.is_open && self.rng.once_in(8) {
             position = Position { epoch: position.epoch + 1, sequence: 0, is_open: false };
         }
-        let data = if is_replicated { self.replicated_data(base_offset) } else { self.data(base_offset) };
+        let data =
+            if role == Role::Follower { self.replicated_data(base_offset) } else { self.data(base_offset) };
         let flag = if producer_id <= self.shape.transactional_ids { TRANSACTIONAL } else { 0 };
         Batch::new(BatchSpec {
             producer_id,
@@ -304,16 +325,10 @@ impl Generator {
     }
 
     /// A producer's next marker, which sometimes starts a new epoch.
-    fn next_marker(
-        &mut self,
-        offset: i64,
-        producer_id: i64,
-        position: Position,
-        is_replicated: bool,
-    ) -> Batch {
+    fn next_marker(&mut self, offset: i64, producer_id: i64, position: Position, role: Role) -> Batch {
         let epoch = position.epoch + i16::from(self.rng.once_in(3));
         let marker = self.marker(offset, producer_id, epoch);
-        Batch::new(if is_replicated { self.with_earlier_horizon(marker) } else { marker })
+        Batch::new(if role == Role::Follower { self.with_earlier_horizon(marker) } else { marker })
     }
 
     /// The newest batch of a random producer, if the log must know it: compaction has left it, above the log start.
@@ -326,6 +341,7 @@ impl Generator {
         is_known.then_some(newest)
     }
 
+    /// A producer's newest data batch, if the log must recognize it as a duplicate.
     fn retry(&mut self, model: &Partition) -> Option<Batch> {
         let newest = self.newest_known(model, self.shape.transactional_ids + self.shape.idempotent_ids)?;
         // A marker of the same epoch leaves the batch before it as the one to recognize.
@@ -337,11 +353,13 @@ impl Generator {
         is_known.then(|| data.clone())
     }
 
+    /// A batch in the epoch before its producer's current one.
     fn fenced(&mut self, model: &Partition) -> Option<Batch> {
         let newest = self.newest_known(model, self.shape.transactional_ids)?;
         let position = Position::in_model(model, newest.producer_id);
+        // `is_open` keeps `produced` from starting a new epoch.
         let stale = Position { epoch: position.epoch - 1, is_open: true, ..position };
-        (stale.epoch >= 0).then(|| self.produced(model.end, newest.producer_id, stale, false))
+        (stale.epoch >= 0).then(|| self.produced(model.end, newest.producer_id, stale, Role::Leader))
     }
 
     /// The batches of one append of a follower.
@@ -349,6 +367,7 @@ impl Generator {
         let count = 1 + self.below(self.shape.batches_max);
         // Few producers, so that one has several transactions in an append.
         let ids = if count > 1 { self.shape.transactional_ids.min(4) } else { self.shape.transactional_ids };
+
         let mut batches: Vec<Batch> = Vec::new();
         for _ in 0..count {
             let end = batches.last().map_or(model.end, |last| last.last_offset() + 1);
@@ -356,15 +375,22 @@ impl Generator {
             let position = |id| Position::after(model.uncompacted.iter().chain(&batches).rev(), id);
             let open: Vec<i64> = (1..=ids).filter(|id| position(*id).is_open).collect();
             let any_id = 1 + self.below(ids);
-            let batch = match (self.below(20), self.pick(&open)) {
-                (0..=5, Some(id)) => self.next_marker(offset, id, position(id), true),
-                (6, _) => self.next_marker(offset, any_id, position(any_id), true),
-                (7..=9, _) => Batch::new(self.replicated_data(offset)),
-                (10..=12, _) => {
-                    let id = self.shape.transactional_ids + 1 + self.below(self.shape.idempotent_ids);
-                    self.produced(offset, id, position(id), true)
+
+            let batch = match (self.rng.pick_weighted(&REPLICATED_WEIGHTS), self.pick(&open)) {
+                (Replicated::ClosingMarker, Some(id)) => {
+                    self.next_marker(offset, id, position(id), Role::Follower)
                 }
-                _ => self.produced(offset, any_id, position(any_id), true),
+                (Replicated::AnyMarker, _) => {
+                    self.next_marker(offset, any_id, position(any_id), Role::Follower)
+                }
+                (Replicated::Plain, _) => Batch::new(self.replicated_data(offset)),
+                (Replicated::Idempotent, _) => {
+                    let id = self.shape.transactional_ids + 1 + self.below(self.shape.idempotent_ids);
+                    self.produced(offset, id, position(id), Role::Follower)
+                }
+                (Replicated::Transactional, _) | (Replicated::ClosingMarker, None) => {
+                    self.produced(offset, any_id, position(any_id), Role::Follower)
+                }
             };
             batches.push(batch);
         }
@@ -401,6 +427,7 @@ impl Generator {
                 record.headers.push((b"h".to_vec(), None));
             }
         }
+
         let is_compressed = self.shape.compresses && self.rng.once_in(3);
         let codec = if is_compressed { *self.rng.pick(&Codec::ALL) } else { Codec::None };
         let last_offset_delta = Some(count - 1);
@@ -416,6 +443,7 @@ impl Generator {
         RecordSpec::new(offset_delta, key, (!self.rng.once_in(5)).then_some(value))
     }
 
+    /// Gives a batch the current leader epoch, and a timestamp near the clock.
     fn stamped(&mut self, batch: BatchSpec) -> BatchSpec {
         let spread = self.shape.time_spread_ms;
         let base_timestamp = self.now_ms + self.within(-spread..=spread);
@@ -428,6 +456,8 @@ impl Generator {
         if !self.shape.has_leftovers {
             return batch;
         }
+
+        // Leave gaps, as if compaction had removed records.
         let mut removed = 0;
         for record in &mut batch.records {
             removed += if self.rng.once_in(12) { 1 + self.below(3) as i32 } else { 0 };
@@ -438,12 +468,15 @@ impl Generator {
         }
         removed += if self.rng.once_in(12) { self.below(4) as i32 } else { 0 };
         batch.last_offset_delta = Some(batch.records.len() as i32 - 1 + removed);
+
         if self.rng.once_in(10) {
             batch.attributes |= LOG_APPEND_TIME;
             batch.max_timestamp = Some(batch.base_timestamp);
             batch.records.iter_mut().for_each(|record| record.timestamp_delta = 0);
         }
+
         if self.rng.once_in(15) {
+            // Compaction has left only the header.
             let max_timestamp = Some(batch.base_timestamp);
             return BatchSpec {
                 records: Vec::new(),

@@ -11,13 +11,21 @@ use crate::models::compaction::parse;
 /// For each key, the offset of its newest record that is not aborted, and whether that is a tombstone.
 type Newest = BTreeMap<Vec<u8>, (i64, bool)>;
 
+/// How far successive passes have got with a marker that nothing needs.
+#[derive(Clone, Copy)]
+enum MarkerStage {
+    Intact,
+    Emptied,
+    Removed,
+}
+
 fn offset_of(batch: &BatchSpec, record: &RecordSpec) -> i64 {
     batch.base_offset + i64::from(record.offset_delta)
 }
 
 impl Partition {
     /// The fates of the batches that begin below `end`, and the newest records among them.
-    fn below(&self, end: i64) -> (Vec<Fate>, Newest) {
+    fn fates_and_newest_below(&self, end: i64) -> (Vec<Fate>, Newest) {
         let count = self.batches.partition_point(|batch| batch.base_offset < end);
         let fates: Vec<Fate> = (0..count).map(|number| self.fate(number)).collect();
         let mut newest = Newest::new();
@@ -33,21 +41,27 @@ impl Partition {
         (fates, newest)
     }
 
+    /// The base offsets of each producer's newest batch and newest data batch.
+    fn newest_of_producers(&self) -> BTreeSet<i64> {
+        let mut newest = BTreeMap::new();
+        let mut newest_data = BTreeMap::new();
+        for batch in &self.batches {
+            newest.insert(batch.producer_id, batch.base_offset);
+            if !batch.is_control() {
+                newest_data.insert(batch.producer_id, batch.base_offset);
+            }
+        }
+        newest.into_values().chain(newest_data.into_values()).collect()
+    }
+
     /// Compacts the batches from `start` to `end`, whose transactions must all be decided. Keeps the newest record of
     /// each key and no aborted record. Obsolete batches and markers may or may not be deleted, as after one or several
     /// passes. Keeps each producer's newest batch, and a marker while its transaction has a batch left or one below
     /// `start`.
     pub fn compact(&mut self, start: i64, end: i64, rng: &mut Rng) {
-        let (fates, newest) = self.below(end);
-        // Each producer's newest batch, and its newest data batch.
-        let mut last = BTreeMap::new();
-        for batch in &self.batches {
-            last.insert((batch.producer_id, false), batch.base_offset);
-            if !batch.is_control() {
-                last.insert((batch.producer_id, true), batch.base_offset);
-            }
-        }
-        let kept: BTreeSet<i64> = last.into_values().collect();
+        let (fates, newest) = self.fates_and_newest_below(end);
+        let kept = self.newest_of_producers();
+
         let mut cleaned = Vec::new();
         let mut needed_markers = BTreeSet::new();
         for (batch, fate) in self.batches.iter().zip(&fates) {
@@ -55,11 +69,11 @@ impl Partition {
             let left = if batch.base_offset < start {
                 Some(batch.clone())
             } else if batch.is_control() {
-                match rng.below(3) {
+                match rng.pick(&[MarkerStage::Intact, MarkerStage::Emptied, MarkerStage::Removed]) {
                     _ if is_kept || needed_markers.contains(&batch.base_offset) => Some(batch.clone()),
-                    0 => Some(batch.clone()),
-                    1 => Some(emptied(batch)),
-                    _ => None,
+                    MarkerStage::Intact => Some(batch.clone()),
+                    MarkerStage::Emptied => Some(emptied(batch)),
+                    MarkerStage::Removed => None,
                 }
             } else {
                 let is_newest = |record: &RecordSpec| {
@@ -83,9 +97,10 @@ impl Partition {
     /// Adopts those differences between the model and the log that a pass up to `end` may have made. The others are left
     /// for [`check`](Self::check) to report.
     pub(super) fn absorb_compaction(&mut self, found: &Found, end: i64) {
-        let (fates, newest) = self.below(end.min(found.end));
+        let (fates, newest) = self.fates_and_newest_below(end.min(found.end));
         let stored: BTreeMap<i64, &[u8]> =
             found.batches.iter().map(|bytes| (bounds(bytes).0, &bytes[..])).collect();
+
         // Each batch as the log has it, if its records are among the model's.
         let versions: Vec<Option<Batch>> = self.batches[..fates.len()]
             .iter()
@@ -95,6 +110,8 @@ impl Partition {
         for (version, fate) in versions.iter().zip(&fates) {
             version.iter().for_each(|version| left.add(version, *fate));
         }
+
+        // Take the log's version of each batch whose losses are legal, and keep the model's version of the others.
         let mut batches = Vec::new();
         let mut removed_markers = BTreeSet::new();
         for ((batch, version), fate) in self.batches.iter().zip(versions).zip(&fates) {
@@ -104,6 +121,7 @@ impl Partition {
             let is_legal = match fate {
                 // Retention, not compaction, has removed it.
                 _ if batch.base_offset < found.first_segment => false,
+                // A marker must outlive the batches of its transaction.
                 _ if batch.is_control() => !is_emptied || !left.markers.contains(&batch.base_offset),
                 Fate::Aborted(_) => true,
                 Fate::Open => batch.last_offset() < self.deleted,
@@ -116,7 +134,13 @@ impl Partition {
             removed_markers.extend(is_emptied.then_some(batch.base_offset));
             batches.extend(version);
         }
+
         self.batches.splice(..fates.len(), batches);
+        self.end_for_good(&removed_markers);
+    }
+
+    /// Adds the batches of these markers' transactions to [`Self::ended_for_good`].
+    fn end_for_good(&mut self, removed_markers: &BTreeSet<i64>) {
         for (number, batch) in self.uncompacted.iter().enumerate() {
             let marker = Fate::of_first(&self.uncompacted[number..]).marker();
             if marker.is_some_and(|marker| removed_markers.contains(&marker)) {
@@ -129,9 +153,10 @@ impl Partition {
 /// The records that are left after a pass.
 #[derive(Default)]
 struct Left {
-    /// Nothing is required of records below it.
+    /// [`Partition::deleted`]. Nothing is required of records below this offset.
     deleted: i64,
     offsets: BTreeSet<i64>,
+    /// The keys that still have a record that is neither deleted nor aborted.
     keys: BTreeSet<Vec<u8>>,
     /// The markers of transactions that have a batch left.
     markers: BTreeSet<i64>,
@@ -163,12 +188,14 @@ fn version_of(batch: &Batch, bytes: &[u8]) -> Batch {
     if batch.bytes() == bytes {
         return batch.clone();
     }
+
     let parsed = parse(bytes).remove(0);
     let is_left = |record: &&RecordSpec| {
         let own = (offset_of(batch, record), &record.key, &record.value);
         parsed.records.iter().any(|left| (left.offset, &left.key, &left.value) == own)
     };
     let records: Vec<RecordSpec> = batch.records.iter().filter(is_left).cloned().collect();
+
     let is_version = records.len() == parsed.records.len()
         && parsed.last_offset() == batch.last_offset()
         && parsed.header.producer_id == batch.producer_id;

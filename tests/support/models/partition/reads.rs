@@ -65,7 +65,7 @@ pub struct Producer {
 }
 
 impl Partition {
-    /// The fate of a batch, by its number.
+    /// The fate of a batch, by its number: its index in [`Self::batches`].
     pub fn fate(&self, number: usize) -> Fate {
         Fate::of_first(&self.batches[number..])
     }
@@ -132,6 +132,7 @@ impl Partition {
                 producer.epoch = batch.producer_epoch;
                 producer.batch = None;
             }
+
             let largest = batch.records.iter().map(|record| record.timestamp_delta).max().unwrap_or(0);
             producer.time = batch.base_timestamp + largest;
             if batch.is_control() {

@@ -2,6 +2,11 @@
 
 use super::state::{Batch, Partition, Pending};
 
+// Byte positions in a batch.
+const BASE_OFFSET_FIELD: std::ops::Range<usize> = 0..8;
+const MAGIC_AT: usize = 16;
+const LAST_OFFSET_DELTA_FIELD: std::ops::Range<usize> = 23..27;
+
 /// A property that every workload relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
@@ -79,8 +84,8 @@ pub struct Found {
 
 /// The base and last offset of an encoded batch.
 pub(super) fn bounds(batch: &[u8]) -> (i64, i64) {
-    let base = i64::from_be_bytes(batch[..8].try_into().expect("eight bytes"));
-    let delta = i32::from_be_bytes(batch[23..27].try_into().expect("four bytes"));
+    let base = i64::from_be_bytes(batch[BASE_OFFSET_FIELD].try_into().expect("eight bytes"));
+    let delta = i32::from_be_bytes(batch[LAST_OFFSET_DELTA_FIELD].try_into().expect("four bytes"));
     (base, base + i64::from(delta))
 }
 
@@ -95,6 +100,8 @@ impl Partition {
             self.absorb_compaction(found, end);
         }
         self.check_end_reaches(found, survival, &pending)?;
+
+        // The pending operation may have taken effect, so allow for all that it adds or deletes.
         let mut max_end = self.end;
         match pending {
             Pending::Append(ref batches) => {
@@ -105,7 +112,7 @@ impl Partition {
             Pending::Delete(offset) => self.deleted = self.deleted.max(offset),
             Pending::Nothing | Pending::Truncate(_) | Pending::Compact(_) => {}
         }
-        let is_reset = matches!(pending, Pending::Reset(_));
+
         let absent = self.find_absent(found)?;
         if found.end > max_end {
             return violated(
@@ -113,11 +120,13 @@ impl Partition {
                 format!("the log ends at {}, above {max_end}", found.end),
             );
         }
-        if is_reset {
+
+        if matches!(pending, Pending::Reset(_)) {
             self.deleted = self.deleted.max(found.start);
         } else {
             self.check_nothing_is_skipped(found, survival, &absent)?;
         }
+
         self.adopt(found, &absent);
         Ok(())
     }
@@ -142,6 +151,7 @@ impl Partition {
             (self.seen, Invariant::Seen),
             (self.durable, Invariant::Durable),
         ];
+
         for (offset, invariant) in guarantees {
             let required = offset.min(removed_from);
             if found.end < required {
@@ -164,8 +174,8 @@ impl Partition {
             match known.next_if(|batch| batch.base_offset == base) {
                 Some(batch) if batch.bytes() == bytes => {}
                 Some(batch) => return violated(Invariant::Unchanged, format!("{batch:?} has other bytes")),
-                // The checksum covers all but the offset and the leader epoch.
-                None if self.batches.iter().any(|batch| batch.bytes()[16..] == bytes[16..]) => {
+                // A leader sets only the offset and the leader epoch, which come before the magic.
+                None if self.batches.iter().any(|batch| batch.bytes()[MAGIC_AT..] == bytes[MAGIC_AT..]) => {
                     return violated(Invariant::InPlace, format!("{base}..={last} was appended elsewhere"));
                 }
                 None => return violated(Invariant::NothingElse, format!("{base}..={last} is unknown")),
@@ -187,6 +197,7 @@ impl Partition {
                 format!("the log starts at {}, but was only deleted below {}", found.start, self.deleted);
             return violated(Invariant::Kept, what);
         }
+
         let guaranteed = self.promised.max(self.durable);
         let may_lack = |batch: &&Batch| {
             let is_deleted = batch.last_offset() < self.deleted && batch.base_offset < found.first_segment;
@@ -195,6 +206,7 @@ impl Partition {
         if let Some(batch) = absent.iter().find(|batch| !may_lack(batch)) {
             return violated(Invariant::Kept, format!("{batch:?} is missing"));
         }
+
         // The log may end after its last batch, where an empty segment begins.
         let data_end = found.batches.last().map_or(found.end, |last| bounds(last).1 + 1);
         if data_end != found.end && found.end != self.end && !self.boundaries.contains(&found.end) {
@@ -206,6 +218,7 @@ impl Partition {
         Ok(())
     }
 
+    /// Makes the model agree with a log that has passed the checks.
     fn adopt(&mut self, found: &Found, absent: &[Batch]) {
         // Deleted batches stay, because producer snapshots remember them.
         for lost in absent.iter().filter(|batch| batch.last_offset() >= self.deleted.min(found.first_segment))
@@ -213,6 +226,7 @@ impl Partition {
             self.batches.retain(|batch| batch.base_offset != lost.base_offset);
             self.uncompacted.retain(|batch| batch.base_offset != lost.base_offset);
         }
+
         self.truncate(found.end);
         self.start = found.start;
         self.high_watermark = found.high_watermark;

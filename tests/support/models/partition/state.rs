@@ -7,6 +7,13 @@ use std::sync::Arc;
 
 use crate::logs::{BatchSpec, CONTROL, TRANSACTIONAL};
 
+/// The key of a commit marker: version 0 and type 1, of 16 bits each.
+const COMMIT_KEY: [u8; 4] = [0, 0, 0, 1];
+
+// The positions in an entry of `Partition::epochs`.
+const EPOCH: usize = 0;
+const START_OFFSET: usize = 1;
+
 /// A batch as it is stored, with its description. Clones are cheap.
 #[derive(Clone)]
 pub struct Batch(Arc<(BatchSpec, Vec<u8>)>);
@@ -46,7 +53,7 @@ impl Batch {
     /// Whether it commits its transaction, or `None` if it ends none.
     pub fn commits(&self) -> Option<bool> {
         let key = self.records.first().filter(|_| self.is_control())?.key.as_deref()?;
-        Some(key == [0, 0, 0, 1])
+        Some(key == COMMIT_KEY)
     }
 
     /// The sequence number of its producer's next batch.
@@ -159,8 +166,8 @@ impl Partition {
     /// Starts a leader epoch, unless it has started already.
     pub fn start_epoch(&mut self, epoch: i32, offset: i64) {
         let epoch = i64::from(epoch);
-        if self.epochs.last().is_none_or(|last| last[0] != epoch || last[1] > offset) {
-            self.epochs.retain(|entry| entry[0] < epoch && entry[1] < offset);
+        if self.epochs.last().is_none_or(|last| last[EPOCH] != epoch || last[START_OFFSET] > offset) {
+            self.epochs.retain(|entry| entry[EPOCH] < epoch && entry[START_OFFSET] < offset);
             self.epochs.push(vec![epoch, offset]);
         }
     }
@@ -171,7 +178,8 @@ impl Partition {
         self.batches.retain(|batch| batch.last_offset() < offset);
         self.uncompacted.retain(|batch| batch.last_offset() < offset);
         self.ended_for_good.retain(|base| self.uncompacted.iter().any(|batch| batch.base_offset == *base));
-        self.epochs.retain(|entry| entry[1] < self.end);
+        self.epochs.retain(|entry| entry[START_OFFSET] < self.end);
+
         self.high_watermark = self.high_watermark.min(self.end);
         self.floor = self.floor.min(self.end);
         let data_end = self.data_end();
@@ -187,9 +195,11 @@ impl Partition {
         }
         self.start = offset;
         self.deleted = self.deleted.max(offset);
-        if let Some(at) = self.epochs.iter().rposition(|entry| entry[1] <= offset) {
+
+        // The epoch that holds the new start becomes the first, and starts there.
+        if let Some(at) = self.epochs.iter().rposition(|entry| entry[START_OFFSET] <= offset) {
             self.epochs.drain(..at);
-            self.epochs[0][1] = offset;
+            self.epochs[0][START_OFFSET] = offset;
         }
     }
 
