@@ -8,11 +8,14 @@ use super::tidy::{code, files, root};
 fn runs_its_ignored_tests(script: &str, stage: &str) -> bool {
     let all_stages = script.lines().find_map(|line| line.strip_prefix("run_stages \"")?.split('"').next());
     let is_default = all_stages.is_some_and(|names| names.split(' ').any(|name| name == stage));
+
     let Some((_, rest)) = script.split_once(&format!("\nstage_{}() {{", stage.replace('-', "_"))) else {
         return false;
     };
+    // The function ends at a brace in the first column, or with its only line.
     let end = if rest.starts_with('\n') { "\n}" } else { "\n" };
     let body = rest.split(end).next().unwrap_or_default();
+
     // With an argument, `ignored_tests` selects the tests of another stage.
     is_default && (body.contains("ignored_tests |") || body.contains("ignored_tests\n"))
 }
@@ -42,6 +45,7 @@ fn every_ignored_test_has_a_reason_and_a_stage_that_runs_it() {
             if !is_ignore_attribute(line) {
                 continue;
             }
+
             let place = format!("{}:{number}", path.display());
             let Some((script, stage)) = named_stage(line) else {
                 panic!("{place}: write the reason as \"needs kcat; run by .ci/run external\"");
@@ -89,6 +93,7 @@ fn each_filter_of_the_long_simulation_matches_one_test() {
     let source: String = sources.map(|(_, text)| text).collect();
     let tests = source.split("#[test]\nfn ").skip(1).filter_map(|rest| rest.split('(').next());
     let names = Vec::from_iter(tests);
+
     for filter in ["no_history", "no_race", "real_threads"] {
         assert!(script.contains(filter), ".ci/deep no longer uses {filter}");
         assert_eq!(names.iter().filter(|name| name.contains(filter)).count(), 1, "{filter}");

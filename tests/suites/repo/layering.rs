@@ -1,5 +1,11 @@
 //! The dependencies in the engine and in each crate of the tools point one way, so that each can be read from the
 //! bottom up.
+//!
+//! Three rules are checked on the source text, each followed by a test of its search:
+//!
+//! - A top-level module of the engine uses only those that `lib.rs` declares before it.
+//! - No two files in a directory of the engine use each other.
+//! - No crate of the tools has an import cycle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -7,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use super::tidy::{code, declared_module, files, root};
 
-/// Modules named after `crate::`, in a path or as the items of a list.
+/// The `modules` that are named after `crate::`, in a path or as the items of a list, each with its line number.
 fn modules_used<'a>(text: &'a str, modules: &'a [String]) -> BTreeSet<(usize, &'a str)> {
     let mut used = BTreeSet::new();
     for (number, line) in code(text) {
@@ -23,14 +29,19 @@ fn modules_used<'a>(text: &'a str, modules: &'a [String]) -> BTreeSet<(usize, &'
     used
 }
 
+/// The engine's top-level modules from the lowest layer up, which is the order in which `lib.rs` declares them.
+fn engine_layers() -> Vec<String> {
+    let lib = fs::read_to_string(root().join("engine/src/lib.rs")).expect("lib.rs");
+    lib.lines().filter_map(declared_module).map(str::to_owned).collect()
+}
+
 #[test]
 fn each_engine_module_uses_only_lower_layers() {
     let source = root().join("engine/src");
-    // `lib.rs` declares the modules bottom-up.
-    let lib = fs::read_to_string(source.join("lib.rs")).expect("lib.rs");
-    let modules: Vec<String> = lib.lines().filter_map(declared_module).map(str::to_owned).collect();
+    let modules = engine_layers();
     assert!(modules.len() >= 9, "{modules:?}");
     let position = |module: &str| modules.iter().position(|m| m == module);
+
     let mut uses = 0;
     for (path, text) in files(&[".rs"]) {
         let Ok(inside) = path.strip_prefix(&source) else { continue };
@@ -40,10 +51,12 @@ fn each_engine_module_uses_only_lower_layers() {
         if module == "lib" || module == "internals" || path.ends_with("compat.rs") {
             continue;
         }
+
         let own = position(&module).unwrap_or_else(|| panic!("{} is not declared in lib.rs", path.display()));
         for (line, used) in modules_used(&text, &modules) {
             // A hidden re-export that keeps an old path working is not a dependency.
-            let is_alias = text.lines().nth(line.saturating_sub(2)) == Some("#[doc(hidden)]");
+            let previous_line = text.lines().nth(line.saturating_sub(2));
+            let is_alias = previous_line == Some("#[doc(hidden)]");
             assert!(
                 is_alias || position(used) <= Some(own),
                 "{}:{line}: {module} must not use {used}",
@@ -53,7 +66,11 @@ fn each_engine_module_uses_only_lower_layers() {
         }
     }
     assert!(uses > 50, "{uses} uses found");
-    // The search recognises every form of import.
+}
+
+#[test]
+fn a_use_of_a_layer_is_found_in_every_form() {
+    let modules = engine_layers();
     let sample =
         "use crate::io::{Storage, read};\nuse crate::{batch, log::X};\nfn f() { crate::error::Error }";
     let seen = modules_used(sample, &modules);
@@ -68,21 +85,22 @@ fn paths(text: &str) -> Vec<String> {
     // The prefixes of the open lists of a `use`.
     let mut lists: Vec<String> = Vec::new();
     let mut is_import = false;
+
     for line in lines {
         let is_separator = |c: char| !c.is_alphanumeric() && !matches!(c, '_' | ':');
+        // A piece is a word or path with the one character that ends it, such as `a::{` or `b,`.
         for piece in line.split_inclusive(is_separator) {
             let word = piece.trim_end_matches(is_separator);
             let path = format!("{}{word}", lists.last().map_or("", String::as_str));
+            let is_in_crate = word.starts_with("crate::") || word.starts_with("super::");
             if piece == "use " {
                 is_import = true;
             } else if is_import && piece.ends_with('{') {
                 lists.push(path);
-            } else if is_import && !word.is_empty()
-                || word.starts_with("crate::")
-                || word.starts_with("super::")
-            {
+            } else if is_in_crate || (is_import && !word.is_empty()) {
                 paths.push(path);
             }
+
             if piece.ends_with('}') {
                 lists.pop();
             }
@@ -100,6 +118,7 @@ fn mutual_imports(sources: &BTreeMap<PathBuf, String>) -> Vec<(PathBuf, PathBuf)
         if ["mod.rs", "compat.rs", "tests.rs"].iter().any(|name| file.ends_with(name)) {
             continue;
         }
+
         let directory = file.parent().expect("a directory");
         let absolute = format!("crate::{}::", directory.to_string_lossy().replace('/', "::"));
         let exports = sources.get(&directory.join("mod.rs")).map(|text| paths(text)).unwrap_or_default();
@@ -113,11 +132,13 @@ fn mutual_imports(sources: &BTreeMap<PathBuf, String>) -> Vec<(PathBuf, PathBuf)
             let exporter = export.and_then(|export| export.split("::").next());
             let mut siblings =
                 [Some(name), exporter].into_iter().flatten().map(|name| directory.join(format!("{name}.rs")));
-            uses.extend(
-                siblings.find(|sibling| sources.contains_key(sibling)).map(|used| (file.clone(), used)),
-            );
+            if let Some(used) = siblings.find(|sibling| sources.contains_key(sibling)) {
+                uses.insert((file.clone(), used));
+            }
         }
     }
+
+    // The comparison reports each pair once.
     let is_mutual =
         |(user, used): &&(PathBuf, PathBuf)| user < used && uses.contains(&(used.clone(), user.clone()));
     uses.iter().filter(is_mutual).cloned().collect()
@@ -129,6 +150,7 @@ fn no_two_sibling_files_of_the_engine_import_each_other() {
     let inside = |(path, text): (PathBuf, String)| Some((path.strip_prefix(&source).ok()?.to_owned(), text));
     let sources: BTreeMap<_, _> = files(&[".rs"]).into_iter().filter_map(inside).collect();
     assert!(sources.len() > 300, "{} files found", sources.len());
+
     let pairs = mutual_imports(&sources);
     assert!(pairs.is_empty(), "move what both need to one of them, or to a third file: {pairs:#?}");
 }

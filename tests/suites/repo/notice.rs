@@ -4,7 +4,6 @@
 //! After a change of `Cargo.lock`: `REDRIVE_WRITE_NOTICE=1 cargo test -p redrive-tests --test repo notice::`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -45,8 +44,9 @@ fn is_allowed(licence: &str) -> bool {
     licence.split(" AND ").all(|part| part.split(" OR ").any(|choice| ALLOWED.contains(&choice.trim())))
 }
 
-/// `name version`, licence and authors of every crate below the published packages, build and test dependencies aside.
-fn notice() -> String {
+const PUBLISHED_PACKAGES: [&str; 3] = ["redrive", "redrive-tools", "redrive-server"];
+
+fn cargo_metadata() -> Value {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version=1", "--locked"])
@@ -55,52 +55,59 @@ fn notice() -> String {
         .output()
         .expect("cargo runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo metadata is JSON");
-    let packages: BTreeMap<&str, &Value> =
-        metadata["packages"].as_array().expect("packages").iter().map(|p| (text(&p["id"]), p)).collect();
-    let nodes: BTreeMap<&str, &Value> =
-        metadata["resolve"]["nodes"].as_array().expect("nodes").iter().map(|n| (text(&n["id"]), n)).collect();
-    let mut open: Vec<&str> = packages
-        .iter()
-        .filter(|(_, package)| {
-            ["redrive", "redrive-tools", "redrive-server"].contains(&text(&package["name"]))
-        })
-        .map(|(id, _)| *id)
-        .collect();
+    serde_json::from_slice(&output.stdout).expect("cargo metadata is JSON")
+}
+
+fn by_id(list: &Value) -> BTreeMap<&str, &Value> {
+    list.as_array().expect("a list").iter().map(|item| (text(&item["id"]), item)).collect()
+}
+
+/// The crates from outside the workspace that the published packages depend on, directly or not.
+fn linked_crates(metadata: &Value) -> Vec<&Value> {
+    let packages = by_id(&metadata["packages"]);
+    let nodes = by_id(&metadata["resolve"]["nodes"]);
+
+    let is_published = |id: &&str| PUBLISHED_PACKAGES.contains(&text(&packages[id]["name"]));
+    let mut to_visit: Vec<&str> = packages.keys().copied().filter(is_published).collect();
     let mut seen = BTreeSet::new();
-    while let Some(id) = open.pop() {
+    while let Some(id) = to_visit.pop() {
         if !seen.insert(id) {
             continue;
         }
         for dependency in nodes[id]["deps"].as_array().expect("deps") {
             let kinds = dependency["dep_kinds"].as_array().expect("dep_kinds");
+            // A normal dependency has no kind. Build and test dependencies are not linked.
             if kinds.iter().any(|kind| kind["kind"].is_null()) {
-                open.push(text(&dependency["pkg"]));
+                to_visit.push(text(&dependency["pkg"]));
             }
         }
     }
-    let mut lines = BTreeSet::new();
-    for package in seen.iter().map(|id| packages[id]).filter(|package| !package["source"].is_null()) {
-        let (name, licence) = (text(&package["name"]), text(&package["license"]));
-        assert!(is_allowed(licence), "{name} is under {licence}");
-        assert!(text(&package["source"]).starts_with("registry+"), "{name} comes from elsewhere");
-        let authors: Vec<&str> = package["authors"].as_array().into_iter().flatten().map(text).collect();
-        // Addresses are not needed to give credit.
-        let authors: Vec<&str> =
-            authors.iter().map(|author| author.split('<').next().unwrap_or_default().trim()).collect();
-        let by = if authors.is_empty() { String::new() } else { format!("; {}", authors.join(", ")) };
-        lines.insert(format!(
-            "- {} {}: {}{by}",
-            text(&package["name"]),
-            text(&package["version"]),
-            text(&package["license"])
-        ));
-    }
-    lines.into_iter().fold(HEAD.to_owned(), |mut notice, line| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(notice, "{line}");
-        notice
-    })
+
+    // The workspace's own packages have no source.
+    seen.iter().map(|id| packages[id]).filter(|package| !package["source"].is_null()).collect()
+}
+
+/// A crate's line in NOTICE. Panics if its licence or its source is not allowed.
+fn credit_line(package: &Value) -> String {
+    let name = text(&package["name"]);
+    let version = text(&package["version"]);
+    let licence = text(&package["license"]);
+    assert!(is_allowed(licence), "{name} is under {licence}");
+    assert!(text(&package["source"]).starts_with("registry+"), "{name} comes from elsewhere");
+
+    let authors = package["authors"].as_array().into_iter().flatten().map(text);
+    // Addresses are not needed to give credit.
+    let authors: Vec<&str> =
+        authors.map(|author| author.split('<').next().unwrap_or_default().trim()).collect();
+    let by = if authors.is_empty() { String::new() } else { format!("; {}", authors.join(", ")) };
+    format!("- {name} {version}: {licence}{by}\n")
+}
+
+/// The text that NOTICE must have.
+fn notice() -> String {
+    let metadata = cargo_metadata();
+    let sorted_lines: BTreeSet<String> = linked_crates(&metadata).into_iter().map(credit_line).collect();
+    format!("{HEAD}{}", String::from_iter(sorted_lines))
 }
 
 #[test]
@@ -110,6 +117,7 @@ fn the_notice_lists_every_linked_crate() {
     if std::env::var_os("REDRIVE_WRITE_NOTICE").is_some() {
         std::fs::write(&path, &expected).expect("NOTICE can be written");
     }
+
     let found = std::fs::read_to_string(&path).expect("NOTICE can be read");
     assert!(
         found == expected,

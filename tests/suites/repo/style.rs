@@ -24,11 +24,13 @@ fn after_list(text: &str) -> Option<&str> {
     if !text.starts_with(['(', '[']) {
         return None;
     }
+
     let mut depth = 0;
     let mut has_comma = false;
     let mut is_in_string = false;
     let mut chars = text.char_indices();
     while let Some((at, c)) = chars.next() {
+        // Brackets and commas do not count inside a string, or in a character literal such as `')'`.
         let is_character = text[..at].ends_with('\'') && text[at..].chars().nth(1) == Some('\'');
         match c {
             '\\' => _ = chars.next(),
@@ -56,9 +58,11 @@ fn parallel_bindings(text: &str) -> Vec<usize> {
         };
         Some(after_list(value.trim_start())?.starts_with(';'))
     };
+
     let mut found = Vec::new();
     let mut start = 0;
     for (line, number) in text.split_inclusive('\n').zip(1..) {
+        // A statement may span lines, so the search gets all the remaining text.
         if is_parallel(text[start..].trim_start_matches(' ')) == Some(true) {
             found.push(number);
         }
@@ -114,6 +118,7 @@ fn hidden_methods(text: &str) -> Vec<usize> {
     let mut is_in_attribute = false;
     for (line, number) in text.lines().map(str::trim).zip(1..) {
         if is_in_attribute || line.starts_with("#[") {
+            // Attributes, which may span lines, add up until the item that they belong to.
             is_hidden |= line == "#[doc(hidden)]";
             is_deprecated |= line.starts_with("#[deprecated");
             is_in_attribute = !line.ends_with(']');

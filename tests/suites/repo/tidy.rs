@@ -1,4 +1,6 @@
-//! Repository rules that the compiler does not check.
+//! Repository rules that the compiler does not check, and the functions with which this suite reads the sources.
+//!
+//! The words that the tests search for are built from pieces, so that this file does not match itself.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,6 +38,7 @@ pub(super) fn files(endings: &[&str]) -> Vec<(PathBuf, String)> {
             }
         }
     }
+
     let mut found = Vec::new();
     walk(&root(), endings, &mut found);
     assert!(!found.is_empty());
@@ -73,7 +76,6 @@ fn no_file_is_too_long() {
 /// The maximum distance from a block to its safety comment, in lines.
 const SAFETY_LINES: usize = 14;
 
-/// The keyword is split so that this file does not match itself.
 #[test]
 fn unsafe_code_is_in_one_module_and_has_safety_comments() {
     let word = concat!("un", "safe");
@@ -95,7 +97,10 @@ fn unsafe_code_is_in_one_module_and_has_safety_comments() {
         }
     }
     assert!(blocks > 5, "{blocks} blocks found");
-    // Every crate inherits the lint that denies it.
+}
+
+#[test]
+fn every_crate_inherits_the_lint_that_denies_unsafe_code() {
     let lints = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
     assert!(lints.contains(concat!("un", "safe_code = \"deny\"")));
     for (path, text) in files(&["Cargo.toml"]) {
@@ -107,6 +112,7 @@ fn unsafe_code_is_in_one_module_and_has_safety_comments() {
 /// The `dev` profile turns debug assertions off, so in a crate that it does not list, they would never run.
 #[test]
 fn a_crate_with_debug_assertions_has_them_turned_on() {
+    // The macros, and the `cfg` condition.
     let uses = ["!", "_", "ions)", "ions,"].map(|ending| format!("debug_assert{ending}"));
     let profiles = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
     // This crate has no source in its own directory.
@@ -157,44 +163,54 @@ fn no_file_names_a_path_outside_the_repository() {
     }
 }
 
+/// The text of a line between this prefix and this suffix.
+fn between<'a>(line: &'a str, prefix: &str, suffix: &str) -> Option<&'a str> {
+    line.strip_prefix(prefix)?.strip_suffix(suffix)
+}
+
+/// The files of the modules that a source file in `directory` declares.
+fn module_files(directory: &Path, text: &str) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    let mut previous_line = "";
+    for line in text.lines() {
+        if let Some(module) = declared_module(line) {
+            let mod_file = directory.join(module).join("mod.rs");
+            files.push(match between(previous_line, "#[path = \"", "\"]") {
+                Some(file) => directory.join(file).canonicalize().expect("a module"),
+                None if mod_file.exists() => mod_file,
+                None => directory.join(format!("{module}.rs")),
+            });
+        }
+        previous_line = line;
+    }
+    files
+}
+
 /// Cargo does not discover `suites/`, and silently ignores a module that is not declared.
 #[test]
 fn every_suite_is_declared() {
     let dir = root().join("tests");
-    let in_quotes = |line: &str, before: &str, after: &str| -> Option<String> {
-        line.strip_prefix(before)?.strip_suffix(after).map(str::to_owned)
-    };
     let mut declared = BTreeSet::new();
     for package in [dir.clone(), dir.join("suites/broker")] {
         let manifest = fs::read_to_string(package.join("Cargo.toml")).expect("Cargo.toml");
         for entry in manifest.split("[[test]]\n").skip(1) {
-            let path = entry.lines().find_map(|line| in_quotes(line, "path = \"", "\"")).expect("a path");
+            let path = entry.lines().find_map(|line| between(line, "path = \"", "\"")).expect("a path");
             declared.insert(package.join(path));
         }
     }
+
     let sources = files(&[".rs"]).into_iter().filter(|(path, _)| path.starts_with(dir.join("suites")));
     let mut found = BTreeSet::new();
     for (path, text) in sources {
-        let beside = path.parent().expect("a directory");
-        let mut before = "";
-        for line in text.lines() {
-            if let Some(module) = declared_module(line) {
-                let elsewhere = in_quotes(before, "#[path = \"", "\"]");
-                declared.insert(match elsewhere {
-                    Some(file) => beside.join(file).canonicalize().expect("a module"),
-                    None if beside.join(module).join("mod.rs").exists() => beside.join(module).join("mod.rs"),
-                    None => beside.join(format!("{module}.rs")),
-                });
-            }
-            before = line;
-        }
+        declared.extend(module_files(path.parent().expect("a directory"), &text));
         found.insert(path);
     }
+
     let undeclared: Vec<_> = found.difference(&declared).collect();
     assert!(undeclared.is_empty(), "no suite declares {undeclared:?}");
 }
 
-/// A misspelled key cannot be excused by declaring it.
+/// The cases of [`rows`] may use only declared keys. This keeps a misspelled key from being excused by declaring it.
 #[test]
 fn every_known_key_is_named_by_a_test() {
     let suites = root().join("tests/suites");
@@ -203,10 +219,12 @@ fn every_known_key_is_named_by_a_test() {
     // Tests take the names of states from the engine.
     let quoted: BTreeSet<&str> =
         source.split('"').chain(TransactionState::ALL.map(|state| state.name())).collect();
+
     for entry in fs::read_dir(root().join("tests/fixtures/cases/keys")).expect("the declared keys") {
         let path = entry.expect("an entry").path();
         let file = path.file_name().and_then(|name| name.to_str()).expect("a name");
         let paths: Value = serde_json::from_slice(&fs::read(&path).expect("a file")).expect("JSON");
+        // Loading the cases checks them against the declared keys.
         rows::all(file);
         for (path, keys) in paths.as_object().expect("paths") {
             for key in keys.as_str().expect("keys").split_whitespace() {

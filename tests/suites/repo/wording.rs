@@ -42,7 +42,10 @@ fn is_boundary(text: &[u8], at: usize, camel_case: bool) -> bool {
 
 /// Returns the position of each term or case number in prose and identifiers, with advice.
 fn problems(text: &str) -> Vec<(usize, String)> {
-    let (bytes, prose) = (text.as_bytes(), text.to_ascii_lowercase().replace('_', " "));
+    let bytes = text.as_bytes();
+    // Neither change moves a byte, so a position in `prose` is also one in `text`.
+    let prose = text.to_ascii_lowercase().replace('_', " ");
+
     let mut problems = Vec::new();
     for (terms, replacement) in TERMS {
         for (at, term) in terms.split(", ").flat_map(|term| prose.match_indices(term)) {
@@ -53,6 +56,7 @@ fn problems(text: &str) -> Vec<(usize, String)> {
             }
         }
     }
+
     for (at, prefix) in CASE_PREFIXES.iter().flat_map(|prefix| text.match_indices(prefix)) {
         if is_boundary(bytes, at, false) && bytes.get(at + prefix.len()).is_some_and(u8::is_ascii_digit) {
             problems.push((at, "a case number: describe the condition and the result".to_owned()));
@@ -63,16 +67,18 @@ fn problems(text: &str) -> Vec<(usize, String)> {
 
 #[test]
 fn sources_file_names_case_data_and_docs_use_standard_terms() {
-    let (root, mut found) = (root(), Vec::new());
+    let root = root();
     let sources = files(&[".rs", ".java", ".sh", ".toml", ".xml", ".md", "run", "deep"]);
     let case_data =
         files(&[".json"]).into_iter().filter(|(path, _)| path.starts_with(root.join("tests/fixtures/cases")));
+
+    let mut found = Vec::new();
     for (path, text) in sources.into_iter().chain(case_data) {
         if EXEMPT_FILES.iter().any(|name| path.ends_with(name)) {
             continue;
         }
         let name = path.strip_prefix(&root).expect("a file of the repository").to_string_lossy();
-        // Line 0 is the file's name.
+        // Line 0 is the file's name. The type of another crate is exempt.
         let text = format!("{name}\n{text}").replace("inferno::collapse::perf::Folder", "");
         for (at, advice) in problems(&text) {
             found.push(format!("{name}:{}: {advice}", text[..at].matches('\n').count()));
@@ -108,7 +114,8 @@ fn is_good_test_name(name: &str) -> bool {
 
 #[test]
 fn tests_are_named_after_their_condition_and_result() {
-    let (mut tests, mut found) = (0, Vec::new());
+    let mut tests = 0;
+    let mut found = Vec::new();
     for (path, text) in files(&[".rs"]) {
         let mut lines = text.lines().map(str::trim_start);
         while lines.any(|line| line == "#[test]" || line.starts_with("#[tokio::test")) {
@@ -121,6 +128,7 @@ fn tests_are_named_after_their_condition_and_result() {
             tests += 1;
         }
     }
+
     assert!(tests > 1000, "only {tests} tests were found");
     assert!(found.is_empty(), "name these like `a_torn_tail_is_truncated`:\n{}", found.join("\n"));
 }
