@@ -85,8 +85,11 @@ fn reopening_after_a_failed_sync_rewrites_the_cached_data() {
     assert!(storage.content("/log/t-0/redrive-sync-failed").is_none());
     drop(log);
     after_power_losses(&storage, |log, _| assert_eq!(bounds(&log), [(0, 0), (1, 1)]));
+}
 
-    // Without the failure marker the record can be lost, so the simulated storage is strict enough.
+/// This shows that the simulated storage is strict enough for the test above.
+#[test]
+fn without_the_failure_marker_a_record_can_be_lost_after_a_failed_sync() {
     let lost = AtomicUsize::new(0);
     for seed in 0..8 {
         let storage = seeded_crash_storage(seed);
@@ -188,8 +191,10 @@ fn io_errors_keep_the_kind_that_the_system_reported() {
         assert!(path.extension().is_some());
         assert_eq!(bounds(&log), [(0, 0)]);
     }
+}
 
-    // A directory that vanishes under an open log.
+#[test]
+fn a_directory_that_vanishes_poisons_its_log_and_leaves_it_readable() {
     let dir = redrive_tests::harness::log::on_disk();
     let log = dir.open(&config());
     log.set_durability(Durability::EachAppend, None).expect("set");

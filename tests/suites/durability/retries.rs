@@ -52,6 +52,8 @@ fn a_full_truncation_that_fails_leaves_no_leader_epoch_below_the_first_segment()
         let first_base_offset = bases(&log)[0];
         let epoch_starts = Vec::from_iter(epochs(&log).iter().map(|entry| entry[1]));
         assert!(epoch_starts.iter().all(|start| *start >= first_base_offset), "operation {at}");
+
+        // A success alone does not end the sweep, in case the truncation tolerates an early fault.
         if result.is_ok() && at > 20 {
             break;
         }
@@ -77,6 +79,8 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
             let storage = crash_storage();
             let root = open_root(&storage);
             let log = root.create(&partition, None, config(), NOW).expect("a log");
+
+            // One batch has the offsets 0 to 4, and the log starts inside it.
             lead(&log, &range(0, 4));
             log.update_high_watermark(Offset(5)).expect("an offset");
             log.increment_log_start_offset(Offset(2)).expect("raised");
@@ -85,6 +89,7 @@ fn a_log_opens_after_an_io_error_in_a_truncation_of_the_batch_that_holds_its_sta
             let fault_at = storage.operations() + at;
             storage.set_fault(fault_at, CrashFault::Io);
             let _ = log.truncate_to(Offset(4), NOW);
+            // The sweep ends once the truncation finishes before it reaches the fault.
             if storage.operations() <= fault_at {
                 break;
             }

@@ -72,7 +72,7 @@ pub(crate) fn syncs(storage: &MemoryStorage, suffix: &str) -> usize {
     storage.operations().iter().filter(|operation| is_sync(operation)).count()
 }
 
-/// Checks the log after each of 64 different power losses.
+/// Checks the log after each of 64 consecutive power losses and recoveries.
 pub(crate) fn after_power_losses(storage: &CrashStorage, check: impl Fn(Log, LogRecovery)) {
     for seed in 0..64 {
         storage.power_loss(seed);

@@ -30,7 +30,7 @@ pub(crate) const RUN: &str = "REDRIVE_KILLS_RUN";
 
 pub(crate) const PARTITIONS: usize = 3;
 /// The partition that a coordinator writes.
-const COORDINATORS: usize = 0;
+const TRANSACTION_LOG: usize = 0;
 /// The partition that never deletes, so that its producer state can be checked in full.
 pub(crate) const KEEPS_ALL: usize = 1;
 /// The partition that gets long batches in some runs.
@@ -66,7 +66,7 @@ fn shape(value_bytes_max: i64) -> Shape {
 
 pub(crate) fn partition(number: usize) -> TopicPartition {
     match number {
-        COORDINATORS => TopicPartition::new("__transaction_state", 0),
+        TRANSACTION_LOG => TopicPartition::new("__transaction_state", 0),
         other => TopicPartition::new("payments", other as i32),
     }
 }
@@ -109,7 +109,7 @@ pub(crate) struct Announced {
     pub(crate) partition: usize,
     /// The run number, then a 20-bit counter. It is also the batch's timestamp, by which the parent identifies it.
     pub(crate) id: i64,
-    /// [`NO_PRODUCER`] for a record of a coordinator. Odd ones have transactions.
+    /// [`NO_PRODUCER`] for a record of a coordinator. Producers with odd ids are transactional.
     pub(crate) producer_id: i64,
     /// [`NO_SEQUENCE`] for a marker.
     pub(crate) sequence: i64,
@@ -187,7 +187,8 @@ pub(crate) fn main(path: OsString) {
         Durability::OnFlush,
     ];
 
-    // A syncer flushes rolled segments in every mode.
+    // The partitions rotate through the modes. Only group commit needs a syncer, but half of the seeds give one to every
+    // log, because it also flushes rolled segments.
     let all_have_a_syncer = seed % 8 < 4;
     for (log, number) in logs.iter().zip(seed..) {
         let durability = modes[number as usize % modes.len()];
@@ -219,7 +220,7 @@ impl Child {
 
         let number = announced[0].partition;
         let mut batches: Vec<Batch> = announced.iter().map(|batch| Batch::new(batch.spec())).collect();
-        let operation = if number == COORDINATORS {
+        let operation = if number == TRANSACTION_LOG {
             Operation::Coordinate(batches)
         } else {
             Operation::Lead(batches.remove(0))
@@ -244,7 +245,7 @@ impl Child {
     /// Appends to a partition until the kill, and retries some batches, which must be duplicates.
     fn append(&self, number: usize, thread: i64, mut rng: Rng) {
         let log = &self.logs[number];
-        let new = |producer_id, sequence| {
+        let next_batch = |producer_id, sequence| {
             let id = self.next_id.fetch_add(1, Ordering::Relaxed);
             Announced { partition: number, id, producer_id, sequence }
         };
@@ -256,22 +257,24 @@ impl Child {
             }
 
             let _no_truncation = self.truncations[number].read().unwrap_or_else(PoisonError::into_inner);
-            if number == COORDINATORS {
-                self.send(&(0..1 + rng.below(4)).map(|_| new(NO_PRODUCER, NO_SEQUENCE)).collect::<Vec<_>>());
+            if number == TRANSACTION_LOG {
+                self.send(
+                    &(0..1 + rng.below(4)).map(|_| next_batch(NO_PRODUCER, NO_SEQUENCE)).collect::<Vec<_>>(),
+                );
                 continue;
             }
 
             // Each thread has two producers of its own, one of them transactional.
             let producer_id = thread * 2 + rng.below(2) as i64;
             if is_transactional(producer_id) && rng.once_in(4) {
-                self.send(&[new(producer_id, NO_SEQUENCE)]);
+                self.send(&[next_batch(producer_id, NO_SEQUENCE)]);
                 continue;
             }
 
             let producers = log.producer_state();
             let last = producers.entry(ProducerId(producer_id)).and_then(|entry| entry.last_batch().copied());
             let sequence = last.map_or(0, |last| i64::from(last.metadata.last_sequence) + 1);
-            let (operation, first_offset) = self.send(&[new(producer_id, sequence)]);
+            let (operation, first_offset) = self.send(&[next_batch(producer_id, sequence)]);
             if rng.once_in(8) {
                 let again = append(log, &operation, self.now_ms());
                 assert!(again.is_duplicate, "{operation:?}: {again:?}");
@@ -300,7 +303,7 @@ impl Child {
             let perform = || _ = operation.perform(log, generator.now_ms).expect("no failure");
             match operation {
                 Operation::CheckpointOffsets => root.checkpoint().expect("written"),
-                // Not inside the batch that holds the log start: a log may not end below that.
+                // This truncation is skipped: it could remove the batch that holds the log start, and end the log below it.
                 Operation::Truncate(at) if at < offsets.start + RECORDS_MAX => {}
                 Operation::Truncate(at) => {
                     report_line(&format!("truncating {number} {at}\n"));

@@ -1,6 +1,9 @@
 //! A child process appends, flushes, truncates and deletes on a real file system, and gets SIGKILL at a random time,
 //! also during startup. Every acknowledged batch must survive, and no unannounced batch may appear.
 //!
+//! [`child`] is the workload. It prints a line before and after each append, from which [`history`] builds a model of each
+//! partition. The [`Fixture`] kills the child, recovers its directory, and compares the logs with those models.
+//!
 //! The normal run is bounded. A long one: `REDRIVE_KILLS=300 REDRIVE_FIRST_SEED=100 cargo test --release -p
 //! redrive-tests --test durability -- --nocapture kills::`. A failure keeps the directory.
 
@@ -22,6 +25,7 @@ use history::History;
 use redrive::batch::BatchFrame;
 use redrive::inspect::verify::{Finding, Severity, Verify};
 use redrive::io::FileSystem;
+use redrive::log_dir::LogManager;
 use redrive::producer_state::ProducerSnapshot;
 use redrive_tests::harness::log::NOW;
 use redrive_tests::logs::{BatchSpec, Rng, reseal};
@@ -99,13 +103,22 @@ enum AfterRecovery {
     RetryUnacknowledged,
 }
 
+/// A producer's data batch that the child announced, but whose append it did not report before the kill.
+struct Unacknowledged {
+    partition: usize,
+    spec: BatchSpec,
+    /// Whether recovery found the batch in the log.
+    is_written: bool,
+}
+
 /// A log directory on which child processes run in turn.
 struct Fixture {
     dir: TempDir,
     histories: [History; PARTITIONS],
+    /// The number of children that have run on this directory.
     run: i64,
-    /// The duration of the last startup.
-    start: Duration,
+    /// The duration of the last startup, which bounds the delay of a kill during the next one.
+    startup_time: Duration,
     /// The files after the last kill.
     after_kill: Files,
 }
@@ -127,8 +140,8 @@ impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join("root")).expect("a directory");
-        let start = Duration::from_millis(20);
-        Self { dir, histories: Default::default(), run: 0, start, after_kill: Files::new() }
+        let startup_time = Duration::from_millis(20);
+        Self { dir, histories: Default::default(), run: 0, startup_time, after_kill: Files::new() }
     }
 
     fn root(&self) -> PathBuf {
@@ -140,7 +153,7 @@ impl Fixture {
         self.run += 1;
         let rng = &mut Rng::new(!seed);
         let (trigger, max_delay) = match KillTime::draw(rng) {
-            KillTime::DuringStartup => ("begins", self.start),
+            KillTime::DuringStartup => ("begins", self.startup_time),
             // The first append to the partition with the long batches.
             _ if has_long_batches(self.run) => ("did 2", Duration::from_millis(40)),
             KillTime::Late => ("did", Duration::from_millis(600)),
@@ -184,7 +197,7 @@ impl Fixture {
                 }
                 match line.trim_end() {
                     "begins" => begun = Instant::now(),
-                    "open" => self.start = begun.elapsed(),
+                    "open" => self.startup_time = begun.elapsed(),
                     _ => {}
                 }
                 if line.starts_with(trigger)
@@ -236,27 +249,37 @@ impl Fixture {
         let mut unacknowledged = Vec::new();
         for (number, history) in self.histories.iter_mut().enumerate() {
             let log = log(&root, number);
+
+            // The check removes from `in_flight` the batches that it finds in the log.
             let in_flight = history.in_flight.clone();
             history.check(&log)?;
             let unwritten = std::mem::take(&mut history.in_flight);
+
+            // Only a batch with a sequence can be recognized as a duplicate.
             for (id, spec) in in_flight.into_iter().filter(|(_, spec)| spec.base_sequence >= 0) {
                 let is_written = !unwritten.contains_key(&id);
-                unacknowledged.push((number, spec, is_written));
+                unacknowledged.push(Unacknowledged { partition: number, spec, is_written });
             }
 
             // The next startup takes its producers from the newest snapshot.
             log.increment_high_watermark(log.log_end_offset()).map_err(open_failed)?;
         }
 
-        if next == AfterRecovery::CleanRestart {
-            root.close(1).map_err(open_failed)?;
-            return self.check_clean_restart();
+        match next {
+            AfterRecovery::CleanRestart => {
+                root.close(1).map_err(open_failed)?;
+                self.check_clean_restart()
+            }
+            // There is no clean shutdown, so the next startup recovers the same data, plus these retries.
+            AfterRecovery::RetryUnacknowledged => self.retry(&root, unacknowledged, counts),
         }
+    }
 
-        // No clean shutdown: the next startup recovers the same data, plus these retries.
-        for (number, spec, is_written) in unacknowledged {
+    /// Sends the batches again, as their producers would. Exactly those that were written must be duplicates.
+    fn retry(&mut self, root: &LogManager, batches: Vec<Unacknowledged>, counts: &mut Counts) -> Checked {
+        for Unacknowledged { partition, spec, is_written } in batches {
             let operation = Operation::Lead(Batch::new(spec.clone()));
-            let again = append(&log(&root, number), &operation, spec.base_timestamp);
+            let again = append(&log(root, partition), &operation, spec.base_timestamp);
             if again.is_duplicate != is_written {
                 return violated(Invariant::InPlace, format!("{operation:?} was sent again: {again:?}"));
             }
@@ -265,7 +288,7 @@ impl Fixture {
             } else {
                 counts.unwritten += 1;
                 let base_offset = again.first_offset.0;
-                self.histories[number].model.append(Batch::new(BatchSpec { base_offset, ..spec }));
+                self.histories[partition].model.append(Batch::new(BatchSpec { base_offset, ..spec }));
             }
         }
         Ok(())
@@ -273,6 +296,11 @@ impl Fixture {
 
     /// After a clean shutdown, `Verify` must find nothing, and a restart must neither recover nor change a file.
     fn check_clean_restart(&mut self) -> Checked {
+        self.verify()?;
+        self.check_restart_changes_nothing()
+    }
+
+    fn verify(&self) -> Checked {
         let path = self.root();
         let verify = Verify::open(Arc::new(FileSystem), [&path]).map_err(open_failed)?;
         let report = verify.run(&AtomicBool::new(false), &mut |_| {}).map_err(open_failed)?;
@@ -291,8 +319,13 @@ impl Fixture {
         if let Some(finding) = report.all_findings().find(is_violation) {
             return violated(Invariant::Verified, format!("{finding:?}"));
         }
+        Ok(())
+    }
 
+    fn check_restart_changes_nothing(&mut self) -> Checked {
+        let path = self.root();
         let before = files(&path);
+
         let (root, recovery) = open(&path, self.run).map_err(open_failed)?;
         if !recovery.was_clean || recovery.partitions.values().any(|log| !log.segments.is_empty()) {
             return violated(Invariant::Idempotent, format!("{recovery:?}"));
@@ -316,6 +349,7 @@ impl Fixture {
 
 #[test]
 fn acknowledged_batches_survive_sigkill() {
+    // The child process is this same test, started with `ROOT` set.
     if let Some(root) = std::env::var_os(ROOT) {
         return child::main(root);
     }
@@ -410,6 +444,7 @@ const PLANTS: [(Invariant, Plant); 11] = [
         let history = &mut fixture.histories[KEEPS_ALL];
         history.record(KEEPS_ALL, "truncated", &[history.model.end - 1]).expect("an event");
     }),
+    // A record's value changes, and its batch gets a matching CRC.
     (Invariant::Unchanged, |fixture| {
         fixture.edit("log", |log| {
             // Only the header count follows this byte.
@@ -444,6 +479,7 @@ const PLANTS: [(Invariant, Plant); 11] = [
         // With the recovery point as evidence, the log itself would refuse that offset.
         fs::remove_file(fixture.root().join("recovery-point-offset-checkpoint")).expect("removed");
     }),
+    // The newest snapshot has a wrong producer epoch.
     (Invariant::Producers, |fixture| {
         fixture.edit("snapshot", |bytes| {
             let mut snapshot = ProducerSnapshot::parse(bytes).expect("a snapshot");
@@ -451,7 +487,9 @@ const PLANTS: [(Invariant, Plant); 11] = [
             *bytes = snapshot.encode().expect("encoded");
         });
     }),
+    // The position in the first index entry is off by one.
     (Invariant::Verified, |fixture| fixture.edit("index", |index| index[7] ^= 1)),
+    // The clean-shutdown marker is missing, so the restart recovers the logs.
     (Invariant::Idempotent, |fixture| fs::remove_file(fixture.root().join(CLEAN)).expect("removed")),
 ];
 
@@ -478,6 +516,7 @@ fn the_checks_detect_every_planted_violation() {
         put(&other.root(), &left);
         plant(&mut other);
 
+        // Only the check of a clean restart covers these two invariants.
         let result = match expected {
             Invariant::Verified | Invariant::Idempotent => other.check_clean_restart(),
             _ => other.check_recovery(AfterRecovery::RetryUnacknowledged, counts),

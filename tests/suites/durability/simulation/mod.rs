@@ -1,6 +1,8 @@
 //! Crash simulation. Seeded workloads run on two partitions, with a fault or a crash at each storage operation in turn,
 //! or with one I/O error after another. After each restart every invariant must hold.
 //!
+//! [`scenario`] describes one run, and [`runner`] executes and checks it. This file chooses the scenarios.
+//!
 //! The normal run is bounded. A long one: `REDRIVE_SEEDS=2000 REDRIVE_FIRST_SEED=100 cargo test --release -p
 //! redrive-tests --test durability -- --nocapture simulation::`. A seed that fails is run alone by `REDRIVE_SEEDS=1`, and
 //! one of its storage operations by `REDRIVE_FAULT`.
@@ -51,8 +53,10 @@ fn fail_every_operation(mix: Mix, steps: usize) {
     let totals = &mut Totals::default();
     for seed in seeds.clone() {
         let baseline = Scenario::new(seed, mix, steps);
+        // The run without a fault counts the storage operations that can fail.
         let operations = assert_holds(baseline, totals);
         sweep.at(0..operations, |Case { at, fault, ending, number, .. }| {
+            // `Verify` is slow, so only one run in 16 has it.
             let verifies = (at + number) % 16 == 0;
             assert_holds(Scenario { faults: Faults::At(at, fault), ending, verifies, ..baseline }, totals);
         });
@@ -74,6 +78,7 @@ fn invariants_hold_while_compaction_and_truncation_go_on_after_io_errors() {
     let totals = &mut Totals::default();
     for seed in seeds.clone() {
         let baseline = Scenario::new(seed, Mix::Compaction, 200);
+        // Four consecutive seeds cover the durability modes, so each mode runs both ways.
         let is_tuned = seed % 8 >= 4;
         assert_holds(
             Scenario { faults: Faults::Repeated(150), ending: Ending::Continue, is_tuned, ..baseline },

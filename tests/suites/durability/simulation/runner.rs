@@ -1,4 +1,14 @@
 //! Runs a workload on a log directory in crash-simulating storage, and checks it after each failure and crash.
+//!
+//! A [`run`] has three phases:
+//!
+//! 1. [`Runner::run_workload`] applies random operations to each log and to its model. [`Runner::record_guarantees`]
+//!    notes in the model which records the log has promised to keep.
+//! 2. [`Runner::crash_and_check_recovery`] crashes, restarts, and compares each log with its model. It then appends again,
+//!    and repeats the comparison after a power loss.
+//! 3. [`Runner::check_clean_restarts`] requires that the recovered directory needs no further recovery.
+//!
+//! Each branch on a [`Plant`] is a deliberate bug, which proves that a check can fail. Ordinary runs take none of them.
 
 use std::num::NonZero;
 use std::path::Path;
@@ -68,7 +78,8 @@ struct Runner<'t> {
     /// Chooses partitions, faults and the outcomes of crashes.
     rng: Rng,
     workloads: [Workload; PARTITIONS],
-    root: Option<LogManager>,
+    /// `None` while the directory is closed, and after a failed startup.
+    manager: Option<LogManager>,
     syncer: Arc<Syncer>,
     /// The tickets that still wait, each with its partition.
     tickets: Vec<(usize, Ticket)>,
@@ -82,7 +93,9 @@ pub(super) fn run(scenario: Scenario, totals: &mut Totals) -> Result<usize, Fail
     let storage = CrashStorage::new(scenario.seed);
     storage.create_dir(Path::new(ROOT)).expect("a directory");
     storage.sync_directory(Path::new("/")).expect("synced");
+    // The kill restarts the numbering of storage operations, so that the setup does not count.
     storage.kill();
+
     if let Some(Plant::Sabotage(sabotage)) = scenario.plant {
         storage.sabotage(sabotage);
     }
@@ -97,7 +110,7 @@ pub(super) fn run(scenario: Scenario, totals: &mut Totals) -> Result<usize, Fail
         totals,
         rng: Rng::new(scenario.seed),
         workloads: [1, 2].map(|number| Workload::new(scenario.seed << 2 | number, scenario.shape())),
-        root: None,
+        manager: None,
         syncer: Syncer::without_threads(),
         tickets: Vec::new(),
         next_fault: None,
@@ -108,25 +121,31 @@ pub(super) fn run(scenario: Scenario, totals: &mut Totals) -> Result<usize, Fail
     let operations = runner.storage.operations();
     runner.totals.operations += operations as u64;
     runner.workloads.iter().for_each(|workload| runner.totals.kinds.add(&workload.counts));
-    match result.and_then(|()| runner.end()) {
+
+    let result = result.and_then(|()| runner.crash_and_check_recovery());
+    match result.and_then(|()| runner.check_clean_restarts()) {
         Ok(()) => Ok(operations),
         Err(violation) => Err(Failure { violation, history: runner.history() }),
     }
 }
 
 impl Runner<'_> {
-    fn root(&self) -> &LogManager {
-        self.root.as_ref().expect("an open root")
+    fn manager(&self) -> &LogManager {
+        self.manager.as_ref().expect("an open log directory")
     }
 
     fn log(&self, partition: usize) -> Arc<Log> {
-        self.root().log(&partitions()[partition]).expect("an open log")
+        self.manager().log(&partitions()[partition]).expect("an open log")
     }
 
     /// Whether appends stay in the log's buffer until a sync or a read.
     fn coalesces(&self) -> bool {
         self.scenario.is_tuned
             && matches!(self.scenario.durability(), Durability::Group(_) | Durability::OnFlush)
+    }
+
+    fn has_plant(&self, plant: Plant) -> bool {
+        self.scenario.plant == Some(plant)
     }
 
     fn has_fault(&self, wanted: CrashFault) -> bool {
@@ -147,19 +166,20 @@ impl Runner<'_> {
         self.totals.starts += 1;
 
         let storage = Arc::new(self.storage.clone());
-        let (root, recovery) = if self.scenario.is_tuned {
-            let cache =
-                FileCache::new(storage, NonZero::new(1 + self.scenario.seed as usize % 5).expect("not 0"));
+        let (manager, recovery) = if self.scenario.is_tuned {
+            // The cache is so small that the logs must close and reopen their files.
+            let open_files_max = NonZero::new(1 + self.scenario.seed as usize % 5).expect("not 0");
+            let cache = FileCache::new(storage, open_files_max);
             LogManager::open_resuming(Arc::new(cache), Path::new(ROOT), &options, &|_| Ok(()))?
         } else {
             LogManager::open(storage, Path::new(ROOT), &options)?
         };
-        if let Some((partition, error)) = root.failed().first_key_value() {
+        if let Some((partition, error)) = manager.failed().first_key_value() {
             return Err(Error::NotRead { path: partition.to_string().into(), reason: error.to_string() });
         }
 
         for partition in partitions() {
-            let log = root.create(&partition, None, config.clone(), NOW)?;
+            let log = manager.create(&partition, None, config.clone(), NOW)?;
             let durability = match self.scenario.plant {
                 Some(Plant::ShowsUnsynced) => Durability::PageCache,
                 _ => self.scenario.durability(),
@@ -167,7 +187,7 @@ impl Runner<'_> {
             log.set_write_coalescing(self.scenario.is_tuned);
             log.set_durability(durability, Some(Arc::clone(&self.syncer)))?;
         }
-        self.root = Some(root);
+        self.manager = Some(manager);
         Ok(recovery)
     }
 
@@ -178,7 +198,7 @@ impl Runner<'_> {
         let continues = self.scenario.ending == Ending::Continue;
         match self.try_open() {
             Ok(_) => self.record_guarantees()?,
-            Err(_) if continues => self.start(Ending::Reopen)?,
+            Err(_) if continues => self.restart_and_check(Ending::Reopen)?,
             Err(_) => return Ok(()),
         }
 
@@ -200,7 +220,7 @@ impl Runner<'_> {
                 if !continues {
                     break;
                 }
-                self.carry_on(partition, &operation)?;
+                self.continue_after_error(partition, &operation)?;
             }
         }
         Ok(())
@@ -212,6 +232,7 @@ impl Runner<'_> {
         if self.rng.once_in(one_in) { COORDINATOR_LOG } else { DATA_LOG }
     }
 
+    /// With repeated faults, schedules another one once the last has fired.
     fn inject_next_fault(&mut self) {
         let Faults::Repeated(distance) = self.scenario.faults else { return };
         let now = self.storage.operations();
@@ -230,7 +251,7 @@ impl Runner<'_> {
         });
         match *operation {
             Operation::RunSyncer => self.syncer.sync_waiting(),
-            Operation::CheckpointOffsets => self.root().checkpoint()?,
+            Operation::CheckpointOffsets => self.manager().checkpoint()?,
             Operation::Restart { is_clean: true } => {
                 self.close()?;
                 self.try_open()?;
@@ -239,13 +260,15 @@ impl Runner<'_> {
             Operation::Restart { is_clean: false } => {
                 let ending = *self.rng.pick(&[Ending::Kill, Ending::PowerLoss]);
                 self.crash(ending);
-                self.start(ending)?;
+                self.restart_and_check(ending)?;
             }
             _ => self.run_on_log(partition, operation)?,
         }
 
-        // A read would write the coalesced appends.
-        if !(self.coalesces() && matches!(operation, Operation::Lead(_) | Operation::Coordinate(_))) {
+        // Recording the guarantees reads the log, which would write the coalesced appends and so hide their loss.
+        let is_append = matches!(operation, Operation::Lead(_) | Operation::Coordinate(_));
+        let is_buffered = is_append && self.coalesces();
+        if !is_buffered {
             self.record_guarantees()?;
         }
         Ok(())
@@ -258,14 +281,14 @@ impl Runner<'_> {
             self.totals.appends += 1;
             self.tickets.push((partition, appended.ticket));
         }
-        if matches!(operation, Operation::Sync) && self.scenario.plant == Some(Plant::ExtraAppend) {
+        if matches!(operation, Operation::Sync) && self.has_plant(Plant::ExtraAppend) {
             let _ = append_tombstone(&log);
         }
         Ok(())
     }
 
     fn close(&mut self) -> Result<(), Error> {
-        self.root.take().expect("an open root").close(1)?;
+        self.manager.take().expect("an open log directory").close(1)?;
         for Workload { model, .. } in &mut self.workloads {
             model.promised = model.data_end();
         }
@@ -274,8 +297,14 @@ impl Runner<'_> {
 
     /// Records the guarantees that tickets and logs have given so far.
     fn record_guarantees(&mut self) -> Result<(), Violation> {
+        self.record_completed_tickets();
+        self.record_durable_and_visible_offsets()
+    }
+
+    /// In a mode that syncs, a completed ticket promises that its records survive a power loss.
+    fn record_completed_tickets(&mut self) {
         let is_synced = self.scenario.durability().is_synced();
-        let promises = is_synced && self.scenario.plant != Some(Plant::ShowsUnsynced);
+        let promises = is_synced && !self.has_plant(Plant::ShowsUnsynced);
         for (partition, ticket) in &self.tickets {
             let model = &mut self.workloads[*partition].model;
             // Tickets of truncated records no longer guarantee anything.
@@ -284,7 +313,11 @@ impl Runner<'_> {
             }
         }
         self.tickets.retain(|(_, ticket)| ticket.status().is_none());
+    }
 
+    /// Records below the durable offset must survive. In a mode that syncs, so must those that a reader could see.
+    fn record_durable_and_visible_offsets(&mut self) -> Result<(), Violation> {
+        let is_synced = self.scenario.durability().is_synced();
         for partition in 0..PARTITIONS {
             let log = self.log(partition);
             let model = &mut self.workloads[partition].model;
@@ -310,9 +343,9 @@ impl Runner<'_> {
 
     /// Checks that a failed log is readable and refuses appends.
     fn check_failed_logs(&self) -> Result<(), Violation> {
-        let Some(root) = &self.root else { return Ok(()) };
+        let Some(manager) = &self.manager else { return Ok(()) };
         let is_alive = !self.has_fault(CrashFault::Stop);
-        for log in root.logs() {
+        for log in manager.logs() {
             // A dead process cannot reopen files: its last rename may have taken effect without returning.
             if is_alive || !self.scenario.is_tuned {
                 read_all(&log)?;
@@ -320,7 +353,7 @@ impl Runner<'_> {
             if log.is_poisoned() && is_alive {
                 let again = append_tombstone(&log);
                 let refused = matches!(again, Err(AppendError::Log(Error::Poisoned { .. })));
-                if !refused || self.scenario.plant == Some(Plant::Unpoisoned) {
+                if !refused || self.has_plant(Plant::Unpoisoned) {
                     return violated(Invariant::Poisoned, format!("{again:?} after a failure"));
                 }
             }
@@ -329,14 +362,18 @@ impl Runner<'_> {
     }
 
     /// Goes on after a single I/O error, as a broker's threads do.
-    fn carry_on(&mut self, failed: usize, operation: &Operation) -> Result<(), Violation> {
+    fn continue_after_error(
+        &mut self,
+        failed_partition: usize,
+        operation: &Operation,
+    ) -> Result<(), Violation> {
         self.totals.survived += 1;
         self.totals.survived_passes += u64::from(matches!(operation, Operation::Compact { .. }));
         self.totals.survived_truncations += u64::from(matches!(operation, Operation::Truncate(_)));
 
-        if self.root.is_none() {
+        if self.manager.is_none() {
             self.storage.clear_fault();
-            return self.start(Ending::Reopen);
+            return self.restart_and_check(Ending::Reopen);
         }
 
         for partition in 0..PARTITIONS {
@@ -346,35 +383,36 @@ impl Runner<'_> {
                 let _ = log.sync();
             }
             if log.is_poisoned() {
-                // Other threads do not know of the failure yet. Whatever they try must leave the files recoverable.
-                let retry = Some(operation).filter(|_| partition == failed && !operation.needs_owner());
-                let pass = Operation::Compact { range: cleanable_from(&log, 0), keys_max: 1000 };
-                for operation in retry.into_iter().chain([&pass, &Operation::RemoveDeleted(i64::MAX)]) {
-                    let _ = operation.perform(&log, NOW);
-                }
-
-                // The first attempt may meet the next fault.
-                let reopen = || self.root().reopen(log.topic_partition(), NOW);
-                if let Err(error) = reopen().or_else(|_| reopen()) {
-                    return violated(Invariant::Opens, format!("a poisoned log: {error}"));
-                }
-                self.check_log(partition, self.survival(Ending::Reopen))?;
-            } else if partition == failed {
+                let is_retried = partition == failed_partition && !operation.needs_owner();
+                keep_using_poisoned(&log, is_retried.then_some(operation));
+                self.reopen_poisoned(partition)?;
+            } else if partition == failed_partition {
                 self.check_log(partition, Survival::All)?;
             }
         }
         self.record_guarantees()
     }
 
+    /// Reopens one log while the other stays open, and checks it.
+    fn reopen_poisoned(&mut self, partition: usize) -> Result<(), Violation> {
+        // The first attempt may meet the next fault.
+        let reopen = || self.manager().reopen(&partitions()[partition], NOW);
+        if let Err(error) = reopen().or_else(|_| reopen()) {
+            return violated(Invariant::Opens, format!("a poisoned log: {error}"));
+        }
+        self.check_log(partition, self.survival(Ending::Reopen))
+    }
+
     // ---- crashes ----
 
-    /// Crashes as the scenario says, and checks the recovery, a later power loss and clean restarts.
-    fn end(&mut self) -> Result<(), Violation> {
+    /// Crashes as the scenario says, and checks the recovery from that crash and from a later power loss.
+    fn crash_and_check_recovery(&mut self) -> Result<(), Violation> {
         let ending = match self.scenario.ending {
             Ending::Continue => Ending::PowerLoss,
             ending => ending,
         };
         if let Faults::At(at, _) = self.scenario.faults {
+            // The runs of one seed share their workload, but each gets a different crash.
             self.rng = Rng::new(self.scenario.seed << 32 ^ at as u64);
         }
         self.crash(ending);
@@ -388,7 +426,7 @@ impl Runner<'_> {
             }
             self.crash(ending);
         }
-        self.start(ending)?;
+        self.restart_and_check(ending)?;
 
         // The recovered log's new guarantees must hold too.
         let appends = [(COORDINATOR_LOG, Kind::Coordinate), (DATA_LOG, Kind::Idempotent)];
@@ -402,8 +440,7 @@ impl Runner<'_> {
         }
 
         self.crash(Ending::PowerLoss);
-        self.start(Ending::PowerLoss)?;
-        self.check_clean_restarts()
+        self.restart_and_check(Ending::PowerLoss)
     }
 
     /// Applies an operation while no fault is injected.
@@ -423,15 +460,17 @@ impl Runner<'_> {
         self.totals.crashes += 1;
         let trace = self.storage.trace();
         if self.scenario.is_tuned && ending != Ending::Reopen {
-            // Dropped after the crash, a log would reopen its file and write its buffer.
+            // A log that is dropped after the crash would reopen its file and write its buffer, which a dead process cannot.
+            // So the logs are dropped first, while the storage refuses every operation.
             self.storage.set_fault(0, CrashFault::Stop);
-            self.root = None;
+            self.manager = None;
         }
 
-        let forgets = matches!(self.scenario.plant, Some(Plant::Sabotage(Sabotage::Forget(_))));
+        // Reopening leaves the storage as it is, except that the sabotage which loses a file needs a kill.
+        let forgets_a_file = matches!(self.scenario.plant, Some(Plant::Sabotage(Sabotage::Forget(_))));
         match ending {
             Ending::PowerLoss => self.storage.power_loss(self.rng.draw()),
-            Ending::Reopen if !forgets => {}
+            Ending::Reopen if !forgets_a_file => {}
             _ => self.storage.kill(),
         }
 
@@ -440,15 +479,14 @@ impl Runner<'_> {
             self.events.push(Event::Crashed(ending, trace));
         }
 
-        self.root = None;
+        self.manager = None;
         self.storage.clear_fault();
         self.next_fault = None;
     }
 
     /// How much of a log must be left after this ending.
     fn survival(&self, ending: Ending) -> Survival {
-        let is_synced =
-            self.scenario.durability().is_synced() && self.scenario.plant != Some(Plant::ShowsUnsynced);
+        let is_synced = self.scenario.durability().is_synced() && !self.has_plant(Plant::ShowsUnsynced);
         match ending {
             Ending::PowerLoss if !is_synced => Survival::Any,
             Ending::PowerLoss => Survival::Prefix,
@@ -459,31 +497,35 @@ impl Runner<'_> {
     }
 
     /// Opens the directory after `ending`, and checks both logs.
-    fn start(&mut self, ending: Ending) -> Result<(), Violation> {
+    fn restart_and_check(&mut self, ending: Ending) -> Result<(), Violation> {
         let recovery = self.try_open().or_else(|error| violated(Invariant::Opens, error.to_string()))?;
         self.totals.rewritten +=
             recovery.partitions.values().filter(|log| log.sync_had_failed).count() as u64;
 
         for partition in 0..PARTITIONS {
-            let end = self.log(partition).log_end_offset().0;
-            let model = &self.workloads[partition].model;
-
-            // An abort marker can be in the log although its append failed: the transaction index is written after it.
-            let must_be_absent =
-                matches!(&model.pending, Pending::Append(batches) if !batches.iter().any(Batch::is_control));
-            if must_be_absent
-                && self.has_fault(CrashFault::DiskFull)
-                && ending != Ending::PowerLoss
-                && end > model.end
-            {
-                return violated(Invariant::FailedIsAbsent, format!("ends at {end}, not {}", model.end));
+            if self.has_fault(CrashFault::DiskFull) && ending != Ending::PowerLoss {
+                self.check_failed_append_is_absent(partition)?;
             }
             self.check_log(partition, self.survival(ending))?;
         }
         self.record_guarantees()
     }
 
-    /// Checks a log against its model, which then adopts it.
+    /// An append that a full disk has refused must not appear at the next startup.
+    fn check_failed_append_is_absent(&self, partition: usize) -> Result<(), Violation> {
+        let model = &self.workloads[partition].model;
+        let Pending::Append(failed) = &model.pending else { return Ok(()) };
+
+        // An abort marker can be in the log although its append failed: the transaction index is written after it.
+        let has_marker = failed.iter().any(Batch::is_control);
+        let end = self.log(partition).log_end_offset().0;
+        if end > model.end && !has_marker {
+            return violated(Invariant::FailedIsAbsent, format!("ends at {end}, not {}", model.end));
+        }
+        Ok(())
+    }
+
+    /// Checks a log against its model, which then continues from the batches that have survived.
     fn check_log(&mut self, partition: usize, survival: Survival) -> Result<(), Violation> {
         let log = self.log(partition);
         let model = &mut self.workloads[partition].model;
@@ -502,7 +544,7 @@ impl Runner<'_> {
         let mut before = None;
         for round in 0..2 {
             self.close().or_else(|error| violated(Invariant::Opens, format!("a clean shutdown: {error}")))?;
-            if self.scenario.plant == Some(Plant::NoCleanShutdown) {
+            if self.has_plant(Plant::NoCleanShutdown) {
                 let _ = self.storage.remove_file(&Path::new(ROOT).join(".kafka_cleanshutdown"));
             }
             if round == 0 && self.scenario.verifies {
@@ -536,9 +578,10 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Runs [`Verify`] on the closed directory.
     fn verify(&self) -> Result<(), Violation> {
-        if self.scenario.plant == Some(Plant::WrongIndex) {
-            self.change_file(".index", |bytes| {
+        if self.has_plant(Plant::WrongIndex) {
+            self.change_files(".index", |bytes| {
                 if let Some(byte) = bytes.get_mut(7) {
                     *byte ^= 1;
                 }
@@ -547,37 +590,35 @@ impl Runner<'_> {
 
         let storage = Arc::new(self.storage.clone());
         let report = Verify::open(storage, [Path::new(ROOT)])
-            .and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}));
-        match report {
-            Ok(report) => {
-                // Leftovers of a failed operation are notes, not errors. Deleted batches can reappear without their
-                // leader epochs.
-                let is_serious = |finding: &Finding| {
-                    finding.severity != Severity::Note
-                        || finding.is_latent()
-                        || finding.kind.name() == "epoch-mismatch"
-                };
-                let mut wrong = report
-                    .all_findings()
-                    .filter(|finding| is_serious(finding) && !self.concerns_deleted_batches(finding));
-                wrong.next().map_or(Ok(()), |finding| violated(Invariant::Verified, format!("{finding:?}")))
+            .and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}))
+            .or_else(|error| violated(Invariant::Verified, error.to_string()))?;
+
+        for finding in report.all_findings() {
+            // Leftovers of a failed operation are harmless notes.
+            let is_serious = finding.severity != Severity::Note
+                || finding.is_latent()
+                || finding.kind.name() == "epoch-mismatch";
+            if is_serious && !self.concerns_deleted_batches(finding) {
+                return violated(Invariant::Verified, format!("{finding:?}"));
             }
-            Err(error) => violated(Invariant::Verified, error.to_string()),
         }
+        Ok(())
     }
 
+    /// Whether a finding only shows that a crash has undone a deletion, which is allowed.
     fn concerns_deleted_batches(&self, finding: &Finding) -> bool {
         let partition = partitions().iter().position(|own| Some(own) == finding.topic_partition.as_ref());
         let Some(Workload { model, .. }) = partition.map(|partition| &self.workloads[partition]) else {
             return false;
         };
 
-        let deleted = model.deleted;
-        let is_below = |max_end: i64| finding.offset.is_some_and(|offset| offset.0 <= max_end);
+        let Some(offset) = finding.offset else { return false };
+
         match finding.kind.name() {
-            "epoch-mismatch" => is_below(deleted - 1),
+            // Deleted batches can reappear without their leader epochs.
+            "epoch-mismatch" => offset.0 < model.deleted,
             // A snapshot covers deleted batches, of which only the older ones may reappear.
-            "snapshot-differs" => is_below(deleted),
+            "snapshot-differs" => offset.0 <= model.deleted,
             _ => false,
         }
     }
@@ -585,21 +626,22 @@ impl Runner<'_> {
     /// Formats the events for [`Failure::history`].
     fn history(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let mut began = Vec::new();
+        // Each of these lines has the number of a storage operation. Those numbers restart at every crash.
+        let mut since_crash = Vec::new();
         let last = Event::Crashed(Ending::Continue, self.storage.trace());
         for event in self.events.iter().chain([&last]) {
             match event {
                 Event::Began { partition, operation, at } => {
-                    began.push((*at, format!("{partition}: {operation:?}")))
+                    since_crash.push((*at, format!("{partition}: {operation:?}")))
                 }
                 Event::Crashed(ending, trace) => {
-                    began.extend(
+                    since_crash.extend(
                         trace.iter().enumerate().map(|(at, call)| (at, format!("    {at:03} {call:?}"))),
                     );
 
                     // The sort is stable, so each operation precedes its first storage operation.
-                    began.sort_by_key(|(at, _)| *at);
-                    lines.extend(began.drain(..).map(|(_, line)| line));
+                    since_crash.sort_by_key(|(at, _)| *at);
+                    lines.extend(since_crash.drain(..).map(|(_, line)| line));
                     lines.push(format!("{ending:?}"));
                 }
             }
@@ -612,9 +654,10 @@ impl Runner<'_> {
     fn plant_before_startup(&self) {
         match self.scenario.plant {
             Some(Plant::DamagedCheckpoint) => {
+                // The file announces seven entries and has none.
                 self.put(&Path::new(ROOT).join("recovery-point-offset-checkpoint"), b"0\n7\n");
             }
-            Some(Plant::WrongSnapshot) => self.change_file(".snapshot", |bytes| {
+            Some(Plant::WrongSnapshot) => self.change_files(".snapshot", |bytes| {
                 if let Ok(mut snapshot) = ProducerSnapshot::parse(bytes)
                     && let Some(entry) = snapshot.entries.first_mut()
                 {
@@ -633,7 +676,8 @@ impl Runner<'_> {
         }
     }
 
-    fn change_file(&self, suffix: &str, change: impl Fn(&mut Vec<u8>)) {
+    /// Changes every file with this suffix in both partitions.
+    fn change_files(&self, suffix: &str, change: impl Fn(&mut Vec<u8>)) {
         for partition in partitions() {
             let dir = Path::new(ROOT).join(partition.to_string());
             for entry in self.storage.list(&dir).unwrap_or_default() {
@@ -645,6 +689,14 @@ impl Runner<'_> {
                 }
             }
         }
+    }
+}
+
+/// Acts as the threads that do not know of the failure yet. Whatever they try must leave the files recoverable.
+fn keep_using_poisoned(log: &Log, retry: Option<&Operation>) {
+    let pass = Operation::Compact { range: cleanable_from(log, 0), keys_max: 1000 };
+    for operation in retry.into_iter().chain([&pass, &Operation::RemoveDeleted(i64::MAX)]) {
+        let _ = operation.perform(log, NOW);
     }
 }
 
