@@ -134,8 +134,8 @@ fn by_id(snapshot: &ProducerSnapshot) -> BTreeMap<ProducerId, ProducerEntry> {
 
 #[test]
 fn replaying_the_batches_reproduces_every_snapshot() {
-    let mut from_nothing = 0;
-    let mut from_another = 0;
+    let mut from_empty_state = 0;
+    let mut from_previous = 0;
     let mut producers = 0;
     for case in corpus::cases() {
         for partition in partitions(&case) {
@@ -143,25 +143,29 @@ fn replaying_the_batches_reproduces_every_snapshot() {
             for (&offset, snapshot) in &partition.snapshots {
                 let name = &partition.name;
                 let expected = by_id(snapshot);
+
+                // A replay reproduces a snapshot only if neither compaction nor retention has removed a record from its range.
                 if partition.is_whole(0, offset) {
                     let (state, _) = partition.replay(None, offset);
                     assert_eq!(by_id(&state.snapshot()), expected, "{name}, {offset} from nothing");
-                    from_nothing += 1;
+                    from_empty_state += 1;
                     producers += expected.len();
                 }
-                if let Some((from, begun)) = before.filter(|&(from, _)| partition.is_whole(from, offset)) {
-                    let (state, _) = partition.replay(Some((from, begun)), offset);
+                if let Some((from, earlier)) = before.filter(|&(from, _)| partition.is_whole(from, offset)) {
+                    let (state, _) = partition.replay(Some((from, earlier)), offset);
                     assert_eq!(by_id(&state.snapshot()), expected, "{name}, {offset} from {from}");
-                    from_another += 1;
+                    from_previous += 1;
                 }
                 before = Some((offset, snapshot));
             }
         }
     }
 
-    println!("{from_nothing} snapshots with {producers} producers from nothing, {from_another} from another");
-    assert!(from_nothing >= 90);
-    assert!(from_another >= 90);
+    println!(
+        "{from_empty_state} snapshots with {producers} producers from nothing, {from_previous} from another"
+    );
+    assert!(from_empty_state >= 90);
+    assert!(from_previous >= 90);
     assert!(producers >= 3000);
 }
 
@@ -176,7 +180,7 @@ fn replaying_the_markers_reproduces_every_transaction_index() {
             }
             let (_, ended) = partition.replay(None, i64::MAX);
             for &base in partition.segments.keys() {
-                let made: Vec<_> = ended
+                let rebuilt: Vec<_> = ended
                     .iter()
                     .filter(|(segment, transaction)| *segment == base && transaction.is_aborted)
                     .map(|(_, transaction)| AbortedTransaction {
@@ -190,7 +194,7 @@ fn replaying_the_markers_reproduces_every_transaction_index() {
                 let file = partition.transaction_indexes.get(&base);
                 let index = TransactionIndex::new(Offset(base), file.map_or(&[], |file| &file[..]));
                 let stored: Vec<_> = index.entries().map(|entry| entry.expect("version 0")).collect();
-                assert_eq!(made, stored, "{}, segment {base}", partition.name);
+                assert_eq!(rebuilt, stored, "{}, segment {base}", partition.name);
                 files += usize::from(file.is_some());
                 entries += stored.len();
             }
@@ -255,13 +259,13 @@ fn producers_match_those_that_brokers_described() {
             }
 
             let state = at_end(&partition);
-            let mut made: Vec<_> = state
+            let mut rebuilt: Vec<_> = state
                 .entries()
                 .map(|entry| {
                     serde_json::json!({
                         "producerId": entry.producer_id().0,
                         "producerEpoch": entry.producer_epoch(),
-// The listing has null for -1.
+                        // The listing has null for -1.
                         "coordinatorEpoch": Some(entry.coordinator_epoch()).filter(|&epoch| epoch >= 0),
                         "lastSequence": entry.last_batch().map_or(-1, |batch| batch.metadata.last_sequence),
                         "lastTimestamp": entry.last_timestamp(),
@@ -269,10 +273,10 @@ fn producers_match_those_that_brokers_described() {
                     })
                 })
                 .collect();
-            made.sort_by_key(|producer| producer["producerId"].as_i64());
-            assert_eq!(&made, list, "{}", partition.name);
+            rebuilt.sort_by_key(|producer| producer["producerId"].as_i64());
+            assert_eq!(&rebuilt, list, "{}", partition.name);
             partitions_compared += 1;
-            producers += made.len();
+            producers += rebuilt.len();
         }
     }
 

@@ -1,5 +1,8 @@
 //! Compares producer state with the reference model on random appends of every origin, markers, retries, truncations,
 //! snapshots, expiration and verification.
+//!
+//! A [`Pair`] holds both. [`Pair::step`] applies one random [`Step`] to them and compares their answers, and [`Pair::check`]
+//! then compares their whole state. Many requests are invalid on purpose, so that rejections are compared too.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,9 +11,7 @@ use redrive::internals::{CompletedTransaction, ProducerAppendOrigin};
 use redrive::producer_state::{ProducerSnapshot, ProducerStateManager, VerificationGuard};
 use redrive::types::{Offset, ProducerId};
 use redrive_tests::logs::{BatchSpec, CONTROL, Rng, TRANSACTIONAL};
-use redrive_tests::models::producer_state::{
-    Batch, Entry, Kind, Origin, ProducerModel, Remembered, Transaction, Verdict,
-};
+use redrive_tests::models::producer_state::{Batch, Entry, Kind, Origin, ProducerModel, Remembered, Verdict};
 use redrive_tests::scale::scaled;
 
 const SEEDS: u64 = 160;
@@ -96,7 +97,7 @@ struct Pair {
 impl Pair {
     fn new(seed: u64) -> Self {
         let mut state = ProducerStateManager::new(EXPIRATION_MS);
-        // With a low limit, producers keep moving between slots and pages.
+        // The engine stores idle producers in a compact form. With a low limit, they keep moving in and out of it.
         state.keep_active_producers([1024, 0, 1, 0, 3][seed as usize % 5]);
         Self {
             state,
@@ -117,11 +118,11 @@ impl Pair {
         self.rng.below(bound.unsigned_abs()).cast_signed()
     }
 
-    fn known(&self, producer_id: i64) -> Option<Entry> {
+    fn model_entry(&self, producer_id: i64) -> Option<Entry> {
         self.model.entries().into_iter().find(|entry| entry.producer_id == producer_id)
     }
 
-    fn epoch(&mut self, known: i16) -> i16 {
+    fn draw_epoch(&mut self, known: i16) -> i16 {
         let choices = [(Epoch::Next, 1), (Epoch::Previous, 1), (Epoch::RarelyMax, 1), (Epoch::Same, 9)];
         match self.rng.pick_weighted(&choices) {
             Epoch::Next => known.saturating_add(1).max(0),
@@ -131,10 +132,10 @@ impl Pair {
         }
     }
 
-    fn data(&mut self, base: i64, origin: Origin) -> Batch {
+    fn draw_data(&mut self, base: i64, origin: Origin) -> Batch {
         let producer_id = self.below(PRODUCERS.cast_signed());
-        let entry = self.known(producer_id);
-        let epoch = self.epoch(entry.as_ref().map_or(-1, |entry| entry.epoch));
+        let entry = self.model_entry(producer_id);
+        let epoch = self.draw_epoch(entry.as_ref().map_or(-1, |entry| entry.epoch));
         let records = 1 + self.below(4);
         let is_open = entry.as_ref().is_some_and(|entry| entry.open.is_some());
         let mut batch = Batch {
@@ -144,6 +145,7 @@ impl Pair {
             base,
             last: base + records - 1,
             time: self.now - self.below(40),
+            // A non-transactional batch in an open transaction must be rejected.
             transactional: if is_open { !self.rng.once_in(15) } else { self.rng.once_in(2) },
             kind: Kind::Data,
         };
@@ -166,6 +168,7 @@ impl Pair {
             }
             (_, Some(last)) if last.last_sequence != i32::MAX => last.last_sequence + 1,
             (Sequence::FirstNearMax, None) => i32::MAX - 3,
+            // The producer has no batch yet, or its sequence wraps.
             _ => 0,
         };
 
@@ -178,21 +181,22 @@ impl Pair {
         batch
     }
 
-    fn marker(&mut self, base: i64) -> Batch {
+    fn draw_marker(&mut self, base: i64) -> Batch {
         let producer_id = self.below(PRODUCERS.cast_signed());
-        let entry = self.known(producer_id);
+        let entry = self.model_entry(producer_id);
         let epoch = entry.as_ref().map_or(0, |entry| entry.epoch);
         let coordinator_epoch = entry.map_or(0, |entry| entry.coordinator_epoch);
 
-        let step = *self.rng.pick(&[0, 0, 1, 1, -1, -1]);
+        // A marker of an older coordinator may be fenced.
+        let epoch_change = *self.rng.pick(&[0, 0, 1, 1, -1, -1]);
         let kind = match self.rng.once_in(20) {
             true => Kind::EmptyControl,
             false => Kind::Marker {
                 committed: self.rng.once_in(2),
-                coordinator_epoch: (coordinator_epoch + step).max(0),
+                coordinator_epoch: (coordinator_epoch + epoch_change).max(0),
             },
         };
-        let epoch = self.epoch(epoch);
+        let epoch = self.draw_epoch(epoch);
         let time = self.now - self.below(40);
         Batch { producer_id, epoch, sequence: -1, base, last: base, time, transactional: true, kind }
     }
@@ -203,33 +207,36 @@ impl Pair {
             (Origin::Coordinator, 2),
             (Origin::Replication, 3),
         ]);
-        let batches = match origin {
+        let count = match origin {
             Origin::Replication => 1 + self.below(6),
             Origin::Client | Origin::Coordinator => *self.rng.pick(&[1, 1, 1, 1, 1, 1, 1, 2]),
         };
 
-        let mut call: Vec<Batch> = Vec::new();
-        for _ in 0..batches {
-            let base = call.last().map_or(self.end, |batch| batch.last + 1);
+        let mut batches: Vec<Batch> = Vec::new();
+        for _ in 0..count {
+            let base = batches.last().map_or(self.end, |batch| batch.last + 1);
             let is_marker = match origin {
                 Origin::Client => false,
                 Origin::Coordinator => self.rng.once_in(2),
                 Origin::Replication => self.rng.once_in(3),
             };
-            let batch = if is_marker { self.marker(base) } else { self.data(base, origin) };
-            call.push(batch);
+            let batch = if is_marker { self.draw_marker(base) } else { self.draw_data(base, origin) };
+            batches.push(batch);
         }
 
         // Transaction versions 3 and -1 are unknown.
         let version = *self.rng.pick(&[0, 1, 2, 2, 2, 2, 3, -1]);
-        let of_first = self.state.verification_state_entry(ProducerId(call[0].producer_id));
-        let guard = of_first.map(|entry| entry.guard).filter(|_| !self.rng.once_in(5));
-        self.append(&call, origin, guard, version);
+
+        // The request usually carries the guard of its first batch's producer, if there is one.
+        let verification = self.state.verification_state_entry(ProducerId(batches[0].producer_id));
+        let guard = verification.map(|entry| entry.guard).filter(|_| !self.rng.once_in(5));
+        self.append(&batches, origin, guard, version);
     }
 
-    fn append(&mut self, call: &[Batch], origin: Origin, guard: Option<VerificationGuard>, version: i16) {
+    /// Offers the batches to the engine and the model, compares their verdicts, and applies an accepted append.
+    fn append(&mut self, batches: &[Batch], origin: Origin, guard: Option<VerificationGuard>, version: i16) {
         let before = format!("{:?}", self.state.snapshot());
-        let expected = self.model.append(call, origin, guard.map(|guard| self.guards[&guard]), version);
+        let expected = self.model.append(batches, origin, guard.map(|guard| self.guards[&guard]), version);
 
         let mut analysis = self.state.begin_append(match origin {
             Origin::Client => ProducerAppendOrigin::Client,
@@ -237,7 +244,7 @@ impl Pair {
             Origin::Replication => ProducerAppendOrigin::Replication,
         });
         let mut verdict = Verdict::Accepted;
-        for batch in call {
+        for batch in batches {
             let bytes = encode(batch);
             let frame = BatchFrame::new(&bytes).expect("a batch");
             verdict = match self.state.analyze(&mut analysis, &frame, guard, version) {
@@ -249,7 +256,7 @@ impl Pair {
                 break;
             }
         }
-        assert_eq!(verdict, expected, "{origin:?}, {call:?}");
+        assert_eq!(verdict, expected, "{origin:?}, {batches:?}");
         assert_eq!(format!("{:?}", self.state.snapshot()), before, "an analysis changes nothing");
 
         let name = match verdict {
@@ -261,9 +268,9 @@ impl Pair {
 
         if verdict == Verdict::Accepted {
             let first = self.end;
-            let end = call.last().expect("a batch").last + 1;
+            let end = batches.last().expect("a batch").last + 1;
             self.end = end;
-            self.log.extend(call);
+            self.log.extend(batches);
             let completed = self.state.apply(analysis, Offset(end));
             self.check_completed(&completed, first);
             for transaction in &completed {
@@ -275,23 +282,20 @@ impl Pair {
 
     /// Checks the transactions whose markers are at or after `first`.
     fn check_completed(&mut self, completed: &[CompletedTransaction], first: i64) {
-        let mut expected: Vec<(i64, Transaction, bool)> = Vec::new();
+        let mut expected = Vec::new();
         for transaction in self.model.transactions() {
-            if let Some((marker, is_aborted)) = transaction.marker.filter(|(marker, _)| *marker >= first) {
-                expected.push((marker, transaction, is_aborted));
+            let Some((marker, is_aborted)) = transaction.marker else { continue };
+            if marker >= first {
+                expected.push(CompletedTransaction {
+                    producer_id: ProducerId(transaction.producer_id),
+                    first_offset: Offset(transaction.first),
+                    last_offset: Offset(marker),
+                    is_aborted,
+                    last_stable_offset: Offset(self.model.stable_at_marker(marker)),
+                });
             }
         }
-        expected.sort_by_key(|(marker, ..)| *marker);
-        let expected: Vec<_> = expected
-            .into_iter()
-            .map(|(marker, Transaction { producer_id, first, .. }, is_aborted)| CompletedTransaction {
-                producer_id: ProducerId(producer_id),
-                first_offset: Offset(first),
-                last_offset: Offset(marker),
-                is_aborted,
-                last_stable_offset: Offset(self.model.stable_at_marker(marker)),
-            })
-            .collect();
+        expected.sort_by_key(|transaction| transaction.last_offset);
 
         *self.seen.entry("ended").or_default() += expected.len();
         assert_eq!(completed, expected);
@@ -351,8 +355,8 @@ impl Pair {
 
     fn verify(&mut self) {
         let producer_id = self.below(PRODUCERS.cast_signed());
-        let known = self.known(producer_id).map_or(0, |entry| entry.epoch);
-        let epoch = self.epoch(known);
+        let known = self.model_entry(producer_id).map_or(0, |entry| entry.epoch);
+        let epoch = self.draw_epoch(known);
         let sequence = i32::try_from(self.below(4)).expect("small");
         let bump = self.rng.once_in(2);
 
@@ -438,6 +442,7 @@ impl Pair {
     }
 
     fn check_producers(&self) {
+        // The model remembers every batch, and the engine only the newest ones.
         let mut expected = self.model.entries();
         for entry in &mut expected {
             let forgotten = entry.batches.len().saturating_sub(RETAINED_BATCHES);
@@ -559,6 +564,7 @@ fn many_idle_producers_with_extreme_values_have_the_same_state_as_active_ones() 
         });
 
         for step in 0..4000 {
+            // The values span the range of each field, all of which the compact form must preserve.
             let number = rng.below(1500).cast_signed();
             let batch = Batch {
                 producer_id: *rng.pick(&[number % 40, number, number << 40, i64::MAX - number]),

@@ -106,9 +106,12 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
     };
     let snapshot = ProducerSnapshot { entries: vec![entry] };
 
-    for before in [40, 50, 60] {
+    // The old state ends below, at and above the new log end.
+    for old_end in [40, 50, 60] {
         let mut state = ProducerStateManager::new(1000);
-        state.load_snapshot(&snapshot, Offset(before), 0);
+        state.load_snapshot(&snapshot, Offset(old_end), 0);
+
+        // The log is 10..50. Only a snapshot above its start and not above its end is usable, and the newest comes first.
         let reload = state.begin_reload(&[10, 30, 20, 60, 5].map(Offset), Offset(10), Offset(50));
         assert!(state.is_empty());
         assert_eq!(reload.candidates, [30, 20].map(Offset));
@@ -119,17 +122,18 @@ fn a_reload_clears_the_state_and_replays_the_batches_after_the_snapshot() {
         assert_eq!(range.end, Offset(50));
         assert!(!range.is_empty());
         // The batch that contains the log start is replayed.
-        let taken = [(5, 9), (8, 10), (10, 12), (49, 49), (50, 50)];
-        let taken = taken.map(|(base, last)| range.contains(Offset(base), Offset(last)));
+        let batches = [(5, 9), (8, 10), (10, 12), (49, 49), (50, 50)];
+        let taken = batches.map(|(base, last)| range.contains(Offset(base), Offset(last)));
         assert_eq!(taken, [false, true, true, true, false]);
 
+        // With a snapshot, only the batches that start at or after its offset are replayed.
         state.load_snapshot(&snapshot, Offset(30), 0);
         let range = reload.replay_range(&state);
         assert_eq!(range.from, Offset(30));
         assert_eq!(range.end, Offset(50));
         assert!(!range.is_empty());
-        let taken = [(20, 29), (28, 30), (30, 32), (49, 49), (50, 50)];
-        let taken = taken.map(|(base, last)| range.contains(Offset(base), Offset(last)));
+        let batches = [(20, 29), (28, 30), (30, 32), (49, 49), (50, 50)];
+        let taken = batches.map(|(base, last)| range.contains(Offset(base), Offset(last)));
         assert_eq!(taken, [false, false, true, true, false]);
     }
 }
