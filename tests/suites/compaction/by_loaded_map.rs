@@ -1,5 +1,8 @@
 //! Compaction driven by a loaded map that stays in use. The log must match compaction by key, and lookups must return
 //! the same entries as before.
+//!
+//! Most tests open one random log twice: `by_keys` gets an ordinary pass, and `by_map` the pass under test. A pass moves the
+//! records that the map points to, so [`check_map`] then compares the map with the [`Latest`] record of each id.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -45,19 +48,19 @@ fn latest(log: &RandomLog) -> Latest {
     log.latest.iter().map(|(id, last)| (id.clone(), (last.offset, last.value.encode()))).collect()
 }
 
-fn found(entry: &TransactionEntry) -> (i64, Vec<u8>) {
+fn offset_and_value(entry: &TransactionEntry) -> (i64, Vec<u8>) {
     (entry.offset().0, entry.value().to_vec())
 }
 
-/// Checks a lookup of every id, then a full iteration.
-fn check(loaded: &ReplayedPartition, ids: u64, latest: &Latest, context: &str) {
+/// Checks a lookup of the ids numbered 0 to `ids`, then a full iteration.
+fn check_map(loaded: &ReplayedPartition, ids: u64, latest: &Latest, context: &str) {
     let map = loaded.map().expect("a loaded map");
     for id in (0..=ids).map(|number| format!("txn-{number}")) {
         let entry = map.get(&id).unwrap_or_else(|error| panic!("{context}, {id}: {error}"));
-        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{context}, {id}");
+        assert_eq!(entry.as_ref().map(offset_and_value).as_ref(), latest.get(&id), "{context}, {id}");
     }
     let all = map.iter().map(|entry| entry.unwrap_or_else(|error| panic!("{context}: {error}")));
-    let all: Latest = all.map(|entry| (entry.id().into_owned(), found(&entry))).collect();
+    let all: Latest = all.map(|entry| (entry.id().into_owned(), offset_and_value(&entry))).collect();
     assert_eq!(&all, latest, "{context}");
 }
 
@@ -81,6 +84,12 @@ fn append(log: &Log, rng: &mut Rng, ids: u64, latest: Option<&mut Latest>) {
         (Some(latest), None) => drop(latest.remove(&id)),
         (None, _) => {}
     }
+}
+
+/// Like [`append`], with the same record for both logs.
+fn append_to_both(by_keys: &Log, by_map: &Log, rng: &mut Rng, ids: u64, latest: Option<&mut Latest>) {
+    append(by_keys, &mut rng.clone(), ids, None);
+    append(by_map, rng, ids, latest);
 }
 
 /// Id expiry writes batches of tombstones. Some records here repeat an id, and some are superseded later.
@@ -108,8 +117,7 @@ fn tombstone_batches_are_compacted_as_by_keys() {
                 follow(log, &batch).expect("an append");
             }
             for _ in 0..6 {
-                append(&by_keys, &mut rng.clone(), IDS, None);
-                append(&by_map, &mut rng, IDS, Some(&mut latest));
+                append_to_both(&by_keys, &by_map, &mut rng, IDS, Some(&mut latest));
             }
             for log in [&by_keys, &by_map] {
                 log.roll(NOW).expect("a roll");
@@ -123,8 +131,9 @@ fn tombstone_batches_are_compacted_as_by_keys() {
             clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass by keys");
             clean_by_map(&loaded, &by_map, now_ms).expect("a pass by the map");
             assert!(batches(&by_map) == batches(&by_keys), "{context}");
-            check(&loaded, IDS, &latest, &context);
+            check_map(&loaded, IDS, &latest, &context);
 
+            // Live positions include the tombstones that have not expired, and `latest` does not.
             let live = load(&storage, IoChoice::Auto, Identity::Exact).live_positions().expect("all");
             assert_eq!(loaded.live_positions().expect("all"), live, "{context}");
             assert_eq!(live.len() > latest.len(), has_tombstones, "{context}");
@@ -160,7 +169,8 @@ fn the_log_matches_compaction_by_key_and_the_map_stays_correct() {
             let report = report.unwrap_or_else(|error| panic!("{context}: {error}"));
 
             assert!(segments(&by_map) == segments(&by_keys), "{context}");
-            check(&loaded, shape.ids, &latest, &context);
+            check_map(&loaded, shape.ids, &latest, &context);
+            // A fresh load is comparable only while the log has no records beyond the map.
             if by_map.log_end_offset() == end {
                 let reloaded = load(&storage, IoChoice::Auto, Identity::Exact).live_positions();
                 assert_eq!(loaded.live_positions().expect("all"), reloaded.expect("all"), "{context}");
@@ -170,9 +180,7 @@ fn the_log_matches_compaction_by_key_and_the_map_stays_correct() {
 
             // With odd seeds, both logs grow beyond the map between the passes.
             for _ in 0..rng.below(4) * (seed % 2) {
-                let mut same = rng.clone();
-                append(&by_keys, &mut same, shape.ids, None);
-                append(&by_map, &mut rng, shape.ids, None);
+                append_to_both(&by_keys, &by_map, &mut rng, shape.ids, None);
                 if rng.once_in(3) {
                     for log in [&by_keys, &by_map] {
                         log.roll(NOW).expect("a roll");
@@ -203,9 +211,9 @@ fn records_in_the_active_segment_supersede_older_ones() {
         let mut latest = latest(&random);
 
         for _ in 0..1 + rng.below(9) {
-            append(&by_keys, &mut rng.clone(), shape.ids, None);
-            append(&by_map, &mut rng, shape.ids, Some(&mut latest));
+            append_to_both(&by_keys, &by_map, &mut rng, shape.ids, Some(&mut latest));
         }
+        // A pass by key ignores the active segment, so only its log is rolled.
         by_keys.roll(NOW).expect("a roll");
 
         let loaded = load(&storage, *rng.pick(&IO_MODES), Identity::Exact);
@@ -217,7 +225,7 @@ fn records_in_the_active_segment_supersede_older_ones() {
             clean(&by_keys, &with_map_for(1000), 0, now_ms).expect("a pass");
             clean_by_map(&loaded, &by_map, now_ms).unwrap_or_else(|error| panic!("{context}: {error}"));
             assert_eq!(offsets(&by_map, end), offsets(&by_keys, end), "{context}");
-            check(&loaded, shape.ids, &latest, &context);
+            check_map(&loaded, shape.ids, &latest, &context);
         }
         dropped += before - offsets(&by_map, end).len();
 
@@ -246,21 +254,24 @@ fn lookups_and_appends_continue_during_passes() {
         let latest = latest(&random);
         let is_done = AtomicBool::new(false);
 
+        let look_up_until_done = |reader: u64| {
+            let mut rng = Rng::new(reader);
+            let map = loaded.map().expect("a loaded map");
+            while !is_done.load(Ordering::Relaxed) {
+                let id = format!("txn-{}", rng.below(IDS));
+                let entry = map.get(&id).expect("a lookup");
+                assert_eq!(entry.as_ref().map(offset_and_value).as_ref(), latest.get(&id), "{id}");
+
+                // Now and then, a reader also iterates over the whole map.
+                if lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(200) {
+                    check_map(&loaded, 0, &latest, "during a pass");
+                }
+            }
+        };
+
         moves += thread::scope(|scope| {
             for reader in 0..2 {
-                let rng = Rng::new(reader);
-                scope.spawn(|| {
-                    let mut rng = rng;
-                    let map = loaded.map().expect("a loaded map");
-                    while !is_done.load(Ordering::Relaxed) {
-                        let id = format!("txn-{}", rng.below(IDS));
-                        let entry = map.get(&id).expect("a lookup");
-                        assert_eq!(entry.as_ref().map(found).as_ref(), latest.get(&id), "{id}");
-                        if lookups.fetch_add(1, Ordering::Relaxed).is_multiple_of(200) {
-                            check(&loaded, 0, &latest, "during a pass");
-                        }
-                    }
-                });
+                scope.spawn(move || look_up_until_done(reader));
             }
 
             scope.spawn(|| {
@@ -285,7 +296,7 @@ fn lookups_and_appends_continue_during_passes() {
             is_done.store(true, Ordering::Relaxed);
             moves.expect("no panic")
         });
-        check(&loaded, IDS, &latest, "in the end");
+        check_map(&loaded, IDS, &latest, "in the end");
     }
 
     let lookups = lookups.into_inner();
@@ -322,14 +333,14 @@ fn a_failed_pass_keeps_every_map_entry_and_the_next_pass_finishes() {
         storage.refuse_from(number, ErrorKind::StorageFull);
         let refused = clean_by_map(&loaded, &log, NOW).expect_err("a full disk");
         assert!(matches!(refused, Error::Io { .. }), "{context}: {refused}");
-        check(&loaded, shape.ids, &latest, &context);
+        check_map(&loaded, shape.ids, &latest, &context);
         partly_compacted += usize::from(before != segments(&log));
 
         storage.refuse_from(usize::MAX, ErrorKind::StorageFull);
         if !log.is_poisoned() {
             clean_by_map(&loaded, &log, NOW).unwrap_or_else(|error| panic!("{context}: {error}"));
             assert!(batches(&log) == cleaned, "{context}");
-            check(&loaded, shape.ids, &latest, &context);
+            check_map(&loaded, shape.ids, &latest, &context);
             retried += 1;
         }
     }
@@ -347,7 +358,7 @@ fn a_hashed_unreplicated_or_outdated_map_is_refused() {
         let refused = clean_by_map(loaded, log, NOW).expect_err(message);
         assert!(refused.to_string().contains(message), "{refused}");
         assert_eq!(storage.operations().len(), changes, "{message}");
-        check(loaded, ids, &latest, message);
+        check_map(loaded, ids, &latest, message);
     };
 
     let (storage, log) = open(&random, &compacted());

@@ -1,4 +1,6 @@
 //! Reads, appends, truncations and replays during a compaction pass.
+//!
+//! A pass calls its throttle once per MiB. Tests use that callback to act at a known point in the middle of a pass.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,7 @@ use redrive_tests::workload::{Operation, Workload, consumed};
 use crate::harness::log_dir::TestLogDir;
 use crate::harness::notation;
 use crate::harness::notation::with_map_for;
-use crate::harness::random_log::{WRITES, random_config, random_workload, segments, view};
+use crate::harness::random_log::{WRITES, consume, random_config, random_workload, segments};
 use crate::harness::{CLEAN_SHUTDOWN, unthrottled};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -79,7 +81,7 @@ impl OpenReaders {
     fn new(log: &Log) -> Self {
         let mut records = log.records(Offset(0), COMMITTED);
         let first = records.next().expect("a record").map(|record| record.offset.0);
-        let expected_records = view(log, 0, COMMITTED);
+        let expected_records = consume(log, 0, COMMITTED);
         assert_eq!(expected_records.first().map(|(offset, ..)| *offset), first);
 
         let fetched = fetch(log, 0);
@@ -91,7 +93,7 @@ impl OpenReaders {
 fn open_readers_fetches_and_snapshots_keep_their_data_during_a_pass() {
     for seed in 0..scaled(1, 3) {
         let (dir, log, workload) = large(seed);
-        let all = view(&log, 0, COMMITTED);
+        let all = consume(&log, 0, COMMITTED);
         let bytes = segments(&log);
 
         // Readers are opened before the pass, and at each call of its throttle.
@@ -155,10 +157,10 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
                 .expect("a batch");
         }
         uncleaned.update_high_watermark(uncleaned.log_end_offset()).expect("an offset");
-        let all = view(&uncleaned, 0, COMMITTED);
+        let all = consume(&uncleaned, 0, COMMITTED);
 
         let check = |log: &Log| {
-            let retained = view(log, 0, COMMITTED);
+            let retained = consume(log, 0, COMMITTED);
             assert!(retained.len() < all.len() && retained.iter().all(|record| all.contains(record)));
             assert!(newest(&retained) == newest(&all), "the newest record of each key stays");
             assert_eq!(log.log_end_offset(), uncleaned.log_end_offset());
@@ -174,7 +176,7 @@ fn appends_during_passes_keep_the_newest_record_of_each_key() {
     }
 }
 
-/// Truncates and appends during a pass, at each call of the throttle.
+/// Each pass is interrupted by a truncation and new appends. `moment` is the call of the throttle at which that happens.
 #[test]
 fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
     let mut cancelled = 0;
@@ -185,7 +187,7 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
             let now_ms = workload.generator.now_ms;
             let workload = RefCell::new(workload);
             let calls = Cell::new(0);
-            let after = RefCell::new(Vec::new());
+            let after_truncation = RefCell::new(Vec::new());
             let uncleanable = cleanable_from(&log, 0).first_uncleanable_offset.0;
 
             // One truncation in nine is above the range of the pass.
@@ -196,10 +198,12 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
                     workload.run(&log, &Operation::Truncate(to));
                     workload.run_some(&log, &WRITES, 5);
                     workload.settle(&log);
-                    *after.borrow_mut() = view(&log, 0, COMMITTED);
+                    *after_truncation.borrow_mut() = consume(&log, 0, COMMITTED);
                 }
                 ControlFlow::Continue(())
             });
+
+            // The sweep ends with the first pass that finishes before its moment.
             if calls.get() <= moment {
                 assert!(moment > 3, "{moment} moments");
                 break;
@@ -215,20 +219,20 @@ fn a_truncation_into_the_range_cancels_the_pass_and_loses_nothing() {
             }
             assert!(to >= uncleanable || result.is_err(), "{context}");
 
-            let after = after.into_inner();
-            let now = view(&log, 0, COMMITTED);
-            let old = BTreeSet::from_iter(&after);
-            let new = BTreeSet::from_iter(&now);
+            let after_truncation = after_truncation.into_inner();
+            let after_pass = consume(&log, 0, COMMITTED);
+            let old = BTreeSet::from_iter(&after_truncation);
+            let new = BTreeSet::from_iter(&after_pass);
             assert!(new.is_subset(&old), "{context}");
             assert_eq!(
-                newest(&now).keys().collect::<Vec<_>>(),
-                newest(&after).keys().collect::<Vec<_>>(),
+                newest(&after_pass).keys().collect::<Vec<_>>(),
+                newest(&after_truncation).keys().collect::<Vec<_>>(),
                 "{context}"
             );
-            assert!(newest(&now) == newest(&after), "{context}");
+            assert!(newest(&after_pass) == newest(&after_truncation), "{context}");
 
             clean(&log, now_ms, &unthrottled).expect("another pass");
-            assert!(newest(&view(&log, 0, COMMITTED)) == newest(&after), "{context}");
+            assert!(newest(&consume(&log, 0, COMMITTED)) == newest(&after_truncation), "{context}");
         }
     }
     assert!(cancelled > scaled(2, 10), "{cancelled} cancelled, {completed} completed");
@@ -301,7 +305,7 @@ fn the_check_before_a_replacement_is_throttled_too() {
     let (unchecked, checked) =
         (1..20).find_map(|seed| Some((pass(seed, false)?, pass(seed, true)?))).expect("a seed");
 
-    // A final part of less than 1 MiB is not reported.
+    // The check reads the input and the output once more. A final part of less than 1 MiB is not reported.
     assert!(
         checked.throttled + (1 << 20) > unchecked.throttled + checked.input_and_output,
         "{checked:?} {unchecked:?}"

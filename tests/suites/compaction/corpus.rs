@@ -1,9 +1,12 @@
 //! The cleaner and its reference model must reproduce real brokers' compacted logs.
 //!
-//! In each pair of cases, the second is the first after passes of the broker's cleaner. Nothing else happened before the
-//! first pass, so the whole log must match. Between later passes clients kept writing, and the corpus has those records
-//! only in compacted form. They are appended first. They include the newest record of each key, so the older part must
-//! compact to the broker's result.
+//! The corpus has copies of each partition from before and after passes of the broker's cleaner. The tests repeat those passes
+//! on the earlier copy, and compare the result with the later one.
+//!
+//! - Nothing was written between the copies around the first pass, so the whole log must match.
+//! - Between later copies, clients kept writing. The corpus has their records only in compacted form, and
+//!   [`with_later_records`] appends them to the earlier copy. They include the newest record of each key, so the older
+//!   part of the log must compact to the broker's result.
 //!
 //! The start time of each pass is its delete horizon minus `delete.retention.ms`.
 
@@ -38,7 +41,7 @@ fn config(segment_bytes: u32) -> LogConfig {
 }
 
 /// Copies the files of a partition into memory.
-fn dir(case: &str, partition: &str) -> Fixture {
+fn copy_of(case: &str, partition: &str) -> Fixture {
     let (dir, _) = memory();
     for entry in fs::read_dir(corpus::case(case).data_dirs[0].join(partition)).expect("a partition") {
         let entry = entry.expect("a file");
@@ -61,7 +64,7 @@ fn batches(log: &Log) -> Vec<ParsedBatch> {
 }
 
 /// Returns the start times of the passes between two cases that set a delete horizon.
-fn passes(after: &[ParsedBatch], before: &[ParsedBatch]) -> Vec<i64> {
+fn pass_times(after: &[ParsedBatch], before: &[ParsedBatch]) -> Vec<i64> {
     let horizons =
         |batches: &[ParsedBatch]| BTreeSet::from_iter(batches.iter().filter_map(ParsedBatch::horizon));
     horizons(after).difference(&horizons(before)).map(|horizon| horizon - RETENTION).collect()
@@ -90,13 +93,13 @@ fn the_first_pass_matches_the_broker_in_both_cleaner_and_model() {
         ("txn-state-expired", "__transaction_state-0", 8192, 421, 433),
         ("txn-state-expired", "__transaction_state-1", 8192, 422, 436),
     ] {
-        let log = open(&dir(&format!("{name}-0-before"), partition), segment_bytes, CLEAN_SHUTDOWN);
-        let expected = open(&dir(&format!("{name}-1-pass"), partition), segment_bytes, CLEAN_SHUTDOWN);
+        let log = open(&copy_of(&format!("{name}-0-before"), partition), segment_bytes, CLEAN_SHUTDOWN);
+        let expected = open(&copy_of(&format!("{name}-1-pass"), partition), segment_bytes, CLEAN_SHUTDOWN);
         let before = batches(&log);
         let after = batches(&expected);
         let data = before.iter().filter(|batch| !batch.header.is_control());
         assert_eq!(data.map(|batch| batch.records.len()).sum::<usize>(), records, "{partition}");
-        let [now_ms] = passes(&after, &before)[..] else { panic!("one pass") };
+        let [now_ms] = pass_times(&after, &before)[..] else { panic!("one pass") };
 
         // The reference model.
         let range = CleaningRange { first_dirty_offset: Offset(0), first_uncleanable_offset: Offset(end) };
@@ -118,9 +121,9 @@ fn the_first_pass_matches_the_broker_in_both_cleaner_and_model() {
 }
 
 /// Reconstructs the log before the passes that produced `after`, and returns it with the end offset of `before`.
-fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> (Log, i64) {
-    let next = dir(after, partition);
-    let dir = dir(before, partition);
+fn with_later_records(before: &str, after: &str, partition: &str, segment_bytes: u32) -> (Log, i64) {
+    let next = copy_of(after, partition);
+    let dir = copy_of(before, partition);
     let log = open(&dir, segment_bytes, CLEAN_SHUTDOWN);
     let end = log.log_end_offset().0;
     let last = *log.segment_base_offsets().last().expect("a segment");
@@ -131,6 +134,7 @@ fn continued(before: &str, after: &str, partition: &str, segment_bytes: u32) -> 
         let newer = parse(&next.file(&name)).into_iter().filter(|batch| batch.header.base_offset >= end);
         let newer: Vec<u8> = newer.flat_map(|batch| batch.bytes).collect();
         let base: i64 = name[..20].parse().expect("an offset");
+        // Newer batches go into a new segment, or continue the active segment of the earlier copy.
         if base > last.0 {
             dir.put(&name, &newer);
         } else {
@@ -190,11 +194,11 @@ const LATER_PASSES: [LaterPasses; 4] = [
 #[test]
 fn later_passes_match_the_broker() {
     for LaterPasses { before, after, partition, segment_bytes, ranges, late_markers } in LATER_PASSES {
-        let (log, end) = continued(before, after, partition, segment_bytes);
-        let of_broker = |case| batches(&open(&dir(case, partition), segment_bytes, CLEAN_SHUTDOWN));
+        let (log, end) = with_later_records(before, after, partition, segment_bytes);
+        let of_broker = |case| batches(&open(&copy_of(case, partition), segment_bytes, CLEAN_SHUTDOWN));
         let mut expected = of_broker(after);
 
-        let mut passes = passes(&expected, &of_broker(before));
+        let mut passes = pass_times(&expected, &of_broker(before));
         if passes.is_empty() {
             // The pass set no horizon, so any time from the last existing one will do.
             passes.extend(batches(&log).iter().filter_map(ParsedBatch::horizon).max());

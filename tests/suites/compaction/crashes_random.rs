@@ -1,6 +1,9 @@
 //! Injects a crash or I/O error at each storage operation of a compaction pass. Each segment group must be either
 //! unchanged or compacted, and the next pass finishes the rest.
 //!
+//! A [`Scenario`] is the same log for every fault. The [`Baseline`] is its pass without a fault, with which [`run`]
+//! compares each failed pass.
+//!
 //! For a long run: `REDRIVE_SEEDS=500 REDRIVE_FIRST_SEED=100 cargo test --release -p redrive-tests --test compaction
 //! crashes_random:: -- --nocapture`.
 
@@ -21,7 +24,7 @@ use redrive_tests::models::partition::Shown;
 use redrive_tests::scale::{scaled, seeds};
 
 use crate::harness::notation::with_map_for;
-use crate::harness::random_log::{WRITES, producers, random_config, random_workload, segments, view};
+use crate::harness::random_log::{WRITES, consume, producers, random_config, random_workload, segments};
 use crate::harness::{UNCLEAN_SHUTDOWN, unthrottled};
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
@@ -78,9 +81,10 @@ impl Scenario {
         clean(&self.log, self.range, self.now_ms)
     }
 
-    fn reopen(self, keeps_recovery_point: bool) -> Self {
+    /// Opens the log again, as after an unclean shutdown.
+    fn reopen(self, recovery_point: Offset) -> Self {
         let from = LogState {
-            recovery_point: if keeps_recovery_point { self.log.recovery_point() } else { Offset(0) },
+            recovery_point,
             log_start_offset: Some(self.log.log_start_offset()),
             high_watermark: Some(self.log.high_watermark()),
             now_ms: self.now_ms,
@@ -108,19 +112,23 @@ fn between(segments: &Segments, start: i64, end: i64) -> Vec<u8> {
 /// compacted group's last batch may reappear, because swap recovery cannot tell that they belonged to it.
 fn check_groups(found: &Segments, before: &Segments, cleaned: &Segments) -> Result<usize, String> {
     let mut count = 0;
-    for (number, (start, new)) in cleaned.iter().enumerate() {
-        let end = cleaned.get(number + 1).map_or(i64::MAX, |next| next.0);
-        let own = between(found, *start, end);
-        let old = between(before, *start, end);
+    // Each segment of the pass without faults stands for one group, which ends where the next segment starts.
+    for (number, (start, compacted)) in cleaned.iter().enumerate() {
+        let end = cleaned.get(number + 1).map_or(i64::MAX, |(next_start, _)| *next_start);
+        let unchanged = between(before, *start, end);
+        let mut allowed = vec![unchanged, compacted.clone()];
 
-        let next_offset = parse(new).last().map_or(*start, |batch| batch.last_offset() + 1);
-        let came_back = before.iter().filter(|(base, _)| *base >= next_offset && *base < end);
-        let mut allowed: Vec<Vec<u8>> = vec![old, new.clone()];
-        allowed.extend(came_back.map(|(base, _)| [new.clone(), between(before, *base, end)].concat()));
-        if !allowed.contains(&own) {
-            return Err(format!("{start} to {end}: {:?}", parse(&own)));
+        let compacted_end = parse(compacted).last().map_or(*start, |batch| batch.last_offset() + 1);
+        for (base, _) in before.iter().filter(|(base, _)| (compacted_end..end).contains(base)) {
+            let reappeared = between(before, *base, end);
+            allowed.push([compacted.clone(), reappeared].concat());
         }
-        count += usize::from(own == *new);
+
+        let actual = between(found, *start, end);
+        if !allowed.contains(&actual) {
+            return Err(format!("{start} to {end}: {:?}", parse(&actual)));
+        }
+        count += usize::from(actual == *compacted);
     }
     Ok(count)
 }
@@ -148,18 +156,29 @@ fn data(log: &Log) -> Vec<DataBatch> {
     .collect()
 }
 
+fn require(holds: bool, failure: &str) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(failure.to_owned()) }
+}
+
 /// Runs a pass that fails as `case` says, and checks the log. Returns whether the pass succeeded nevertheless.
 fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
     let scenario = Scenario::new(seed);
     case.inject(&scenario.storage);
     let result = scenario.clean();
     let succeeded = result.is_ok();
-    let states = producers(&scenario.log);
+    let producers_before = producers(&scenario.log);
     let log_end = scenario.log.log_end_offset();
 
     Case { seed, ..case }.end(&scenario.storage);
     let stays_open = case.ending == Ending::Continue && !scenario.log.is_poisoned();
-    let scenario = if stays_open { scenario } else { scenario.reopen(case.at.is_multiple_of(2)) };
+    let scenario = if stays_open {
+        scenario
+    } else {
+        // Half of the cases recover every segment, as if the recovery point had not been checkpointed.
+        let recovery_point =
+            if case.at.is_multiple_of(2) { scenario.log.recovery_point() } else { Offset(0) };
+        scenario.reopen(recovery_point)
+    };
     let log = &scenario.log;
 
     let cleaned = check_groups(&segments(log), &scenario.before, &baseline.cleaned)?;
@@ -167,28 +186,33 @@ fn run(seed: u64, case: Case, baseline: &Baseline) -> Result<bool, String> {
         return Err(format!("the pass succeeded but compacted only {cleaned} groups"));
     }
 
-    let expect = |holds: bool, context: &str| if holds { Ok(()) } else { Err(context.to_owned()) };
-    expect(log.log_end_offset() == log_end, "the log end")?;
-    expect(epochs(log) == baseline.epochs, "leader epochs")?;
-    expect(producers(log) == states, &format!("{:?}\nnot {states:?}", producers(log)))?;
-    let consumed: BTreeSet<Shown> = view(log, 0, COMMITTED).into_iter().collect();
-    expect(consumed.is_subset(&baseline.consumed_before), "consumers see new records")?;
-    expect(consumed.is_superset(&baseline.consumed_after), "consumers miss records")?;
+    require(log.log_end_offset() == log_end, "the log end")?;
+    require(epochs(log) == baseline.epochs, "leader epochs")?;
+    require(producers(log) == producers_before, &format!("{:?}\nnot {producers_before:?}", producers(log)))?;
+    let consumed: BTreeSet<Shown> = consume(log, 0, COMMITTED).into_iter().collect();
+    require(consumed.is_subset(&baseline.consumed_before), "consumers see new records")?;
+    require(consumed.is_superset(&baseline.consumed_after), "consumers miss records")?;
 
-    // The next pass finishes the work.
+    check_next_pass(&scenario, baseline)?;
+    Ok(succeeded)
+}
+
+/// Checks that another pass finishes the work, and leaves no temporary file.
+fn check_next_pass(scenario: &Scenario, baseline: &Baseline) -> Result<(), String> {
+    let log = &scenario.log;
     scenario.clean().map_err(|error| format!("the next pass: {error}"))?;
-    expect(
+    require(
         data(log) == baseline.data,
         &format!("after another pass {:?}\nnot {:?}", data(log), baseline.data),
     )?;
-    expect(
-        view(log, 0, COMMITTED).into_iter().collect::<BTreeSet<_>>() == baseline.consumed_after,
+    require(
+        consume(log, 0, COMMITTED).into_iter().collect::<BTreeSet<_>>() == baseline.consumed_after,
         "committed records after another pass",
     )?;
+
     let names = scenario.dir.names();
     let is_left_over = |name: &&String| name.ends_with(".cleaned") || name.ends_with(".swap");
-    expect(names.iter().find(is_left_over).is_none(), &format!("files are left over: {names:?}"))?;
-    Ok(succeeded)
+    require(names.iter().find(is_left_over).is_none(), &format!("files are left over: {names:?}"))
 }
 
 /// A pass without faults.
@@ -205,13 +229,13 @@ struct Baseline {
 impl Baseline {
     fn new(seed: u64) -> Self {
         let scenario = Scenario::new(seed);
-        let consumed_before = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+        let consumed_before = consume(&scenario.log, 0, COMMITTED).into_iter().collect();
 
         let first = scenario.storage.operations();
         scenario.clean().expect("a pass");
         let operations = scenario.storage.operations() - first;
         let cleaned = segments(&scenario.log);
-        let consumed_after = view(&scenario.log, 0, COMMITTED).into_iter().collect();
+        let consumed_after = consume(&scenario.log, 0, COMMITTED).into_iter().collect();
 
         scenario.clean().expect("a pass");
         let data = data(&scenario.log);

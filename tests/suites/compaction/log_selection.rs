@@ -36,29 +36,32 @@ fn end(found: &LogToClean) -> i64 {
 
 /// Returns three logs with 20 clean records each, and 0, 5 and 10 dirty ones.
 fn increasingly_dirty() -> TestLogDir {
-    TestLogDir::cleaned(&[vec![20], vec![20, 5], vec![20, 10]], &[20, 20, 20])
+    TestLogDir::with_logs(&[vec![20], vec![20, 5], vec![20, 10]], &[20, 20, 20])
 }
 
 #[test]
 fn the_dirtiest_log_is_chosen() {
-    assert_eq!(ManualCleaner::new(&[&increasingly_dirty()]).next(), Some(2));
+    assert_eq!(ManualCleaner::new(&[&increasingly_dirty()]).clean_successfully(), Some(2));
 }
 
 #[test]
-fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_paused_or_corrupt() {
+fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_paused() {
     let log_dir = increasingly_dirty();
     for (paused, chosen) in [(&[][..], Some(2)), (&[2], Some(1)), (&[1, 2], None)] {
         let mut cleaner = ManualCleaner::new(&[&log_dir]);
         paused.iter().for_each(|number| cleaner.service.pause(&partition(*number)));
-        assert_eq!(cleaner.next(), chosen);
+        assert_eq!(cleaner.clean_successfully(), chosen);
     }
+}
 
+#[test]
+fn the_next_dirtiest_log_is_chosen_if_the_dirtiest_is_corrupt() {
     let log_dir = increasingly_dirty();
     log_dir.flip(2, 20, RECORD_AT);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert!(matches!(cleaner.clean(), Some((2, Err(_)))));
-    assert_eq!(cleaner.next(), Some(1));
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), Some(1));
+    assert_eq!(cleaner.clean_successfully(), None);
 }
 
 fn log_of(segments: &[i64], config: &LogConfig) -> Log {
@@ -88,20 +91,20 @@ fn a_checkpoint_below_the_log_start_resets_to_the_log_start() {
 
 #[test]
 fn an_invalid_checkpoint_is_corrected_even_if_nothing_is_dirty() {
-    let log_dir = TestLogDir::cleaned(&[vec![20]], &[15]);
+    let log_dir = TestLogDir::with_logs(&[vec![20]], &[15]);
     log_dir.raise_log_start(0, 20);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), None);
     assert_eq!(log_dir.checkpoint(0), Some(20));
-    assert_eq!(log_dir.file(), "0\n1\nt 0 20\n");
+    assert_eq!(log_dir.checkpoint_text(), "0\n1\nt 0 20\n");
 }
 
 #[test]
 fn an_invalid_checkpoint_is_corrected_even_if_another_log_is_chosen() {
-    let log_dir = TestLogDir::cleaned(&[vec![10, 10], vec![40]], &[5, 0]);
+    let log_dir = TestLogDir::with_logs(&[vec![10, 10], vec![40]], &[5, 0]);
     log_dir.raise_log_start(0, 10);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.next(), Some(1));
+    assert_eq!(cleaner.clean_successfully(), Some(1));
     assert_eq!(log_dir.checkpoint(0), Some(10));
 }
 
@@ -112,15 +115,15 @@ fn a_log_with_only_an_active_segment_is_not_chosen() {
     fill(&log, 5);
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
     log_dir.raise_log_start(0, 2);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
+    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
 }
 
 #[test]
 fn a_checkpoint_in_the_active_segment_is_kept_and_nothing_is_chosen() {
-    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
     fill(&log_dir.log(0), 5);
     let log_dir = log_dir.reopened(&compacted(), &[12]);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
+    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
     assert_eq!(log_dir.checkpoint(0), Some(12));
 }
 
@@ -210,7 +213,7 @@ fn the_cleaner_deletes_segments_below_the_log_start_only_in_compacted_logs() {
     }
 
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    while cleaner.next().is_some() {}
+    while cleaner.clean_successfully().is_some() {}
     let retained: Vec<_> = log_dir.root.logs().iter().map(|log| log.segments_count()).collect();
     assert_eq!(retained, [2, 3, 2]);
 }
@@ -221,47 +224,47 @@ fn a_log_that_becomes_compacted_while_paused_is_chosen_only_after_resuming() {
     let log = log_dir.create(0, &LogConfig { cleanup_policy: CleanupPolicy::DELETE, ..compacted() });
     append_segments(&log, &[10]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), None);
 
     cleaner.service.pause(&partition(0));
     log.set_config(compacted()).expect("in range");
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), None);
 
     assert!(cleaner.service.resume(&partition(0)));
-    assert_eq!(cleaner.next(), Some(0));
+    assert_eq!(cleaner.clean_successfully(), Some(0));
 }
 
 #[test]
 fn each_pause_needs_its_own_resume() {
-    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let partition = partition(0);
 
     for pauses in [1, 2] {
         cleaner.service.pause(&partition);
         assert_eq!(cleaner.service.pauses(&partition), pauses);
-        assert_eq!(cleaner.next(), None);
+        assert_eq!(cleaner.clean_successfully(), None);
     }
 
     for (pauses, cleaned) in [(1, None), (0, Some(0))] {
         assert!(cleaner.service.resume(&partition));
         assert_eq!(cleaner.service.pauses(&partition), pauses);
-        assert_eq!(cleaner.next(), cleaned);
+        assert_eq!(cleaner.clean_successfully(), cleaned);
     }
 }
 
 #[test]
 fn resuming_without_a_pause_fails_and_does_not_cancel_the_next_pause() {
-    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     assert!(!cleaner.service.resume(&partition(0)));
     cleaner.service.pause(&partition(0));
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), None);
 }
 
 #[test]
 fn pausing_cancels_a_running_pass_without_marking_the_log_uncleanable() {
-    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
     let config =
         LogCleanerConfig { threads: 0, io_max_bytes_per_second: 0.001, ..LogCleanerConfig::default() };
     let service = LogCleaner::start(vec![log_dir.root.clone()], config, || NOW).expect("a service");
@@ -298,7 +301,7 @@ fn a_truncation_below_the_checkpoint_lowers_it() {
     for (offset, checkpoint) in [(1000, 999), (1, 1)] {
         assert!(log_dir.log(0).truncate_to(Offset(offset), NOW).expect("truncated"));
         assert_eq!(log_dir.checkpoint(0), Some(checkpoint));
-        assert_eq!(log_dir.file(), format!("0\n1\nt 0 {checkpoint}\n"));
+        assert_eq!(log_dir.checkpoint_text(), format!("0\n1\nt 0 {checkpoint}\n"));
     }
 }
 
@@ -306,7 +309,7 @@ fn a_truncation_below_the_checkpoint_lowers_it() {
 fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
     // Duration of a compaction pass; increased if the pass finishes too early.
     for seconds in [0.1, 1.0, 10.0, 100.0] {
-        let log_dir = TestLogDir::cleaned(&[vec![10, 10]], &[15]);
+        let log_dir = TestLogDir::with_logs(&[vec![10, 10]], &[15]);
         let log = log_dir.log(0);
         let config = LogCleanerConfig {
             threads: 0,
@@ -344,7 +347,7 @@ fn a_truncation_cancels_a_running_pass_and_lowers_the_checkpoint() {
 
 #[test]
 fn a_corrupt_checkpoint_fails_its_log_directory_and_a_copy_elsewhere_starts_from_zero() {
-    let failed = TestLogDir::cleaned(&[vec![10, 10]], &[10]);
+    let failed = TestLogDir::with_logs(&[vec![10, 10]], &[10]);
     let TestLogDir { memory, path, root } = failed;
     drop(root);
 
@@ -400,7 +403,8 @@ fn a_checkpoint_that_is_not_a_base_offset_causes_no_repeated_passes() {
         }
 
         let mut cleaner = ManualCleaner::new(&[&log_dir]);
-        let cleaned: Vec<_> = (0..101).filter_map(|_| cleaner.next()).collect();
+        // Partition 0 has its checkpoint in the gap, and may get one pass. That of partition 1 is in its active segment.
+        let cleaned: Vec<_> = (0..101).filter_map(|_| cleaner.clean_successfully()).collect();
         assert!(cleaned.len() <= 1, "{cleaned:?}");
         assert!(!cleaned.contains(&1), "{cleaned:?}");
         if !cleaned.is_empty() {
@@ -442,23 +446,25 @@ fn the_cleanable_range_has_only_whole_segments_below_the_last_stable_offset() {
 #[test]
 fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
     // One checkpoint is above the log end, the other below the log start.
-    let log_dir = TestLogDir::cleaned(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
+    let log_dir = TestLogDir::with_logs(&[vec![20, 20], vec![10, 10, 20]], &[100, 5]);
     log_dir.raise_log_start(1, 20);
     assert_eq!(log_dir.checkpoint(0), None, "corrected at startup");
-    assert_eq!(log_dir.file(), "0\n1\nt 1 5\n", "corrected at startup");
+    assert_eq!(log_dir.checkpoint_text(), "0\n1\nt 1 5\n", "corrected at startup");
 
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
-    let mut cleaned = [cleaner.next(), cleaner.next()];
+    let mut cleaned = [cleaner.clean_successfully(), cleaner.clean_successfully()];
     cleaned.sort();
     assert_eq!(cleaned, [Some(0), Some(1)]);
-    assert_eq!(cleaner.next(), None);
-    assert_eq!(log_dir.file(), "0\n2\nt 0 40\nt 1 40\n");
+    assert_eq!(cleaner.clean_successfully(), None);
+    assert_eq!(log_dir.checkpoint_text(), "0\n2\nt 0 40\nt 1 40\n");
 
     // Segments entirely below the log start are deleted.
     assert_eq!(log_dir.log(1).segment_base_offsets()[0], Offset(20));
+}
 
-    // The log start is inside the active segment.
-    let log_dir = TestLogDir::cleaned(&[vec![20]], &[5]);
+#[test]
+fn a_log_that_starts_inside_its_active_segment_only_gets_its_checkpoint_corrected() {
+    let log_dir = TestLogDir::with_logs(&[vec![20]], &[5]);
     fill(&log_dir.log(0), 10);
     log_dir.log(0).update_high_watermark(Offset(30)).expect("an offset");
     log_dir.raise_log_start(0, 25);
@@ -466,13 +472,13 @@ fn a_checkpoint_outside_the_log_compacts_from_the_log_start() {
     assert_eq!(first_dirty(&found), 25);
     assert_eq!(end(&found), 25);
     assert_eq!(found.cleanable_bytes, 0);
-    assert_eq!(ManualCleaner::new(&[&log_dir]).next(), None);
+    assert_eq!(ManualCleaner::new(&[&log_dir]).clean_successfully(), None);
     assert_eq!(log_dir.checkpoint(0), Some(25));
 }
 
 #[test]
 fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
-    let log_dir = TestLogDir::cleaned(&vec![vec![10]; 5], &[]);
+    let log_dir = TestLogDir::with_logs(&vec![vec![10]; 5], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     let size = log_dir.memory.content("/r/t-0/00000000000000000000.log").expect("a segment").len() as u64;
 
@@ -488,6 +494,7 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
         if result.is_ok() { good.push(number) } else { bad.push(number) }
     }
     assert_eq!(good, [3, 4]);
+    // Partition 2 fails during the selection, so it gets no pass.
     assert_eq!(bad, [0, 1]);
 
     let metrics = cleaner.service.metrics();
@@ -497,7 +504,7 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
     assert!(metrics.uncleanable.values().all(|failure| !failure.reason.is_empty()));
     assert_eq!(metrics.uncleanable_bytes, 3 * size);
 
-    // The delay between retries doubles.
+    // The delay between retries doubles, so they are due after 1, 3 and 7 minutes.
     (0..100).for_each(|_| assert!(cleaner.clean().is_none()));
     for (minutes, tried) in [(1, true), (2, false), (3, true), (6, false)] {
         cleaner.clock.store(NOW + minutes * 60_000, Ordering::Relaxed);
@@ -507,19 +514,19 @@ fn corrupt_logs_are_retried_with_backoff_and_do_not_block_the_others() {
 
     // Repair the logs, then request a retry.
     damage.iter().for_each(|(number, position)| log_dir.flip(*number, 0, *position));
-    assert_eq!(cleaner.next(), None);
+    assert_eq!(cleaner.clean_successfully(), None);
     for number in 0..3 {
         assert!(cleaner.service.retry(&partition(number)));
         assert!(!cleaner.service.retry(&partition(number)));
-        assert_eq!(cleaner.next(), Some(number));
-        assert_eq!(cleaner.next(), None);
+        assert_eq!(cleaner.clean_successfully(), Some(number));
+        assert_eq!(cleaner.clean_successfully(), None);
     }
     assert!(cleaner.service.metrics().uncleanable.is_empty());
 }
 
 #[test]
 fn deleting_the_corrupt_segment_clears_the_uncleanable_mark() {
-    let log_dir = TestLogDir::cleaned(&[vec![10]], &[]);
+    let log_dir = TestLogDir::with_logs(&[vec![10]], &[]);
     let mut cleaner = ManualCleaner::new(&[&log_dir]);
     log_dir.flip(0, 0, LENGTH_AT);
     assert!(cleaner.clean().expect("a dirty log").1.is_err());

@@ -42,7 +42,7 @@ fn a_reused_cleaner_keeps_no_keys_from_the_previous_log() {
 }
 
 #[test]
-fn passes_with_a_small_map_converge_to_one_full_pass_and_unusable_sizes_are_rejected() {
+fn passes_with_a_small_map_converge_to_one_full_pass() {
     let mut text = String::new();
     for _ in 0..2 {
         (0..1000).for_each(|key| text += &format!("n {key}; "));
@@ -67,8 +67,10 @@ fn passes_with_a_small_map_converge_to_one_full_pass_and_unusable_sizes_are_reje
         log = check_unclean_restart(&dir, log, "a small map");
     }
     assert!(batches(&log) == batches(&in_one_pass));
+}
 
-    // None of these maps is large enough for a pass.
+#[test]
+fn a_map_that_is_too_small_for_a_pass_is_rejected() {
     for (dedupe_buffer_bytes, load_factor) in [(42, 1.0), (2133, 0.009), (0, 0.9), (2000, 0.0)] {
         let refused =
             Cleaner::new(&CleanerConfig { dedupe_buffer_bytes, load_factor, ..CleanerConfig::default() });

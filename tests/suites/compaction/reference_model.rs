@@ -1,12 +1,15 @@
 //! Compares the cleaner with a reference model of Kafka's rules on random logs and settings, checking the log and its
 //! invariants after each pass.
 //!
+//! A [`Run`] alternates between random writes and a pass. Each pass must give the model's batches. It must also preserve
+//! what [`BeforePass`] has captured, which would expose a mistake that the cleaner and the model share.
+//!
 //! For a long run: `REDRIVE_SEEDS=20000 REDRIVE_FIRST_SEED=1000 cargo test --release -p redrive-tests --test compaction
 //! reference_model:: -- --nocapture`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redrive::log::{Log, LogConfig, LogState};
+use redrive::log::{Log, LogState};
 use redrive::producer_state::Isolation;
 use redrive::types::Offset;
 use redrive_tests::harness::log::{Fixture, epochs, memory, state};
@@ -17,18 +20,19 @@ use redrive_tests::workload::{Kind, Operation, Outcome, Workload};
 
 use crate::harness::UNCLEAN_SHUTDOWN;
 use crate::harness::random_log::{
-    ProducerPosition, WRITES, aborted, difference, pass_input, producers, random_config, random_workload,
-    segments, view,
+    ProducerPosition, WRITES, aborted, consume, difference, pass_input, producers, random_config,
+    random_workload, segments,
 };
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 /// The size of a batch without records.
 const BATCH_HEADER_BYTES: usize = 61;
 
-/// Invariants that any cleaner must preserve.
-struct Before {
+/// The state of a log before a pass. Its methods check what any correct cleaner preserves of it.
+struct BeforePass {
     offsets: Offsets,
     epochs: Vec<Vec<i64>>,
+    /// The offset, key and value of each record that a read_committed consumer sees.
     consumed: Vec<Shown>,
     producers: BTreeMap<i64, ProducerPosition>,
 }
@@ -52,41 +56,43 @@ impl Offsets {
     }
 }
 
-impl Before {
+impl BeforePass {
     fn new(log: &Log) -> Self {
         Self {
             offsets: Offsets::of(log),
             epochs: epochs(log),
-            consumed: view(log, log.log_start_offset().0, COMMITTED),
+            consumed: consume(log, log.log_start_offset().0, COMMITTED),
             producers: producers(log),
         }
     }
 
     /// Checks that consumers lose only superseded records, records without a key, and expired tombstones.
-    fn check_view(&self, log: &Log, pass: &PassInput, end_offset: i64) {
-        let consumed = view(log, self.offsets.log_start, COMMITTED);
+    fn check_consumers(&self, log: &Log, pass: &PassInput, end_offset: i64) {
+        let consumed = consume(log, self.offsets.log_start, COMMITTED);
         let old = BTreeSet::from_iter(&self.consumed);
         let new = BTreeSet::from_iter(&consumed);
         assert_eq!(new.difference(&old).next(), None, "nothing is new");
 
+        // Each record's delete horizon, by offset.
         let mut horizons = BTreeMap::new();
         for batch in pass.segments.iter().flat_map(|(_, bytes)| parse(bytes)) {
             let horizon = batch.horizon().unwrap_or(i64::MAX);
             horizons.extend(batch.records.iter().map(|record| (record.offset, horizon)));
         }
+
         for record @ (offset, key, value) in old.difference(&new) {
             let has_successor =
                 || old.iter().any(|(later, other, _)| later > offset && *later < end_offset && other == key);
-            let is_due = value.is_none() && horizons[offset] <= pass.now_ms;
+            let is_expired_tombstone = value.is_none() && horizons[offset] <= pass.now_ms;
             assert!(*offset < end_offset, "{record:?} is gone, the end was {end_offset}");
-            assert!(key.is_none() || is_due || has_successor(), "{record:?} is gone");
+            assert!(key.is_none() || is_expired_tombstone || has_successor(), "{record:?} is gone");
         }
 
         // A consumer sees the same records wherever it starts.
         for from in self.offsets.log_start..=self.offsets.log_end {
             let expected: Vec<Shown> =
                 consumed.iter().filter(|(offset, ..)| *offset >= from).cloned().collect();
-            assert_eq!(view(log, from, COMMITTED), expected, "from {from}");
+            assert_eq!(consume(log, from, COMMITTED), expected, "from {from}");
         }
     }
 
@@ -95,7 +101,7 @@ impl Before {
         assert_eq!(now.offsets, self.offsets);
         assert_eq!(now.epochs, self.epochs);
         assert_eq!(now.producers, self.producers);
-        self.check_view(log, pass, end_offset);
+        self.check_consumers(log, pass, end_offset);
         assert_eq!(log.check_transaction_indexes(Offset(0)).expect("a check"), [], "wrong indexes");
     }
 
@@ -112,15 +118,20 @@ impl Before {
         let (rebuilt, report) = copy.open_as(&log.config(), &from);
         assert!(!report.lost_records(), "{report:?}");
         assert_eq!(Offsets::of(&rebuilt), self.offsets);
-        let consumed = view(log, self.offsets.log_start, COMMITTED);
-        assert_eq!(view(&rebuilt, self.offsets.log_start, COMMITTED), consumed);
+        let consumed = consume(log, self.offsets.log_start, COMMITTED);
+        assert_eq!(consume(&rebuilt, self.offsets.log_start, COMMITTED), consumed);
+        self.check_rebuilt_producers(log, &rebuilt);
+    }
 
+    /// Checks that the compacted log still has the batches from which recovery learns each producer's position.
+    fn check_rebuilt_producers(&self, log: &Log, rebuilt: &Log) {
         let batches: Vec<ParsedBatch> = segments(log).iter().flat_map(|(_, bytes)| parse(bytes)).collect();
-        let rebuilt = producers(&rebuilt);
+        let rebuilt = producers(rebuilt);
         for (id, position) in &self.producers {
             let must_survive = match position.last_batch {
                 // State below the log start offset may be dropped.
                 Some(last) => last.offset >= self.offsets.log_start,
+                // The producer's state comes from a marker alone.
                 None => batches
                     .iter()
                     .rfind(|batch| batch.header.producer_id == *id)
@@ -176,12 +187,8 @@ impl Run {
         Self { dir, log, workload, counts: BTreeMap::new() }
     }
 
-    fn config(&self) -> LogConfig {
-        self.log.config()
-    }
-
-    fn count(&mut self, context: &'static str, happened: bool) {
-        *self.counts.entry(context).or_default() += usize::from(happened);
+    fn count(&mut self, situation: &'static str, happened: bool) {
+        *self.counts.entry(situation).or_default() += usize::from(happened);
     }
 
     /// Draws and runs an operation.
@@ -204,17 +211,18 @@ impl Run {
         self.perform(Kind::AdvanceClock);
         let expired = self.workload.generator.rng.once_in(3)
             && matches!(self.perform(Kind::ExpireProducers), Outcome::Expired(1..));
-        let starts_inside = self.workload.generator.rng.once_in(6);
-        if starts_inside {
+        let moves_log_start = self.workload.generator.rng.once_in(6);
+        if moves_log_start {
             self.perform(Kind::DeleteStable);
         }
         self.count("producers expired", expired);
-        self.count("log start moved", starts_inside);
+        self.count("log start moved", moves_log_start);
     }
 
     /// Compares the transaction indexes with the model's entries. `retained` are the model's batches.
     fn check_aborted(&self, expected: &[AbortEntry], retained: &[RetainedBatch]) {
-        // A segment is not rewritten just to drop a redundant index entry. The entry is removed with its marker.
+        // An entry is redundant if only the marker of its transaction is left, with a delete horizon. The model drops such an
+        // entry. The cleaner does not rewrite a segment just for that, and removes the entry together with the marker.
         let is_redundant = |[id, first, marker, _]: &AbortEntry| {
             let mut batches = retained.iter().flat_map(|batch| parse(&batch.bytes));
             let first_left =
@@ -234,7 +242,7 @@ impl Run {
         let Some(operation @ Operation::Compact { range, keys_max }) = drawn else { return };
         let now_ms = self.workload.generator.now_ms;
         let pass = pass_input(&self.log, range, now_ms, keys_max);
-        let before = Before::new(&self.log);
+        let before = BeforePass::new(&self.log);
         let expected = clean(&pass);
 
         let Outcome::Compacted(report) = self.workload.run(&self.log, &operation) else {
@@ -277,11 +285,12 @@ fn every_pass_on_a_random_log_matches_the_model() {
             run.write_and_advance();
             run.pass();
         }
-        assert!(run.config().check().is_ok());
-        run.counts.iter().for_each(|(context, count)| *counts.entry(context).or_default() += count);
+        assert!(run.log.config().check().is_ok());
+        run.counts.iter().for_each(|(situation, count)| *counts.entry(situation).or_default() += count);
     }
 
     println!("seeds {seeds:?}: {counts:?}");
+    // Each situation must occur more than once per ten seeds.
     assert!(counts.values().all(|count| *count as u64 * 10 > seeds.end - seeds.start), "{counts:?}");
 }
 

@@ -1,4 +1,8 @@
 //! Recovery from checkpoints and snapshots that are older than the removal of a transaction's marker.
+//!
+//! Such a snapshot lists the transaction as open, and the log no longer has the marker that ends it. If recovery reopened the
+//! transaction, it would hold the last stable offset forever. Only the offsets that compaction has removed show that it
+//! ended. Records that retention, a truncation or a torn write has removed must not count as such evidence.
 
 use std::sync::Arc;
 
@@ -21,12 +25,41 @@ fn large(key: &str) -> String {
     format!("n {}", key.repeat(100))
 }
 
-/// With `resumes`, recovery starts at the log's recovery checkpoint.
-fn open(dir: &Fixture, resumes: bool) -> (LogManager, Arc<Log>) {
+/// Where recovery starts after an unclean shutdown.
+#[derive(Clone, Copy, Debug)]
+enum Recovery {
+    /// At the recovery point, as in Kafka.
+    Ordinary,
+    /// At the log's recovery checkpoint.
+    Resumed,
+}
+
+const RECOVERIES: [Recovery; 2] = [Recovery::Ordinary, Recovery::Resumed];
+
+/// When retention deletes the segment with the transaction's records.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Retention {
+    BeforeCompaction,
+    AfterCompaction,
+}
+
+const VARIANTS: [(Recovery, Retention); 4] = [
+    (Recovery::Ordinary, Retention::AfterCompaction),
+    (Recovery::Ordinary, Retention::BeforeCompaction),
+    (Recovery::Resumed, Retention::AfterCompaction),
+    (Recovery::Resumed, Retention::BeforeCompaction),
+];
+
+const NO_TRANSACTIONS: [i64; 0] = [];
+
+fn open(dir: &Fixture, recovery: Recovery) -> (LogManager, Arc<Log>) {
     let threads = 1.try_into().expect("one");
     let options =
         OpenOptions { threads, config: &|_| config(), may_reset: false, now_ms: NOW, progress: None };
-    let open = if resumes { LogManager::open_resuming } else { LogManager::open_checked };
+    let open = match recovery {
+        Recovery::Ordinary => LogManager::open_checked,
+        Recovery::Resumed => LogManager::open_resuming,
+    };
     let root = dir.directory.parent().expect("a log directory");
     let (manager, _) = open(Arc::clone(&dir.storage), root, &options, &|_| Ok(())).expect("opened");
     let log = manager.create(&partition(0), None, config(), NOW).expect("a log");
@@ -76,12 +109,12 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
         (format!("| {c}; A1 |"), vec![1, 2, 3]),
     ];
     for (tail, retained) in tails {
-        for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
-            let context = format!("{retained:?}, resumes {resumes}, deletes early {deletes_early}");
+        for (recovery, retention) in VARIANTS {
+            let context = format!("{retained:?}, {recovery:?}, {retention:?}");
             let (dir, _) = memory();
-            let (manager, log) = open(&dir, resumes);
+            let (manager, log) = open(&dir, recovery);
             write(&manager, &log, &tail);
-            if deletes_early {
+            if retention == Retention::BeforeCompaction {
                 delete_first_segment(&log);
             }
 
@@ -89,16 +122,16 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_after_retention() {
             assert_eq!(records(&log), retained, "{context}");
             drop((manager, log));
 
-            let (manager, log) = open(&dir, resumes);
-            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            let (manager, log) = open(&dir, recovery);
+            assert_eq!(open_transactions(&log), NO_TRANSACTIONS, "{context}");
 
             // The next start loads a snapshot that this recovery wrote.
             log.increment_log_start_offset(Offset(2)).expect("an offset");
             log.delete_old_segments(NOW).expect("deleted");
             drop(log);
             manager.close(1).expect("closed");
-            let (_manager, log) = open(&dir, resumes);
-            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            let (_manager, log) = open(&dir, recovery);
+            assert_eq!(open_transactions(&log), NO_TRANSACTIONS, "{context}");
             assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{context}");
         }
     }
@@ -110,12 +143,12 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
     let tail = format!("| {}; A1 | {} |", large("c"), large("d"));
     // The marker was at offset 4.
     for offset in [2, 3, 4, 5] {
-        for (resumes, deletes_early) in [(false, false), (false, true), (true, false), (true, true)] {
-            let context = format!("truncated to {offset}, resumes {resumes}, deletes early {deletes_early}");
+        for (recovery, retention) in VARIANTS {
+            let context = format!("truncated to {offset}, {recovery:?}, {retention:?}");
             let (dir, _) = memory();
-            let (manager, log) = open(&dir, resumes);
+            let (manager, log) = open(&dir, recovery);
             write(&manager, &log, &tail);
-            if deletes_early {
+            if retention == Retention::BeforeCompaction {
                 delete_first_segment(&log);
             }
 
@@ -123,15 +156,15 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
             assert_eq!(records(&log), [1, 2, 3, 5], "{context}");
 
             assert!(log.truncate_to(Offset(offset), NOW).expect("truncated"));
-            assert_eq!(open_transactions(&log), [0; 0], "{context}");
+            assert_eq!(open_transactions(&log), NO_TRANSACTIONS, "{context}");
 
             // Also without the segment that had the transaction's records.
             log.increment_log_start_offset(Offset(2)).expect("an offset");
             log.delete_old_segments(NOW).expect("deleted");
             drop((manager, log));
 
-            let (_manager, log) = open(&dir, resumes);
-            assert_eq!(open_transactions(&log), [0; 0], "after a restart, {context}");
+            let (_manager, log) = open(&dir, recovery);
+            assert_eq!(open_transactions(&log), NO_TRANSACTIONS, "after a restart, {context}");
             assert_eq!(log.last_stable_offset(), log.log_end_offset(), "{context}");
         }
     }
@@ -141,7 +174,7 @@ fn a_transaction_whose_marker_was_removed_is_not_reopened_by_a_truncation() {
 fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
     for deletes in [false, true] {
         let (dir, _) = memory();
-        let (manager, log) = open(&dir, false);
+        let (manager, log) = open(&dir, Recovery::Ordinary);
         write(&manager, &log, "| n c; A1 | n d |");
         if deletes {
             delete_first_segment(&log);
@@ -154,31 +187,31 @@ fn a_truncation_that_removes_a_marker_reopens_its_transaction() {
 
 #[test]
 fn a_transaction_that_only_lost_its_records_to_retention_stays_open() {
-    for resumes in [false, true] {
+    for recovery in RECOVERIES {
         for tail in ["", "| n c | n d", "| n c; p1 k | n d", "| n c; p1 k | gap 5"] {
             let (dir, _) = memory();
-            let (manager, log) = open(&dir, resumes);
+            let (manager, log) = open(&dir, recovery);
             write(&manager, &log, tail);
             delete_first_segment(&log);
             drop((manager, log));
-            assert_eq!(open_transactions(&open(&dir, resumes).1), [0], "{tail}, resumes {resumes}");
+            assert_eq!(open_transactions(&open(&dir, recovery).1), [0], "{tail}, {recovery:?}");
         }
     }
 }
 
 #[test]
 fn a_torn_segment_is_not_taken_for_a_compacted_one() {
-    for resumes in [false, true] {
+    for recovery in RECOVERIES {
         let (dir, _) = memory();
-        let (manager, log) = open(&dir, resumes);
+        let (manager, log) = open(&dir, recovery);
         write(&manager, &log, "| n c; n d | n e");
         delete_first_segment(&log);
         drop((manager, log));
 
         dir.edit(log_name(3), |bytes| _ = bytes.pop());
-        let (_manager, log) = open(&dir, resumes);
-        assert_eq!(records(&log), [1, 2, 3], "resumes {resumes}");
-        assert_eq!(open_transactions(&log), [0], "resumes {resumes}");
+        let (_manager, log) = open(&dir, recovery);
+        assert_eq!(records(&log), [1, 2, 3], "{recovery:?}");
+        assert_eq!(open_transactions(&log), [0], "{recovery:?}");
     }
 }
 

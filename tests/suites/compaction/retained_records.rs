@@ -82,40 +82,41 @@ fn an_empty_control_batch_is_removed_once_its_producer_has_expired() {
 #[test]
 fn a_replica_that_copies_after_a_marker_was_removed_keeps_the_transaction_open() {
     let config = compacted();
-    let first = memory().0.open(&config);
-    NotationWriter::default().append(&first, "p1 k; A1; n d |");
+    let leader = memory().0.open(&config);
+    NotationWriter::default().append(&leader, "p1 k; A1; n d |");
 
     // Expire the producer, so that its last batch need not be retained.
-    assert_eq!(first.remove_expired_producers(i64::MAX), 1);
+    assert_eq!(leader.remove_expired_producers(i64::MAX), 1);
 
-    // A replica that has the transaction's record, and fetches the rest from `first`.
+    // A replica that has the transaction's record, and fetches the rest from `leader`.
     let copy = || {
         let (dir, _) = memory();
         let log = dir.open(&config);
         NotationWriter::default().append(&log, "p1 k");
-        for batch in batches_from(&first, 1) {
+        for batch in batches_from(&leader, 1) {
             log.append_as_follower(&batch, 0, NOW).expect("an append").expect("a batch");
         }
         log.update_high_watermark(log.log_end_offset()).expect("an offset");
         check_unclean_restart(&dir, log, "a copy")
     };
 
+    // The first pass removes the aborted record, and the second sets the horizon of its marker at offset 1.
     for (after, retained) in
         [(0, &[1, 2][..]), (0, &[1, 2]), (DELETE_RETENTION_MS - 1, &[1, 2]), (DELETE_RETENTION_MS, &[2])]
     {
-        clean(&first, &with_map_for(10), 0, NOW + after).expect("a pass");
-        assert_eq!(records(&first), retained);
+        clean(&leader, &with_map_for(10), 0, NOW + after).expect("a pass");
+        assert_eq!(records(&leader), retained);
 
-        let second = copy();
-        let open: Vec<_> = second.ongoing_transactions().iter().map(|open| open.first_offset.0).collect();
+        let replica = copy();
+        let open: Vec<_> = replica.ongoing_transactions().iter().map(|open| open.first_offset.0).collect();
         let has_marker = retained.contains(&1);
         if has_marker {
-            assert_eq!(committed(&second), [2]);
-            assert_eq!(second.last_stable_offset().0, 3);
+            assert_eq!(committed(&replica), [2]);
+            assert_eq!(replica.last_stable_offset().0, 3);
             assert!(open.is_empty());
         } else {
-            assert!(committed(&second).is_empty());
-            assert_eq!(second.last_stable_offset().0, 0);
+            assert!(committed(&replica).is_empty());
+            assert_eq!(replica.last_stable_offset().0, 0);
             assert_eq!(open, [0]);
         }
     }
@@ -143,6 +144,7 @@ fn the_log_end_survives_the_loss_of_the_active_segment_after_its_last_batches_ar
     NotationWriter::default().append(&log, "n a b c d e f g h a b | n a b c d e f g h; p1 x; A1 |");
     assert_eq!(log.remove_expired_producers(i64::MAX), 1);
 
+    // The passes remove the aborted record, set its marker's horizon, and empty the marker's batch.
     for (after, marker) in [(0, Some(19)), (0, Some(19)), (DELETE_RETENTION_MS, None)] {
         clean(&log, &with_map_for(100), 0, NOW + after).expect("a pass");
         assert_eq!(records(&log), Vec::from_iter((10..18).chain(marker)));

@@ -25,7 +25,7 @@ const SEGMENT_BYTES_MIN: u32 = 14;
 const TIME_INDEX_ENTRY_BYTES: u32 = 12;
 
 /// Appends an uncompressed batch of records with these keys and long values.
-fn long(log: &Log, keys: &[&str], value_bytes: usize) {
+fn append_long(log: &Log, keys: &[&str], value_bytes: usize) {
     append(log, &long_batch(log, keys, value_bytes));
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 }
@@ -52,7 +52,7 @@ fn batches_larger_than_the_write_buffer_are_compacted() {
     let (dir, _) = memory();
     let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
-        long(&log, &keys, 1_300_000);
+        append_long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
 
@@ -74,6 +74,7 @@ fn check_aborted(count: i32, value_bytes: usize) {
     writer.append(&log, "n b; n b; A1; p1 c; C1 |");
 
     clean_all(&log).expect("a pass");
+    // The first `b` is at offset `count`, and superseded. The four batches after it stay.
     let next = i64::from(count);
     let retained = Vec::from_iter(next + 1..next + 5);
     assert_eq!(records(&log), retained);
@@ -126,6 +127,7 @@ fn without_aborted_transactions_there_is_no_transaction_index() {
 
 #[test]
 fn segments_merge_up_to_the_size_and_index_limits() {
+    // Compacts nine segments of one record each under these limits, and expects these base offsets.
     let check = |limits: &dyn Fn(&Fixture, &mut LogConfig), expected: Vec<i64>| {
         let (dir, _) = memory();
         // Each segment gets one time index entry and no offset index entry.
@@ -177,7 +179,7 @@ fn check_large(value_bytes: usize) {
         let log = dir.open(&compacted());
         let mut writer = NotationWriter { codec, ..NotationWriter::default() };
         writer.append(&log, "n a; n b");
-        long(&log, &["c", "d"], value_bytes);
+        append_long(&log, &["c", "d"], value_bytes);
         writer.append(&log, "n a |");
 
         log.set_config(LogConfig { max_message_bytes: 1024, ..log.config() }).expect("settings");
@@ -230,7 +232,7 @@ fn flip_while_open(dir: &Fixture, position: usize, bits: u8) {
 }
 
 /// The size of each batch of [`write_two_segments`]: the header and one record.
-const BATCH: usize = 61 + 9;
+const BATCH_BYTES: usize = 61 + 9;
 
 // Positions in a batch, which starts with its base offset.
 const BASE_OFFSET_LOW_BYTE: usize = 7;
@@ -239,18 +241,18 @@ const MAGIC_AT: usize = 16;
 
 #[test]
 fn a_wrong_magic_byte_or_batch_length_fails_the_pass() {
-    check_damaged(|bytes| bytes[BATCH + MAGIC_AT] = 9);
-    check_damaged(|bytes| bytes[3 * BATCH + LENGTH_AT..][..4].copy_from_slice(&1000u32.to_be_bytes()));
+    check_damaged(|bytes| bytes[BATCH_BYTES + MAGIC_AT] = 9);
+    check_damaged(|bytes| bytes[3 * BATCH_BYTES + LENGTH_AT..][..4].copy_from_slice(&1000u32.to_be_bytes()));
 }
 
 #[test]
 fn a_batch_length_far_beyond_the_file_fails_the_pass() {
     check_damaged(|bytes| {
-        bytes.truncate(4 * BATCH);
+        bytes.truncate(4 * BATCH_BYTES);
         bytes.extend([0; 300]);
-        bytes[4 * BATCH..][..8].copy_from_slice(&4u64.to_be_bytes());
-        bytes[4 * BATCH + LENGTH_AT..][..4].copy_from_slice(&500_000_000u32.to_be_bytes());
-        bytes[4 * BATCH + MAGIC_AT] = 2;
+        bytes[4 * BATCH_BYTES..][..8].copy_from_slice(&4u64.to_be_bytes());
+        bytes[4 * BATCH_BYTES + LENGTH_AT..][..4].copy_from_slice(&500_000_000u32.to_be_bytes());
+        bytes[4 * BATCH_BYTES + MAGIC_AT] = 2;
     });
 }
 
@@ -283,8 +285,8 @@ fn an_aborted_batch_with_an_inflated_record_count_fails_the_pass() {
 /// Covers a batch that would be removed and one that would be copied.
 #[test]
 fn a_wrong_checksum_fails_the_pass() {
-    check_damaged(|bytes| bytes[BATCH - 2] ^= 1);
-    check_damaged(|bytes| bytes[4 * BATCH - 2] ^= 1);
+    check_damaged(|bytes| bytes[BATCH_BYTES - 2] ^= 1);
+    check_damaged(|bytes| bytes[4 * BATCH_BYTES - 2] ^= 1);
 }
 
 /// The newest record of a key would be ambiguous.
@@ -300,7 +302,7 @@ fn segments_with_overlapping_offsets_fail_the_pass() {
     log.update_high_watermark(log.log_end_offset()).expect("an offset");
 
     // These values are empty, so a batch is one byte shorter. The flip turns offset 2 into 10.
-    let second_batch = BATCH - 1;
+    let second_batch = BATCH_BYTES - 1;
     flip_while_open(&dir, second_batch + BASE_OFFSET_LOW_BYTE, 8);
     let failed = clean_all(&log).expect_err("decreasing offsets");
     assert!(failed.to_string().contains("byte 69: offset 10 is above 4"), "{failed}");
@@ -313,12 +315,13 @@ fn segments_with_overlapping_offsets_fail_the_pass() {
 /// to find.
 #[test]
 fn a_corrupt_base_offset_fails_the_pass() {
-    // In a middle and the last batch: an offset that is too low, too high, and beyond the segment's range.
-    for (batch, byte, bit) in [(1, 7, 1), (1, 6, 1), (1, 3, 1), (3, 7, 2), (3, 6, 1), (3, 2, 1)] {
+    // Batch 1 is in the middle of its segment, and batch 3 is the last. The flipped bit makes the offset too low, too high,
+    // or too far from the segment's base offset for an index.
+    for (batch, bit) in [(1, 0), (1, 8), (1, 32), (3, 1), (3, 8), (3, 40)] {
         let dir = on_disk();
         write_two_segments(&dir);
         let log = dir.open(&compacted());
-        flip_while_open(&dir, batch * BATCH + byte, bit);
+        flip_while_open(&dir, batch * BATCH_BYTES + BASE_OFFSET_LOW_BYTE - bit / 8, 1 << (bit % 8));
         check_refused(&dir, &log);
     }
 }
@@ -333,11 +336,11 @@ fn any_flip_in_a_base_offset_of_a_run_fails_the_pass_at_its_batch() {
 
     for batch in 1..4 {
         for bit in 0..64 {
-            let position = batch * BATCH + bit / 8;
+            let position = batch * BATCH_BYTES + bit / 8;
             flip_while_open(&dir, position, 1 << (bit % 8));
             let failed = clean_all(&log).expect_err("a corrupt batch").to_string();
             assert!(
-                failed.contains(&format!("byte {}:", batch * BATCH)),
+                failed.contains(&format!("byte {}:", batch * BATCH_BYTES)),
                 "batch {batch}, bit {bit}: {failed}"
             );
             flip_while_open(&dir, position, 1 << (bit % 8));
@@ -352,7 +355,7 @@ fn a_pass_cancelled_at_any_point_changes_nothing() {
     let (dir, _) = memory();
     let log = dir.open(&compacted());
     for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
-        long(&log, &keys, 1_300_000);
+        append_long(&log, &keys, 1_300_000);
     }
     log.roll(NOW).expect("a roll");
     let before = batches(&log);
@@ -381,6 +384,7 @@ fn a_pass_cancelled_at_any_point_changes_nothing() {
 
 #[test]
 fn segments_deleted_during_a_pass_are_removed_exactly_once() {
+    // The four segments with the offsets 0 to 7 form one group. Retention deletes the first of them, or all four.
     for (log_start, retained, segments) in [
         (2, vec![1, 3, 5, 7, 8, 9], vec![0, 8, 10]),
         (8, vec![8, 9], vec![8, 10]),
@@ -389,10 +393,10 @@ fn segments_deleted_during_a_pass_are_removed_exactly_once() {
         let (dir, storage) = memory();
         let log = dir.open(&LogConfig { segment_bytes: 12 << 20, ..compacted() });
         for keys in [["a", "b"], ["a", "c"], ["a", "d"], ["a", "e"]] {
-            long(&log, &keys, 1_300_000);
+            append_long(&log, &keys, 1_300_000);
             log.roll(NOW).expect("a roll");
         }
-        long(&log, &["a", "f"], 5_000_000);
+        append_long(&log, &["a", "f"], 5_000_000);
         log.roll(NOW).expect("a roll");
 
         // Retention runs once, as soon as the pass has begun to write.

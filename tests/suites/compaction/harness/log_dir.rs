@@ -65,8 +65,9 @@ impl TestLogDir {
         Self { memory, path: path.to_owned(), root }
     }
 
-    /// Creates one log per list of segment sizes, with these cleaner checkpoints.
-    pub(crate) fn cleaned(segments: &[Vec<i64>], checkpoints: &[i64]) -> Self {
+    /// Creates the partitions 0, 1 and so on. `segments` has the record count of each one's segments, and `checkpoints` its
+    /// first dirty offset, if any.
+    pub(crate) fn with_logs(segments: &[Vec<i64>], checkpoints: &[i64]) -> Self {
         let root = Self::new("/r");
         for (number, segments) in (0..).zip(segments) {
             append_segments(&root.create(number, &compacted()), segments);
@@ -98,7 +99,7 @@ impl TestLogDir {
     }
 
     /// Returns the text of the checkpoint file.
-    pub(crate) fn file(&self) -> String {
+    pub(crate) fn checkpoint_text(&self) -> String {
         let bytes = self.memory.content(format!("{}/{CHECKPOINT}", self.path)).expect("a file");
         String::from_utf8(bytes).expect("text")
     }
@@ -142,7 +143,7 @@ impl ManualCleaner {
     }
 
     /// Runs a pass that must succeed, and returns its partition.
-    pub(crate) fn next(&mut self) -> Option<i32> {
+    pub(crate) fn clean_successfully(&mut self) -> Option<i32> {
         let (partition, result) = self.clean()?;
         result.unwrap_or_else(|error| panic!("{partition}: {error}"));
         Some(partition)

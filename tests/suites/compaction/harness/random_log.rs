@@ -141,6 +141,6 @@ pub(crate) fn difference_of(found: &[ParsedBatch], expected: &[RetainedBatch]) -
 }
 
 /// Returns the records that a consumer sees from an offset.
-pub(crate) fn view(log: &Log, from: i64, isolation: Isolation) -> Vec<Shown> {
+pub(crate) fn consume(log: &Log, from: i64, isolation: Isolation) -> Vec<Shown> {
     consumed(&mut log.records(Offset(from), isolation))
 }
