@@ -1,4 +1,6 @@
 //! Elections, resignations and the state after a load.
+//!
+//! A partition's *window* is the time for which it is unavailable after an election. It is open until the load finishes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};

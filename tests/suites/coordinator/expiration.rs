@@ -30,7 +30,7 @@ use crate::harness::{
 
 /// Loads `ids` completed transactions into each partition, and returns their ids by partition.
 fn loaded(partition_count: u32, ids: usize, idle_values: IdleValues) -> (Broker, Vec<Vec<String>>) {
-    let broker = Broker::idle(partition_count, |services| services);
+    let broker = Broker::unelected(partition_count);
     let partitions = (0..partition_count as i32).map(|partition| {
         let ids: Vec<String> = broker.ids(partition).take(ids).collect();
         for id in &ids {
@@ -117,7 +117,7 @@ fn ids_are_unchanged_while_no_tombstone_fits_and_expire_later() {
 #[test]
 fn an_id_too_long_for_a_batch_does_not_block_the_expiration_of_others() {
     for idle_values in IDLE_VALUES {
-        let broker = Broker::idle(1, |services| services);
+        let broker = Broker::unelected(1);
         let long = "x".repeat(1000);
         for id in ["a", "b", &long, "c", "d"] {
             broker.write_value(0, id, &value(Empty, &[]), 0);
@@ -325,7 +325,7 @@ fn clean(log: &Log, now_ms: i64) {
 #[test]
 fn idle_ids_survive_compaction_and_replaced_segments_are_released() {
     for idle_values in IDLE_VALUES {
-        let broker = Broker::idle(1, |services| services);
+        let broker = Broker::unelected(1);
         let ids: Vec<String> = broker.ids(0).take(9).collect();
 
         // Compaction removes this record, which shifts every other record by one position.
@@ -371,7 +371,7 @@ fn an_expired_id_does_not_return_after_compaction_and_an_election() {
 
 #[test]
 fn expired_ids_eventually_use_no_memory() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     let mut keys = Vec::new();
     let mut bytes = Vec::new();
     for number in 0..100_000 {
@@ -544,7 +544,7 @@ impl CoordinatorObserver for PanickingObserver {
 #[test]
 fn a_panicking_observer_does_not_stop_expiration_in_other_partitions() {
     let observer = Arc::new(PanickingObserver);
-    let broker = Broker::idle(2, |services| Services { observer, ..services });
+    let broker = Broker::unelected_with(2, |services| Services { observer, ..services });
     for partition in [0, 1] {
         broker.write(partition, CompleteCommit, &[]);
         broker.elect(partition, 0);

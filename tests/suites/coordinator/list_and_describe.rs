@@ -28,7 +28,7 @@ fn served_by(
     idle_values: IdleValues,
     change: impl FnOnce(Services) -> Services,
 ) -> Broker {
-    let broker = Broker::idle(1, change);
+    let broker = Broker::unelected_with(1, change);
     for (id, value) in values {
         broker.write_value(0, id, value, 0);
     }
@@ -99,8 +99,8 @@ fn describe_returns_the_producer_state_timeout_start_and_partitions() {
 #[test]
 fn a_prepared_transaction_shows_only_the_partitions_that_still_need_markers() {
     let broker = Broker::new(1);
-    broker.cluster.lead(2, PartitionLeader::Broker(2));
-    let _ = broker.decide("a", &[1, 2]);
+    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
+    let _ = broker.begin_and_commit("a", &[1, 2]);
     broker.poll();
 
     let [first, _second] = broker.cluster.requests().try_into().expect("two requests");
@@ -114,7 +114,7 @@ fn a_prepared_transaction_shows_only_the_partitions_that_still_need_markers() {
 #[test]
 fn listing_fails_during_a_load_and_a_partial_listing_names_the_missing_partition() {
     let list = |broker: &Broker| broker.coordinator.list("", &TransactionFilter::default());
-    let broker = Broker::idle(2, |services| services);
+    let broker = Broker::unelected(2);
     assert_eq!(list(&broker), Err(CoordinatorError::CoordinatorLoadInProgress), "no election is known");
 
     broker.elect(0, 0);
@@ -142,7 +142,7 @@ fn describe_fails_for_a_partition_that_is_loading_or_led_elsewhere() {
 
 #[test]
 fn listing_reports_a_load_in_progress_until_all_elections_are_known() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     broker.write(0, Ongoing, &[1]);
     let list = || broker.coordinator.list("", &TransactionFilter::default());
     let loading = Err(CoordinatorError::CoordinatorLoadInProgress);
@@ -344,7 +344,7 @@ fn unauthorized_ids_and_topics_are_hidden_or_refused() {
 
     assert_eq!(coordinator.find_coordinator("ann", b"bob"), Err(refused));
     assert_eq!(coordinator.find_coordinator("ann", b"ann"), Ok(1));
-    broker.cluster.lead(0, PartitionLeader::Unknown);
+    broker.cluster.set_leader(0, PartitionLeader::Unknown);
     assert_eq!(coordinator.find_coordinator("ann", b"ann"), Err(CoordinatorError::CoordinatorNotAvailable));
 }
 

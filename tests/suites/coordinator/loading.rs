@@ -100,10 +100,9 @@ fn a_stuck_load_reports_its_progress_and_blocks_no_other_load() {
     fixture.logs[0].roll(NOW).expect("a segment");
     fixture.write(0, PrepareCommit, &wide);
 
-    // The load blocks when it opens the second segment.
+    // Each opening of the second segment waits for a message. The listing opens it first, and gets the only one, so the load
+    // blocks when its scan reaches that segment.
     let (open_gate, gate) = mpsc::channel();
-
-    // The listing opens each segment once to identify it. The scan is what blocks.
     open_gate.send(()).expect("a receiver");
     let gate = Mutex::new(gate);
     let segment = PathBuf::from(format!("/logs/__transaction_state-0/{:020}.log", 100));
@@ -253,25 +252,29 @@ fn refusal(broker: &Broker, partition: i32) -> Option<CoordinatorError> {
 
 /// Writes a prepared commit and its completion. A partial load would resend the markers.
 fn with_completed_commit() -> Broker {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     for (state, partitions) in [(Ongoing, &[1][..]), (PrepareCommit, &[1]), (CompleteCommit, &[])] {
         broker.write(0, state, partitions);
     }
     broker
 }
 
+/// The positions of the three batches of [`with_completed_commit`].
+fn batch_positions() -> [usize; 3] {
+    let batches = with_completed_commit().batches(0);
+    [0, 1, 2].map(|number| batches[..number].iter().map(|batch| batch.bytes.len()).sum())
+}
+
 #[test]
 fn a_partly_readable_log_is_loaded_completely_or_refused() {
-    let mut ends = vec![0];
-    for batch in with_completed_commit().batches(0) {
-        ends.push(ends[ends.len() - 1] + batch.bytes.len());
-    }
-    let middle = ends[2] as u64;
+    // Each fault hides at least the completion record.
+    let [_, _, completion_at] = batch_positions();
+    let completion_at = completion_at as u64;
     let faults = [
-        Fault::ReadAt(middle),
+        Fault::ReadAt(completion_at),
         Fault::Open(ErrorKind::PermissionDenied),
-        Fault::ShrinksWhenOpened(middle),
-        Fault::ShrinksWhenRead(middle),
+        Fault::ShrinksWhenOpened(completion_at),
+        Fault::ShrinksWhenRead(completion_at),
     ];
 
     for fault in faults {
@@ -279,13 +282,17 @@ fn a_partly_readable_log_is_loaded_completely_or_refused() {
         broker.memory.inject(SEGMENT, fault);
         check_refused(&broker, &format!("{fault:?}"));
 
+        // This harmless fault replaces the other.
         broker.memory.inject(SEGMENT, Fault::ShortReads(usize::MAX));
         assert_eq!(broker.coordinator.load_next(), Some(0));
         check_ended(&broker);
     }
+}
 
-    // Records that are missing from the file during the replay are read through the log.
-    for left in [ends[0], ends[1], ends[2], ends[2] + 30] {
+#[test]
+fn records_that_are_missing_from_the_file_during_the_replay_are_read_through_the_log() {
+    let [ongoing_at, prepare_at, completion_at] = batch_positions();
+    for left in [ongoing_at, prepare_at, completion_at, completion_at + 30] {
         let broker = with_completed_commit();
         let original = broker.memory.content(SEGMENT).expect("a segment");
         broker.memory.write(SEGMENT, &original[..left]);
@@ -315,7 +322,7 @@ fn check_ended(broker: &Broker) {
 
 #[test]
 fn a_wrong_partition_count_fails_waiting_requests_and_shows_in_listings() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     let id = broker.id(0);
     let held = {
         broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition");
@@ -366,7 +373,7 @@ fn a_corrupt_log_is_refused_until_a_later_load_succeeds() {
 
 #[test]
 fn corruption_of_any_checksummed_byte_refuses_the_load_even_in_a_superseded_record() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     for state in [Ongoing, PrepareCommit] {
         broker.write(0, state, &[1]);
     }
@@ -375,6 +382,7 @@ fn corruption_of_any_checksummed_byte_refuses_the_load_even_in_a_superseded_reco
     let write = |at: usize, byte| file.write_at(at as u64, &[byte]).expect("a write");
 
     let mut start = 0;
+    // The number of damaged bytes so far also gives each election a new leader epoch.
     let mut damaged = 0;
     for batch in broker.batches(0) {
         let end = start + batch.bytes.len();

@@ -24,7 +24,7 @@ pub(crate) fn completions(broker: &Broker, id: &str) -> Vec<i32> {
 pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
     let broker = Broker::new(1);
     let id = broker.id(0);
-    let answer = broker.decide(&id, partitions);
+    let answer = broker.begin_and_commit(&id, partitions);
     broker.poll();
     assert!(answer.try_recv().expect("an answer").is_ok());
     (broker, id)
@@ -33,7 +33,7 @@ pub(crate) fn decided(partitions: &[i32]) -> (Broker, String) {
 #[test]
 fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker() {
     let broker = Broker::new(1);
-    let answer = broker.decide("a", &[1]);
+    let answer = broker.begin_and_commit("a", &[1]);
     broker.poll();
     let producer = answer.try_recv().expect("an answer").expect("a prepared transaction");
     let request = broker.cluster.request();
@@ -52,7 +52,7 @@ fn end_txn_returns_once_prepared_and_the_id_is_free_right_after_the_last_marker(
 #[test]
 fn markers_are_batched_into_one_request_per_broker() {
     let broker = Broker::new(2);
-    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
     let x = broker.id(0);
     let y = broker.id(1);
     let x_producer = broker.begin(&x, &[1, 2], V2);
@@ -79,9 +79,9 @@ fn an_open_transaction_sends_no_markers() {
 #[test]
 fn a_deleted_partition_gets_no_marker() {
     let broker = Broker::new(1);
-    broker.cluster.lead(1, PartitionLeader::Deleted);
+    broker.cluster.set_leader(1, PartitionLeader::Deleted);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1, 2]);
+    let _ = broker.begin_and_commit(&id, &[1, 2]);
     broker.poll();
 
     assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[2]));
@@ -95,9 +95,9 @@ fn a_deleted_partition_gets_no_marker() {
 #[test]
 fn a_transaction_whose_partitions_are_all_deleted_completes_without_requests() {
     let broker = Broker::new(1);
-    broker.cluster.lead(1, PartitionLeader::Deleted);
+    broker.cluster.set_leader(1, PartitionLeader::Deleted);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1]);
+    let _ = broker.begin_and_commit(&id, &[1]);
     broker.poll();
     assert_eq!(broker.state(&id), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().requests, 0);
@@ -106,9 +106,9 @@ fn a_transaction_whose_partitions_are_all_deleted_completes_without_requests() {
 #[test]
 fn an_unknown_leader_delays_only_its_own_partition() {
     let broker = Broker::new(1);
-    broker.cluster.lead(1, PartitionLeader::Unknown);
+    broker.cluster.set_leader(1, PartitionLeader::Unknown);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1, 2]);
+    let _ = broker.begin_and_commit(&id, &[1, 2]);
     broker.poll();
 
     let request = broker.cluster.request();
@@ -118,7 +118,7 @@ fn an_unknown_leader_delays_only_its_own_partition() {
     assert_eq!(broker.state(&id), Some(PrepareCommit));
     assert_eq!(broker.coordinator.markers().stats().delayed, 1);
 
-    broker.cluster.lead(1, PartitionLeader::Broker(3));
+    broker.cluster.set_leader(1, PartitionLeader::Broker(3));
     broker.poll_after(MAX_BACKOFF_MS);
     let request = broker.cluster.request();
     assert_eq!(request.broker, 3);
@@ -132,16 +132,16 @@ fn an_unknown_leader_delays_only_its_own_partition() {
 #[test]
 fn markers_wait_indefinitely_for_a_leader() {
     let broker = Broker::new(1);
-    broker.cluster.lead(1, PartitionLeader::Unknown);
+    broker.cluster.set_leader(1, PartitionLeader::Unknown);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1]);
+    let _ = broker.begin_and_commit(&id, &[1]);
     for _ in 0..1000 {
         broker.poll_after(MAX_BACKOFF_MS);
     }
     assert_eq!(broker.state(&id), Some(PrepareCommit));
     assert_eq!(broker.coordinator.markers().stats().delayed, 1);
 
-    broker.cluster.lead(1, PartitionLeader::Broker(1));
+    broker.cluster.set_leader(1, PartitionLeader::Broker(1));
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
@@ -151,11 +151,11 @@ fn markers_wait_indefinitely_for_a_leader() {
 /// One request is in flight, and markers from two shards are queued for the same broker.
 fn with_queued_markers() -> (Broker, [String; 2], Request) {
     let broker = Broker::new(3);
-    let _ = broker.decide(&broker.id(2), &[7]);
+    let _ = broker.begin_and_commit(&broker.id(2), &[7]);
     broker.poll();
     let first = broker.cluster.request();
     let ids = [broker.id(0), broker.id(1)];
-    let _ = ids.each_ref().map(|id| broker.decide(id, &[1]));
+    let _ = ids.each_ref().map(|id| broker.begin_and_commit(id, &[1]));
     broker.poll();
     assert!(broker.cluster.requests().is_empty(), "one request at a time");
     (broker, ids, first)
@@ -199,10 +199,10 @@ fn concurrent_responses_complete_a_transaction_once() {
         let partitions: Vec<i32> = (0..8).collect();
         let broker = Broker::new(1);
         for partition in &partitions {
-            broker.cluster.lead(*partition, PartitionLeader::Broker(*partition));
+            broker.cluster.set_leader(*partition, PartitionLeader::Broker(*partition));
         }
         let id = broker.id(0);
-        let _ = broker.decide(&id, &partitions);
+        let _ = broker.begin_and_commit(&id, &partitions);
         broker.poll();
 
         let requests = broker.cluster.requests();
@@ -260,9 +260,9 @@ fn a_response_to_an_older_coordinator_epoch_is_ignored() {
 #[test]
 fn a_transaction_completes_only_after_the_last_response() {
     let broker = Broker::new(1);
-    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1, 2]);
+    let _ = broker.begin_and_commit(&id, &[1, 2]);
     broker.poll();
 
     let [first, second] = broker.cluster.requests().try_into().expect("two requests");
@@ -339,14 +339,14 @@ fn a_late_marker_response_does_not_complete_the_next_transaction() {
 #[test]
 fn nothing_is_sent_before_the_cluster_has_confirmed_the_election() {
     let broker = Broker::new(1);
-    broker.cluster.own(Ownership::Unconfirmed);
+    broker.cluster.set_ownership(Ownership::Unconfirmed);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1]);
+    let _ = broker.begin_and_commit(&id, &[1]);
     broker.poll();
     broker.poll_after(MAX_BACKOFF_MS);
     assert!(broker.cluster.requests().is_empty());
 
-    broker.cluster.own(Ownership::Confirmed);
+    broker.cluster.set_ownership(Ownership::Confirmed);
     broker.poll_after(MAX_BACKOFF_MS);
     broker.cluster.request().written();
     broker.poll();
@@ -424,7 +424,7 @@ fn a_truncated_completion_record_of_a_version_0_client_is_appended_again() {
 #[test]
 fn a_rejected_completion_record_is_retried_without_resending_markers() {
     let broker = Broker::new(1);
-    drop(broker.decide("a", &[1]));
+    drop(broker.begin_and_commit("a", &[1]));
     broker.poll();
 
     let config = broker.logs[0].config();
@@ -443,12 +443,12 @@ fn a_rejected_completion_record_is_retried_without_resending_markers() {
 
 #[test]
 fn gauges_count_markers_in_flight_and_delayed_until_shutdown() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     assert_eq!(broker.coordinator.markers().stats(), MarkerStats::default());
 
     broker.elect(0, 0);
-    broker.cluster.lead(2, PartitionLeader::Unknown);
-    let _ = broker.decide(&broker.id(0), &[1, 2, 3]);
+    broker.cluster.set_leader(2, PartitionLeader::Unknown);
+    let _ = broker.begin_and_commit(&broker.id(0), &[1, 2, 3]);
     broker.poll();
     let stats = broker.coordinator.markers().stats();
     assert_eq!(stats.in_flight, 2);
@@ -497,7 +497,7 @@ fn an_empty_abort_does_not_consume_the_marker_of_the_next_transaction() {
 
 #[test]
 fn a_topic_name_that_is_not_utf8_gets_no_marker() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     let id = broker.id(0);
     let topic = |topic: &[u8], partition| TopicPartitions {
         topic: topic.to_vec(),

@@ -3,7 +3,6 @@
 //! `marker_redrive_corpus` does the same on logs from real brokers, and `standby` after a promotion.
 
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::thread;
 
 use redrive::coordinator::{Ownership, ProducerIdAndEpoch, Shard};
@@ -17,8 +16,9 @@ use redrive::types::{Offset, ProducerId};
 
 use crate::harness::broker::{Broker, init_and_poll, producer, serving, with_blocking_observer};
 use crate::harness::topic::{ManagerFixture, append_and_acknowledge, value};
-use crate::harness::{LONG_MS, NOW, SEGMENT, V2};
+use crate::harness::{ABORT, COMMIT, LONG_MS, NOW, SEGMENT, V2};
 
+/// Loads a prepared transaction in leader epoch 7, and checks that its markers are handed out once, with that epoch.
 fn check_markers(state: TransactionState, committed: bool) {
     let fixture = ManagerFixture::new();
     fixture.write(0, state, &[0, 1]);
@@ -27,7 +27,8 @@ fn check_markers(state: TransactionState, committed: bool) {
     assert!(shard.has_decided());
 
     let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
-    assert_eq!((decided.marker.end.committed, decided.marker.end.coordinator_epoch), (committed, 7));
+    assert_eq!(decided.marker.end.committed, committed);
+    assert_eq!(decided.marker.end.coordinator_epoch, 7);
     assert_eq!(decided.partitions.iter().map(|(_, number)| number).collect::<Vec<_>>(), [0, 1]);
     assert!(!shard.has_decided());
     assert_eq!(shard.take_decided(usize::MAX), []);
@@ -35,12 +36,12 @@ fn check_markers(state: TransactionState, committed: bool) {
 
 #[test]
 fn a_loaded_prepare_commit_gets_commit_markers_in_the_new_epoch() {
-    check_markers(PrepareCommit, true);
+    check_markers(PrepareCommit, COMMIT);
 }
 
 #[test]
 fn a_loaded_prepare_abort_gets_abort_markers_in_the_new_epoch() {
-    check_markers(PrepareAbort, false);
+    check_markers(PrepareAbort, ABORT);
 }
 
 #[test]
@@ -57,10 +58,10 @@ fn a_loaded_prepare_without_partitions_completes_at_once() {
     let fixture = ManagerFixture::new();
     fixture.write(0, PrepareCommit, &[]);
     let shard = fixture.load(0, 0);
-    shard.append_waiting(NOW);
-    fixture.replicate(0);
-    shard.acknowledge(NOW);
-    assert_eq!((fixture.state(&shard, 0), fixture.logs[0].log_end_offset().0), (Some(CompleteCommit), 2));
+    append_and_acknowledge(&fixture, &shard, 0);
+
+    assert_eq!(fixture.state(&shard, 0), Some(CompleteCommit));
+    assert_eq!(fixture.logs[0].log_end_offset().0, 2);
 }
 
 #[test]
@@ -76,7 +77,8 @@ fn a_redriven_final_record_is_not_older_than_its_prepare_record() {
             append_and_acknowledge(&fixture, &shard, 0);
 
             let found = shard.describe(b"a").expect("the leader").expect("a known id");
-            assert_eq!((found.state(), found.last_update_timestamp_ms()), (complete, completed_ms));
+            assert_eq!(found.state(), complete);
+            assert_eq!(found.last_update_timestamp_ms(), completed_ms);
             let mut records = fixture.logs[0].records(Offset(1), Isolation::ReadUncommitted);
             assert_eq!(records.next().expect("a read").expect("the final record").timestamp, completed_ms);
         }
@@ -96,23 +98,24 @@ fn a_load_with_mixed_states_redrives_only_the_prepared_transactions() {
     for (id, state, partitions) in states {
         fixture.write_value(0, id, &value(state, partitions), 0);
     }
+
     let shard = fixture.load(0, 9);
     let mut decided = shard.take_decided(usize::MAX);
     decided.sort_by(|a, b| a.transactional_id.cmp(&b.transactional_id));
-    let record_fields = decided.iter().map(|decided| {
-        let end = decided.marker.end;
-        (
-            &decided.transactional_id[..],
-            end.committed,
-            end.coordinator_epoch,
-            decided.partitions.iter().count(),
-        )
-    });
-    assert_eq!(record_fields.collect::<Vec<_>>(), [(&b"b"[..], true, 9, 2), (b"c", false, 9, 1)]);
+    let [commit, abort] = &decided[..] else { panic!("two transactions") };
+    for (decided, id, committed, partitions) in [(commit, "b", COMMIT, 2), (abort, "c", ABORT, 1)] {
+        assert_eq!(&decided.transactional_id[..], id.as_bytes());
+        assert_eq!(decided.marker.end.committed, committed, "{id}");
+        assert_eq!(decided.marker.end.coordinator_epoch, 9, "{id}");
+        assert_eq!(decided.partitions.iter().count(), partitions, "{id}");
+    }
+
+    // The id `d` needs no markers. Its completion is the only record after the five that were loaded.
     append_and_acknowledge(&fixture, &shard, 0);
     let found = |id: &str| shard.describe(id.as_bytes()).expect("the leader").expect("a known id");
     assert_eq!([found("d").state(), found("a").state()], [CompleteCommit, Ongoing]);
-    assert_eq!((found("a").start_timestamp_ms(), fixture.logs[0].log_end_offset()), (NOW, Offset(6)));
+    assert_eq!(found("a").start_timestamp_ms(), NOW);
+    assert_eq!(fixture.logs[0].log_end_offset(), Offset(6));
 }
 
 #[test]
@@ -123,7 +126,11 @@ fn each_new_epoch_redrives_markers_and_a_known_epoch_does_not() {
     let first = fixture.load(0, 0);
     assert_eq!(epoch(&first), 0);
     assert_eq!(epoch(&fixture.load(0, 1)), 1);
-    assert!(!fixture.elect(0, 1) && !fixture.elect(0, 0) && fixture.manager.next_load(NOW).is_none());
+
+    // The same epoch and an older one are ignored, and the partition stays served.
+    assert!(!fixture.elect(0, 1));
+    assert!(!fixture.elect(0, 0));
+    assert!(fixture.manager.next_load(NOW).is_none());
     assert_eq!(fixture.error(0), None);
 }
 
@@ -139,19 +146,26 @@ fn a_loaded_rotation_sends_markers_with_the_old_producer_id_and_stores_the_new_o
     fixture.write_value(0, "a", &prepared, 0);
     let shard = fixture.load(0, 0);
     let [decided] = &shard.take_decided(usize::MAX)[..] else { panic!("one transaction") };
-    assert_eq!((decided.marker.producer_id, decided.marker.producer_epoch), (ProducerId(1000), 7));
+    assert_eq!(decided.marker.producer_id, ProducerId(1000));
+    assert_eq!(decided.marker.producer_epoch, 7);
+
+    // The completed transaction has the new producer id, in memory and after another election.
     shard.markers_written(decided, &decided.partitions, NOW);
     append_and_acknowledge(&fixture, &shard, 0);
     let check = |shard: &Shard| {
         let found = shard.describe(b"a").expect("the leader").expect("a known id");
         let next = ProducerIdAndEpoch { producer_id: ProducerId(2000), producer_epoch: 0 };
-        assert_eq!((found.state(), found.producer()), (CompleteCommit, next));
+        assert_eq!(found.state(), CompleteCommit);
+        assert_eq!(found.producer(), next);
     };
     check(&shard);
     check(&fixture.load(0, 1));
+
+    // Its record names the old producer id as the previous one.
     let loaded = fixture.election(0, 1).replay.run().expect("a load");
     let record = loaded.get("a").expect("a lookup").expect("an entry").metadata().expect("a value");
-    assert_eq!((record.previous_producer_id, record.next_producer_id), (ProducerId(1000), ProducerId::NONE));
+    assert_eq!(record.previous_producer_id, ProducerId(1000));
+    assert_eq!(record.next_producer_id, ProducerId::NONE);
 }
 
 #[test]
@@ -163,19 +177,23 @@ fn a_loaded_abort_at_the_maximum_epoch_completes_and_gets_a_new_producer_id() {
             next_producer_id: next.unwrap_or(ProducerId::NONE),
             ..value(PrepareAbort, &[0])
         };
+
         let broker = serving(&[("a", value)], V2);
         broker.poll();
         let request = broker.cluster.request();
         let marker = request.transactions[0].marker;
-        assert_eq!((marker.producer_id, marker.producer_epoch), (ProducerId(42), i16::MAX));
+        assert_eq!(marker.producer_id, ProducerId(42));
+        assert_eq!(marker.producer_epoch, i16::MAX);
         request.written();
         broker.poll();
-        let left = broker.transaction("a").expect("a known id").producer();
+
+        // If the prepare record names the next producer id, the completion switches to it. Otherwise InitProducerId allocates one.
+        let completed = broker.transaction("a").expect("a known id").producer();
         let answer = init_and_poll(&broker, "a").expect("a producer");
         match next {
-            Some(_) => assert_eq!([left, answer], [producer(77, 0), producer(77, 1)]),
+            Some(_) => assert_eq!([completed, answer], [producer(77, 0), producer(77, 1)]),
             None => {
-                assert_eq!(left, producer(42, i16::MAX));
+                assert_eq!(completed, producer(42, i16::MAX));
                 assert!(answer.producer_id != ProducerId(42) && answer.producer_epoch == 0, "{answer:?}");
             }
         }
@@ -186,16 +204,18 @@ fn a_loaded_abort_at_the_maximum_epoch_completes_and_gets_a_new_producer_id() {
 fn a_loaded_prepare_record_sends_no_markers_until_it_is_replicated() {
     let broker = Broker::new(1);
     let producer = broker.begin("open", &[1], V2);
-    broker.cluster.followers_lag.store(true, Ordering::Relaxed);
-    drop(broker.end("open", producer, true, V2));
+    broker.cluster.stall_replication();
+    drop(broker.end("open", producer, COMMIT, V2));
     broker.poll();
+
     broker.elect(0, 1);
     for _ in 0..10 {
         broker.poll_after(LONG_MS);
     }
     assert_eq!(broker.state("open"), Some(PrepareCommit));
     assert!(broker.cluster.requests().is_empty());
-    broker.cluster.followers_lag.store(false, Ordering::Relaxed);
+
+    broker.cluster.resume_replication();
     broker.poll();
     assert_eq!(broker.cluster.request().partitions(), [[1]]);
 }
@@ -203,22 +223,25 @@ fn a_loaded_prepare_record_sends_no_markers_until_it_is_replicated() {
 /// A restarted broker briefly believes that it still leads its old partitions.
 #[test]
 fn an_unconfirmed_election_sends_no_markers_and_the_next_one_reuses_its_load() {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     for state in [Ongoing, Ongoing, PrepareCommit] {
         broker.write(0, state, &[1]);
     }
-    broker.cluster.own(Ownership::Unconfirmed);
+
+    broker.cluster.set_ownership(Ownership::Unconfirmed);
     broker.elect(0, 3);
     for _ in 0..10 {
         broker.poll_after(LONG_MS);
     }
     assert!(broker.cluster.requests().is_empty());
+
     // Corrupt a superseded record, which only a full replay would notice.
     let mut bytes = broker.memory.content(SEGMENT).expect("a segment");
     bytes[70] ^= 1;
     broker.memory.write(SEGMENT, bytes);
+
     broker.elect(0, 5);
-    broker.cluster.own(Ownership::Confirmed);
+    broker.cluster.set_ownership(Ownership::Confirmed);
     broker.poll_after(LONG_MS);
     let request = broker.cluster.request();
     assert_eq!(request.transactions[0].marker.end.coordinator_epoch, 5);
@@ -233,6 +256,8 @@ fn a_partition_is_served_before_its_prepared_transactions_are_scanned() {
     broker.write(0, PrepareCommit, &[1]);
     assert!(broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition of the topic"));
     let decided = || broker.shard("any").take_decided(usize::MAX).len();
+
+    // The observer blocks the loading thread after the partition is served, and before the scan.
     thread::scope(|scope| {
         scope.spawn(|| broker.coordinator.load_next());
         assert_eq!(events.recv().expect("a load"), "0 served");
@@ -247,11 +272,12 @@ fn a_partition_is_refused_if_its_prepared_transactions_cannot_be_read() {
     let (broker, events, release) = with_blocking_observer(1);
     broker.write(0, PrepareCommit, &[1]);
     assert!(broker.coordinator.become_leader(broker.election(0, 0)).expect("a partition of the topic"));
-    let path = "/logs/__transaction_state-0/00000000000000000000.log";
+
+    // The observer blocks the loading thread after the partition is served, and before the scan.
     thread::scope(|scope| {
         scope.spawn(|| broker.coordinator.load_next());
         assert_eq!(events.recv().expect("a load"), "0 served");
-        let segment = broker.memory.open_writable(Path::new(path)).expect("a segment");
+        let segment = broker.memory.open_writable(Path::new(SEGMENT)).expect("a segment");
         segment.set_len(0).expect("a truncation");
         drop(release);
     });
@@ -264,9 +290,11 @@ fn a_deferred_redrive_runs_once_the_load_that_delayed_it_is_cancelled() {
     let fixture = ManagerFixture::new();
     fixture.write(0, PrepareCommit, &[1]);
     let load = fixture.start_load(0, 0);
+
     // Partition 1 is queued for loading, which defers the re-drive of partition 0.
     assert!(fixture.elect(1, 0));
     let shard = load.run().expect("a load").expect("a served partition");
+
     fixture.manager.resign(1, Some(1));
     assert!(fixture.manager.next_load(NOW).is_none());
     assert_eq!(shard.take_decided(usize::MAX).len(), 1);

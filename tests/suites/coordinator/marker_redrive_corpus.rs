@@ -26,6 +26,8 @@ use redrive_tests::naive::{self, NaiveOptions};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::harness::COMMIT;
+
 /// Later than every timestamp in the corpus.
 const NOW: i64 = 1_796_070_000_000;
 /// The brokers' coordinator epoch after their restart.
@@ -88,7 +90,7 @@ impl Cluster {
             ..Services::new(Arc::new(markers), Arc::new(ids.expect("a file")))
         };
 
-        let state_logs: Vec<_> = logs.values().filter(|log| is_state(log)).collect();
+        let state_logs: Vec<_> = logs.values().filter(|log| is_transaction_log(log)).collect();
         let partition_count = NonZero::new(state_logs.len() as u32).expect("a transaction log");
         let config =
             TransactionCoordinatorConfig { partition_count, ..TransactionCoordinatorConfig::default() };
@@ -170,7 +172,7 @@ impl Cluster {
     }
 }
 
-fn is_state(log: &Log) -> bool {
+fn is_transaction_log(log: &Log) -> bool {
     log.topic_partition().topic == TRANSACTION_STATE
 }
 
@@ -257,7 +259,7 @@ fn check_data(
     decided: &BTreeMap<&str, &MapEntry>,
 ) {
     let mut markers = 0;
-    for (partition, log) in cluster.logs.iter().filter(|(_, log)| !is_state(log)) {
+    for (partition, log) in cluster.logs.iter().filter(|(_, log)| !is_transaction_log(log)) {
         let has_partition = |entry: &MapEntry| {
             let topics = entry.partitions.as_ref().expect("partitions");
             topics.get(&partition.topic).is_some_and(|ids| ids.contains(&partition.partition))
@@ -396,6 +398,7 @@ fn markers_wait_for_a_leader_where_a_broker_skipped_them() {
     let case = corpus::case("txn-state-markers-skipped");
     let hanging = check_idle(&case).open_producers("orders");
 
+    // The transaction log ends with one premature completion record for each transaction that was prepared.
     let before = &case.info["statesWhileTheLeaderWasStillKnown"];
     let count = ["PrepareCommit", "PrepareAbort"].map(|state| before[state].as_u64().expect("a number"));
     let count = count.iter().sum::<u64>() as i64;
@@ -453,7 +456,7 @@ fn two_phase_transactions_stay_open_until_their_clients_end_them() {
         let producer = cluster.coordinator.describe("", id).expect("an open transaction").producer();
         let (reply, answer) = PendingAnswer::new();
         let shard = cluster.coordinator.shard("", Some(id)).expect("a served partition");
-        shard.end_transaction(id, producer, true, TransactionVersion::V2, NOW, reply);
+        shard.end_transaction(id, producer, COMMIT, TransactionVersion::V2, NOW, reply);
         cluster.settle();
         assert!(answer.answer().is_some_and(|answer| answer.is_ok()));
     }

@@ -28,7 +28,7 @@ fn markers_for_an_unreachable_broker_are_retried_at_the_current_leaders() {
     broker.poll();
     assert!(broker.cluster.requests().is_empty(), "the retry is delayed");
 
-    broker.cluster.lead(2, PartitionLeader::Broker(2));
+    broker.cluster.set_leader(2, PartitionLeader::Broker(2));
     broker.poll_after(MAX_BACKOFF_MS);
     let requests = broker.cluster.requests();
     let sent: Vec<_> = requests.iter().map(|request| (request.broker, request.partitions())).collect();
@@ -71,7 +71,7 @@ fn retriable_errors_resend_only_the_failed_partition_to_its_new_leader() {
     ] {
         let (broker, id) = decided(&[1, 2]);
         broker.cluster.request().answer(|partition| if partition == 1 { code } else { NO_ERROR });
-        broker.cluster.lead(1, PartitionLeader::Broker(4));
+        broker.cluster.set_leader(1, PartitionLeader::Broker(4));
         broker.poll();
         assert_eq!(*broker.transaction(&id).expect("a known id").partitions(), orders(&[1]), "{code}");
 
@@ -144,7 +144,7 @@ fn a_partition_that_does_not_support_transactions_needs_no_marker() {
 #[test]
 fn a_fenced_coordinator_pauses_until_ownership_is_known_and_resigns_if_superseded() {
     let (broker, id) = decided(&[1]);
-    broker.cluster.own(Ownership::Unconfirmed);
+    broker.cluster.set_ownership(Ownership::Unconfirmed);
     broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     broker.poll();
     broker.poll_after(2 * MAX_BACKOFF_MS);
@@ -152,7 +152,7 @@ fn a_fenced_coordinator_pauses_until_ownership_is_known_and_resigns_if_supersede
 
     broker.cluster.stall_replication();
     let answer = broker.init("another");
-    broker.cluster.own(Ownership::Superseded);
+    broker.cluster.set_ownership(Ownership::Superseded);
     broker.poll_after(MAX_BACKOFF_MS);
     broker.poll_after(MAX_BACKOFF_MS);
     assert!(broker.cluster.requests().is_empty());
@@ -179,7 +179,7 @@ fn a_fenced_marker_request_resigns_every_superseded_partition() {
 
     // The stale coordinator resigns and answers the waiting requests.
     let waiting = broker.init("another");
-    broker.cluster.own(Ownership::Superseded);
+    broker.cluster.set_ownership(Ownership::Superseded);
     request.answer(|_| TRANSACTION_COORDINATOR_FENCED);
     broker.poll();
     broker.poll_after(LONG_MS);
@@ -195,7 +195,7 @@ fn a_fenced_marker_request_resigns_every_superseded_partition() {
 #[test]
 fn a_marker_with_a_stale_producer_epoch_is_counted_and_retried_every_five_seconds() {
     let broker = Broker::new(1);
-    drop(broker.decide("a", &[1]));
+    drop(broker.begin_and_commit("a", &[1]));
     broker.poll();
 
     for count in 1..=5 {
@@ -235,7 +235,7 @@ fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
     }];
     for fail in failures {
         let broker = Broker::new(1);
-        drop(broker.decide("a", &[1, 2]));
+        drop(broker.begin_and_commit("a", &[1, 2]));
         broker.poll();
 
         let mut request = broker.cluster.request();
@@ -247,8 +247,8 @@ fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
         }
 
         // Another broker gets its markers at once.
-        broker.cluster.lead(3, PartitionLeader::Broker(3));
-        drop(broker.decide("b", &[3]));
+        broker.cluster.set_leader(3, PartitionLeader::Broker(3));
+        drop(broker.begin_and_commit("b", &[3]));
         broker.poll();
         let request = broker.cluster.requests().pop().expect("a request");
         assert_eq!(request.broker, 3);
@@ -258,9 +258,9 @@ fn failed_markers_back_off_exponentially_without_delaying_other_brokers() {
 #[test]
 fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     let broker = Broker::new(1);
-    broker.cluster.lead(1, PartitionLeader::Unknown);
-    broker.cluster.lead(2, PartitionLeader::Deleted);
-    drop(broker.decide("a", &[1, 2, 3]));
+    broker.cluster.set_leader(1, PartitionLeader::Unknown);
+    broker.cluster.set_leader(2, PartitionLeader::Deleted);
+    drop(broker.begin_and_commit("a", &[1, 2, 3]));
     broker.poll();
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[3]]);
@@ -274,7 +274,7 @@ fn a_partition_without_a_leader_is_not_treated_as_deleted() {
     }
 
     // Now it is deleted.
-    broker.cluster.lead(1, PartitionLeader::Deleted);
+    broker.cluster.set_leader(1, PartitionLeader::Deleted);
     broker.poll_after(LONG_MS);
     assert_eq!(broker.state("a"), Some(CompleteCommit));
     assert!(broker.cluster.requests().is_empty());
@@ -320,7 +320,7 @@ fn an_unanswered_request_times_out_and_is_retried_with_backoff() {
 fn a_panicking_sender_counts_as_an_unanswered_request() {
     let broker = Broker::new(1);
     let id = broker.id(0);
-    let _ = broker.decide(&id, &[1]);
+    let _ = broker.begin_and_commit(&id, &[1]);
     broker.cluster.panics.store(true, Ordering::Relaxed);
     broker.poll();
     broker.poll();
@@ -366,7 +366,7 @@ fn a_bad_marker_response_or_a_panicking_callback_affects_only_its_own_transactio
 fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dropped_when_fenced() {
     let broker = serving(&["a", "b", "c"].map(|id| (id, value(PrepareCommit, &[]))), V2);
     broker.poll();
-    let _ = broker.decide("a", &[1]);
+    let _ = broker.begin_and_commit("a", &[1]);
     broker.poll();
     for code in [KAFKA_STORAGE_ERROR, NOT_LEADER_OR_FOLLOWER, UNKNOWN_TOPIC_OR_PARTITION, NO_ERROR] {
         assert_eq!(broker.state("a"), Some(PrepareCommit));
@@ -377,8 +377,8 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     assert_eq!(broker.state("a"), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().requests, 4);
 
-    broker.cluster.lead(2, PartitionLeader::Deleted);
-    let _ = broker.decide("c", &[1, 2]);
+    broker.cluster.set_leader(2, PartitionLeader::Deleted);
+    let _ = broker.begin_and_commit("c", &[1, 2]);
     broker.poll();
     let request = broker.cluster.request();
     assert_eq!(request.partitions(), [[1]]);
@@ -387,9 +387,9 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     assert_eq!(broker.state("c"), Some(CompleteCommit));
     assert_eq!(broker.coordinator.markers().stats().requests, 5);
 
-    let _ = broker.decide("b", &[1]);
+    let _ = broker.begin_and_commit("b", &[1]);
     broker.poll();
-    broker.cluster.own(Ownership::Superseded);
+    broker.cluster.set_ownership(Ownership::Superseded);
     broker.cluster.request().answer(|_| TRANSACTION_COORDINATOR_FENCED);
     for _ in 0..10 {
         broker.poll_after(MAX_BACKOFF_MS);
@@ -397,7 +397,7 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
     assert_eq!(broker.coordinator.markers().stats().requests, 6);
 
     // The next coordinator completes it.
-    broker.cluster.own(Ownership::Confirmed);
+    broker.cluster.set_ownership(Ownership::Confirmed);
     broker.elect(0, 1);
     broker.poll();
     broker.cluster.request().written();
@@ -408,7 +408,7 @@ fn markers_are_retried_on_transient_errors_skipped_for_deleted_partitions_and_dr
 #[test]
 fn a_clock_set_back_does_not_delay_a_marker_retry() {
     let broker = Broker::new(1);
-    drop(broker.decide("a", &[1]));
+    drop(broker.begin_and_commit("a", &[1]));
     broker.poll();
     drop(broker.cluster.request());
     broker.poll();

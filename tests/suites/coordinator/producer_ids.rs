@@ -1,11 +1,13 @@
-//! Producer id blocks from the controller.
+//! Producer id blocks from the controller, or from a local file.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdManager, ProducerIds};
-use redrive::testing::ManualClock;
+use redrive::coordinator::{BlockResponse, ProducerIdBlocks, ProducerIdFile, ProducerIdManager, ProducerIds};
+use redrive::io::Storage;
+use redrive::testing::{ManualClock, MemoryStorage};
 use redrive::types::ProducerId;
 
 /// A controller whose responses are driven by the test.
@@ -177,4 +179,30 @@ fn overlapping_negative_empty_and_overflowing_blocks_are_rejected() {
 
     controller.request().grant(1010, 10);
     assert_eq!(manager.next(), Some(ProducerId(1010)));
+}
+
+#[test]
+fn the_producer_id_file_never_repeats_an_id_and_rejects_bad_content() {
+    let memory = MemoryStorage::new();
+    memory.create_directory("/d");
+    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
+    let open = || ProducerIdFile::open(Arc::clone(&storage), Path::new("/d/producer-ids"), ProducerId(500));
+    let take = |count: usize| {
+        let ids = open().expect("a file");
+        (0..count).map(|_| ids.next().expect("an id").0).collect::<Vec<_>>()
+    };
+
+    // Each reopening skips the rest of the last block.
+    assert_eq!(take(3), [500, 501, 502]);
+    assert_eq!(take(1001), (1500..2501).collect::<Vec<_>>());
+    assert_eq!(take(1), [3500]);
+
+    // Blocks of 1,000, 1,000, 2,000 and 4,000 ids.
+    assert_eq!(take(4001), (4500..8501).collect::<Vec<_>>());
+    assert_eq!(take(1), [12_500]);
+
+    for wrong in ["", "-1\n", "x", "99999999999999999999\n"] {
+        memory.write("/d/producer-ids", wrong.as_bytes().to_vec());
+        assert!(open().is_err(), "{wrong:?}");
+    }
 }

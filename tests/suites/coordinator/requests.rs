@@ -34,7 +34,7 @@ fn each_transaction_in_a_batched_request_gets_its_own_result() {
 
 #[test]
 fn verification_fails_for_an_id_that_is_empty_unknown_loading_or_led_elsewhere() {
-    let broker = Broker::idle(3, |services| services);
+    let broker = Broker::unelected(3);
     broker.elect(0, 0);
     assert!(broker.coordinator.become_leader(broker.election(1, 0)).expect("a partition"));
     let verify = |id: &str| {
@@ -303,7 +303,7 @@ fn init_with_panicking_callback(shard: &Shard) {
 
 #[test]
 fn transactions_complete_on_worker_threads_despite_panicking_callbacks() {
-    let broker = Broker::idle(4, |services| services);
+    let broker = Broker::unelected(4);
     broker.cluster.writes_markers_at_once.store(true, Ordering::Relaxed);
     let coordinator = &broker.coordinator;
     thread::scope(|scope| {

@@ -1,5 +1,8 @@
 //! One served partition. Its state must equal a load of its log after any sequence of requests, acknowledgements,
 //! truncations and failovers.
+//!
+//! The fixture drives a [`Shard`] without a coordinator. A request only queues its record; the test decides when that is
+//! appended, replicated and acknowledged. Fixed cases come first, and then random histories of [`Action`]s.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use redrive::coordinator::{
     CoordinatorConfig, CoordinatorError, IdleValues, InitProducerIdRequest, Leadership, PartitionSet,
-    ProducerIdAndEpoch, ProducerIdFile, ProducerIds, Reply, Shard, TransactionStateMachine, Truncated,
+    ProducerIdAndEpoch, ProducerIds, Reply, Shard, TransactionStateMachine, Truncated,
 };
 use redrive::io::Storage;
 use redrive::log::{Log, LogConfig, LogState};
@@ -38,7 +41,7 @@ struct ShardFixture {
     storage: Arc<dyn Storage>,
     log: Arc<Log>,
     /// An earlier load for the next coordinator to start from.
-    old: Option<Arc<ReplayedPartition>>,
+    earlier_load: Option<Arc<ReplayedPartition>>,
     producer_ids: Arc<Counter>,
     idle_values: IdleValues,
     epoch: i32,
@@ -86,7 +89,7 @@ impl ShardFixture {
             memory,
             storage,
             log,
-            old: None,
+            earlier_load: None,
             producer_ids,
             idle_values,
             epoch: 0,
@@ -128,32 +131,32 @@ impl ShardFixture {
 
     fn answer(&self, number: usize) -> Option<Answer> {
         let answers = self.answers.lock().expect("no panic");
-        answers.iter().find(|(requests, _)| *requests == number).map(|(_, answer)| *answer)
+        answers.iter().find(|(request, _)| *request == number).map(|(_, answer)| *answer)
     }
 
     /// Appends, replicates and acknowledges the queued records.
-    fn append(&self) {
+    fn append_and_acknowledge(&self) {
         self.shard.append_waiting(self.now_ms);
         self.log.update_high_watermark(self.log.log_end_offset()).expect("an offset");
         self.shard.acknowledge(self.now_ms);
     }
 
     /// Sends a request and returns its response.
-    fn get(&mut self, ask: impl FnOnce(&mut Self) -> usize) -> Answer {
+    fn round_trip(&mut self, ask: impl FnOnce(&mut Self) -> usize) -> Answer {
         let number = ask(self);
-        self.append();
+        self.append_and_acknowledge();
         self.answer(number).expect("an answer")
     }
 
     /// Completes every prepared transaction.
     fn settle(&self) {
-        self.append();
+        self.append_and_acknowledge();
         loop {
             let decided = self.shard.take_decided(usize::MAX);
             for one in &decided {
                 self.shard.markers_written(one, &one.partitions, self.now_ms);
             }
-            self.append();
+            self.append_and_acknowledge();
             if decided.is_empty() {
                 return;
             }
@@ -164,7 +167,7 @@ impl ShardFixture {
         self.epoch += 1;
         self.shard.resign();
         self.elected_at = self.log.log_end_offset();
-        let loaded = self.old.clone().unwrap_or_else(|| load(&self.storage));
+        let loaded = self.earlier_load.clone().unwrap_or_else(|| load(&self.storage));
         self.shard = serve(loaded, &self.log, self.epoch, self.idle_values, &self.producer_ids, self.now_ms);
     }
 
@@ -190,14 +193,14 @@ fn serve(
 #[test]
 fn a_commit_passes_through_every_state_with_one_record_each() {
     let mut fixture = ShardFixture::new();
-    let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
+    let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
     assert_eq!(producer, ProducerIdAndEpoch::first(ProducerId(4000)));
-    assert_eq!(fixture.get(|fixture| fixture.add("a", producer, 3)), Ok(ProducerIdAndEpoch::NONE));
-    let next = fixture.get(|fixture| fixture.end("a", producer, COMMIT)).expect("a prepared commit");
+    assert_eq!(fixture.round_trip(|fixture| fixture.add("a", producer, 3)), Ok(ProducerIdAndEpoch::NONE));
+    let next = fixture.round_trip(|fixture| fixture.end("a", producer, COMMIT)).expect("a prepared commit");
     assert_eq!(next, ProducerIdAndEpoch { producer_epoch: 1, ..producer });
     assert_eq!(fixture.state("a"), Some(TransactionState::PrepareCommit));
     assert_eq!(
-        fixture.get(|fixture| fixture.add("a", next, 4)),
+        fixture.round_trip(|fixture| fixture.add("a", next, 4)),
         Err(CoordinatorError::ConcurrentTransactions)
     );
 
@@ -209,16 +212,16 @@ fn a_commit_passes_through_every_state_with_one_record_each() {
     // A marker in a partition outside the transaction does not complete it.
     let elsewhere: PartitionSet = [("orders", 4)].into_iter().collect();
     fixture.shard.markers_written(decided, &elsewhere, NOW);
-    fixture.append();
+    fixture.append_and_acknowledge();
     assert_eq!(fixture.state("a"), Some(TransactionState::PrepareCommit));
 
     fixture.shard.markers_written(decided, &decided.partitions, NOW);
     // A duplicate response.
     fixture.shard.markers_written(decided, &decided.partitions, NOW);
-    fixture.append();
+    fixture.append_and_acknowledge();
     assert_eq!(fixture.state("a"), Some(TransactionState::CompleteCommit));
     assert_eq!(fixture.log.log_end_offset(), Offset(4));
-    assert_eq!(fixture.get(|fixture| fixture.add("a", next, 4)), Ok(ProducerIdAndEpoch::NONE));
+    assert_eq!(fixture.round_trip(|fixture| fixture.add("a", next, 4)), Ok(ProducerIdAndEpoch::NONE));
 }
 
 #[test]
@@ -244,10 +247,10 @@ fn a_record_has_no_effect_until_it_is_acknowledged() {
 #[test]
 fn an_unreplicated_loaded_record_yields_neither_markers_nor_responses() {
     let mut fixture = ShardFixture::new();
-    let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-    fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
-    let other = fixture.get(|fixture| fixture.init("b")).expect("a producer");
-    fixture.get(|fixture| fixture.add("b", other, 0)).expect("an accepted request");
+    let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
+    fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+    let other = fixture.round_trip(|fixture| fixture.init("b")).expect("a producer");
+    fixture.round_trip(|fixture| fixture.add("b", other, 0)).expect("an accepted request");
 
     let number = fixture.end("a", producer, COMMIT);
     fixture.shard.append_waiting(NOW);
@@ -261,7 +264,7 @@ fn an_unreplicated_loaded_record_yields_neither_markers_nor_responses() {
     let number = fixture.add("b", other, 0);
     assert_eq!(fixture.answer(number), None);
 
-    fixture.append();
+    fixture.append_and_acknowledge();
     assert_eq!(fixture.answer(number), Some(Ok(ProducerIdAndEpoch::NONE)));
     let decided = fixture.shard.take_decided(usize::MAX);
     assert_eq!(decided.len(), 1);
@@ -273,7 +276,7 @@ fn an_oversized_record_fails_only_its_own_request() {
     let mut fixture = ShardFixture::with(LogConfig { max_message_bytes: 300, ..config() });
     let large = "x".repeat(300);
     let numbers = [fixture.init("a"), fixture.init(&large), fixture.init("b")];
-    fixture.append();
+    fixture.append_and_acknowledge();
 
     let [a, refused, b] = numbers.map(|number| fixture.answer(number).expect("an answer"));
     assert!(a.is_ok());
@@ -288,18 +291,18 @@ fn a_panicking_callback_does_not_block_other_responses() {
     let request = InitProducerIdRequest::new(1);
     fixture.shard.init_producer_id(b"a", &request, NOW, Box::new(|_| panic!("injected panic")));
     let number = fixture.init("b");
-    assert!(catch_unwind(AssertUnwindSafe(|| fixture.append())).is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| fixture.append_and_acknowledge())).is_err());
     assert!(fixture.answer(number).is_some_and(|answer| answer.is_ok()));
-    assert!(fixture.get(|fixture| fixture.init("a")).is_ok());
+    assert!(fixture.round_trip(|fixture| fixture.init("a")).is_ok());
 }
 
 #[test]
 fn a_resigned_shard_appends_nothing_and_answers_every_request() {
     for _ in 0..200 {
         let mut fixture = ShardFixture::new();
-        let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-        fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
-        fixture.get(|fixture| fixture.end("a", producer, COMMIT)).expect("an accepted request");
+        let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
+        fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+        fixture.round_trip(|fixture| fixture.end("a", producer, COMMIT)).expect("an accepted request");
         let decided = fixture.shard.take_decided(usize::MAX);
         for id in 0..20 {
             fixture.init(&format!("id-{id}"));
@@ -323,18 +326,21 @@ fn a_resigned_shard_appends_nothing_and_answers_every_request() {
 fn a_failed_producer_id_allocation_is_retriable() {
     let mut fixture = ShardFixture::new();
     fixture.producer_ids.0.store(-2, Ordering::Relaxed);
-    assert_eq!(fixture.get(|fixture| fixture.init("a")), Err(CoordinatorError::CoordinatorLoadInProgress));
+    assert_eq!(
+        fixture.round_trip(|fixture| fixture.init("a")),
+        Err(CoordinatorError::CoordinatorLoadInProgress)
+    );
     assert_eq!(fixture.state("a"), None);
 
     fixture.producer_ids.0.store(7, Ordering::Relaxed);
-    assert!(fixture.get(|fixture| fixture.init("a")).is_ok());
+    assert!(fixture.round_trip(|fixture| fixture.init("a")).is_ok());
 }
 
 #[test]
 fn a_loaded_open_transaction_is_aborted_after_its_timeout() {
     let mut fixture = ShardFixture::new();
-    let producer = fixture.get(|fixture| fixture.init("a")).expect("a producer");
-    fixture.get(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
+    let producer = fixture.round_trip(|fixture| fixture.init("a")).expect("a producer");
+    fixture.round_trip(|fixture| fixture.add("a", producer, 0)).expect("an accepted request");
     fixture.fail_over();
 
     assert_eq!(fixture.shard.abort_timed_out(NOW + i64::from(TRANSACTION_TIMEOUT_MS)), 0);
@@ -342,35 +348,9 @@ fn a_loaded_open_transaction_is_aborted_after_its_timeout() {
     fixture.settle();
     assert_eq!(fixture.state("a"), Some(TransactionState::CompleteAbort));
     assert_eq!(
-        fixture.get(|fixture| fixture.end("a", producer, COMMIT)),
+        fixture.round_trip(|fixture| fixture.end("a", producer, COMMIT)),
         Err(CoordinatorError::ProducerFenced)
     );
-}
-
-#[test]
-fn the_producer_id_file_never_repeats_an_id_and_rejects_bad_content() {
-    let memory = MemoryStorage::new();
-    memory.create_directory("/d");
-    let storage: Arc<dyn Storage> = Arc::new(memory.clone());
-    let open = || ProducerIdFile::open(Arc::clone(&storage), Path::new("/d/producer-ids"), ProducerId(500));
-    let take = |count: usize| {
-        let ids = open().expect("a file");
-        (0..count).map(|_| ids.next().expect("an id").0).collect::<Vec<_>>()
-    };
-
-    // Each reopening skips the rest of the last block.
-    assert_eq!(take(3), [500, 501, 502]);
-    assert_eq!(take(1001), (1500..2501).collect::<Vec<_>>());
-    assert_eq!(take(1), [3500]);
-
-    // Blocks of 1,000, 1,000, 2,000 and 4,000 ids.
-    assert_eq!(take(4001), (4500..8501).collect::<Vec<_>>());
-    assert_eq!(take(1), [12_500]);
-
-    for wrong in ["", "-1\n", "x", "99999999999999999999\n"] {
-        memory.write("/d/producer-ids", wrong.as_bytes().to_vec());
-        assert!(open().is_err(), "{wrong:?}");
-    }
 }
 
 // ---- random histories ----
@@ -387,6 +367,7 @@ fn newest(fixture: &ShardFixture, end: Offset) -> BTreeMap<Vec<u8>, TransactionM
         let path = format!("/logs/__transaction_state-0/{:020}.log", segment.base_offset().0);
         let bytes = fixture.memory.content(path).expect("a segment");
         for record in parse(&bytes).into_iter().flat_map(|batch| batch.records) {
+            // In a key, the id follows two bytes of version and two of length.
             let id = record.key.expect("a key")[4..].to_vec();
             if record.offset >= end.0 {
                 return newest;
@@ -422,20 +403,20 @@ fn check(fixture: &ShardFixture, context: &str) {
         let served = fixture.shard.describe(id.as_bytes()).expect("the leader");
         // Ignore an id whose first record is still pending.
         let served = served.filter(|one| one.producer().producer_epoch >= 0);
-        let mut found = newest.get(id.as_bytes()).map(TransactionStateMachine::from);
-        if let (Some(served), Some(found)) = (&served, &mut found)
-            && found.state().is_pending_completion()
+        let mut logged = newest.get(id.as_bytes()).map(TransactionStateMachine::from);
+        if let (Some(served), Some(logged)) = (&served, &mut logged)
+            && logged.state().is_pending_completion()
         {
             // The served state omits partitions whose marker is written.
-            assert!(found.partitions().includes(served.partitions()), "{context}, {id}");
+            assert!(logged.partitions().includes(served.partitions()), "{context}, {id}");
             let metadata = TransactionMetadata {
                 partitions: served.to_metadata(ValueVersion::V1).partitions,
-                ..found.to_metadata(ValueVersion::V1)
+                ..logged.to_metadata(ValueVersion::V1)
             };
-            *found = TransactionStateMachine::from(&metadata);
+            *logged = TransactionStateMachine::from(&metadata);
         }
         let metadata = |one: TransactionStateMachine| one.to_metadata(ValueVersion::V1);
-        assert_eq!(served.map(metadata), found.map(metadata), "{context}, {id}");
+        assert_eq!(served.map(metadata), logged.map(metadata), "{context}, {id}");
     }
 }
 
@@ -486,11 +467,25 @@ fn truncate_at_random(fixture: &mut ShardFixture, rng: &mut Rng, counts: &mut Co
     let offset = Offset(lowest + rng.below((end - lowest) as u64 + 1) as i64);
     counts.truncations += usize::from(offset.0 < end);
 
-    fixture.old = None;
+    fixture.earlier_load = None;
     if fixture.shard.truncate_to(offset, fixture.now_ms).expect("a log") == Truncated::MustLoad {
         counts.reloads += 1;
         fixture.fail_over();
     }
+}
+
+/// Leaves some records queued and some unreplicated, so that later actions meet both.
+fn append_and_replicate_at_random(fixture: &ShardFixture, rng: &mut Rng) {
+    if rng.once_in(2) {
+        fixture.shard.append_waiting(fixture.now_ms);
+    }
+    if rng.once_in(2) {
+        let high_watermark = fixture.log.high_watermark().0;
+        let end = fixture.log.log_end_offset().0;
+        let offset = high_watermark + rng.below((end - high_watermark) as u64 + 1) as i64;
+        fixture.log.update_high_watermark(Offset(offset)).expect("an offset");
+    }
+    fixture.shard.acknowledge(fixture.now_ms);
 }
 
 /// Runs one random request, timer, truncation or failover, then replicates part of the log.
@@ -524,24 +519,16 @@ fn step(
             }
         }
         Action::Truncate => truncate_at_random(fixture, rng, counts),
-        Action::LoadForNextCoordinator => fixture.old = Some(load(&fixture.storage)),
+        Action::LoadForNextCoordinator => fixture.earlier_load = Some(load(&fixture.storage)),
         Action::FailOver => {
             fixture.fail_over();
             counts.failovers += 1;
         }
     }
 
-    if rng.once_in(2) {
-        fixture.shard.append_waiting(fixture.now_ms);
-    }
-    if rng.once_in(2) {
-        let high_watermark = fixture.log.high_watermark().0;
-        let end = fixture.log.log_end_offset().0;
-        let offset = high_watermark + rng.below((end - high_watermark) as u64 + 1) as i64;
-        fixture.log.update_high_watermark(Offset(offset)).expect("an offset");
-    }
-    fixture.shard.acknowledge(fixture.now_ms);
+    append_and_replicate_at_random(fixture, rng);
 
+    // A client learns its new producer only if it is answered in this step. Otherwise its next requests are outdated.
     match request.and_then(|number| fixture.answer(number)) {
         Some(Ok(answer)) if answer != ProducerIdAndEpoch::NONE => {
             producers.insert(id, answer);
@@ -558,6 +545,7 @@ fn the_served_state_equals_the_log_after_any_history() {
         for seed in 0..scaled(12, 60) {
             let mut rng = Rng::new(seed);
             let mut fixture = ShardFixture { idle_values, ..ShardFixture::new() };
+            // `idle_values` takes effect with the next shard.
             fixture.fail_over();
             let mut producers = BTreeMap::new();
 

@@ -2,6 +2,9 @@
 //! delayed, lost, duplicated and reordered. Replication is partial, and a failover after any step may lose the
 //! unacknowledged tail of the log. Consumers must see the outcomes that were acknowledged to the clients.
 //!
+//! A [`run`] takes random [`Action`]s, lets every transaction end, and then reads the data partitions. Each transaction
+//! writes its own number to them, so the records that a consumer sees show which transactions have committed.
+//!
 //! For a long run: `REDRIVE_SEEDS=100000 cargo test --release -p redrive-tests --test coordinator simulation::`.
 
 use std::collections::{BTreeMap, HashSet};
@@ -114,8 +117,10 @@ impl Replication for Followers {
     }
 }
 
+/// A WriteTxnMarkers request on the network.
 struct Packet {
     transactions: Vec<EndedTransaction>,
+    /// `None` after the first delivery. The packet is then a duplicate, for which the coordinator does not wait.
     response: Option<MarkerResponse>,
 }
 
@@ -155,6 +160,7 @@ enum Client {
 /// The client's view of a transaction.
 #[derive(Clone, Debug, Default)]
 struct ClientTransaction {
+    /// The data partitions that accepted its record.
     partitions: Vec<i32>,
     /// Whether the client asked for a commit, once it has sent EndTxn.
     requested: Option<bool>,
@@ -166,7 +172,7 @@ struct Simulation {
     rng: Rng,
     bug: Option<Bug>,
     /// The only partition of `__transaction_state`.
-    state: Arc<Log>,
+    transaction_log: Arc<Log>,
     data: Vec<Arc<Log>>,
     network: Arc<Network>,
     followers: Arc<Followers>,
@@ -175,6 +181,7 @@ struct Simulation {
     epoch: i32,
     coordinator: TransactionCoordinator,
     clients: [Client; IDS.len()],
+    /// Each client's request in flight.
     waiting: [Option<PendingAnswer>; IDS.len()],
     transactions: Vec<ClientTransaction>,
     /// The newest producer returned for each id.
@@ -193,7 +200,7 @@ impl Simulation {
     fn new(seed: u64, bug: Option<Bug>) -> Self {
         let storage = MemoryStorage::new();
         storage.create_directory("/logs");
-        let state = open(&storage, TopicPartition::new("__transaction_state", 0));
+        let transaction_log = open(&storage, TopicPartition::new("__transaction_state", 0));
         let data =
             (0..PARTITIONS).map(|number| open(&storage, TopicPartition::new("orders", number))).collect();
 
@@ -208,7 +215,7 @@ impl Simulation {
         let mut simulation = Self {
             rng: Rng::new(seed),
             bug,
-            state,
+            transaction_log,
             data,
             network,
             followers,
@@ -227,15 +234,16 @@ impl Simulation {
 
     /// Fails over to a new coordinator, which may lose unreplicated records.
     fn elect(&mut self) {
-        let end = self.state.log_end_offset().0;
+        let end = self.transaction_log.log_end_offset().0;
         let replicated = self.followers.replicated.load(Ordering::Relaxed).min(end);
         let left = replicated + self.rng.below((end - replicated) as u64 + 1) as i64;
         self.coordinator.shut_down();
-        self.state.truncate_to(Offset(left), 0).expect("a truncation");
+        self.transaction_log.truncate_to(Offset(left), 0).expect("a truncation");
 
         self.epoch += 1;
         self.coordinator = coordinator(&self.network, &self.followers, &self.clock, &self.producer_ids);
-        let election = Election::new(Arc::clone(&self.state), self.epoch, ONE).expect("a log directory");
+        let election =
+            Election::new(Arc::clone(&self.transaction_log), self.epoch, ONE).expect("a log directory");
         self.coordinator.become_leader(election).expect("an election");
         assert_eq!(self.coordinator.load_next(), Some(0));
         assert_eq!(self.coordinator.states().refused().len(), 0);
@@ -249,7 +257,7 @@ impl Simulation {
         match self.rng.pick_weighted(&ACTIONS) {
             Action::RunClient => {
                 let id = self.rng.below(IDS.len() as u64) as usize;
-                self.client(id)?;
+                self.run_client(id)?;
             }
             Action::Poll => {
                 self.coordinator.poll();
@@ -270,7 +278,7 @@ impl Simulation {
     }
 
     fn replicate(&mut self) {
-        let end = self.state.log_end_offset().0;
+        let end = self.transaction_log.log_end_offset().0;
         let before = self.followers.replicated.load(Ordering::Relaxed);
         let more = self.rng.below((end - before).max(0) as u64 + 1) as i64;
         self.followers.replicated.store(before + more, Ordering::Relaxed);
@@ -285,17 +293,18 @@ impl Simulation {
         let number = self.rng.below(packets.len() as u64) as usize;
         let transactions = packets[number].transactions.clone();
         let response = packets[number].response.take();
-        if response.is_none() || self.rng.once_in(2) {
+        let is_duplicate = response.is_none();
+        if is_duplicate || self.rng.once_in(2) {
             packets.remove(number);
         }
         drop(packets);
 
-        let is_lost = self.rng.once_in(6);
+        let is_request_lost = self.rng.once_in(6);
         let mut codes: Vec<Vec<i16>> = transactions.iter().map(|_| Vec::new()).collect();
         for (ended, codes) in transactions.iter().zip(&mut codes) {
             for partition in &ended.partitions {
                 // A partition may be temporarily unavailable.
-                codes.push(if is_lost || self.rng.once_in(8) {
+                codes.push(if is_request_lost || self.rng.once_in(8) {
                     KAFKA_STORAGE_ERROR
                 } else {
                     self.write_marker(ended, partition)
@@ -307,7 +316,7 @@ impl Simulation {
         }
 
         // The answer may be lost as well.
-        if let Some(response) = response.filter(|_| !is_lost && !self.rng.once_in(6)) {
+        if let Some(response) = response.filter(|_| !is_request_lost && !self.rng.once_in(6)) {
             response.answer(codes);
         }
     }
@@ -329,11 +338,11 @@ impl Simulation {
     }
 
     /// Lets a client take its response, or send its next request.
-    fn client(&mut self, id: usize) -> Result<(), Violation> {
+    fn run_client(&mut self, id: usize) -> Result<(), Violation> {
         if let Some(answer) = self.waiting[id].take() {
             match answer.answer() {
                 None => self.waiting[id] = Some(answer),
-                Some(answer) => self.answered(id, answer)?,
+                Some(answer) => self.handle_answer(id, answer)?,
             }
             return Ok(());
         }
@@ -372,7 +381,7 @@ impl Simulation {
     }
 
     /// Moves a client on. After a retriable error it repeats its request, and after any other it starts afresh.
-    fn answered(&mut self, id: usize, answer: Answer) -> Result<(), Violation> {
+    fn handle_answer(&mut self, id: usize, answer: Answer) -> Result<(), Violation> {
         let producer = match answer {
             Ok(producer) => producer,
             Err(
@@ -389,7 +398,7 @@ impl Simulation {
 
         // Every acknowledged record must be replicated.
         let replicated = self.followers.replicated.load(Ordering::Relaxed);
-        if self.state.high_watermark().0 > replicated.max(0) {
+        if self.transaction_log.high_watermark().0 > replicated.max(0) {
             return Err(Violation::Early);
         }
 
@@ -420,13 +429,13 @@ impl Simulation {
 
     /// Checks that epochs only increase and that ids do not share a producer id.
     fn check_producer(&mut self, id: usize, producer: ProducerIdAndEpoch) -> Result<(), Violation> {
-        let is_older = |newest: ProducerIdAndEpoch| {
+        let is_not_newer = |newest: ProducerIdAndEpoch| {
             newest.producer_id == producer.producer_id && newest.producer_epoch >= producer.producer_epoch
         };
         let others = self.newest.iter().enumerate().filter(|(other, _)| *other != id);
-        let is_others =
+        let is_shared =
             others.flat_map(|(_, newest)| newest).any(|other| other.producer_id == producer.producer_id);
-        if self.newest[id].is_some_and(is_older) || is_others {
+        if self.newest[id].is_some_and(is_not_newer) || is_shared {
             return Err(Violation::Epoch);
         }
         self.newest[id] = Some(producer);
@@ -448,14 +457,15 @@ impl Simulation {
             .is_ok()
     }
 
-    /// Stops injecting failures and runs to completion.
+    /// Stops the clients and the failovers, and runs until every transaction has ended or timed out. Markers can still be
+    /// lost, so that takes several rounds.
     fn settle(&mut self) -> Result<(), Violation> {
         self.clock.advance(PAST_TIMEOUT_MS);
         for _ in 0..60 {
             self.clock.advance(10_000);
             self.coordinator.run_maintenance();
             self.coordinator.poll();
-            self.followers.replicated.store(self.state.log_end_offset().0, Ordering::Relaxed);
+            self.followers.replicated.store(self.transaction_log.log_end_offset().0, Ordering::Relaxed);
             self.coordinator.poll();
             let count = self.network.0.lock().expect("no panic").len();
             (0..4 * count).for_each(|_| self.deliver());
@@ -493,10 +503,11 @@ impl Simulation {
             }
 
             let committed = !visible.is_empty();
-            let is_wrong = transaction
-                .acknowledged
-                .is_some_and(|acknowledged| acknowledged != committed && !transaction.partitions.is_empty());
-            if is_wrong || (committed && transaction.requested != Some(COMMIT)) {
+            // A transaction without records looks the same after either outcome.
+            let has_records = !transaction.partitions.is_empty();
+            let contradicts_answer = has_records && transaction.acknowledged == Some(!committed);
+            let is_unrequested_commit = committed && transaction.requested != Some(COMMIT);
+            if contradicts_answer || is_unrequested_commit {
                 return Err(Violation::Outcome);
             }
         }
@@ -517,7 +528,7 @@ impl Simulation {
         (packets.len().min(4), packets.iter().filter(|packet| packet.response.is_some()).count())
             .hash(&mut hasher);
         let replicated = self.followers.replicated.load(Ordering::Relaxed);
-        (self.state.log_end_offset().0 - replicated).min(4).hash(&mut hasher);
+        (self.transaction_log.log_end_offset().0 - replicated).min(4).hash(&mut hasher);
         self.data.iter().for_each(|log| log.ongoing_transactions().len().hash(&mut hasher));
         hasher.finish()
     }
@@ -575,20 +586,20 @@ fn consumers_see_the_acknowledged_outcome_of_every_transaction() {
 #[test]
 fn each_invariant_catches_an_injected_bug() {
     let bugs = [
-        (Bug::EarlyAcknowledgement, &[Violation::Early][..]),
-        (Bug::LostMarkers, &[Violation::Stuck]),
-        (Bug::WrongMarker, &[Violation::PartialCommit]),
-        (Bug::Commits, &[Violation::Outcome]),
-        (Bug::RepeatedProducerIds, &[Violation::Epoch]),
+        (Bug::EarlyAcknowledgement, Violation::Early),
+        (Bug::LostMarkers, Violation::Stuck),
+        (Bug::WrongMarker, Violation::PartialCommit),
+        (Bug::Commits, Violation::Outcome),
+        (Bug::RepeatedProducerIds, Violation::Epoch),
     ];
     for (bug, expected) in bugs {
         let mut found = HashSet::new();
         for seed in 0..200 {
             found.extend(run(seed, Some(bug), &mut HashSet::new()).err());
-            if expected.iter().all(|violation| found.contains(violation)) {
+            if found.contains(&expected) {
                 break;
             }
         }
-        assert!(expected.iter().all(|violation| found.contains(violation)), "{bug:?}: {found:?}");
+        assert!(found.contains(&expected), "{bug:?}: {found:?}");
     }
 }

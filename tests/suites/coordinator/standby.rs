@@ -1,4 +1,7 @@
 //! Warm standby, background checkpoints and index-driven compaction.
+//!
+//! A standby keeps an index of the newest record of each id while it follows the log. An election is *warm* if it starts from
+//! that index. `bytes_replayed` then stays as it was. Tests call `catch_up` and `maintain_standby` in place of the standby's thread.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -66,7 +69,7 @@ fn elections_stay_warm_through_resignation_truncation_and_compaction() {
         change(&replica);
         replica.append([number], Some(Ongoing));
         replica.promote();
-        replica.check(0..100, &[]);
+        replica.check_against_replay(0..100, &[]);
         assert_eq!(replica.status().bytes_replayed, replayed);
         replica.resign();
     }
@@ -77,6 +80,8 @@ fn a_tombstone_compacted_away_before_it_was_indexed_still_deletes() {
     let mut replica = warm();
     replica.append([5], None);
     replica.commit([6]);
+
+    // The first pass sets the tombstone's delete horizon, and the second removes it.
     for _ in 0..2 {
         replica.clock.advance(2 * DAY_MS);
         replica.compact(Pass::Indexed);
@@ -96,6 +101,7 @@ fn a_restart_replays_nothing_and_redrives_markers() {
     replica.promote();
     let status = replica.status();
     assert_eq!(status.bytes_replayed, 0);
+    // The checkpoint covers the 400 records of `on_disk`, and the prepare record.
     assert_eq!(status.checkpoint_offset, Some(Offset(401)));
     assert!(!status.is_verified);
 
@@ -105,7 +111,7 @@ fn a_restart_replays_nothing_and_redrives_markers() {
     replica.coordinator.maintain_standby();
     assert!(replica.status().is_verified);
     assert_eq!(replica.coordinator.write_checkpoints().expect("no error"), 0);
-    replica.check(0..200, &[]);
+    replica.check_against_replay(0..200, &[]);
 }
 
 #[test]
@@ -148,7 +154,7 @@ fn a_checkpoint_found_corrupt_while_serving_is_replaced() {
     replica.replicate();
     replica.coordinator.maintain_standby();
     assert!(replica.status().checkpoint_bytes_written > 0);
-    replica.check(0..200, &[]);
+    replica.check_against_replay(0..200, &[]);
 }
 
 #[test]
@@ -171,6 +177,7 @@ fn checkpoints_end_at_the_high_watermark_and_follow_compaction() {
 
 #[test]
 fn checkpoint_bytes_stay_below_a_quarter_of_the_appended_bytes() {
+    // Every record has a new id, or the records cycle through 500 ids.
     for (ids, compacts) in [(u64::MAX, false), (500, false), (500, true)] {
         let replica = Replica::in_memory(&eager());
         let mut appended = 0;
@@ -212,7 +219,7 @@ fn a_failed_checkpoint_is_reported_and_retried() {
     replica.promote();
     replica.coordinator.maintain_standby();
     assert!(replica.status().error.is_some_and(|error| error.contains("/cache")));
-    replica.check(0..100, &[]);
+    replica.check_against_replay(0..100, &[]);
 
     replica.log.storage().create_dir("/cache".as_ref()).expect("a directory");
     replica.clock.advance(10_000);
@@ -272,6 +279,7 @@ fn indexed_compaction_writes_the_same_bytes_as_compaction_by_key() {
             replica.log.roll(NOW).expect("a roll");
             replica.append(0..50, Some(Ongoing));
 
+            // An indexed pass falls back to a pass by key if the log has a record that a replay skips.
             let has_key_map = replica.compact(pass).keys > 0;
             assert_eq!(has_key_map, pass == Pass::ByKey || has_unknown_record);
             Vec::from_iter(
@@ -360,18 +368,18 @@ fn ids_that_expire_undecoded_are_pending_until_acknowledged_or_truncated() {
     assert_eq!(shard.truncate_to(Offset(900), now_ms).expect("a truncation"), Truncated::Goes);
     replica.coordinator.poll();
     assert_eq!(replica.replayed().len(), 600 - 256);
-    replica.check([3, 4, 300, 301], &[]);
+    replica.check_against_replay([3, 4, 300, 301], &[]);
 
     // These requests are accepted, and wait for their records. That keeps id 300 from expiring again.
     assert_eq!([3, 4, 300].map(init), [None; 3]);
     assert_eq!(expire(), 600 - 256 - 1);
     replica.coordinator.poll();
-    replica.check(0..600, &[]);
+    replica.check_against_replay(0..600, &[]);
 
     assert!(replica.coordinator.states().renew(0, now_ms).expect("a load"));
     assert_eq!(shard.removed(), 0);
     assert_eq!(replica.replayed().len(), 3);
-    replica.check(0..600, &[]);
+    replica.check_against_replay(0..600, &[]);
 }
 
 #[test]
@@ -387,7 +395,7 @@ fn a_new_index_does_not_end_expiry_early() {
     thread::scope(|scope| {
         let expiry = scope.spawn(|| shard.remove_expired(NOW + 8 * DAY_MS).expect("tombstones"));
         while !expiry.is_finished() {
-            // It cannot write this many tombstones before the first poll.
+            // The expiry cannot write all its tombstones before the first poll, so `catch_up` runs in the middle of it.
             if replica.log.log_end_offset() > end {
                 replica.coordinator.catch_up();
                 replica.coordinator.poll();

@@ -1,4 +1,7 @@
 //! After any history, a promoted standby answers like a full replay.
+//!
+//! Each seed applies random [`Action`]s to one [`Replica`], which alternates between following and leading. After every step
+//! as the leader, its lookups and listings are compared with the reference parser's reading of the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -79,7 +82,7 @@ impl History<'_> {
         *self.seen.entry(event).or_default() += usize::from(happened);
     }
 
-    fn ids(&mut self) -> Vec<u64> {
+    fn draw_ids(&mut self) -> Vec<u64> {
         (0..=self.rng.below(12)).map(|_| self.rng.below(IDS)).collect()
     }
 
@@ -103,7 +106,7 @@ impl History<'_> {
         if replica.shard().is_some() {
             // A full listing flattens the index, so it must be rare.
             let states: &[_] = if self.rng.once_in(10) { &[] } else { &["Ongoing", "PrepareCommit"] };
-            replica.check(self.ids(), states);
+            replica.check_against_replay(self.draw_ids(), states);
         }
         replica
     }
@@ -112,11 +115,13 @@ impl History<'_> {
     fn write(&mut self, replica: &Replica) {
         let Some(shard) = replica.shard() else {
             let state = *self.rng.pick(&[Empty, Ongoing, PrepareCommit, CompleteCommit, CompleteAbort]);
-            return replica.append(self.ids(), (!self.rng.once_in(4)).then_some(state));
+            let ids = self.draw_ids();
+            let is_tombstone = self.rng.once_in(4);
+            return replica.append(ids, (!is_tombstone).then_some(state));
         };
 
         replica.clock.advance(1);
-        for number in self.ids() {
+        for number in self.draw_ids() {
             let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS);
             shard.init_producer_id(id(number).as_bytes(), &request, replica.clock.now_ms(), Box::new(|_| {}));
         }
@@ -142,10 +147,8 @@ impl History<'_> {
         // Only an unclean election truncates below the high watermark.
         let lowest = if self.rng.once_in(2) { 0 } else { replica.log.high_watermark().0 };
         let offset = Offset(lowest.max(end - self.rng.below(30) as i64));
-        self.count(
-            "truncation",
-            replica.log.truncate_to(offset, replica.clock.now_ms()).expect("a truncation"),
-        );
+        let is_truncated = replica.log.truncate_to(offset, replica.clock.now_ms()).expect("a truncation");
+        self.count("truncation", is_truncated);
     }
 
     fn checkpoint(&mut self, replica: &Replica) {
@@ -161,19 +164,10 @@ impl History<'_> {
         let path = replica.checkpoint_path();
         let shutdown = *self.rng.pick(&[Shutdown::Clean, Shutdown::Unclean]);
         let mut replica = replica.restart(shutdown, || {
-            self.crashes.as_ref().inspect(|crashes| crashes.power_loss(self.rng.draw()));
-            let Some(mut bytes) = read(&*storage, &path).filter(|bytes| !bytes.is_empty()) else { return };
-            let at = self.rng.below(bytes.len() as u64) as usize;
-            match self.rng.pick_weighted(&DAMAGES) {
-                Damage::FlippedBit => bytes[at] ^= 1 << self.rng.below(8),
-                Damage::Truncated => bytes.truncate(at),
-                Damage::Outdated if !self.old_checkpoints.is_empty() => {
-                    bytes.clone_from(self.rng.pick(&self.old_checkpoints))
-                }
-                Damage::Outdated | Damage::Nothing => return,
+            if let Some(crashes) = &self.crashes {
+                crashes.power_loss(self.rng.draw());
             }
-            self.count("bad checkpoint", true);
-            replace_file(&*storage, &path, &bytes).expect("a replaced file");
+            self.maybe_damage_checkpoint(&*storage, &path);
         });
 
         if self.rng.once_in(2) {
@@ -185,6 +179,21 @@ impl History<'_> {
         replica
     }
 
+    fn maybe_damage_checkpoint(&mut self, storage: &dyn Storage, path: &Path) {
+        let Some(mut bytes) = read(storage, path).filter(|bytes| !bytes.is_empty()) else { return };
+        let at = self.rng.below(bytes.len() as u64) as usize;
+        match self.rng.pick_weighted(&DAMAGES) {
+            Damage::FlippedBit => bytes[at] ^= 1 << self.rng.below(8),
+            Damage::Truncated => bytes.truncate(at),
+            Damage::Outdated if !self.old_checkpoints.is_empty() => {
+                bytes.clone_from(self.rng.pick(&self.old_checkpoints))
+            }
+            Damage::Outdated | Damage::Nothing => return,
+        }
+        self.count("bad checkpoint", true);
+        replace_file(storage, path, &bytes).expect("a replaced file");
+    }
+
     fn promote(&mut self, replica: &mut Replica) {
         let before = replica.status();
         replica.promote();
@@ -193,6 +202,7 @@ impl History<'_> {
             before.lag > 0 && replica.status().bytes_replayed == before.bytes_replayed,
         );
 
+        // Exactly the transactions that the log shows as prepared must get markers.
         if self.rng.once_in(3) {
             replica.replicate();
             let decided = replica.shard().expect("a shard").take_decided(usize::MAX);
@@ -206,7 +216,7 @@ impl History<'_> {
             );
         }
         if self.rng.once_in(2) {
-            replica.check(0..IDS, &["Ongoing"]);
+            replica.check_against_replay(0..IDS, &["Ongoing"]);
         }
     }
 
@@ -240,9 +250,10 @@ fn a_standby_always_equals_a_full_replay() {
         let first = Replica::open(storage, root, &eager(), NOW, Shutdown::Unclean);
         let mut replica = (0..STEPS).fold(first, |replica, _| history.step(replica));
         replica.promote();
-        replica.check(0..IDS, &[]);
+        replica.check_against_replay(0..IDS, &[]);
     }
 
     println!("{seen:?}");
-    assert!(seen.len() == 6 && seen.values().all(|count| *count >= 15), "{seen:?}");
+    assert_eq!(seen.len(), 6, "every call of `count` is reached: {seen:?}");
+    assert!(seen.values().all(|count| *count >= 15), "{seen:?}");
 }

@@ -1,4 +1,6 @@
 //! State transitions and record encoding that the tables of `state_machine_cases` cannot express.
+//!
+//! Tests build their initial state from a `given` record, whose fields and defaults that module describes.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +39,8 @@ fn partition(id: i32) -> PartitionSet {
 
 /// Starts adding a partition and returns the pending transition.
 fn adding(transaction: &mut TransactionStateMachine, id: i32) -> TransitMetadata {
-    let step = transaction.add_partitions(PRODUCER, &partition(id), TransactionVersion::V2, NOW);
+    let step =
+        transaction.add_partitions(transaction.producer(), &partition(id), TransactionVersion::V2, NOW);
     let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
     transit
 }
@@ -114,8 +117,10 @@ fn a_pending_transition_blocks_another() {
     let to = TransactionState::CompleteCommit;
     assert_eq!(transaction.begin_completion(NOW).err(), Some(IllegalTransition::Pending { pending, to }));
     assert_eq!(transaction, before);
+}
 
-    // An idle id with a record in flight does not expire.
+#[test]
+fn an_idle_id_with_a_record_in_flight_does_not_expire() {
     let mut transaction = loaded(json!({ "state": "Empty" }));
     let _transit = adding(&mut transaction, 0);
     let before = transaction.clone();
@@ -172,72 +177,83 @@ fn a_transition_that_would_drop_a_partition_cannot_complete() {
     assert_refused(&mut transaction, transit, error);
 }
 
-/// Completes each transition on a transaction that differs in exactly one field.
-#[test]
-fn a_transition_of_a_different_transaction_cannot_complete() {
-    let end = |client| {
-        move |transaction: &mut TransactionStateMachine| {
-            let step = transaction.end(transaction.producer(), COMMIT, client, Some(ProducerId(50)), NOW);
-            let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
-            transit
-        }
-    };
-    let add = |transaction: &mut TransactionStateMachine| {
-        let producer = transaction.producer();
-        let client = TransactionVersion::V2;
-        let step = transaction.add_partitions(producer, &partition(2), client, NOW);
-        let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
-        transit
-    };
-    let finish = |transaction: &mut TransactionStateMachine| {
-        let completion = transaction.begin_completion(NOW).expect("a prepared transaction");
-        transaction.remove_partitions(&transaction.partitions().clone()).expect("a prepared transaction");
-        completion.transit(transaction).expect("no marker is missing")
-    };
+/// Starts a commit and returns the pending transition. An exhausted epoch rotates to producer id 50.
+fn committing(transaction: &mut TransactionStateMachine, client: TransactionVersion) -> TransitMetadata {
+    let step = transaction.end(transaction.producer(), COMMIT, client, Some(ProducerId(50)), NOW);
+    let Ok(Step::Append(transit)) = step else { panic!("{step:?}") };
+    transit
+}
 
-    // Each case has a state, an epoch, an operation, and the fields in which a difference must be refused.
-    type Operation<'a> = &'a dyn Fn(&mut TransactionStateMachine) -> TransitMetadata;
-    let cases: [(&str, i16, Operation<'_>, &[&str]); 5] = [
-        ("Ongoing", 1, &add, &["pid", "epoch", "timeout", "partitions"]),
-        ("Ongoing", 1, &end(TransactionVersion::V0), &["pid", "epoch", "timeout", "partitions", "start"]),
-        ("Ongoing", 1, &end(TransactionVersion::V2), &["pid", "epoch", "timeout", "partitions", "start"]),
-        ("PrepareCommit", 1, &finish, &["pid", "epoch", "timeout"]),
-        ("PrepareCommit", 32_767, &finish, &["pid", "timeout"]),
+/// Writes all markers of a prepared transaction and returns the pending transition.
+fn completing(transaction: &mut TransactionStateMachine) -> TransitMetadata {
+    let completion = transaction.begin_completion(NOW).expect("a prepared transaction");
+    transaction.remove_partitions(&transaction.partitions().clone()).expect("a prepared transaction");
+    completion.transit(transaction).expect("no marker is missing")
+}
+
+/// Starts `operation` on two transactions that differ in one field, and completes the second with the transition of the
+/// first. That must fail for the fields in `refused`, and succeed for the others.
+#[track_caller]
+fn check_divergence(
+    state: &str,
+    epoch: i16,
+    operation: impl Fn(&mut TransactionStateMachine) -> TransitMetadata,
+    refused: &[&str],
+) {
+    // An exhausted epoch needs the next producer id.
+    let given = json!({ "state": state, "epoch": epoch, "next": if epoch == 1 { -1 } else { 50 } });
+    let transit = operation(&mut loaded(given.clone()));
+    let others = [
+        ("pid", json!(11)),
+        ("epoch", json!(3)),
+        ("timeout", json!(7)),
+        ("partitions", json!({ "t": [0, 1] })),
+        ("start", json!(7)),
+        ("update", json!(7)),
     ];
-    for (number, (state, epoch, operation, refused)) in cases.into_iter().enumerate() {
-        // An exhausted epoch needs the next producer id.
-        let given = json!({ "state": state, "epoch": epoch, "next": if epoch == 1 { -1 } else { 50 } });
-        let transit = operation(&mut loaded(given.clone()));
-        let others = [
-            ("pid", json!(11)),
-            ("epoch", json!(3)),
-            ("timeout", json!(7)),
-            ("partitions", json!({ "t": [0, 1] })),
-            ("start", json!(7)),
-            ("update", json!(7)),
-        ];
 
-        for (member, value) in others {
-            let mut given = given.clone();
-            given[member] = value;
-            let mut other = loaded(given);
-            let _pending = operation(&mut other);
-            if refused.contains(&member) {
-                let appended = transit.target().state();
-                assert_refused(&mut other, transit.clone(), IllegalTransition::Diverged { appended });
-            } else {
-                assert!(other.complete(transit.clone(), NOW).is_ok(), "{member} of operation {number}");
-            }
+    for (member, value) in others {
+        let mut given = given.clone();
+        given[member] = value;
+        let mut other = loaded(given);
+        let _pending = operation(&mut other);
+        if refused.contains(&member) {
+            let appended = transit.target().state();
+            assert_refused(&mut other, transit.clone(), IllegalTransition::Diverged { appended });
+        } else {
+            assert!(other.complete(transit.clone(), NOW).is_ok(), "{member} in {state} at epoch {epoch}");
         }
     }
+}
 
-    // After a rotation, the last epoch identifies the transition.
+#[test]
+fn a_transition_of_a_different_transaction_cannot_complete() {
+    check_divergence(
+        "Ongoing",
+        1,
+        |transaction| adding(transaction, 2),
+        &["pid", "epoch", "timeout", "partitions"],
+    );
+
+    for client in [TransactionVersion::V0, TransactionVersion::V2] {
+        let refused = ["pid", "epoch", "timeout", "partitions", "start"];
+        check_divergence("Ongoing", 1, |transaction| committing(transaction, client), &refused);
+    }
+
+    check_divergence("PrepareCommit", 1, completing, &["pid", "epoch", "timeout"]);
+    check_divergence("PrepareCommit", i16::MAX, completing, &["pid", "timeout"]);
+}
+
+#[test]
+fn a_rotation_cannot_complete_with_a_different_last_epoch() {
     let given = json!({ "state": "Ongoing", "epoch": 32_766 });
     let mut transaction = loaded(given);
-    let ended = end(TransactionVersion::V2)(&mut transaction);
+    let ended = committing(&mut transaction, TransactionVersion::V2);
     let mut reloaded = load(&encoded(ended.target(), ValueVersion::V1));
     assert!(transaction.complete(ended, NOW).is_ok());
-    let transit = finish(&mut reloaded);
+
+    // The reloaded copy has lost the last epoch, which the record does not store.
+    let transit = completing(&mut reloaded);
     let error = IllegalTransition::Diverged { appended: TransactionState::CompleteCommit };
     assert_refused(&mut transaction, transit, error);
 }
@@ -298,7 +314,7 @@ fn unknown_key_and_value_versions_parse_as_unknown() {
 }
 
 #[test]
-fn every_state_round_trips_except_for_the_last_epoch() {
+fn every_state_survives_encoding_and_loading() {
     let many: Value = (0..40).map(|topic| (format!("topic-{topic}"), json!([2, 3, 5, 1_000_000]))).collect();
     for state in ["Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort"] {
         for partitions in [json!({}), json!({ "t": [4] }), many.clone()] {
@@ -310,8 +326,11 @@ fn every_state_round_trips_except_for_the_last_epoch() {
             assert_eq!(transaction.partitions().topics().count(), count);
         }
     }
+}
 
-    // Names that Kafka forbids take the slow path; names too long for a record are rejected.
+#[test]
+fn a_topic_name_is_encoded_unless_it_is_too_long_for_a_record() {
+    // Kafka allows 249 bytes, and longer names take the slow path. A record holds at most 32,767.
     for length in [249, 250, 32_767, 32_768] {
         let partitions: PartitionSet = [("t".repeat(length), 0)].into_iter().collect();
         let mut transaction = loaded(json!({ "state": "Empty" }));
@@ -331,8 +350,10 @@ fn every_state_round_trips_except_for_the_last_epoch() {
             assert_eq!(value, [7]);
         }
     }
+}
 
-    // The last epoch is not stored.
+#[test]
+fn the_last_epoch_of_a_commit_is_not_stored() {
     let mut transaction = loaded(json!({ "state": "Ongoing" }));
     let Ok(Step::Append(transit)) = transaction.end(PRODUCER, COMMIT, TransactionVersion::V2, None, NOW)
     else {

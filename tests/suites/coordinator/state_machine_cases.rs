@@ -52,7 +52,8 @@ use std::num::NonZero;
 
 use redrive::coordinator::{
     Completion, CoordinatorConfig, CoordinatorError, Expiry, InitProducerId, InitProducerIdRequest,
-    PartitionSet, ProducerIdAndEpoch, Step, TransactionStateMachine, TransactionVersion, TransitMetadata,
+    PartitionSet, ProducerIdAndEpoch, Step as Decision, TransactionStateMachine, TransactionVersion,
+    TransitMetadata,
 };
 use redrive::internals::{known, transactional_id};
 use redrive::transaction_log::{TransactionState, Value as LogValue, ValueVersion, partition_for};
@@ -240,10 +241,10 @@ impl Machine {
     /// Runs an operation, and repeats it with a new producer id if it needs one.
     fn apply(
         &mut self,
-        operation: impl Fn(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Step, CoordinatorError>,
-    ) -> Result<Step, CoordinatorError> {
+        operation: impl Fn(&mut TransactionStateMachine, Option<ProducerId>) -> Result<Decision, CoordinatorError>,
+    ) -> Result<Decision, CoordinatorError> {
         match operation(known(self.transaction.as_mut())?, None)? {
-            Step::AllocateProducerId => {
+            Decision::AllocateProducerId => {
                 let fresh = self.allocate()?;
                 operation(known(self.transaction.as_mut())?, Some(fresh))
             }
@@ -251,9 +252,10 @@ impl Machine {
         }
     }
 
-    fn init(&mut self, step: &Value) -> Result<Step, CoordinatorError> {
+    fn init(&mut self, step: &Value) -> Result<Decision, CoordinatorError> {
+        // An idempotent producer has no transactional id, and gets a producer id without a record.
         if step.get("id") == Some(&Value::Null) {
-            return self.allocate().map(|id| Step::Answer(ProducerIdAndEpoch::first(id)));
+            return self.allocate().map(|id| Decision::Answer(ProducerIdAndEpoch::first(id)));
         }
 
         let request = InitProducerIdRequest {
@@ -274,26 +276,26 @@ impl Machine {
         self.apply(|transaction, fresh| transaction.init_producer_id(&request, feature_level, fresh, now_ms))
     }
 
-    fn add(&mut self, step: &Value) -> Result<Step, CoordinatorError> {
-        let mut added = partitions(step);
-        let mut client = TransactionVersion::V0;
-        match step.get("group") {
-            Some(group) => {
-                let partition =
-                    partition_for(group.as_str().expect("a group").as_bytes(), OFFSETS_PARTITIONS);
-                added = [("__consumer_offsets", partition)].into_iter().collect();
-            }
-            None => {
-                client = TransactionVersion::of_add_partitions_to_txn(number_or(step, "version", 5) as i16)
-            }
+    fn add(&mut self, step: &Value) -> Result<Decision, CoordinatorError> {
+        let added: PartitionSet;
+        let client;
+        if let Some(group) = step.get("group") {
+            // AddOffsetsToTxn adds the group's partition of the offsets topic.
+            let partition = partition_for(group.as_str().expect("a group").as_bytes(), OFFSETS_PARTITIONS);
+            added = [("__consumer_offsets", partition)].into_iter().collect();
+            client = TransactionVersion::V0;
+        } else {
+            added = partitions(step);
+            client = TransactionVersion::of_add_partitions_to_txn(number_or(step, "version", 5) as i16);
         }
+
         let now_ms = self.now_ms;
         self.apply(|transaction, _| {
             transaction.add_partitions(producer(step, DEFAULT_PRODUCER), &added, client, now_ms)
         })
     }
 
-    fn markers(&mut self, step: &Value) -> Step {
+    fn markers(&mut self, step: &Value) -> Decision {
         let transaction = self.transaction.as_mut().expect("a transaction");
         let completion = self.completion.as_ref().expect("a completion that has begun");
         if let Some(expected) = step.get("marker") {
@@ -309,13 +311,15 @@ impl Machine {
 
         let done = step.get("partitions").map_or(transaction.partitions().clone(), |_| partitions(step));
         transaction.remove_partitions(&done).expect("a transaction that waits for markers");
-        completion.transit(transaction).map_or(Step::Answer(ProducerIdAndEpoch::NONE), Step::Append)
+        completion.transit(transaction).map_or(Decision::Answer(ProducerIdAndEpoch::NONE), Decision::Append)
     }
 
     /// Applies a request or an event.
-    fn decide(&mut self, kind: &str, step: &Value) -> Result<Step, CoordinatorError> {
+    fn decide(&mut self, kind: &str, step: &Value) -> Result<Decision, CoordinatorError> {
         let now_ms = self.now_ms;
         let feature_level = self.feature_level;
+
+        // These requests are invalid with a null or empty id.
         if matches!(kind, "add" | "verify" | "commit" | "abort") {
             let id = step.get("id").map_or(Some("x"), Value::as_str);
             transactional_id(id.map(str::as_bytes))?;
@@ -328,7 +332,7 @@ impl Machine {
                 let missing =
                     transaction.verify_partitions(producer(step, DEFAULT_PRODUCER), &partitions(step))?;
                 assert_eq!(show(&missing), *step.get("missing").unwrap_or(&json!({})), "missing partitions");
-                Ok(Step::Answer(ProducerIdAndEpoch::NONE))
+                Ok(Decision::Answer(ProducerIdAndEpoch::NONE))
             }
             "commit" | "abort" => {
                 let client = TransactionVersion::of_end_txn(number_or(step, "version", 5) as i16);
@@ -338,7 +342,7 @@ impl Machine {
                 })
             }
             "checkTimeout" if !self.transaction.as_ref().is_some_and(|t| t.is_timed_out(now_ms)) => {
-                Ok(Step::Answer(ProducerIdAndEpoch::NONE))
+                Ok(Decision::Answer(ProducerIdAndEpoch::NONE))
             }
             "checkTimeout" | "fence" => {
                 self.apply(|transaction, fresh| transaction.abort(feature_level, fresh, now_ms))
@@ -445,13 +449,13 @@ impl Machine {
                 }
             }
             Some(kind) => match self.decide(kind, step) {
-                Ok(Step::Append(transit)) => {
+                Ok(Decision::Append(transit)) => {
                     appended = record_fields(&encoded(transit.target(), self.feature_level.value_version()));
                     self.in_flight = Some(InFlight::Transit(transit));
                     self.finish_append(step)
                 }
-                Ok(Step::Answer(answer)) => Ok(answer),
-                Ok(Step::AllocateProducerId) => panic!("a second producer id was requested"),
+                Ok(Decision::Answer(answer)) => Ok(answer),
+                Ok(Decision::AllocateProducerId) => panic!("a second producer id was requested"),
                 Err(error) => Err(error),
             },
         };

@@ -1,6 +1,10 @@
 //! Exhaustive search of the states of one transactional id. Events are client requests, failovers, expiry, and appends
 //! that succeed, fail, or fail but reach the log. Responses and markers must satisfy the invariants in `Violation`.
 //!
+//! A [`State`] has the engine's state machine, its log, and what clients have seen. [`Search`] plays the coordinator
+//! around the state machine: [`Search::events`] lists what can happen in a state, and [`Search::next`] applies one event to
+//! a copy. Branches on a [`Bug`] run only in the last test, which proves that each invariant can fail.
+//!
 //! The search covers epochs near 0 and 32766 and a few producer ids. The clock is fixed so that states repeat.
 
 use std::collections::HashSet;
@@ -46,7 +50,7 @@ enum Bug {
     /// Partitions are added for the id's current producer instead of the requester.
     AnyProducer,
     /// A record is acknowledged twice.
-    Twice,
+    AcknowledgedTwice,
 }
 
 /// A violated invariant.
@@ -75,9 +79,13 @@ enum InFlight {
 /// A client request, or a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Request {
+    /// InitProducerId with the client's current producer, or with `None` from a new instance.
     Init(Option<ProducerIdAndEpoch>),
     Add(ProducerIdAndEpoch),
-    End(ProducerIdAndEpoch, bool),
+    End {
+        producer: ProducerIdAndEpoch,
+        committed: bool,
+    },
     Timeout,
 }
 
@@ -85,8 +93,9 @@ enum Request {
 struct State {
     transaction: Option<TransactionStateMachine>,
     completion: Option<Completion>,
-    flight: Option<InFlight>,
+    in_flight: Option<InFlight>,
     /// The newest acknowledged record, then the unacknowledged records that may survive a failover.
+    /// `None` is a tombstone, or the absence of any record.
     log: Vec<Option<TransactionStateMachine>>,
     next_producer_id: i64,
     /// The outcome of the last transaction as seen by clients and partitions: whether it committed.
@@ -95,6 +104,13 @@ struct State {
     newest: ProducerIdAndEpoch,
     /// Whether that client got it as a new instance, which fences all older ones.
     is_new_instance: bool,
+}
+
+/// Whether a request appended a record before it got its response.
+#[derive(Clone, Copy, PartialEq)]
+enum Answered {
+    AfterRecord,
+    WithoutRecord,
 }
 
 /// Newer producers are larger: producer ids are allocated in order.
@@ -111,8 +127,13 @@ struct Search {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A request, the client's version, and the index of the partition to add.
-    Request(Request, TransactionVersion, usize),
+    Request {
+        request: Request,
+        /// The client's version, for `Add` and `End`.
+        client: TransactionVersion,
+        /// An index into [`Search::partitions`], for `Add`.
+        partition: usize,
+    },
     Acknowledged,
     /// The append fails with this error code, although its record may have reached the log.
     Failed {
@@ -121,10 +142,9 @@ enum Event {
     },
     OneMarker,
     AllMarkers,
-    /// The id expires.
-    Idle,
+    Expire,
     /// A failover that this many unacknowledged records survive.
-    Restart(usize),
+    Failover(usize),
 }
 
 #[derive(Default, Debug)]
@@ -134,7 +154,7 @@ struct Counts {
 }
 
 impl Search {
-    fn init(&self, expected: Option<ProducerIdAndEpoch>) -> InitProducerId {
+    fn init_request(&self, expected: Option<ProducerIdAndEpoch>) -> InitProducerId {
         let request = InitProducerIdRequest {
             transaction_timeout_ms: TRANSACTION_TIMEOUT_MS,
             producer: expected.unwrap_or(ProducerIdAndEpoch::NONE),
@@ -165,7 +185,7 @@ impl Search {
         let mut transaction = match (&state.transaction, request) {
             (Some(transaction), _) => transaction.clone(),
             (None, Request::Init(expected)) => match allocate() {
-                Some(fresh) => TransactionStateMachine::new(fresh, &self.init(expected), NOW),
+                Some(fresh) => TransactionStateMachine::new(fresh, &self.init_request(expected), NOW),
                 None => return Ok(None),
             },
             (None, _) => return Ok(None),
@@ -173,7 +193,7 @@ impl Search {
 
         let mut operation = |fresh| match request {
             Request::Init(expected) => {
-                transaction.init_producer_id(&self.init(expected), self.feature_level, fresh, NOW)
+                transaction.init_producer_id(&self.init_request(expected), self.feature_level, fresh, NOW)
             }
             Request::Add(_) if self.bug == Some(Bug::AnyProducer) => {
                 transaction.add_partitions(transaction.producer(), &self.partitions[partition], client, NOW)
@@ -181,9 +201,11 @@ impl Search {
             Request::Add(producer) => {
                 transaction.add_partitions(producer, &self.partitions[partition], client, NOW)
             }
-            Request::End(producer, committed) => transaction.end(producer, committed, client, fresh, NOW),
+            Request::End { producer, committed } => transaction.end(producer, committed, client, fresh, NOW),
             Request::Timeout => transaction.abort(self.feature_level, fresh, NOW),
         };
+
+        // An operation that needs a new producer id asks for it, and is repeated with it.
         let mut step = operation(None);
         if step == Ok(Step::AllocateProducerId) {
             let Some(fresh) = allocate() else { return Ok(None) };
@@ -194,14 +216,14 @@ impl Search {
             Ok(Step::Append(transit)) => {
                 let transaction = Some(transaction);
                 let state = State { transaction, next_producer_id: allocated, ..state.clone() };
-                self.send(state, transit, request).map(Some)
+                self.start_append(state, transit, request).map(Some)
             }
 
             // Only a record may change the state.
             _ if state.transaction.as_ref() != Some(&transaction) => Err(Violation::Transition),
             Ok(Step::Answer(answer)) => {
                 let mut state = state.clone();
-                state.answer(request, Ok(answer), false).map(|()| Some(state))
+                state.check_answer(request, Ok(answer), Answered::WithoutRecord).map(|()| Some(state))
             }
             Ok(Step::AllocateProducerId) => Err(Violation::Transition),
             // Kafka gives this error to a fenced client when the epoch is exhausted.
@@ -212,7 +234,12 @@ impl Search {
     }
 
     /// Starts the append of a transition's record.
-    fn send(&self, mut state: State, transit: TransitMetadata, request: Request) -> Result<State, Violation> {
+    fn start_append(
+        &self,
+        mut state: State,
+        transit: TransitMetadata,
+        request: Request,
+    ) -> Result<State, Violation> {
         let target = transit.target();
         let from = state.transaction.as_ref().map(TransactionStateMachine::state);
         if !from.is_some_and(|from| is_valid_transition(from, target.state())) {
@@ -221,7 +248,7 @@ impl Search {
         if self.bug == Some(Bug::EarlyMarkers) && target.state().is_pending_completion() {
             state.outcome = Some(target.state() == TransactionState::PrepareCommit);
         }
-        state.flight = Some(InFlight::Transit(transit, request));
+        state.in_flight = Some(InFlight::Transit(transit, request));
         Ok(state)
     }
 
@@ -229,9 +256,11 @@ impl Search {
     fn acknowledge(&self, state: &State) -> Result<State, Violation> {
         let mut state = state.clone();
         let transaction = state.transaction.as_mut().expect("a transaction");
-        match state.flight.take().expect("a record in flight") {
+        match state.in_flight.take().expect("a record in flight") {
             InFlight::Tombstone(expiry) => {
-                if !transaction.end_expiry(expiry, true) {
+                let is_acknowledged = true;
+                let is_removed = transaction.end_expiry(expiry, is_acknowledged);
+                if !is_removed {
                     return Err(Violation::Transition);
                 }
                 state.transaction = None;
@@ -240,31 +269,32 @@ impl Search {
             }
             InFlight::Transit(transit, request) => {
                 let record = self.logged(transit.target());
-                let begun = begins(transaction.state(), record.state());
+                let is_new_transaction = starts_transaction(transaction.state(), record.state());
                 let again = transit.clone();
                 let illegal = |_| Violation::Transition;
                 let mut completed = transaction.complete(transit, NOW).map_err(illegal)?;
-                if self.bug == Some(Bug::Twice) {
+                if self.bug == Some(Bug::AcknowledgedTwice) {
                     completed = transaction.complete(again, NOW).map_err(illegal)?;
                 }
                 if self.bug == Some(Bug::StoredProducer) {
                     completed.answer = completed.answer.map(|_| transaction.producer());
                 }
 
-                if begun {
+                if is_new_transaction {
                     state.outcome = None;
                 }
-                let before = state.log.first().cloned();
-                state.log = vec![Some(record)];
                 if self.bug == Some(Bug::LostRecord) {
-                    state.log = before.into_iter().collect();
+                    // The previous acknowledged record stays the newest.
+                    state.log.truncate(1);
+                } else {
+                    state.log = vec![Some(record)];
                 }
 
                 state.completion = None;
                 if let Some(completion) = completed.completion {
                     state.send_markers(completion)?;
                 }
-                state.answer(request, completed.answer, true)?;
+                state.check_answer(request, completed.answer, Answered::AfterRecord)?;
             }
         }
         Ok(state)
@@ -274,9 +304,11 @@ impl Search {
     fn fail(&self, state: &State, code: i16, is_in_log: bool) -> Result<State, Violation> {
         let mut state = state.clone();
         let transaction = state.transaction.as_mut().expect("a transaction");
-        let record = match state.flight.take().expect("a record in flight") {
+        let record = match state.in_flight.take().expect("a record in flight") {
             InFlight::Tombstone(expiry) => {
-                if transaction.end_expiry(expiry, false) {
+                let is_acknowledged = false;
+                let is_removed = transaction.end_expiry(expiry, is_acknowledged);
+                if is_removed {
                     return Err(Violation::Transition);
                 }
                 None
@@ -299,26 +331,24 @@ impl Search {
     }
 
     /// Fails over, keeping `survivors` unacknowledged records.
-    fn restart(&self, state: &State, survivors: usize) -> Result<State, Violation> {
+    fn fail_over(&self, state: &State, survivors: usize) -> Result<State, Violation> {
         let mut state = state.clone();
 
         // The outcome is forgotten if a surviving record starts another transaction or removes the id.
         for pair in state.log[..=survivors].windows(2) {
-            let state_of = |record: &Option<TransactionStateMachine>| {
-                record.as_ref().map(TransactionStateMachine::state)
+            let is_same_transaction = match pair {
+                [Some(earlier), Some(later)] => !starts_transaction(earlier.state(), later.state()),
+                _ => false,
             };
-            if let (Some(from), Some(to)) = (state_of(&pair[0]), state_of(&pair[1]))
-                && !begins(from, to)
-            {
-                continue;
+            if !is_same_transaction {
+                state.outcome = None;
             }
-            state.outcome = None;
         }
 
         state.transaction = state.log[survivors].clone();
         state.log = vec![state.transaction.clone()];
         state.completion = None;
-        state.flight = None;
+        state.in_flight = None;
         state.complete_decided()?;
         Ok(state)
     }
@@ -331,24 +361,34 @@ impl Search {
         }
     }
 
-    /// Returns every event that is possible in a state.
-    fn events(&self, state: &State) -> Vec<Event> {
-        let mut events = vec![Event::Request(Request::Init(None), self.feature_level, 0)];
+    /// Returns every request that can arrive in a state.
+    fn requests(&self, state: &State) -> Vec<Event> {
+        let unversioned = |request| Event::Request { request, client: self.feature_level, partition: 0 };
+
+        let mut events = vec![unversioned(Request::Init(None))];
         for producer in state.producers() {
             for &client in self.clients() {
-                events.push(Event::Request(Request::End(producer, COMMIT), client, 0));
-                events.push(Event::Request(Request::End(producer, ABORT), client, 0));
-                events.extend(
-                    [0, 1].map(|partition| Event::Request(Request::Add(producer), client, partition)),
-                );
+                for committed in [COMMIT, ABORT] {
+                    let request = Request::End { producer, committed };
+                    events.push(Event::Request { request, client, partition: 0 });
+                }
+                for partition in 0..self.partitions.len() {
+                    events.push(Event::Request { request: Request::Add(producer), client, partition });
+                }
             }
-            events.push(Event::Request(Request::Init(Some(producer)), self.feature_level, 0));
-        }
-        if state.transaction.as_ref().is_some_and(|transaction| transaction.is_timed_out(i64::MAX)) {
-            events.push(Event::Request(Request::Timeout, self.feature_level, 0));
+            events.push(unversioned(Request::Init(Some(producer))));
         }
 
-        if state.flight.is_some() {
+        if state.transaction.as_ref().is_some_and(|transaction| transaction.is_timed_out(i64::MAX)) {
+            events.push(unversioned(Request::Timeout));
+        }
+        events
+    }
+
+    /// Returns every event that is possible in a state.
+    fn events(&self, state: &State) -> Vec<Event> {
+        let mut events = self.requests(state);
+        if state.in_flight.is_some() {
             events.push(Event::Acknowledged);
             events.push(Event::Failed { code: NOT_ENOUGH_REPLICAS, is_in_log: false });
             events.push(Event::Failed { code: REQUEST_TIMED_OUT, is_in_log: true });
@@ -356,35 +396,35 @@ impl Search {
         } else if state.transaction.as_ref().is_some_and(|t| t.state().is_pending_completion()) {
             events.extend([Event::OneMarker, Event::AllMarkers]);
         } else {
-            events.push(Event::Idle);
+            events.push(Event::Expire);
         }
-        events.extend((0..state.log.len()).map(Event::Restart));
+        events.extend((0..state.log.len()).map(Event::Failover));
         events
     }
 
     /// Returns the state after an event, if the event applies.
     fn next(&self, state: &State, event: Event) -> Result<Option<State>, Violation> {
         Ok(Some(match event {
-            Event::Request(request, client, partition) => {
+            Event::Request { request, client, partition } => {
                 return self.apply(state, request, client, partition);
             }
             Event::Acknowledged => self.acknowledge(state)?,
             Event::Failed { code, is_in_log } => self.fail(state, code, is_in_log)?,
-            Event::OneMarker => self.markers(state, Some(&self.partitions[0]))?,
-            Event::AllMarkers => self.markers(state, None)?,
-            Event::Restart(survivors) => self.restart(state, survivors)?,
-            Event::Idle => {
+            Event::OneMarker => self.write_markers(state, Some(&self.partitions[0]))?,
+            Event::AllMarkers => self.write_markers(state, None)?,
+            Event::Failover(survivors) => self.fail_over(state, survivors)?,
+            Event::Expire => {
                 let mut state = state.clone();
                 let expiry = state.transaction.as_mut().and_then(|t| t.expire(&self.config, i64::MAX));
                 let Some(expiry) = expiry else { return Ok(None) };
-                state.flight = Some(InFlight::Tombstone(expiry));
+                state.in_flight = Some(InFlight::Tombstone(expiry));
                 state
             }
         }))
     }
 
-    /// Writes markers, and appends the completion record after the last one.
-    fn markers(&self, state: &State, done: Option<&PartitionSet>) -> Result<State, Violation> {
+    /// Writes the markers of `done`, or else of all partitions, and appends the completion record after the last one.
+    fn write_markers(&self, state: &State, done: Option<&PartitionSet>) -> Result<State, Violation> {
         let mut state = state.clone();
         if state.completion.is_none() {
             state.complete_decided()?;
@@ -394,7 +434,7 @@ impl Search {
         transaction.remove_partitions(&done).map_err(|_| Violation::Transition)?;
         match state.completion.as_ref().expect("a completion").transit(transaction) {
             // No client waits for a completion record, as with a timeout.
-            Some(transit) => self.send(state, transit, Request::Timeout),
+            Some(transit) => self.start_append(state, transit, Request::Timeout),
             None => Ok(state),
         }
     }
@@ -404,7 +444,7 @@ impl Search {
         let absent = State {
             transaction: None,
             completion: None,
-            flight: None,
+            in_flight: None,
             log: vec![None],
             next_producer_id: 10,
             outcome: None,
@@ -428,10 +468,9 @@ impl Search {
         let mut states =
             Vec::from(Self::initial_states().map(|state| Reached { state: Rc::new(state), origin: None }));
 
-        while let Some(Reached { state, .. }) =
-            states.get(counts.states).filter(|_| counts.states <= states_max)
-        {
-            let state = Rc::clone(state);
+        // `states` is also the queue: the first `counts.states` entries have been visited.
+        while counts.states < states.len() && counts.states <= states_max {
+            let state = Rc::clone(&states[counts.states].state);
             for event in self.events(&state) {
                 let next = self.next(&state, event).and_then(|next| match next {
                     Some(next) => next.check_pending().map(|()| Some(next)),
@@ -443,7 +482,7 @@ impl Search {
                 })?;
 
                 counts.events += usize::from(next.is_some());
-                if let Some(next) = next.filter(State::is_small).map(Rc::new)
+                if let Some(next) = next.filter(State::is_within_bounds).map(Rc::new)
                     && seen.insert(Rc::clone(&next))
                 {
                     states.push(Reached { state: next, origin: Some((event, counts.states)) });
@@ -471,13 +510,14 @@ fn print_history(states: &[Reached], mut index: usize) {
 }
 
 /// Returns whether a transition starts a new transaction.
-fn begins(from: TransactionState, to: TransactionState) -> bool {
+fn starts_transaction(from: TransactionState, to: TransactionState) -> bool {
     use TransactionState::{Empty, Ongoing, PrepareAbort, PrepareCommit};
     matches!(to, Empty | Ongoing | PrepareCommit | PrepareAbort) && from != Ongoing
 }
 
 impl State {
-    /// Returns the producers that clients may send.
+    /// Returns the producers that clients may send: the epochs around the newest and the stored one, and the last usable epoch
+    /// of the previous producer id.
     fn producers(&self) -> HashSet<ProducerIdAndEpoch> {
         let newest = self.newest;
         let stored = self.transaction.as_ref().map_or(newest, TransactionStateMachine::producer);
@@ -516,31 +556,34 @@ impl State {
         }
     }
 
-    /// Checks a response. `has_record` says whether its request appended a record.
-    fn answer(
+    /// Checks a response. If it has a newer producer, remembers that one.
+    fn check_answer(
         &mut self,
         request: Request,
         answer: Result<ProducerIdAndEpoch, CoordinatorError>,
-        has_record: bool,
+        answered: Answered,
     ) -> Result<(), Violation> {
         let Ok(answer) = answer else { return Ok(()) };
         let newest = self.newest;
-        let is_repeated = !has_record;
+        let is_outdated = |producer| recency(producer) < recency(newest);
+
         match request {
-            Request::Add(producer) if recency(producer) < recency(newest) => return Err(Violation::Fenced),
-            Request::End(producer, _) if !is_repeated && recency(producer) < recency(newest) => {
+            Request::Add(producer) if is_outdated(producer) => return Err(Violation::Fenced),
+
+            // A retry of EndTxn may have the previous epoch, but then it appends nothing.
+            Request::End { producer, .. } if answered == Answered::AfterRecord && is_outdated(producer) => {
                 return Err(Violation::Fenced);
             }
 
             // A new instance owns the producer id, so older ones must be fenced.
             Request::Init(Some(expected))
                 if self.is_new_instance
-                    && recency(expected) < recency(newest)
+                    && is_outdated(expected)
                     && answer.producer_id == newest.producer_id =>
             {
                 return Err(Violation::Fenced);
             }
-            Request::End(_, committed) => self.observe_outcome(committed)?,
+            Request::End { committed, .. } => self.observe_outcome(committed)?,
             _ => {}
         }
 
@@ -551,7 +594,7 @@ impl State {
             return Err(Violation::LastEpoch);
         }
         let is_new = request == Request::Init(None);
-        if recency(answer) < recency(newest) || (is_new && recency(answer) == recency(newest)) {
+        if is_outdated(answer) || (is_new && recency(answer) == recency(newest)) {
             return Err(Violation::EpochWentBack);
         }
         if answer != newest {
@@ -563,12 +606,12 @@ impl State {
 
     fn check_pending(&self) -> Result<(), Violation> {
         let pending = self.transaction.as_ref().and_then(TransactionStateMachine::pending_state);
-        let is_in_flight = self.flight.is_some() || self.completion.is_some();
+        let is_in_flight = self.in_flight.is_some() || self.completion.is_some();
         if pending.is_some() == is_in_flight { Ok(()) } else { Err(Violation::Pending) }
     }
 
     /// Returns whether the state is within the search bounds.
-    fn is_small(&self) -> bool {
+    fn is_within_bounds(&self) -> bool {
         let epoch = self.transaction.as_ref().map_or(0, |transaction| transaction.producer().producer_epoch);
         (epoch <= EPOCHS_LOW_MAX || epoch >= EPOCHS_HIGH_MIN) && self.log.len() <= 2
     }
@@ -611,7 +654,7 @@ fn each_invariant_catches_an_injected_bug() {
         (Bug::StoredProducer, Violation::LastEpoch),
         (Bug::ForgottenFailure, Violation::Pending),
         (Bug::AnyProducer, Violation::Fenced),
-        (Bug::Twice, Violation::Transition),
+        (Bug::AcknowledgedTwice, Violation::Transition),
     ] {
         assert_eq!(search(TransactionVersion::V2, Some(bug)).err(), Some(violation), "{bug:?}");
     }

@@ -120,6 +120,7 @@ fn run(hold: Hold, request: Request) {
         if request == Request::IsDropped {
             drop(held);
             loader.join().expect("no panic");
+            // The callback has run only if the load answered the request first.
             assert!(calls.load(Ordering::Relaxed) <= usize::from(is_held));
         } else {
             // Poll at the deadline.
@@ -129,7 +130,9 @@ fn run(hold: Hold, request: Request) {
 
             // An answer never changes.
             let last = held.as_ref().and_then(|held| held.answer(HOLD_MS_MAX.into()));
-            assert!(seen.is_none_or(|seen| last.as_ref().is_some_and(|last| last.is_ok() == seen.is_ok())));
+            if let Some(seen) = seen {
+                assert_eq!(last.as_ref().map(Result::is_ok), Some(seen.is_ok()));
+            }
             assert_eq!(refusals.load(Ordering::Relaxed), usize::from(last.is_some_and(|last| last.is_err())));
         }
         assert_eq!(gate.queue.count(), 0);

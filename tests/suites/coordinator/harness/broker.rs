@@ -62,7 +62,7 @@ pub(crate) struct Cluster {
     /// Whether sending a marker request panics.
     pub(crate) panics: AtomicBool,
     /// Whether replication is stalled, so that the high watermark does not advance.
-    pub(crate) followers_lag: AtomicBool,
+    followers_lag: AtomicBool,
     /// Calls of the observer.
     pub(crate) events: Mutex<Vec<String>>,
 }
@@ -78,11 +78,12 @@ impl Cluster {
     }
 
     /// Sets the leader of this partition number in every topic.
-    pub(crate) fn lead(&self, partition: i32, leader: PartitionLeader) {
+    pub(crate) fn set_leader(&self, partition: i32, leader: PartitionLeader) {
         self.leaders.lock().expect("no panic").insert(partition, leader);
     }
 
-    pub(crate) fn own(&self, ownership: Ownership) {
+    /// Sets the cluster's answer when the coordinator asks whether it still leads its partitions. The default confirms that.
+    pub(crate) fn set_ownership(&self, ownership: Ownership) {
         *self.ownership.lock().expect("no panic") = Some(ownership);
     }
 
@@ -160,14 +161,19 @@ impl Deref for Broker {
 impl Broker {
     /// Creates a broker that leads every partition in epoch 0.
     pub(crate) fn new(partition_count: u32) -> Self {
-        let broker = Self::idle(partition_count, |services| services);
+        let broker = Self::unelected(partition_count);
         (0..partition_count as i32).for_each(|partition| broker.elect(partition, 0));
         broker.coordinator.states().elections_known();
         broker
     }
 
     /// Creates a broker that leads no partition yet.
-    pub(crate) fn idle(partition_count: u32, change: impl FnOnce(Services) -> Services) -> Self {
+    pub(crate) fn unelected(partition_count: u32) -> Self {
+        Self::unelected_with(partition_count, |services| services)
+    }
+
+    /// Like [`Self::unelected`], with some services replaced.
+    pub(crate) fn unelected_with(partition_count: u32, change: impl FnOnce(Services) -> Services) -> Self {
         let topic = Topic::new(partition_count);
         let clock = Arc::new(ManualClock::new(NOW));
         let cluster = Arc::<Cluster>::default();
@@ -201,6 +207,7 @@ impl Broker {
         assert_eq!(self.coordinator.load_next(), Some(partition));
     }
 
+    /// Lets the coordinator append queued records, answer the requests whose records are replicated, and send markers.
     pub(crate) fn poll(&self) {
         self.coordinator.poll();
     }
@@ -282,7 +289,7 @@ impl Broker {
     }
 
     /// Opens a transaction and requests its commit, which the next poll appends.
-    pub(crate) fn decide(&self, id: &str, partitions: &[i32]) -> Receiver<Answer> {
+    pub(crate) fn begin_and_commit(&self, id: &str, partitions: &[i32]) -> Receiver<Answer> {
         let producer = self.begin(id, partitions, TransactionVersion::V2);
         self.end(id, producer, COMMIT, TransactionVersion::V2)
     }
@@ -339,7 +346,7 @@ pub(crate) fn producer(id: i64, producer_epoch: i16) -> ProducerIdAndEpoch {
 
 /// Creates a broker that has loaded these records into its only partition, at this feature level.
 pub(crate) fn serving(values: &[(&str, TransactionMetadata)], level: TransactionVersion) -> Broker {
-    let broker = Broker::idle(1, |services| services);
+    let broker = Broker::unelected(1);
     for (id, value) in values {
         broker.write_value(0, id, value, 0);
     }
@@ -390,10 +397,10 @@ impl CoordinatorObserver for BlockingObserver {
     }
 }
 
-/// Returns an idle broker, its observer's events, and the sender that releases the observer.
+/// Returns an unelected broker, its observer's events, and the sender that releases the observer.
 pub(crate) fn with_blocking_observer(partition_count: u32) -> (Broker, Receiver<String>, Sender<()>) {
     let (notify, events) = mpsc::channel();
     let (release, resume) = mpsc::channel();
     let observer = Arc::new(BlockingObserver { events: Mutex::new(notify), resume: Mutex::new(resume) });
-    (Broker::idle(partition_count, |services| Services { observer, ..services }), events, release)
+    (Broker::unelected_with(partition_count, |services| Services { observer, ..services }), events, release)
 }

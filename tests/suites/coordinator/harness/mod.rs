@@ -8,6 +8,15 @@
 //!
 //! Calls such as `elect(0, 1)` and `load(0, 1)` take a partition of `__transaction_state`, then a leader epoch. A list such
 //! as `&[1, 2]` names the partitions of the topic `orders` that are in a transaction.
+//!
+//! Tests use these terms of the engine:
+//!
+//! - A [`Shard`](redrive::coordinator::Shard) serves one partition in one leader epoch.
+//! - A transaction is [decided](redrive::coordinator::Shard::take_decided) while it is prepared and needs markers.
+//! - An id is [decoded](IdleValues) if its state is in memory instead of only in the log.
+//!   A [renewal](redrive::coordinator::Shard::renew) evicts the idle ones.
+//!
+//! The `""` in calls such as `describe("", id)` is the principal, which only the test of authorization varies.
 
 pub(crate) mod broker;
 pub(crate) mod error_codes;

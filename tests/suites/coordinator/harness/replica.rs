@@ -202,7 +202,7 @@ impl Replica {
 
     /// Checks that lookups of `ids`, and a listing of `states` (all if empty), equal a full replay.
     #[track_caller]
-    pub(crate) fn check(&self, ids: impl IntoIterator<Item = u64>, states: &[&str]) {
+    pub(crate) fn check_against_replay(&self, ids: impl IntoIterator<Item = u64>, states: &[&str]) {
         let expected = self.replayed();
         let shard =
             self.shard().unwrap_or_else(|| panic!("refused: {:?}", self.coordinator.states().refused()));
@@ -212,11 +212,9 @@ impl Replica {
             let found = found.map(|found| {
                 (found.producer().producer_id.0, found.producer().producer_epoch, found.state() as i8)
             });
-            assert_eq!(
-                found,
-                expected.get(&id).map(|entry| (entry.producer_id, entry.producer_epoch, entry.status)),
-                "{id}"
-            );
+            let wanted =
+                expected.get(&id).map(|entry| (entry.producer_id, entry.producer_epoch, entry.status));
+            assert_eq!(found, wanted, "{id}");
         }
 
         let filter = TransactionFilter {
@@ -224,14 +222,11 @@ impl Replica {
             ..Default::default()
         };
         let listed = self.coordinator.list_known("", &filter).expect("a listing").transactions;
-        let wanted = expected.iter().filter(|(_, entry)| states.is_empty() || states.contains(&entry.state));
-        assert_eq!(
-            Vec::from_iter(listed.iter().map(|row| (
-                &*row.transactional_id,
-                row.producer_id.0,
-                row.state as i8
-            ))),
-            Vec::from_iter(wanted.map(|(id, entry)| (id.as_bytes(), entry.producer_id, entry.status)))
-        );
+        let listed = listed.iter().map(|row| (&*row.transactional_id, row.producer_id.0, row.state as i8));
+        let wanted = expected
+            .iter()
+            .filter(|(_, entry)| states.is_empty() || states.contains(&entry.state))
+            .map(|(id, entry)| (id.as_bytes(), entry.producer_id, entry.status));
+        assert_eq!(Vec::from_iter(listed), Vec::from_iter(wanted));
     }
 }
