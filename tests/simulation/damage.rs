@@ -1,7 +1,8 @@
 //! Damage to files that no store has open.
 //!
-//! Checkpoints are damaged in place, because they treat a copy differently, and the history goes on with them. Any other damage
-//! may end in a refusal, so it is made in a copy of a closed or crashed directory, one file at a time.
+//! Checkpoints are damaged in place, because the engine treats a copied checkpoint differently, and the history goes on
+//! with them. Other damage may make the store refuse its directory, so it is done after the history, to one file in a
+//! copy of an [`Image`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use redrive_tests::logs::Rng;
 
 use crate::lookups::frames;
 use crate::model::Model;
-use crate::observe::Observer;
+use crate::observe::{Access, Observer};
 use crate::offline::{OPENED, check_opened};
 use crate::rules::{Checked, Invariant};
 use crate::tables::check_tables;
@@ -30,7 +31,7 @@ const JOURNAL_HEADER_BYTES: usize = 40;
 /// The position of the id in `partition.metadata`.
 const TOPIC_ID_AT: usize = "version: 0\ntopic_id: ".len();
 
-/// The directory between two processes.
+/// The store's directory after a close or a crash.
 pub(crate) struct Image {
     /// Contents by path below the directory.
     files: BTreeMap<PathBuf, Vec<u8>>,
@@ -64,18 +65,49 @@ enum Damage {
     },
 }
 
+/// A [`Damage`] without its details.
+#[derive(Clone, Copy)]
+enum DamageKind {
+    ZeroedBlock,
+    Truncated,
+    Missing,
+    Older,
+    FlippedBit,
+}
+
+/// The file that [`check_routes`] damages.
+#[derive(Clone, Copy)]
+enum Victim {
+    AnyFile,
+    AnySegment,
+    ActiveSegment,
+    NoFile,
+}
+
 impl Damage {
     fn choose(name: &Path, bytes: &[u8], earlier: &[Image], random: &mut Rng) -> Self {
         // The zeros at the end may be preallocated.
         let Some(last) = bytes.iter().rposition(|byte| *byte != 0) else { return Self::Missing };
         let position = random.below(last as u64 + 1) as usize;
         let older = earlier.iter().rposition(|image| image.files.get(name).is_some_and(|old| old != bytes));
-        match (random.below(7), older) {
-            (0, _) => Self::ZeroedBlock { position: position / BLOCK_BYTES * BLOCK_BYTES },
-            (1, _) => Self::Truncated { len: position },
-            (2, _) => Self::Missing,
-            (3 | 4, Some(image)) => Self::Older { image },
-            _ => Self::FlippedBit { position, bit: random.below(8) },
+
+        let kind = random.pick_weighted(&[
+            (DamageKind::ZeroedBlock, 1),
+            (DamageKind::Truncated, 1),
+            (DamageKind::Missing, 1),
+            (DamageKind::Older, 2),
+            (DamageKind::FlippedBit, 2),
+        ]);
+        match (kind, older) {
+            (DamageKind::ZeroedBlock, _) => {
+                Self::ZeroedBlock { position: position / BLOCK_BYTES * BLOCK_BYTES }
+            }
+            (DamageKind::Truncated, _) => Self::Truncated { len: position },
+            (DamageKind::Missing, _) => Self::Missing,
+            (DamageKind::Older, Some(image)) => Self::Older { image },
+            (DamageKind::Older, None) | (DamageKind::FlippedBit, _) => {
+                Self::FlippedBit { position, bit: random.below(8) }
+            }
         }
     }
 
@@ -158,18 +190,23 @@ impl Image {
     fn choose_damage(&self, earlier: &[Image], random: &mut Rng) -> Option<(&Path, Damage)> {
         let mut segments = Vec::from_iter(self.files.keys().map(PathBuf::as_path));
         segments.retain(|name| name.extension() == Some("log".as_ref()));
-        let name = match random.below(5) {
-            0 => self.choose_file(random),
-            1 if !segments.is_empty() => *random.pick(&segments),
-            2 if !segments.is_empty() => {
+
+        let victim = random.pick_weighted(&[
+            (Victim::AnyFile, 1),
+            (Victim::AnySegment, 1),
+            (Victim::ActiveSegment, 1),
+            (Victim::NoFile, 2),
+        ]);
+        let name = match victim {
+            Victim::AnyFile => self.choose_file(random),
+            Victim::AnySegment if !segments.is_empty() => *random.pick(&segments),
+            Victim::ActiveSegment if !segments.is_empty() => {
                 segments.retain(|name| self.next_segment(name).is_none());
                 let name = *segments.get(random.below(segments.len().max(1) as u64) as usize)?;
                 let end = self.files[name].len();
                 let position = if random.once_in(2) { end } else { random.below(end as u64 + 1) as usize };
-                return Some((
-                    name,
-                    Damage::ZeroedTail { position, len: end + random.below(ZEROS_MAX) as usize },
-                ));
+                let len = end + random.below(ZEROS_MAX) as usize;
+                return Some((name, Damage::ZeroedTail { position, len }));
             }
             _ => return None,
         };
@@ -182,7 +219,7 @@ impl Image {
         self.files.iter().any(|(name, bytes)| is_segment(name) && frames(bytes).next().is_some())
     }
 
-    /// The base offset of the segment after one.
+    /// The base offset of the segment that follows `segment` in its partition.
     fn next_segment(&self, segment: &Path) -> Option<Offset> {
         let is_later = |name: &&PathBuf| {
             name.parent() == segment.parent()
@@ -210,7 +247,7 @@ impl Image {
         false
     }
 
-    /// Whether the other files need not show the damage. `docs/design/crash-recovery.md` lists these cases.
+    /// Whether the store may be unable to detect the damage. `docs/design/crash-recovery.md` lists these cases.
     fn may_lack_evidence(&self, name: &Path, damage: Damage, earlier: &[Image]) -> bool {
         let has_crashed = !self.kinds().contains(&StoreFile::CleanShutdown);
         match (kind_of(name), damage) {
@@ -229,7 +266,7 @@ impl Image {
                 has_crashed
                     && self.model.names.iter().any(|(topic, possible)| is_own(topic) && possible.len() > 1)
             }
-            // It learns of a new topic with the next frame, and only a malformed id shows damage before that.
+            // The journal learns of a new topic with its next frame. Before that, only a malformed id shows damage.
             (
                 StoreFile::TopicId,
                 Damage::FlippedBit { position: TOPIC_ID_AT.., .. } | Damage::Older { .. },
@@ -295,11 +332,13 @@ pub(crate) fn damage_checkpoints(world: &World, random: &mut Rng) {
         ("redrive-offsets-checkpoint", 3, "damaged offsets checkpoints"),
         ("redrive-recovery-checkpoint", 4, "damaged recovery checkpoints"),
     ];
+
     let storage = &world.disk.storage;
     for (path, _) in world.disk.walk(Path::new(DIRECTORY)) {
         let kind = CHECKPOINTS.iter().find(|(name, ..)| path.ends_with(name));
         let Some(&(_, _, event)) = kind.filter(|(_, rarity, _)| random.once_in(*rarity)) else { continue };
         let Some(bytes) = storage.content(&path).filter(|bytes| !bytes.is_empty()) else { continue };
+
         let position = random.below(bytes.len() as u64);
         let byte = bytes[position as usize] ^ 1 << random.below(8);
         trace(|| format!("  byte {position} of {} is damaged", path.display()));
@@ -321,11 +360,13 @@ pub(crate) fn check_copies(world: &World, images: &[Image], random: &mut Rng) ->
         if image.may_lack_evidence(name, damage, earlier) {
             continue;
         }
+
         let copy = PathBuf::from(format!("/damaged-{:x}", random.draw()));
         let bytes = damage.apply(name, image.files[name].clone(), earlier);
         image.write(&world.disk.storage, &copy, name, bytes.as_deref()).expect("a disk without faults");
         world.count_event(kind.facts().name, 1);
         world.count_event(damage.event(), 1);
+
         world.scheduler.reseed(random.draw());
         check_copy(world, &copy, image, kind).map_err(|violation| {
             let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
@@ -354,8 +395,10 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
     if let Some((_, damage @ Damage::ZeroedTail { .. })) = chosen {
         world.count_event(damage.event(), 1);
     }
-    let copies = [Path::new("/recovered"), Path::new("/salvaged")];
-    for copy in copies {
+
+    let recovered = Path::new("/recovered");
+    let salvaged = Path::new("/salvaged");
+    for copy in [recovered, salvaged] {
         image.write(&world.disk.storage, copy, name, bytes.as_deref()).expect("a disk without faults");
     }
 
@@ -363,7 +406,7 @@ pub(crate) fn check_routes(world: &World, images: &[Image], random: &mut Rng) ->
         kind_of(name) == StoreFile::Segment && !bytes.unwrap_or_default().starts_with(&image.files[name])
     });
     world.scheduler.reseed(random.draw());
-    routes::check(world, copies[0], copies[1], has_damaged_batches).map_err(|violation| {
+    routes::check(world, recovered, salvaged, has_damaged_batches).map_err(|violation| {
         let has_closed = image.kinds().contains(&StoreFile::CleanShutdown);
         violation.invariant.violated(format!("{chosen:?}, clean shutdown {has_closed}: {}", violation.detail))
     })
@@ -375,22 +418,26 @@ fn check_copy(world: &World, copy: &Path, image: &Image, kind: StoreFile) -> Che
         AfterDamage::LosesRecords | AfterDamage::LosesEvidence => false,
         _ => !matches!(kind, StoreFile::Settings | StoreFile::ProducerIds | StoreFile::TopicChanges),
     };
+
     let store = match world.options().open(copy) {
         Ok(store) => store,
         Err(error) => {
             return Invariant::Availability.require(!is_replaceable, || format!("open failed: {error}"));
         }
     };
+
     let mut model = image.model.clone();
     if is_replaceable {
-        return check_opened(world, &store, &mut model, false);
+        return check_opened(world, &store, &mut model, Access::Writable);
     }
+
+    let may_fail = true;
     let observer =
-        Observer { world, store: &store, may_fail: true, is_read_only: false, may_be_truncated: true };
+        Observer { world, store: &store, may_fail, access: Access::Writable, may_be_truncated: true };
     // Only these files have the topics' properties, and the changes that have begun.
     let may_change_topics = matches!(kind, StoreFile::Settings | StoreFile::TopicChanges);
     match model.check(&observer.observe()?, OPENED) {
         Err(violation) if may_change_topics && violation.invariant == Invariant::Topics => Ok(()),
-        checked => checked.and_then(|()| check_tables(world, &store, true)),
+        checked => checked.and_then(|()| check_tables(world, &store, may_fail)),
     }
 }

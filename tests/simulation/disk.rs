@@ -40,13 +40,13 @@ struct State {
     changes: usize,
     /// The number of the last write.
     writes: u64,
-    /// The same for each file that has been written since its last sync.
+    /// By path, the number of the last write to each file that has been written since its last sync.
     unsynced: BTreeMap<OsString, u64>,
     /// The highest number of a write whose file was synced afterwards.
     synced: u64,
     /// The current paths of the open files, also of deleted ones.
     open_files: Vec<Weak<Mutex<PathBuf>>>,
-    /// The directories that existed when the process started.
+    /// The directories that existed when the process started, which [`FileSystem::Overlay`] cannot rename.
     lower_layer: BTreeSet<PathBuf>,
     fingerprint: DefaultHasher,
     events: BTreeMap<&'static str, u64>,
@@ -238,7 +238,7 @@ impl Mount {
         path: &Path,
         run: impl FnOnce(&CrashStorage) -> io::Result<T>,
     ) -> io::Result<T> {
-        preempt();
+        preempt(); // Seeds depend on this call's line and column: see `preemption::visit`.
         // No other thread runs from here on.
         let mut state = lock(&self.disk.state);
         if state.process != self.process {
@@ -278,6 +278,7 @@ impl Mount {
         if state.process == self.process { state.fault_for(Call::LongWrite) } else { None }
     }
 
+    /// Makes a call that `fault` strikes. A change may still take effect in part.
     fn fail<T>(
         &self,
         fault: Fault,
@@ -293,6 +294,7 @@ impl Mount {
             FaultKind::DiskFull => CrashFault::DiskFull,
             FaultKind::Kill | FaultKind::PowerLoss => CrashFault::Stop,
         };
+
         let mut result = Err(Errno::EIO.into());
         if call.is_change() {
             storage.set_fault(storage.operations(), effect);
@@ -305,6 +307,7 @@ impl Mount {
         result
     }
 
+    /// Wraps a file that was just opened, so that its calls meet faults too.
     fn file<F>(&self, path: &Path, file: F) -> File<F> {
         let path = Arc::new(Mutex::new(path.to_owned()));
         if self.disk.file_system == FileSystem::Nfs {
@@ -434,14 +437,24 @@ impl File<Arc<dyn WritableFile>> {
         let mut sectors = torn[first_boundary..].chunks_mut(SECTOR_BYTES);
         let number = fault.seed as usize % sectors.len();
         let lost = sectors.nth(number).expect("a second sector");
+
+        // The lost sector keeps its old bytes, or has zeros beyond the old end of the file.
         lost.fill(0);
         self.file.read_at(position + (first_boundary + number * SECTOR_BYTES) as u64, lost)?;
         self.file.write_at(position, &torn)?;
         self.file.sync_data()?;
+
         trace(|| format!("    a write at {position} of {} is torn", lock(&self.path).display()));
         self.mount.disk.crash(fault.kind, fault.seed);
         Err(Errno::EIO.into())
     }
+}
+
+/// Whether these bytes begin a recovery checkpoint in the format version that has idle producers.
+fn has_idle_producers(checkpoint: &[u8]) -> bool {
+    const VERSION_FIELD: Range<usize> = 4..8;
+    const VERSION: u32 = 3;
+    checkpoint.get(VERSION_FIELD) == Some(&VERSION.to_be_bytes())
 }
 
 impl WritableFile for File<Arc<dyn WritableFile>> {
@@ -451,10 +464,9 @@ impl WritableFile for File<Arc<dyn WritableFile>> {
         {
             return self.tear(position, bytes, fault);
         }
+
         self.call(Call::Write, || self.file.write_at(position, bytes))?;
-        if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp")
-            && bytes.get(4..8) == Some(&3_u32.to_be_bytes())
-        {
+        if lock(&self.path).ends_with("redrive-recovery-checkpoint.tmp") && has_idle_producers(bytes) {
             *lock(&self.mount.disk.state).events.entry("checkpoints with idle producers").or_default() += 1;
         }
         trace(|| format!("      bytes {position}..{}", position + bytes.len() as u64));

@@ -15,7 +15,7 @@ use crate::scheduler::lock;
 use crate::{jobs, trace};
 
 pub(crate) const OFFSETS_MERGES: &str = "offsets merges";
-/// A part of an event's text, and the name under which it is counted. Each has a floor.
+/// A part of an event's text, and the name under which it is counted. The search of histories requires a minimum of each.
 pub(crate) const COUNTED: &[(&str, &str)] = &[
     ("abandoned redrive-offsets-checkpoint", "offsets checkpoints found damaged late"),
     ("aborting timed-out transactions", "timeouts"),
@@ -59,6 +59,7 @@ const FAILURES: [&str; 4] = ["failed", "poisoned", "cannot checkpoint", "cannot 
 /// A merge makes no storage call, and would otherwise take no time.
 const MERGE_TIME: Duration = Duration::from_millis(150);
 
+/// The events since they were last taken.
 struct Heard {
     counts: BTreeMap<&'static str, u64>,
     failure: Option<String>,
@@ -87,7 +88,7 @@ pub(crate) fn take_failure() -> Option<String> {
     lock(&HEARD).failure.take()
 }
 
-/// Returns the name under which the event was counted.
+/// Counts an event, and keeps it if it is the first failure. Returns the name under which it was counted.
 fn note(event: &Event<'_>) -> Option<&'static str> {
     let is_warning = *event.metadata().level() <= Level::WARN;
     let mut text = String::new();
@@ -99,17 +100,20 @@ fn note(event: &Event<'_>) -> Option<&'static str> {
             job = Some(format!("{value:?}"));
         }
     });
+
     if let Some(job) = job {
         trace(|| format!("    job {job}"));
         let kind = jobs::note_run(&job)?;
         *lock(&HEARD).counts.entry(kind).or_default() += 1;
         return Some(kind);
     }
+
     trace(|| format!("    {}{text}", event.metadata().level()));
     let mut heard = lock(&HEARD);
     if is_warning && FAILURES.iter().any(|part| text.contains(part)) {
         heard.failure.get_or_insert_with(|| text.clone());
     }
+
     let (_, name) =
         COUNTED.iter().chain(OF_CONFLICTS).chain(OF_CLUSTERS).find(|(part, _)| text.contains(part))?;
     *heard.counts.entry(name).or_default() += 1;

@@ -30,6 +30,7 @@ pub(crate) enum FaultKind {
     PowerLoss,
 }
 
+/// A kind of storage call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Call {
     List,

@@ -1,15 +1,17 @@
-//! Histories, and the generator that makes one from a seed.
+//! Histories: the settings, steps and operations that one seed stands for. The [`Generator`] draws the single steps.
 
 use std::collections::BTreeSet;
-use std::iter::Cycle;
-use std::slice;
 
 use redrive_tests::logs::Rng;
 
-use crate::faults::{Call, Fault, FaultKind};
+use crate::faults::{Fault, FaultKind};
+use crate::generator::Generator;
 
 /// A choice that leaves a property to the store, which can differ from setting its default value.
 pub(crate) const UNSET: &str = "";
+const STEPS_MIN: usize = 11;
+const HOUR_MS: i64 = 3_600_000;
+const WEEK_MS: i64 = 7 * 24 * HOUR_MS;
 
 /// The settings and steps of one run.
 #[derive(Clone, Debug)]
@@ -35,7 +37,7 @@ pub(crate) struct Settings {
     pub(crate) repeated_keys: u64,
     pub(crate) table_threads: usize,
     pub(crate) has_strict_offsets: bool,
-    pub(crate) tables: Tables,
+    pub(crate) tables: TableChecks,
     pub(crate) properties: Vec<(&'static str, &'static str)>,
 }
 
@@ -67,6 +69,7 @@ pub(crate) enum Focus {
     ShortLives,
 }
 
+/// The options with which the store is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Default,
@@ -77,7 +80,7 @@ pub(crate) enum Mode {
 
 /// When tables are compared with their logs. That reads the logs several times, so most histories have no tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tables {
+pub(crate) enum TableChecks {
     Unused,
     /// After an open, and after every transaction was ended. In between, they fall behind.
     AtRest,
@@ -186,65 +189,9 @@ pub(crate) enum Operation {
     Open,
 }
 
-/// How often each operation is generated, and about how many storage calls it makes.
-const OPERATIONS: [(Operation, u64, u64); 51] = [
-    (Operation::Commit, 30, 16),
-    (Operation::CommitMany, 6, 128),
-    (Operation::CommitTogether, 8, 24),
-    (Operation::CommitLarge, 2, 16),
-    (Operation::Prepare, 4, 8),
-    (Operation::CommitPrepared, 5, 8),
-    (Operation::Abort, 2, 8),
-    (Operation::NewProducer, 3, 8),
-    (Operation::FencedCommit, 3, 8),
-    (Operation::Append, 8, 8),
-    (Operation::AppendMany, 3, 128),
-    (Operation::AppendIdempotent, 6, 8),
-    (Operation::AppendOldEpoch, 3, 4),
-    (Operation::AppendInvalid, 2, 4),
-    (Operation::BrokerInit, 3, 8),
-    (Operation::BrokerSend, 14, 16),
-    (Operation::BrokerSendOffsets, 4, 16),
-    (Operation::BrokerEnd, 10, 16),
-    (Operation::BrokerOverlap, 5, 48),
-    (Operation::BrokerFencedSend, 2, 8),
-    (Operation::CommitOffsets, 3, 8),
-    (Operation::DeleteOffsets, 2, 8),
-    (Operation::CreateTopic, 7, 64),
-    (Operation::GrowTopic, 2, 32),
-    (Operation::ReconfigureTopic, 2, 8),
-    (Operation::DeleteTopic, 3, 64),
-    (Operation::ReplaceTopic, 2, 128),
-    (Operation::DeleteRecords, 3, 32),
-    (Operation::Compact, 9, 128),
-    (Operation::Sync, 2, 32),
-    (Operation::FreeSpace, 1, 16),
-    (Operation::Backup, 2, 256),
-    (Operation::WriteInternal, 2, 8),
-    (Operation::Read, 5, 4),
-    (Operation::Wait, 4, 4),
-    (Operation::KeepTable, 16, 16),
-    (Operation::ReadTable, 12, 8),
-    (Operation::LoadWideTable, 1, 128),
-    (Operation::Inspect, 2, 4),
-    (Operation::Idle, 4, 64),
-    (Operation::Rest, 2, 64),
-    (Operation::StepClock, 6, 64),
-    (Operation::SetClockBack, 2, 64),
-    (Operation::ChangeRole, 6, 16),
-    (Operation::Refetch, 10, 64),
-    (Operation::Diverge, 10, 64),
-    (Operation::Close, 4, 128),
-    (Operation::Crash, 6, 2),
-    (Operation::Settle, 2, 16),
-    (Operation::OpenReadOnly, 1, 64),
-    (Operation::OpenWithoutSegment, 1, 64),
-];
-const OPEN_CALLS: u64 = 256;
-
 impl Operation {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        OPERATIONS.iter().map(|(operation, ..)| *operation).chain([Self::Open])
+        Generator::all_operations().chain([Self::Open])
     }
 
     /// Whether it is the only operation of its step.
@@ -318,42 +265,14 @@ impl History {
         }
 
         // Steps that restart or copy the store cost more.
-        let spread = if matches!(settings.focus, Focus::Recovery | Focus::Administration | Focus::ShortLives)
-        {
-            4
-        } else {
-            33
-        };
-        let count = 11 + generator.random.below(spread) as usize;
+        let is_costly = matches!(settings.focus, Focus::Recovery | Focus::Administration | Focus::ShortLives);
+        let extra_steps = generator.random.below(if is_costly { 4 } else { 33 });
 
-        while steps.len() < count {
+        while steps.len() < STEPS_MIN + extra_steps as usize {
             let step = generator.step();
-            let has = |wanted| step.operations.iter().any(|(operation, _)| *operation == wanted);
-            let fences = has(Operation::NewProducer);
-            let sends = has(Operation::BrokerSend) || has(Operation::BrokerSendOffsets);
-            let is_administrative =
-                step.operations.iter().any(|(operation, _)| operation.is_administrative());
-            let may_expire_ids = has(Operation::StepClock) && settings.focus == Focus::Everything;
+            let follow_ups = generator.follow_ups(&step, &settings);
             steps.push(step);
-
-            // A copy or a restart must keep the change, before a roll or a checkpoint records it a second time.
-            if is_administrative && generator.random.once_in(4) {
-                let copy =
-                    if settings.mode == Mode::Replicated { Operation::Crash } else { Operation::Backup };
-                let next = *generator.random.pick(&[copy, copy, Operation::Close]);
-                steps.push(generator.step_of(vec![next]));
-            }
-            if may_expire_ids && generator.random.once_in(4) {
-                steps.push(generator.step_of(vec![Operation::CommitTogether]));
-            }
-            // The replaced producer is gone after the next restart, so it would otherwise seldom get its turn.
-            if fences && generator.random.once_in(2) {
-                steps.push(generator.step_of(vec![Operation::FencedCommit]));
-            }
-            // Likewise, most transactions of clients would end in a restart or a timeout.
-            if sends && generator.random.once_in(4) {
-                steps.push(generator.step_of(vec![Operation::BrokerEnd]));
-            }
+            steps.extend(follow_ups);
         }
         Self { seed, settings, steps }
     }
@@ -366,7 +285,7 @@ impl History {
             .sum()
     }
 
-    /// Returns the history without its other operations and faults.
+    /// Returns the history with only the operations and faults whose numbers are in `parts`.
     pub(crate) fn only(&self, parts: &BTreeSet<usize>) -> Self {
         let mut numbers = 0..;
         let mut is_kept = || numbers.next().is_some_and(|number| parts.contains(&number));
@@ -383,7 +302,7 @@ impl History {
 
 impl Settings {
     /// Sizes and intervals are small, so that a short history has many rolls, journal switches and compaction passes.
-    fn generate(random: &mut Rng) -> Self {
+    fn choose_properties(random: &mut Rng) -> Vec<(&'static str, &'static str)> {
         let choices: [(_, &[_]); 17] = [
             ("redrive.checkpoint.enable", &["true", "true", "true", "true", "true", "false"]),
             ("log.cleaner.threads", &["1", "1", "1", "2"]),
@@ -405,22 +324,26 @@ impl Settings {
         ];
         let mut properties: Vec<_> =
             choices.iter().map(|(property, values)| (*property, *random.pick(values))).collect();
-
-        let focus = match random.below(24) {
-            0 => Focus::Backups,
-            1 | 2 => Focus::Truncations,
-            3 | 4 => Focus::Tables,
-            5 => Focus::TornWrites,
-            6 => Focus::Offsets,
-            7 | 8 => Focus::Clients,
-            9 => Focus::Retention,
-            10 => Focus::Recovery,
-            11 | 12 => Focus::Administration,
-            13 => Focus::ShortLives,
-            _ => Focus::Everything,
-        };
-
         properties.retain(|(_, value)| *value != UNSET);
+        properties
+    }
+
+    fn generate(random: &mut Rng) -> Self {
+        let mut properties = Self::choose_properties(random);
+        let focus = random.pick_weighted(&[
+            (Focus::Backups, 1),
+            (Focus::Truncations, 2),
+            (Focus::Tables, 2),
+            (Focus::TornWrites, 1),
+            (Focus::Offsets, 1),
+            (Focus::Clients, 2),
+            (Focus::Retention, 1),
+            (Focus::Recovery, 1),
+            (Focus::Administration, 2),
+            (Focus::ShortLives, 1),
+            (Focus::Everything, 10),
+        ]);
+
         if focus == Focus::Offsets {
             // A later value replaces an earlier one.
             properties.push(("redrive.checkpoint.min.bytes", "1"));
@@ -443,13 +366,15 @@ impl Settings {
             Focus::TornWrites => *random.pick(&[Mode::Default, Mode::Replicated, Mode::Replicated]),
             Focus::Truncations | Focus::Offsets => Mode::Replicated,
         };
+
         let syncs =
             *random.pick(&[Syncs::Group, Syncs::Group, Syncs::Group, Syncs::DelayedGroup, Syncs::PageCache]);
         let file_system =
             *random.pick(&[FileSystem::Local, FileSystem::Local, FileSystem::Overlay, FileSystem::Nfs]);
+
         let has_offsets = mode == Mode::Replicated || random.once_in(2);
         let offsets_partitions = has_offsets.then(|| 1 + random.below(2) as i32);
-        let id_expiration_ms = *random.pick(&[3_600_000, 604_800_000]);
+        let id_expiration_ms = *random.pick(&[HOUR_MS, WEEK_MS]);
         let repeated_key_rate = match focus {
             Focus::Everything
             | Focus::TornWrites
@@ -473,21 +398,26 @@ impl Settings {
             repeated_keys: *random.pick(&[4, 4, 12, 48]),
             table_threads: *random.pick(&[1, 1, 2]),
             has_strict_offsets: random.once_in(2),
-            tables: match random.below(6) {
-                0 => Tables::AtRest,
-                1 => Tables::EveryStep,
-                _ if focus == Focus::Tables => Tables::EveryStep,
-                _ if focus == Focus::Administration => Tables::AtRest,
-                _ => Tables::Unused,
-            },
+            tables: TableChecks::choose(focus, random),
             properties,
         }
     }
 }
 
+impl TableChecks {
+    fn choose(focus: Focus, random: &mut Rng) -> Self {
+        let usual = match focus {
+            Focus::Tables => Self::EveryStep,
+            Focus::Administration => Self::AtRest,
+            _ => Self::Unused,
+        };
+        random.pick_weighted(&[(Self::AtRest, 1), (Self::EveryStep, 1), (usual, 4)])
+    }
+}
+
 impl Focus {
-    /// Multiplies the usual weight of an operation.
-    fn factor(self, operation: Operation) -> u64 {
+    /// The factor by which this focus multiplies the usual weight of an operation. 0 excludes the operation.
+    pub(crate) fn factor(self, operation: Operation) -> u64 {
         match (self, operation) {
             (Self::Backups, Operation::AppendMany | Operation::Backup) => 20,
             (Self::Truncations, Operation::StepClock | Operation::Compact | Operation::Refetch) => 4,
@@ -539,7 +469,7 @@ impl Focus {
     }
 
     /// An order of operations that leads towards the deep state. Random steps come between them.
-    fn cycle(self) -> &'static [Operation] {
+    pub(crate) fn cycle(self) -> &'static [Operation] {
         use Operation::{
             Append, AppendMany, Backup, BrokerEnd, BrokerSend, Commit, CommitTogether, Compact,
             DeleteRecords, GrowTopic, Refetch, Settle, StepClock,
@@ -594,171 +524,5 @@ impl Focus {
                 Settle,
             ],
         }
-    }
-}
-
-struct Generator {
-    random: Rng,
-    /// Each operation as often as its weight.
-    operations: Vec<Operation>,
-    /// Most steps take the next of these, if there are any.
-    cycle: Cycle<slice::Iter<'static, Operation>>,
-    faults: Vec<FaultKind>,
-    /// Whether power losses strike long writes.
-    tears_writes: bool,
-    /// Whether most writes and most recoveries meet a fault at one of their first syncs.
-    chains_faults: bool,
-    /// One in so many steps has a fault.
-    fault_rate: u64,
-    /// One in so many steps has several operations.
-    concurrency_rate: u64,
-}
-
-impl Generator {
-    /// Each history lacks some operations and favours others, which reaches deeper states than a fixed mix.
-    fn new(mut random: Rng, settings: &Settings) -> Self {
-        let mut operations = Vec::new();
-        for (operation, weight, _) in OPERATIONS {
-            let factor = match operation {
-                Operation::KeepTable | Operation::ReadTable => (settings.tables != Tables::Unused).into(),
-                Operation::Backup | Operation::ReplaceTopic | Operation::LoadWideTable
-                    if settings.mode == Mode::Replicated =>
-                {
-                    0
-                }
-                _ if settings.focus != Focus::Everything => settings.focus.factor(operation),
-                Operation::ChangeRole | Operation::Refetch | Operation::Diverge
-                    if settings.mode != Mode::Replicated =>
-                {
-                    0
-                }
-
-                Operation::Commit | Operation::CreateTopic => 1,
-                _ => *random.pick(&[0, 1, 1, 3]),
-            };
-            operations.extend((0..weight * factor).map(|_| operation));
-        }
-        let mut faults = Vec::from(FaultKind::ALL);
-        // One EIO has the most places to strike.
-        faults.push(FaultKind::Io);
-        let tears_writes = settings.focus == Focus::TornWrites;
-        if tears_writes {
-            faults = vec![FaultKind::PowerLoss, FaultKind::PowerLoss, FaultKind::FailedSync];
-        }
-        faults.retain(|kind| *kind != FaultKind::PowerLoss || settings.syncs != Syncs::PageCache);
-        let fault_rate = if tears_writes { 2 } else { *random.pick(&[2, 4, 4, 8, 1000]) };
-        let concurrency_rate = *random.pick(&[1, 2, 4, 8]);
-        let cycle = if random.once_in(2) { settings.focus.cycle() } else { &[] };
-        Self {
-            random,
-            operations,
-            cycle: cycle.iter().cycle(),
-            faults,
-            tears_writes,
-            chains_faults: settings.focus == Focus::Recovery && settings.syncs != Syncs::PageCache,
-            fault_rate,
-            concurrency_rate,
-        }
-    }
-
-    fn choose_operations(&mut self) -> Vec<Operation> {
-        if !self.random.once_in(8)
-            && let Some(next) = self.cycle.next()
-        {
-            return vec![*next];
-        }
-        let count = if self.random.once_in(self.concurrency_rate) { 2 + self.random.below(3) } else { 1 };
-        (0..count).map(|_| *self.random.pick(&self.operations)).collect()
-    }
-
-    fn step(&mut self) -> Step {
-        let mut operations = self.choose_operations();
-        // A compaction pass is brief, and would otherwise seldom meet these.
-        let meets_compaction = operations.iter().any(|operation| {
-            matches!(
-                operation,
-                Operation::Backup | Operation::Refetch | Operation::DeleteTopic | Operation::Close
-            )
-        });
-        if meets_compaction && self.random.once_in(2) {
-            operations.push(Operation::Compact);
-        }
-
-        // A table's load is brief too.
-        let replaces_segments = operations.iter().any(|operation| {
-            matches!(
-                operation,
-                Operation::Compact | Operation::Refetch | Operation::DeleteRecords | Operation::DeleteTopic
-            )
-        });
-        if replaces_segments && self.operations.contains(&Operation::ReadTable) && self.random.once_in(3) {
-            operations.push(*self.random.pick(&[Operation::KeepTable, Operation::ReadTable]));
-        }
-
-        // Alone, a crash finds a store at rest.
-        if operations == [Operation::Crash] && self.random.once_in(2) {
-            operations.push(*self.random.pick(&self.operations));
-        }
-
-        if let Some(alone) = operations.iter().find(|operation| operation.runs_alone()) {
-            operations = vec![*alone];
-        }
-        self.step_of(operations)
-    }
-
-    fn step_of(&mut self, operations: Vec<Operation>) -> Step {
-        let listed = OPERATIONS.iter().filter(|(operation, ..)| operations.contains(operation));
-        let calls = listed.map(|(.., calls)| calls).sum();
-        let mut open_faults = Vec::new();
-        while !self.tears_writes && open_faults.len() < 3 && self.random.once_in(self.fault_rate) {
-            open_faults.push(self.fault(OPEN_CALLS));
-        }
-        let mut fault = self.random.once_in(self.fault_rate).then(|| self.fault(calls));
-        if self.chains_faults {
-            use FaultKind::{FailedSync, Kill, PowerLoss};
-            fault = Some(self.fault_at_sync(&[FailedSync, FailedSync, Kill], 3));
-            open_faults.clear();
-            if self.random.once_in(4) {
-                open_faults.push(self.fault_at_sync(&[FailedSync, Kill], 8));
-            }
-            // The first syncs decide what a recovery keeps. Before them, a power loss is no second fault.
-            let skip = *self.random.pick(&[1, 1, 1, 2, 2, 3, 4, 6]);
-            open_faults.push(Fault { skip, ..self.fault_at_sync(&[PowerLoss], 1) });
-        }
-        Step {
-            seed: self.random.draw(),
-            open_faults,
-            operations: operations.into_iter().map(|operation| (operation, self.random.draw())).collect(),
-            fault,
-        }
-    }
-
-    /// Returns a fault that strikes within so many syncs.
-    fn fault_at_sync(&mut self, kinds: &[FaultKind], syncs: u64) -> Fault {
-        let kind = *self.random.pick(kinds);
-        let skip = self.random.below(syncs);
-        Fault { kind, call: Some(Call::Sync), skip, repeats: 0, seed: self.random.draw() }
-    }
-
-    /// Returns a fault that is likely to strike within so many calls.
-    fn fault(&mut self, calls: u64) -> Fault {
-        let kind = *self.random.pick(&self.faults);
-        if self.tears_writes && kind == FaultKind::PowerLoss {
-            return Fault {
-                kind,
-                call: Some(Call::LongWrite),
-                skip: self.random.below(3) / 2,
-                repeats: 0,
-                seed: self.random.draw(),
-            };
-        }
-        // Aiming at one kind of call reaches the rare ones, such as a rename.
-        let call = self.random.once_in(2).then(|| *self.random.pick(kind.calls()));
-        let matching_calls = calls * call.map_or(kind.calls().len() as u64, |_| 1) / 8;
-        let skip = self.random.below(1 + matching_calls) >> self.random.below(3);
-        let seed = self.random.draw();
-        let lasts = matches!(kind, FaultKind::DiskFull | FaultKind::TooManyFiles);
-        let repeats = if lasts { [0, 3, 100, 100][seed as usize % 4] } else { 0 };
-        Fault { kind, call, skip, repeats, seed }
     }
 }

@@ -1,6 +1,6 @@
 //! Runs many histories, and shrinks one that fails.
 //!
-//! Tests start in the order of their names. This module has the longest, so its name sorts before those of the other tests.
+//! Tests start in the order of their names. This module has the slowest test, so it is named to start early.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -20,10 +20,12 @@ use crate::runner::run;
 use crate::world::Coverage;
 use crate::{IS_TRACING, damage, jobs};
 
+/// The number of histories in a default run.
 pub(crate) const SHORT_RUN: u64 = 120;
 /// A run stops after so many failed histories.
 const FAILURES_MAX: usize = 40;
 
+/// The number in an environment variable, if that is set.
 pub(crate) fn variable(name: &str) -> Option<u64> {
     env::var(name).ok().map(|value| value.parse().unwrap_or_else(|error| panic!("{name}={value}: {error}")))
 }
@@ -57,6 +59,7 @@ fn name(seed: u64, parts: &BTreeSet<usize>) -> String {
     format!("{seed}:{}", parts.join(","))
 }
 
+/// The reverse of [`name`]. A seed alone stands for the whole history.
 fn parse(name: &str) -> Option<History> {
     let Some((seed, parts)) = name.split_once(':') else { return name.parse().ok().map(History::generate) };
     let parts: Result<_, _> = parts.split_terminator(',').map(str::parse).collect();
@@ -91,7 +94,8 @@ fn print_coverage(coverage: &Coverage) {
     println!("\n{:#?}", coverage.events);
 }
 
-/// Fails if so many histories have reached too little.
+/// Fails if an event, an operation or a fault was too rare for this number of histories. The floors round down, so those
+/// of the rare events and of the faults apply only to runs longer than [`SHORT_RUN`].
 fn check_floors(coverage: &Coverage, histories: u64) {
     const EVENTS: &[&str] = &[
         "checked backups",
@@ -215,6 +219,7 @@ fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
     if ran_in_child() {
         return;
     }
+
     let mut fingerprints = BTreeSet::new();
     for seed in 0..scaled(3, 60) {
         let fingerprint = run(&History::generate(seed), None).fingerprint;
@@ -223,6 +228,7 @@ fn a_seed_repeats_its_schedule_and_storage_calls_exactly_in_another_process() {
         let output = rerun.output().expect("a process");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "seed {seed} has failed in another process: {stderr}");
+
         let is_same =
             String::from_utf8_lossy(&output.stdout).contains(&format!("fingerprint {fingerprint}\n"));
         assert!(is_same, "seed {seed} has run differently");

@@ -63,17 +63,20 @@ pub(crate) fn check_rest(world: &World, store: &Store) -> Checked {
     };
     let is_stuck = is_stable && (0..5).all(|_| has_backlog());
     Invariant::Progress.require(!is_stuck, || "the cleaner of an idle store has a backlog".to_owned())?;
+
     let unverified = store.metrics().partitions_unverified;
     Invariant::Progress.require(unverified == 0, || format!("{unverified} indexes are still unverified"))?;
     world.count_event("long idle times", 1);
     Ok(())
 }
 
-/// Waits for the quiet time, and returns the jobs that ran too often in it.
+/// Waits for the quiet time, and returns the jobs that ran too often in it. After a compaction, it tries up to `repeats`
+/// more times.
 fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     take_runs();
     thread::sleep(QUIET_TIME);
     let mut busy = take_runs();
+
     let has_compacted = busy.keys().any(|job| job.starts_with("Partition(Compact,"));
     busy.retain(|job, runs| {
         *runs > QUIET_RUNS_MAX && !PERIODIC.iter().any(|periodic| job.contains(periodic))
@@ -82,6 +85,7 @@ fn polling_jobs(world: &World, repeats: u32) -> BTreeMap<String, u64> {
     if world.settings.file_system == FileSystem::Nfs {
         busy.remove("RemoveTopics");
     }
+
     // A compaction of many passes can outlast the work time, and each pass leaves segments to remove.
     if !busy.is_empty() && has_compacted && repeats > 0 {
         return polling_jobs(world, repeats - 1);

@@ -19,6 +19,7 @@ use crate::world::World;
 
 const HEALTHY: &str = "a read without a fault";
 
+/// The batches in `bytes`, up to the first that does not parse.
 pub(crate) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = BatchFrame<'_>> {
     iter::from_fn(move || {
         let (frame, rest) = BatchFrame::parse(bytes).ok()?;
@@ -42,6 +43,7 @@ pub(crate) fn check_lookups(world: &World, store: &Store, random: &mut Rng) -> C
     let partition = random.pick(&partitions);
     let name = partition.topic_partition();
     check_batches(partition.log(), random)?;
+
     let Some(topic) = store.get_topic(&name.topic).filter(|topic| TOPICS.contains(&topic.name())) else {
         return Ok(());
     };
@@ -70,64 +72,91 @@ fn check_batches(log: &Log, random: &mut Rng) -> Checked {
     let is_ordered =
         [start, offsets.last_stable_offset, offsets.high_watermark, offsets.log_end_offset].is_sorted();
     Invariant::Lookups.require(is_ordered, || format!("{name} has {offsets:?}"))?;
+
     let bytes = stored_bytes(&view).expect(HEALTHY);
     let batches = Vec::from_iter(frames(&bytes));
+    check_leader_epochs(log, offsets.log_end_offset, &batches)?;
+    check_timestamps(log, &view, &batches, random)?;
+    check_fetch(log, &view, &batches, random)
+}
 
+/// The leader epoch cache has the epoch of each batch, and ends that epoch where a later one begins or the log ends.
+fn check_leader_epochs(log: &Log, log_end: Offset, batches: &[BatchFrame<'_>]) -> Checked {
+    let name = log.topic_partition();
     let epochs = log.leader_epochs();
     // Retention trims the epochs.
-    let epochs_start = log.log_start_offset();
-    for batch in
-        batches.iter().filter(|batch| (epochs_start..offsets.log_end_offset).contains(&batch.base_offset()))
-    {
+    let covered = log.log_start_offset()..log_end;
+
+    for batch in batches.iter().filter(|batch| covered.contains(&batch.base_offset())) {
         let offset = batch.base_offset();
-        require_equal(epochs.epoch_for_offset(offset), Some(batch.partition_leader_epoch()), || {
+        let epoch = batch.partition_leader_epoch();
+        require_equal(epochs.epoch_for_offset(offset), Some(epoch), || {
             format!("the leader epoch of {name} at {offset}")
         })?;
-        let epoch = batch.partition_leader_epoch();
-        let end = epochs.end_offset_for(epoch, offsets.log_end_offset);
-        let is_last = |end: Offset| {
-            end == offsets.log_end_offset
-                || epochs.epoch_for_offset(end) > Some(epoch)
-                    && epochs.epoch_for_offset(Offset(end.0 - 1)) == Some(epoch)
+
+        let end = epochs.end_offset_for(epoch, log_end);
+        let starts_later_epoch = |offset: Offset| {
+            epochs.epoch_for_offset(offset) > Some(epoch)
+                && epochs.epoch_for_offset(Offset(offset.0 - 1)) == Some(epoch)
         };
+        let is_right = end.is_some_and(|end| {
+            end.epoch == epoch && (end.end_offset == log_end || starts_later_epoch(end.end_offset))
+        });
         Invariant::Lookups
-            .require(end.is_some_and(|end| end.epoch == epoch && is_last(end.end_offset)), || {
-                format!("epoch {epoch} of {name} ends at {end:?} in {epochs:?}")
-            })?;
+            .require(is_right, || format!("epoch {epoch} of {name} ends at {end:?} in {epochs:?}"))?;
     }
+    Ok(())
+}
 
+/// A lookup by time finds the first batch that reaches the time, and the log knows its largest timestamp.
+fn check_timestamps(log: &Log, view: &LogView, batches: &[BatchFrame<'_>], random: &mut Rng) -> Checked {
+    let name = log.topic_partition();
+    let offsets = view.offsets();
     // An emptied batch keeps a timestamp that no record has.
-    if start == Offset(0) && batches.iter().all(|batch| batch.records_count() > 0) {
-        let found = view.find_max_timestamp(&Limits::default()).expect(HEALTHY);
-        // A segment knows the timestamp of a marker before the log's end moves past it.
-        let is_appending = found.as_ref().is_some_and(|record| record.offset >= offsets.log_end_offset);
-        if log.log_end_offset() == offsets.high_watermark && !is_appending && !batches.is_empty() {
-            let time = random.pick(&batches).max_timestamp();
-            let first = batches.iter().find(|batch| batch.max_timestamp() >= time).expect("the chosen batch");
-            let at_time =
-                view.find_by_timestamp(time, ReadUpTo::HighWatermark, &Limits::default()).expect(HEALTHY);
-            let is_first = at_time.as_ref().is_some_and(|record| {
-                record.timestamp >= time
-                    && (first.base_offset()..=first.last_offset()).contains(&record.offset)
-            });
-            Invariant::Lookups.require(is_first, || format!("time {time} of {name} leads to {at_time:?}"))?;
-            let largest = batches.iter().map(BatchFrame::max_timestamp).max();
-            require_equal(found.map(|record| record.timestamp), largest, || {
-                format!("the largest timestamp of {name}")
-            })?;
-        }
+    let has_all_records =
+        offsets.log_start_offset == Offset(0) && batches.iter().all(|batch| batch.records_count() > 0);
+    if !has_all_records {
+        return Ok(());
     }
 
+    let found = view.find_max_timestamp(&Limits::default()).expect(HEALTHY);
+    // A segment knows the timestamp of a marker before the log's end moves past it.
+    let is_appending = found.as_ref().is_some_and(|record| record.offset >= offsets.log_end_offset);
+    if log.log_end_offset() != offsets.high_watermark || is_appending || batches.is_empty() {
+        return Ok(());
+    }
+
+    let time = random.pick(batches).max_timestamp();
+    let first = batches.iter().find(|batch| batch.max_timestamp() >= time).expect("the chosen batch");
+    let at_time = view.find_by_timestamp(time, ReadUpTo::HighWatermark, &Limits::default()).expect(HEALTHY);
+    let is_first = at_time.as_ref().is_some_and(|record| {
+        record.timestamp >= time && (first.base_offset()..=first.last_offset()).contains(&record.offset)
+    });
+    Invariant::Lookups.require(is_first, || format!("time {time} of {name} leads to {at_time:?}"))?;
+
+    let largest = batches.iter().map(BatchFrame::max_timestamp).max();
+    require_equal(found.map(|record| record.timestamp), largest, || {
+        format!("the largest timestamp of {name}")
+    })
+}
+
+/// A fetch from a random offset returns the next batches that its isolation level allows.
+fn check_fetch(log: &Log, view: &LogView, batches: &[BatchFrame<'_>], random: &mut Rng) -> Checked {
+    let name = log.topic_partition();
+    let offsets = view.offsets();
+    let start = offsets.log_start_offset;
     let (isolation, limit) = *random.pick(&[
         (Isolation::ReadCommitted, offsets.last_stable_offset),
         (Isolation::ReadUncommitted, offsets.high_watermark),
     ]);
     let from = Offset(within(random, start.0..offsets.log_end_offset.0 + 1));
     let limits = FetchLimits { bytes_max: *random.pick(&[1, 300, 1 << 20]), at_least_one: true };
+
     let fetched = view.fetch(from, &limits, isolation).expect(HEALTHY);
     let found = Vec::from_iter(frames(&fetched.bytes).map(|batch| batch.base_offset()));
+
     let readable = batches.iter().filter(|batch| (from..limit).contains(&batch.last_offset()));
-    // A fetch may end early, with its segment.
+    // Only a single batch may exceed the size limit. A fetch may end early, with its segment, but not before one batch.
     let count = if fetched.bytes.len() > limits.bytes_max as usize { 1 } else { found.len().max(1) };
     let expected = readable.take(count).map(BatchFrame::base_offset).collect();
     require_equal(found, expected, || format!("a fetch of {name} from {from} to {limit} with {limits:?}"))
@@ -159,16 +188,19 @@ impl Scan {
         let choices = [end, (end - 1).max(0), within(random, 0..self.readable.end + 1)];
         let offsets = [*random.pick(&choices), *random.pick(&choices)];
         let call = |method| format!("{method} for {offsets:?} of {}-{partition}", topic.name());
+
         if random.once_in(2) {
             let is_woken = topic.wait(partition, offsets[0], Duration::ZERO).expect(HEALTHY);
             return require_equal(is_woken, offsets[0] < end, || call("wait"));
         }
+
         let positions = offsets.map(|offset| (topic, partition, offset));
         let ready = store.wait_any(&positions, Duration::ZERO).expect(HEALTHY);
         let expected = (0..offsets.len()).filter(|index| offsets[*index] < end).collect();
         require_equal(ready, expected, || call("wait_any"))
     }
 
+    /// A read of a random range, which may reach beyond the end, returns exactly the scanned records in that range.
     fn check_reads(&self, world: &World, topic: &Topic, partition: i32, random: &mut Rng) -> Checked {
         let name = format!("{}-{partition}", topic.name());
         let from = within(random, 0..self.readable.end + 1);
@@ -179,10 +211,12 @@ impl Scan {
             *random.pick(&[Bound::Included(last), Bound::Excluded(to)]),
         );
         let call = |method| format!("{method} of {name} in {bounds:?}");
+
         let mut read = topic.read_committed(partition, bounds).expect(HEALTHY);
         let removed = Some(from..to.min(self.readable.start)).filter(|removed| !removed.is_empty());
         require_equal(read.removed(), removed, || call("removed"))?;
         require_equal(read.beyond_end(), None, || call("beyond_end"))?;
+
         for (offset, _) in self.records.iter().filter(|(offset, _)| (from..to).contains(offset)) {
             require_equal(read.next_offset(), *offset, || call("next_offset"))?;
             require_equal(read.next().map(|record| record.expect(HEALTHY).offset()), Some(*offset), || {
@@ -192,6 +226,7 @@ impl Scan {
         require_equal(read.next().is_some(), false, || call("a record after the end"))?;
         require_equal(read.next_offset(), to.min(self.readable.end), || call("the last next_offset"))?;
 
+        // The times are within a millisecond of a record's.
         for _ in 0..self.records.len().min(3) {
             let time = random.pick(&self.records).1 + within(random, -1..2);
             let first = self.records.iter().find(|(_, timestamp)| *timestamp >= time);
@@ -215,12 +250,14 @@ pub(crate) fn check_state_records(store: &Store) -> Checked {
             };
             let next = fields.transaction().expect("a valid state").to_metadata();
             let Some(last) = latest.insert(record.key().map(<[u8]>::to_vec), next.clone()) else { continue };
+
             let has_fallen =
                 next.producer_id == last.producer_id && next.producer_epoch < last.producer_epoch;
             let is_final = last.state.is_pending_completion()
                 && matches!(next.state, CompleteCommit | CompleteAbort)
                 && (next.producer_id, next.producer_epoch, next.start_timestamp_ms)
                     == (last.producer_id, last.producer_epoch, last.start_timestamp_ms);
+
             let is_older = is_final
                 && next.last_update_timestamp_ms.min(record.timestamp()) < last.last_update_timestamp_ms;
             Invariant::Ids.require(!has_fallen && !is_older, || format!("{next:?} follows {last:?}"))?;

@@ -2,11 +2,16 @@
 //!
 //! One seed decides the settings, the operations, the faults and the order in which threads run.
 //!
+//! A [history](history::History) is a list of steps, each with a few concurrent operations and perhaps a fault. The
+//! operations record their writes in a [model]. After each step, the runner reads the whole store and checks it against
+//! that model. Read `history`, `runner`, `model` and `rules` first.
+//!
 //! | file | job |
 //! |---|---|
-//! | `history`, `faults` | generates the steps |
+//! | `history`, `generator`, `faults` | describe and generate the steps |
 //! | `runner`, `operations/`, `offline` | run them, with the state in `world` and `process` |
-//! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers`, `overdue`, `events` | check what the store shows |
+//! | `model`, `rules`, `observe`, `tables`, `lookups`, `producers` | check what the store shows |
+//! | `overdue`, `jobs`, `events` | check and count its background work |
 //! | `damage`, `routes` | damage copies of its directory, and compare an open of one with `recover` and a salvage |
 //! | `scheduler`, `preemption`, `disk` | replace the kernel |
 //! | `cluster/` | three stores that replicate each other, with spread leaders |
@@ -27,6 +32,7 @@ mod damage;
 mod disk;
 mod events;
 mod faults;
+mod generator;
 mod history;
 mod history_search;
 #[path = "../../engine/src/machine/interpose.rs"]
@@ -59,6 +65,7 @@ fn is_tracing() -> bool {
     IS_TRACING.load(Ordering::Relaxed)
 }
 
+/// Prints a line, but only in a rerun.
 fn trace(line: impl FnOnce() -> String) {
     if is_tracing() {
         println!("{}", line());

@@ -8,9 +8,17 @@ use std::collections::BTreeMap;
 
 /// The last name is also that of the store's journal files.
 pub(crate) const TOPICS: [&str; 4] = ["alpha", "beta", "gamma", "redrive-journal"];
+/// The consumer groups. The offset that one commits as its position is the serial number of that [`Write`].
 pub(crate) const READERS: [&str; 2] = ["billing", "search"];
+/// The transactional ids that use the `Producer` API.
 pub(crate) const PRODUCER_IDS: [&str; 3] = ["producer-0", "producer-1", "producer-2"];
+/// The transactional ids that use the `Broker` API, as remote clients do.
 pub(crate) const CLIENT_IDS: [&str; 2] = ["client-0", "client-1"];
+/// A record's value starts with its serial number, padded to so many digits.
+pub(crate) const SERIAL_DIGITS: usize = 7;
+/// The [`Write::len`] of a position that is set.
+pub(crate) const POSITION_IS_SET: Option<usize> = Some(0);
+const DEFAULT_DELETE_RETENTION_MS: i64 = 86_400_000;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
@@ -40,8 +48,10 @@ pub(crate) struct Model {
     pub(crate) may_have_open: bool,
 }
 
+/// The state of a topic between two changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicVersion {
+    /// An index of [`Model::topics`].
     pub(crate) number: usize,
     pub(crate) partitions: i32,
     pub(crate) properties: BTreeMap<String, String>,
@@ -71,19 +81,21 @@ impl Policy {
         self.retention_ms.is_some() || self.retention_bytes.is_some() || !self.may_start_at.is_empty()
     }
 
+    /// Adds the removals that these topic properties allow.
     fn allow(&mut self, properties: &BTreeMap<String, String>) {
         let has = |property: &str, part| properties.get(property).is_some_and(|value| value.contains(part));
         let lower = |lowest: &mut Option<i64>, property: &str, default| {
             let limit = properties.get(property).and_then(|value| value.parse().ok()).or(default);
             *lowest = lowest.iter().copied().chain(limit).min();
         };
+
         if has("cleanup.policy", "delete") {
             lower(&mut self.retention_ms, "retention.ms", None);
             lower(&mut self.retention_bytes, "retention.bytes", None);
         }
         if has("cleanup.policy", "compact") {
             self.compacts = true;
-            lower(&mut self.delete_retention_ms, "delete.retention.ms", Some(86_400_000));
+            lower(&mut self.delete_retention_ms, "delete.retention.ms", Some(DEFAULT_DELETE_RETENTION_MS));
             lower(&mut self.compaction_lag_ms, "min.compaction.lag.ms", Some(0));
         }
         self.has_append_time |= has("message.timestamp.type", "LogAppendTime");
@@ -98,6 +110,7 @@ pub(crate) struct Transaction {
     pub(crate) step: usize,
 }
 
+/// The outcome of a transaction, as far as the clients know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     /// No commit was requested, or it is known to have failed.
@@ -134,6 +147,7 @@ pub(crate) enum Target {
     Position { reader: &'static str },
 }
 
+/// A record or a position that a client has sent. Its index in [`Model::writes`] is its serial number.
 #[derive(Clone, Debug)]
 pub(crate) struct Write {
     pub(crate) transaction: usize,
@@ -154,6 +168,7 @@ pub(crate) struct Write {
     pub(crate) offset: Option<i64>,
 }
 
+/// The producer id and epoch of a transactional id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) producer_id: i64,
@@ -168,6 +183,7 @@ impl Model {
         Self { names, id_expiration_ms, ..Self::default() }
     }
 
+    /// Adds a transaction, and returns its number.
     pub(crate) fn begin(&mut self, fate: Fate) -> usize {
         self.transactions.push(Transaction { fate, step: self.step });
         self.transactions.len() - 1
@@ -193,15 +209,21 @@ impl Model {
     /// Returns the model of a moment during the step that has led from `before` to this one.
     pub(crate) fn during_step(&self, before: &Self) -> Self {
         let mut model = self.clone();
+
+        // The step's commits may be yet to come.
         for transaction in &mut model.transactions {
             if transaction.step == self.step && transaction.fate.is_committed() {
                 transaction.fate = Fate::Unknown;
             }
         }
+
+        // A topic may be in its old state, or in any that the step has proposed.
         model.names = before.names.clone();
         for (_, name, version) in self.proposals.iter().filter(|(step, ..)| *step == self.step) {
             model.names.entry(name).or_default().push(version.clone());
         }
+
+        // Only the deletions and identities of earlier steps are certain.
         for (number, policy) in model.topics.iter_mut().enumerate() {
             policy.must_start_at =
                 before.topics.get(number).map(|old| old.must_start_at.clone()).unwrap_or_default();
@@ -215,7 +237,8 @@ impl Model {
 
 /// The value of the record with this serial number.
 pub(crate) fn value(serial: usize, len: usize) -> Vec<u8> {
-    let mut value = format!("{serial:07} ").into_bytes().repeat(len.div_ceil(8));
+    let pattern = format!("{serial:0SERIAL_DIGITS$} ");
+    let mut value = pattern.into_bytes().repeat(len.div_ceil(SERIAL_DIGITS + 1));
     value.truncate(len);
     value
 }

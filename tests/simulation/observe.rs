@@ -1,4 +1,6 @@
-//! Reads everything that a store shows to its users.
+//! Reads everything that a store shows to its users into an [`Observation`], which the [rules](crate::rules) check.
+//!
+//! It also compares both coordinators with a fresh load of their logs, and runs `verify` on a closed directory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,11 +10,14 @@ use redrive::coordinator::CoordinatorError::TransactionalIdNotFound;
 use redrive::inspect::verify::{Finding, FindingKind, Severity, Verify};
 use redrive::replay::{Replay, load_offsets};
 use redrive::store::{FetchedOffset, Record};
+use redrive::transaction_log::TransactionState;
 use redrive::{
     Offset, ProducerIdAndEpoch, Store, StoreError, Topic, TopicPartition, TransactionFilter, Uuid, block_on,
 };
 
-use crate::model::{CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, TOPICS, TopicVersion, headers};
+use crate::model::{
+    CLIENT_IDS, Identity, PRODUCER_IDS, Place, READERS, SERIAL_DIGITS, TOPICS, TopicVersion, headers,
+};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant, Observation, SeenPartition, SeenRecord};
 use crate::scheduler::lock;
@@ -20,16 +25,18 @@ use crate::world::{DIRECTORY, World};
 
 /// The leader epoch of the offsets that `Broker` clients commit. Those of `set_position` have none.
 pub(crate) const CLIENT_LEADER_EPOCH: i32 = 0;
+/// Kafka reserves the lowest topic ids.
+const FIRST_TOPIC_ID: u128 = 1000;
 
-/// The id of the topic with this number. Kafka reserves the lowest ids.
+/// The id of the topic with this number.
 pub(crate) fn topic_id(number: usize) -> Uuid {
-    Uuid((1000 + number as u128).to_be_bytes())
+    Uuid((FIRST_TOPIC_ID + number as u128).to_be_bytes())
 }
 
-/// A topic without one of these ids gets a number that no topic has.
+/// The reverse of [`topic_id`]. A topic outside the model gets a number that no topic in it has.
 pub(crate) fn topic_number(topic: &Topic) -> usize {
     let id = topic.id().map_or(0, |id| u128::from_be_bytes(id.0));
-    usize::try_from(id.wrapping_sub(1000)).unwrap_or(usize::MAX)
+    usize::try_from(id.wrapping_sub(FIRST_TOPIC_ID)).unwrap_or(usize::MAX)
 }
 
 pub(crate) fn version(topic: &Topic) -> TopicVersion {
@@ -40,7 +47,7 @@ pub(crate) fn version(topic: &Topic) -> TopicVersion {
 /// A record has its serial number at the start of its value. A tombstone has it in a header or as its key.
 pub(crate) fn seen_record(record: &Record) -> SeenRecord {
     let header = record.headers().next().and_then(|(_, value)| value);
-    let digits = record.value().and_then(|value| value.get(..7)).or(header).or(record.key());
+    let digits = record.value().and_then(|value| value.get(..SERIAL_DIGITS)).or(header).or(record.key());
     SeenRecord {
         offset: record.offset(),
         timestamp: record.timestamp(),
@@ -54,13 +61,19 @@ pub(crate) fn seen_record(record: &Record) -> SeenRecord {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Writable,
+    /// The store has no coordinators, so only its logs can be read.
+    ReadOnly,
+}
+
 pub(crate) struct Observer<'a> {
     pub(crate) world: &'a World<'a>,
     pub(crate) store: &'a Store,
     /// Whether errors are expected, and leave a gap in the observation.
     pub(crate) may_fail: bool,
-    /// Whether the store has no coordinators, so that only its logs can be read.
-    pub(crate) is_read_only: bool,
+    pub(crate) access: Access,
     /// Whether a compacted segment may have become the active one: in a truncated follower, or after a loss.
     pub(crate) may_be_truncated: bool,
 }
@@ -91,7 +104,7 @@ impl Observer<'_> {
             }
         }
 
-        if !self.is_read_only {
+        if self.access == Access::Writable {
             for id in PRODUCER_IDS.into_iter().chain(CLIENT_IDS) {
                 if let Some(identity) = self.tolerate("describe_transaction", self.identity(id))? {
                     seen.ids.push((id, identity));
@@ -102,6 +115,7 @@ impl Observer<'_> {
         Ok(seen)
     }
 
+    /// Turns an error into `None` if errors are expected, and otherwise into a violation.
     fn tolerate<T>(&self, call: &str, result: Result<T, impl std::fmt::Display>) -> Checked<Option<T>> {
         match result {
             Ok(value) => Ok(Some(value)),
@@ -110,11 +124,12 @@ impl Observer<'_> {
         }
     }
 
-    /// Returns nothing for a position that waits for an open transaction.
+    /// Returns `None` if the position waits for an open transaction or cannot be read, and `Some(None)` if it is not set.
     fn position(&self, reader: &str, topic: &Topic, partition: i32) -> Checked<Option<Option<i64>>> {
-        if !self.is_read_only && self.world.model().may_have_open {
+        if self.access == Access::Writable && self.world.model().may_have_open {
             let name = [TopicPartition::new(topic.name(), partition)];
-            let fetched = block_on(self.store.broker().fetch_offsets(reader, Some(&name), true));
+            let require_stable = true;
+            let fetched = block_on(self.store.broker().fetch_offsets(reader, Some(&name), require_stable));
             let fetched = self.tolerate("fetch_offsets", fetched)?;
             if fetched.is_none_or(|fetched| fetched[0].1 == FetchedOffset::Unstable) {
                 return Ok(None);
@@ -140,7 +155,8 @@ impl Observer<'_> {
     /// Checks that no position is left of a deleted topic, which `Store::position` would hide.
     pub(crate) fn check_deleted_positions(&self) -> Checked {
         for reader in READERS {
-            let fetched = block_on(self.store.broker().fetch_offsets(reader, None, false));
+            let require_stable = false;
+            let fetched = block_on(self.store.broker().fetch_offsets(reader, None, require_stable));
             for (name, fetched) in self.tolerate("fetch_offsets", fetched)?.unwrap_or_default() {
                 let FetchedOffset::Committed(commit) = fetched else { continue };
                 let current = self.store.get_topic(&name.topic).and_then(|topic| topic.id());
@@ -166,13 +182,16 @@ impl Observer<'_> {
             for (group, metadata) in
                 self.tolerate("groups", block_on(partition.groups()))?.unwrap_or_default()
             {
+                // `Operation::Diverge` writes groups with such names, and then truncates them.
                 Invariant::Following
                     .require(!group.starts_with("unwanted"), || format!("the truncated {group} is listed"))?;
+
                 if let Some(found) = self.tolerate("group", block_on(partition.group(&group)))? {
                     Invariant::Following.require(found.as_ref() == Some(&metadata), || {
                         format!("{group} is listed with {metadata:?}, but has {found:?}")
                     })?;
                 }
+
                 let offsets = self.tolerate("fetch", block_on(partition.fetch(&group, None, false)))?;
                 for (name, fetched) in offsets.unwrap_or_default() {
                     followed.insert((group.clone(), name), fetched);
@@ -235,26 +254,39 @@ pub(crate) fn check_replayed_ids(world: &World) -> Checked {
     Ok(())
 }
 
+/// The fields of a transactional id that the coordinator and a replay must agree on.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct IdState {
+    state: TransactionState,
+    producer: ProducerIdAndEpoch,
+    timeout_ms: i32,
+    updated_ms: i64,
+}
+
 /// Compares each id that the coordinator serves with a full replay of its log. No transaction may be open.
+///
+/// An id may expire at any moment, so a difference counts only if the coordinator still gives the same answer afterwards.
 pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
     let describe = |id: &str| {
         let found = block_on(store.broker().describe_transaction(id.as_bytes())).ok()?;
-        Some((
-            found.state(),
-            found.producer(),
-            found.transaction_timeout_ms(),
-            found.last_update_timestamp_ms(),
-        ))
+        Some(IdState {
+            state: found.state(),
+            producer: found.producer(),
+            timeout_ms: found.transaction_timeout_ms(),
+            updated_ms: found.last_update_timestamp_ms(),
+        })
     };
 
     let ids = Vec::from_iter(PRODUCER_IDS.into_iter().chain(CLIENT_IDS));
     let followed = Vec::from_iter(ids.iter().map(|id| describe(id)));
+
+    // The listing has one row for each id that can be described, and none for the others.
     let listing = store.broker().list_transactions(&TransactionFilter::default());
     let listing =
         listing.map_err(|error| Invariant::Availability.violated(format!("the listing failed: {error}")))?;
     for (id, followed) in ids.iter().zip(&followed) {
         let rows = listing.transactions.iter().filter(|row| *row.transactional_id == *id.as_bytes());
-        let described = followed.map(|(state, producer, ..)| (state, producer.producer_id));
+        let described = followed.map(|found| (found.state, found.producer.producer_id));
         let agrees = rows.map(|row| (row.state, row.producer_id)).eq(described);
         Invariant::Following.require(agrees || describe(id) != *followed, || {
             format!("{id} is {followed:?}, but the listing is {listing:?}")
@@ -272,7 +304,12 @@ pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
                 producer_id: metadata.producer_id,
                 producer_epoch: metadata.producer_epoch,
             };
-            (metadata.state, producer, metadata.transaction_timeout_ms, metadata.last_update_timestamp_ms)
+            IdState {
+                state: metadata.state,
+                producer,
+                timeout_ms: metadata.transaction_timeout_ms,
+                updated_ms: metadata.last_update_timestamp_ms,
+            }
         });
         Invariant::Following.require(replayed == followed || describe(id) != followed, || {
             format!("{id} is {followed:?} in the coordinator, and {replayed:?} in its log")
@@ -282,11 +319,14 @@ pub(crate) fn check_followed_ids(world: &World, store: &Store) -> Checked {
     Ok(())
 }
 
+/// `verify` must raise no alarm about a healthy directory.
 pub(crate) fn verify(world: &World, directory: &Path) -> Checked {
     let verify = Verify::open(world.disk.mount(), [directory]);
     let report = verify.and_then(|verify| verify.run(&AtomicBool::new(false), &mut |_| {}));
     let report = report.map_err(|error| Invariant::Verify.violated(format!("verify failed: {error}")))?;
     world.count_event("verified directories", 1);
+
+    // A follower that has not caught up may have been truncated into a gap between offsets.
     let may_end_in_gap = lock(&world.unfetched).is_some();
     let is_alarm = |finding: &&Finding| match finding.kind {
         FindingKind::UncertainEnd { .. } => !may_end_in_gap,

@@ -9,7 +9,7 @@ use redrive_tests::logs::Rng;
 use crate::faults::Fault;
 use crate::history::Operation;
 use crate::model::Model;
-use crate::observe::{Observer, verify};
+use crate::observe::{Access, Observer, verify};
 use crate::planted::Bug;
 use crate::producers::check_producers;
 use crate::rules::{Checked, Invariant, Moment};
@@ -29,12 +29,17 @@ pub(crate) fn run(world: &World, operation: Operation, fault: Option<Fault>, ran
     if world.is_replicated() || world.disk.storage.resolve(directory).is_err() {
         return Ok(());
     }
+
     // What such an open shows need not be durable, so the model learns nothing from it.
     let model = world.model().clone();
     let is_done = match operation {
-        Operation::OpenReadOnly => open_read_only(world, directory, model, fault)?,
+        Operation::OpenReadOnly => {
+            open_read_only(world, directory, model, fault)?;
+            true
+        }
         _ => open_without_segments(world, directory, &model, fault, random)?,
     };
+
     if let Some(fault) = world.disk.struck() {
         world.count_fault(operation, fault);
     } else if is_done {
@@ -44,28 +49,29 @@ pub(crate) fn run(world: &World, operation: Operation, fault: Option<Fault>, ran
     Ok(())
 }
 
-fn open_read_only(world: &World, directory: &Path, mut model: Model, fault: Option<Fault>) -> Checked<bool> {
+/// A read-only open shows what the model requires, and writes nothing.
+fn open_read_only(world: &World, directory: &Path, mut model: Model, fault: Option<Fault>) -> Checked {
     let changes = world.disk.changes();
     world.disk.arm(fault);
     match world.options().read_only().open(directory) {
-        Ok(store) => check_opened(world, &store, &mut model, true)?,
+        Ok(store) => check_opened(world, &store, &mut model, Access::ReadOnly)?,
         Err(_) if world.disk.struck().is_some() => {}
         Err(error) => {
             return Err(Invariant::Availability.violated(format!("a read-only open failed: {error}")));
         }
     }
+
     Invariant::Unchanged
-        .require(world.disk.changes() == changes, || "a read-only store has written".to_owned())?;
-    Ok(true)
+        .require(world.disk.changes() == changes, || "a read-only store has written".to_owned())
 }
 
-pub(crate) fn check_opened(world: &World, store: &Store, model: &mut Model, is_read_only: bool) -> Checked {
+/// Checks a store that was just opened with the default mode.
+pub(crate) fn check_opened(world: &World, store: &Store, model: &mut Model, access: Access) -> Checked {
     // A fault that is still armed may strike during the reads.
     let may_fail = world.disk.is_armed();
-    model.check(
-        &Observer { world, store, may_fail, is_read_only, may_be_truncated: true }.observe()?,
-        OPENED,
-    )?;
+    let observer = Observer { world, store, may_fail, access, may_be_truncated: true };
+    model.check(&observer.observe()?, OPENED)?;
+
     if !may_fail {
         check_producers(world, store)?;
     }
@@ -88,6 +94,7 @@ fn open_without_segments(
             if random.once_in(3) { &["log"][..] } else { &["log", "index", "timeindex", "txnindex"] };
         let lost = Vec::from_iter(extensions.iter().map(|extension| segment.with_extension(extension)));
         trace(|| format!("  {lost:?} are lost"));
+
         let copy = PathBuf::from(format!("/damaged-{:x}", random.draw()));
         world.disk.copy(directory, &copy, &lost);
         open_damaged(world, &copy, model.clone(), fault)?;
@@ -101,8 +108,9 @@ fn open_damaged(world: &World, copy: &Path, mut model: Model, fault: Option<Faul
     world.disk.arm(fault.filter(|fault| !fault.kind.is_crash()));
     let opened = world.options().open(copy);
     trace(|| format!("  open: {:?}", opened.as_ref().map_err(ToString::to_string)));
+
     match opened {
-        Ok(store) => check_opened(world, &store, &mut model, false)?,
+        Ok(store) => check_opened(world, &store, &mut model, Access::Writable)?,
         Err(_) if world.disk.struck().is_some() => {}
         Err(error) => {
             if world.has_bug(Bug::RefusalLeavesFile) {
@@ -126,51 +134,81 @@ fn segments(world: &World, directory: &Path) -> Vec<PathBuf> {
     files.into_iter().map(|(path, _)| path).collect()
 }
 
-pub(crate) fn check_backup(
-    world: &World,
-    directory: &Path,
-    is_complete: bool,
-    mut model: Model,
-    random: &mut Rng,
-) -> Checked {
+/// A backup, which is checked at the end of its history.
+pub(crate) struct Backup {
+    pub(crate) target: BackupTarget,
+    /// The states that the backup may have.
+    pub(crate) model: Model,
+}
+
+/// The directory that `Store::backup` was called with.
+pub(crate) struct BackupTarget {
+    pub(crate) directory: PathBuf,
+    /// Whether the call succeeded.
+    pub(crate) is_complete: bool,
+}
+
+#[derive(Clone, Copy)]
+enum BackupOpen {
+    ReadOnly,
+    WithoutSegments,
+    Writable,
+}
+
+/// A complete backup must pass `verify` and open. An incomplete one may be refused, but must not open with wrong data.
+pub(crate) fn check_backup(world: &World, backup: Backup, random: &mut Rng) -> Checked {
+    let directory = backup.target.directory.as_path();
     trace(|| format!("backup {}", directory.display()));
-    let mut check = || {
-        if world.has_bug(Bug::BackupLacksTopic) {
-            let store = world.options().open(directory);
-            let _ = store.and_then(|store| store.delete_topic("alpha"));
-        }
-        if !is_complete {
-            // A directory without segments may open as a new store.
-            let has_segments = !segments(world, directory).is_empty();
-            let store = world.options().open(directory).ok().filter(|_| has_segments);
-            return store.map_or(Ok(()), |store| check_opened(world, &store, &mut model, false));
-        }
+    if world.has_bug(Bug::BackupLacksTopic) {
+        let store = world.options().open(directory);
+        let _ = store.and_then(|store| store.delete_topic("alpha"));
+    }
 
-        verify(world, directory)?;
-        world.count_event("checked backups", 1);
-        match random.below(5) {
-            0 | 1 => open_read_only(world, directory, model.clone(), None).map(drop),
-            2 => open_without_segments(world, directory, &model, None, random).map(drop),
-            _ => match world.options().open(directory) {
-                Ok(store) => check_opened(world, &store, &mut model, false),
-                Err(error) => Err(Invariant::Availability.violated(format!("open failed: {error}"))),
-            },
-        }
+    let checked = if backup.target.is_complete {
+        check_complete_backup(world, directory, backup.model, random)
+    } else {
+        check_incomplete_backup(world, directory, backup.model)
     };
-
-    check().map_err(|violation| {
+    checked.map_err(|violation| {
         Invariant::Backup.violated(format!("{:?}: {}", violation.invariant, violation.detail))
     })
 }
 
+fn check_complete_backup(world: &World, directory: &Path, mut model: Model, random: &mut Rng) -> Checked {
+    verify(world, directory)?;
+    world.count_event("checked backups", 1);
+
+    let opens = [(BackupOpen::ReadOnly, 2), (BackupOpen::WithoutSegments, 1), (BackupOpen::Writable, 2)];
+    match random.pick_weighted(&opens) {
+        BackupOpen::ReadOnly => open_read_only(world, directory, model, None),
+        BackupOpen::WithoutSegments => {
+            open_without_segments(world, directory, &model, None, random).map(drop)
+        }
+        BackupOpen::Writable => match world.options().open(directory) {
+            Ok(store) => check_opened(world, &store, &mut model, Access::Writable),
+            Err(error) => Err(Invariant::Availability.violated(format!("open failed: {error}"))),
+        },
+    }
+}
+
+fn check_incomplete_backup(world: &World, directory: &Path, mut model: Model) -> Checked {
+    // A directory without segments may open as a new store.
+    let has_segments = !segments(world, directory).is_empty();
+    let store = world.options().open(directory).ok().filter(|_| has_segments);
+    store.map_or(Ok(()), |store| check_opened(world, &store, &mut model, Access::Writable))
+}
+
 /// Plants a flipped bit in a batch.
 pub(crate) fn corrupt_segment(world: &World) {
+    /// A byte of the first batch's base timestamp, which its CRC covers.
+    const POSITION: usize = 30;
+
     let storage = &world.disk.storage;
     if let Some(path) = segments(world, Path::new(DIRECTORY)).first() {
-        let byte = storage.content(path).expect("a segment")[30];
+        let byte = storage.content(path).expect("a segment")[POSITION];
         storage
             .open_writable(path)
-            .and_then(|file| file.write_at(30, &[byte ^ 1]))
+            .and_then(|file| file.write_at(POSITION as u64, &[byte ^ 1]))
             .expect("a disk without faults");
     }
 }

@@ -10,7 +10,7 @@ use crate::world::World;
 /// The longest interval of the coordinator's checks. Waiting it out would only cost time.
 const INTERVAL_MS: i64 = 10_000;
 
-/// The store must have met no fault.
+/// Describes each transaction, id and segment that is past its limit. The store must have met no fault.
 pub(crate) fn overdue(world: &World, store: &Store) -> Vec<String> {
     let now_ms = world.scheduler.now_ms();
     let mut overdue = Vec::new();
@@ -26,6 +26,7 @@ pub(crate) fn overdue(world: &World, store: &Store) -> Vec<String> {
             overdue.push(format!("{id}, which is {:?} and was due at {due_ms}", found.state()));
         }
     }
+
     for partition in store.broker().partitions() {
         if exceeds_retention(store, &partition, now_ms) {
             overdue.push(format!("the first segment of {}", partition.topic_partition()));
@@ -34,6 +35,7 @@ pub(crate) fn overdue(world: &World, store: &Store) -> Vec<String> {
     overdue
 }
 
+/// Whether retention should have deleted the partition's first segment.
 fn exceeds_retention(store: &Store, partition: &Partition, now_ms: i64) -> bool {
     let config = store.get_topic(&partition.topic_partition().topic).expect("a partition's topic").config();
     let properties = config.properties();
@@ -41,13 +43,18 @@ fn exceeds_retention(store: &Store, partition: &Partition, now_ms: i64) -> bool 
     if properties.get("cleanup.policy").is_none_or(|policy| policy != "delete") {
         return false;
     }
+
     let limit = |property: &str| properties.get(property)?.parse::<i64>().ok();
     let view = partition.log().view();
     let (first, others) = view.segments().split_first().expect("an active segment");
     let other_bytes: u64 = others.iter().map(|segment| segment.size()).sum();
     let bytes = first.bytes().expect("a read without a fault");
     let newest_ms = frames(&bytes).map(|frame| frame.max_timestamp()).max();
-    others.first().is_some_and(|next| next.base_offset() <= view.offsets().log_start_offset)
-        || limit("retention.bytes").is_some_and(|limit| other_bytes as i64 >= limit)
-        || limit("retention.ms").zip(newest_ms).is_some_and(|(limit, newest_ms)| now_ms - newest_ms > limit)
+
+    let is_below_start =
+        others.first().is_some_and(|next| next.base_offset() <= view.offsets().log_start_offset);
+    let is_too_large = limit("retention.bytes").is_some_and(|limit| other_bytes as i64 >= limit);
+    let is_too_old =
+        limit("retention.ms").zip(newest_ms).is_some_and(|(limit, newest_ms)| now_ms - newest_ms > limit);
+    is_below_start || is_too_large || is_too_old
 }

@@ -1,12 +1,10 @@
 //! Chooses the locks and atomics of the engine at which a thread is held back.
 //!
+//! A *site* is the source location of such a lock or atomic, and a *visit* is one pass of a thread through a site.
+//!
 //! A race needs one thread to stay in a window of a few instructions while another does much work. Frequent switches almost
 //! never bring that about, so there are few, and each lasts until no other thread can run, as in probabilistic concurrency
-//! testing (PCT). Most visits are to a few sites in loops, so a seed also picks one of these:
-//!
-//! - Every visit has about the same chance.
-//! - Each visit to a site has a lower chance than the one before, which favours rare sites.
-//! - Only a few source files count, with a high chance. That holds several threads back within one protocol.
+//! testing (PCT). Most visits are to a few sites in loops, so a seed also picks a [`Strategy`].
 //!
 //! Threads that start together seldom meet at the end of a call, so a round can instead [`overtake`] one at a single visit.
 
@@ -21,7 +19,23 @@ use redrive_tests::logs::Rng;
 use crate::scheduler::{Rank, hold_back, hold_back_as};
 use crate::trace;
 
+/// The size of the hash table of sites.
 const SITES: usize = 4093;
+/// An action is fewer than so many lines below its check; see [`Window::AfterCheck`].
+const CHECK_LINES: u64 = 12;
+
+#[derive(Clone, Copy)]
+enum Strategy {
+    /// Every visit has about the same chance.
+    Uniform,
+    /// Each visit to a site has a lower chance than the one before, which favours rare sites.
+    RareSites,
+    /// Only a few source files count, with a high chance. That holds several threads back within one protocol.
+    FewFiles,
+}
+
+const STRATEGIES: [Strategy; 4] =
+    [Strategy::Uniform, Strategy::RareSites, Strategy::FewFiles, Strategy::FewFiles];
 
 // These take no lock, which would be slow, and would hide data races from ThreadSanitizer.
 /// The higher it is, the fewer visits are chosen. 0 chooses none.
@@ -56,12 +70,14 @@ pub(crate) fn overtake(window: Window, random: &mut Rng) {
     COUNTDOWN.store(1 + random.below(window as u64), Relaxed);
 }
 
+/// Counts an eligible visit towards the one that [`overtake`] has chosen, and holds the thread back at that one.
 fn count_down(site: &Location<'_>, file: u64, is_new: bool) {
     let place = (file << 32) + u64::from(site.line());
-    let is_after_check = place.wrapping_sub(PREVIOUS.swap(place, Relaxed)) < 12;
+    let is_after_check = place.wrapping_sub(PREVIOUS.swap(place, Relaxed)) < CHECK_LINES;
     let window = WINDOW.load(Relaxed);
     let is_eligible =
         window == Window::Early as u64 || is_new && (window == Window::NewSite as u64 || is_after_check);
+
     if is_eligible && COUNTDOWN.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)) == Ok(1) {
         trace(|| format!("    [{}] is overtaken at {site}", thread::current().name().unwrap_or("main")));
         hold_back_as(Rank::Overtaken);
@@ -83,29 +99,39 @@ pub(crate) fn stop() {
     VISITS.iter().for_each(|visits| visits.store(0, Relaxed));
 }
 
+/// Counts a visit to the site with this index, and returns the site's visits since the seed last changed.
+fn count_visit(index: usize, seed: u64) -> u64 {
+    let last = VISITS[index].load(Relaxed);
+    let has_same_seed = last >> 32 == seed >> 32;
+    let count = if has_same_seed { last - seed + 1 } else { 1 };
+    VISITS[index].store(seed + count, Relaxed);
+    count
+}
+
+/// Decides whether to hold the calling thread back. The decision hashes the site's location, so moving a site in its
+/// file changes the schedule of a seed.
 pub(crate) fn visit(site: &'static Location<'static>) {
     let rate = RATE.load(Relaxed);
     if rate == 0 && COUNTDOWN.load(Relaxed) == 0 {
         return;
     }
+
     let seed = SEED.load(Relaxed);
     let path = site.file().as_bytes();
-    // The length and a letter of the name tell most files apart.
-    let file = path.len() as u64 * 256 + u64::from(path[path.len() - 5]);
+    // The length of the path and the last letter but one of the file's stem tell most files apart.
+    let file = path.len() as u64 * 256 + u64::from(path[path.len() - ".rs".len() - 2]);
     let index = (site.line() as usize * 131 + site.column() as usize + file as usize * 1009) % SITES;
-    let last = VISITS[index].load(Relaxed);
-    let count = if last >> 32 == seed >> 32 { last - seed + 1 } else { 1 };
-    VISITS[index].store(seed + count, Relaxed);
+    let count = count_visit(index, seed);
     if rate == 0 {
         return count_down(site, file, count == 1);
     }
 
-    let odds = match (seed >> 32) % 4 {
-        // Even these must not switch all the time in a long loop.
-        0 => rate * (4 + count / 16),
-        1 => rate * count,
-        _ if Rng::new(seed ^ file).once_in(6) => 2 + count * count / 16,
-        _ => return,
+    // The thread is held back once in `odds` times. They always grow with the count, or a long loop would keep switching.
+    let odds = match STRATEGIES[(seed >> 32) as usize % STRATEGIES.len()] {
+        Strategy::Uniform => rate * (4 + count / 16),
+        Strategy::RareSites => rate * count,
+        Strategy::FewFiles if Rng::new(seed ^ file).once_in(6) => 2 + count * count / 16,
+        Strategy::FewFiles => return,
     };
     if Rng::new(seed ^ (count << 12) ^ index as u64).once_in(odds) {
         trace(|| format!("    [{}] is held back at {site}", thread::current().name().unwrap_or("main")));

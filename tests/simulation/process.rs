@@ -17,6 +17,7 @@ use crate::world::{DIRECTORY, World};
 
 pub(crate) struct Process {
     pub(crate) store: Store,
+    /// The disk's number for this process. A crash moves the disk on to the next number.
     number: u64,
     /// Whether a fault has struck it. From then on any call may fail, but none may return wrong data.
     pub(crate) has_faulted: bool,
@@ -31,7 +32,7 @@ pub(crate) struct Process {
     /// The topics that the current step changes. Only one operation of a step changes each.
     pub(crate) changed_topics: Mutex<BTreeSet<&'static str>>,
     pub(crate) is_closed: AtomicBool,
-    /// The acknowledgements up to the one that a crash follows at once, or 0.
+    /// A countdown of acknowledgements: the process crashes right after the last. 0 if no such crash is planned.
     pub(crate) answers_until_crash: AtomicU64,
     pub(crate) replicator: Option<Arc<Replicator>>,
 }

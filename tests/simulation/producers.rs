@@ -25,6 +25,7 @@ pub(crate) struct LastBatch {
     pub(crate) has_marker: bool,
 }
 
+/// Each partition knows every unexpired producer in its log, with at least the epoch and sequence of its last batch.
 pub(crate) fn check_producers(world: &World, store: &Store) -> Checked {
     for partition in store.broker().partitions() {
         let log = partition.log();
@@ -34,6 +35,7 @@ pub(crate) fn check_producers(world: &World, store: &Store) -> Checked {
         if world.has_bug(Bug::ProducersExpireEarly) {
             state.remove_expired(i64::MAX);
         }
+
         last_batches.retain(|_, last| world.latest_ms() - last.timestamp < EXPIRATION_MS);
         for (producer_id, last) in last_batches {
             let known = state.entry(producer_id).map(|entry| entry.to_snapshot());

@@ -16,13 +16,20 @@ use redrive::io::{Overlay, Storage};
 use redrive::log::LogConfig;
 use redrive::log_dir::{LogDir, LogManager, OpenOptions};
 
-use crate::observe::Observer;
+use crate::observe::{Access, Observer};
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
 use crate::trace;
 use crate::world::World;
 
 type Changes = BTreeMap<PathBuf, FileChange>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    Recover,
+    /// A `recover` that accepts the loss of data.
+    Salvage,
+}
 
 /// `directory` and `salvaged` are two copies. `has_damaged_batches` says whether a segment has lost or changed a byte.
 pub(crate) fn check(world: &World, directory: &Path, salvaged: &Path, has_damaged_batches: bool) -> Checked {
@@ -40,7 +47,7 @@ fn check_recover(world: &World, found: &LogDir, has_damaged_batches: bool) -> Ch
     let directory = found.root();
     let opened = shown(world, directory)?;
     let finds_damage = has_damaged_batches && refuse_damaged(found).is_err();
-    let recovered = run_after_dry_run(world, directory, false)?;
+    let recovered = run_after_dry_run(world, directory, Route::Recover)?;
 
     match (opened, recovered) {
         (Ok(expected), Ok(_)) => {
@@ -60,14 +67,14 @@ fn check_recover(world: &World, found: &LogDir, has_damaged_batches: bool) -> Ch
 
 /// A salvaged store opens, and a second salvage finds nothing and changes nothing.
 fn check_salvage(world: &World, directory: &Path) -> Checked {
-    if let Err(error) = run_after_dry_run(world, directory, true)? {
+    if let Err(error) = run_after_dry_run(world, directory, Route::Salvage)? {
         // A flipped bit can raise a file's version.
         let is_newer = error.to_string().contains("needs a newer release");
         return Invariant::Routes.require(is_newer, || format!("the salvage has failed: {error}"));
     }
     world.count_event("salvaged directories", 1);
 
-    let (second, changes) = run(world, world.disk.mount(), directory, true);
+    let (second, changes) = run(world, world.disk.mount(), directory, Route::Salvage);
     let finds_nothing = second.as_ref().is_ok_and(|report| *report == SalvageReport::default());
     Invariant::Routes.require(finds_nothing && changes.is_empty(), || {
         format!("a second salvage returns {second:?}, and changes {changes:?}")
@@ -81,16 +88,16 @@ fn check_salvage(world: &World, directory: &Path) -> Checked {
 fn run_after_dry_run(
     world: &World,
     directory: &Path,
-    accepts_loss: bool,
+    route: Route,
 ) -> Checked<Result<SalvageReport, StoreError>> {
     let before = contents(world, directory);
     let (predicted, predicted_changes) =
-        run(world, Arc::new(Overlay::new(world.disk.mount())), directory, accepts_loss);
+        run(world, Arc::new(Overlay::new(world.disk.mount())), directory, route);
     Invariant::Unchanged
         .require(contents(world, directory) == before, || "a dry run has written".to_owned())?;
 
-    let (result, changes) = run(world, world.disk.mount(), directory, accepts_loss);
-    trace(|| format!("  recover, accepting a loss {accepts_loss}: {result:?}"));
+    let (result, changes) = run(world, world.disk.mount(), directory, route);
+    trace(|| format!("  {route:?}: {result:?}"));
     Invariant::Routes.require(predicted.as_ref().ok() == result.as_ref().ok(), || {
         format!("the dry run returns {predicted:?}, and the real run {result:?}")
     })?;
@@ -104,13 +111,14 @@ fn run_after_dry_run(
     Ok(result)
 }
 
-/// Does what the command does.
+/// Does what `redrive recover` does, and returns its result with the changes that it lists.
 fn run(
     world: &World,
     storage: Arc<dyn Storage>,
     directory: &Path,
-    accepts_loss: bool,
+    route: Route,
 ) -> (Result<SalvageReport, StoreError>, Changes) {
+    let accepts_loss = route == Route::Salvage;
     let tracker = ChangeTracker::new(storage);
     let storage: Arc<dyn Storage> = Arc::new(tracker.clone());
     let result = if world.has_bug(Bug::RecoverOpensAsBroker) && !accepts_loss {
@@ -137,8 +145,10 @@ fn shown(world: &World, directory: &Path) -> Checked<Result<String, StoreError>>
         Ok(store) => store,
         Err(error) => return Ok(Err(error)),
     };
-    let seen = Observer { world, store: &store, may_fail: true, is_read_only: true, may_be_truncated: true }
-        .observe()?;
+
+    let observer =
+        Observer { world, store: &store, may_fail: true, access: Access::ReadOnly, may_be_truncated: true };
+    let seen = observer.observe()?;
     let logs = seen.partitions.iter().map(|(place, log)| (place, log.start..log.end, &log.records));
     Ok(Ok(format!("{:?} {:?} {:?}", seen.topics, Vec::from_iter(logs), seen.positions)))
 }

@@ -1,10 +1,16 @@
 //! The invariants, and the rules that check an observation of a store against the model.
+//!
+//! [`Model::check`] works in both directions: all that is visible must have been sent and may have been committed, and all
+//! that is committed must be visible, unless a `may_be_…` rule explains its absence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use redrive::internals::exhausted_epoch;
 
 use crate::model::{Fate, Identity, Model, Place, Target, TopicVersion, Write, value};
+
+/// A step may use up several epochs of a producer id, but never so many.
+const EPOCHS_PER_STEP_MAX: i16 = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Invariant {
@@ -121,6 +127,8 @@ impl Model {
             self.may_have_open = false;
         }
         self.check_topics(seen, moment)?;
+
+        // Visible writes come first, because one of them proves that its whole transaction is committed.
         for (place, partition) in &seen.partitions {
             self.learn_from_records(*place, partition)?;
             self.allow_deletion_by_size(*place, partition, moment.is_recovered || seen.may_be_truncated);
@@ -131,6 +139,8 @@ impl Model {
         if moment.is_settled {
             self.resolve_unknown(seen);
         }
+
+        // Nothing that is committed may be missing or out of date.
         self.check_complete(seen)?;
         for (reader, place, serial) in &seen.positions {
             self.check_position(reader, *place, *serial)?;
@@ -158,6 +168,7 @@ impl Model {
         let serial =
             serial.ok_or_else(|| Invariant::Durability.violated(format!("{} was not sent", location())))?;
         let write = &self.writes[serial];
+
         let is_on_time =
             write.timestamp.map_or(record.timestamp >= write.time_ms, |time| time == record.timestamp);
         let is_unchanged = write.place == place
@@ -169,6 +180,7 @@ impl Model {
         Invariant::Durability.require(is_unchanged, || {
             format!("{} at {} differs from {write:?}", location(), record.timestamp)
         })?;
+
         let fate = self.fate_of(write);
         let invariant = if fate == Fate::Fenced { Invariant::Fencing } else { Invariant::Atomicity };
         invariant.require(fate.may_be_committed(), || {
@@ -177,9 +189,12 @@ impl Model {
         Ok(serial)
     }
 
+    /// Checks a partition's records and their order, and notes their offsets and timestamps, which must never change.
     fn learn_from_records(&mut self, place: Place, partition: &SeenPartition) -> Checked {
         let is_ordered = partition.records.is_sorted_by(|one, next| one.offset < next.offset);
         Invariant::Durability.require(is_ordered, || format!("the offsets of {place:?} are out of order"))?;
+
+        // The records of one transaction keep the order in which they were sent.
         let mut last_serials = BTreeMap::new();
         for record in &partition.records {
             let serial = self.check_record(place, record)?;
@@ -191,6 +206,7 @@ impl Model {
             self.writes[serial].offset = Some(record.offset);
             self.mark_seen(serial);
         }
+
         let deleted = self.topics[place.topic].must_start_at.get(&place.partition).copied().unwrap_or(0);
         Invariant::Durability.require(partition.start >= deleted, || {
             format!("{place:?} starts at {}, but the records before {deleted} were deleted", partition.start)
@@ -236,6 +252,7 @@ impl Model {
         }
     }
 
+    /// No record of a committed transaction is missing without a reason.
     fn check_complete(&self, seen: &Observation) -> Checked {
         let Some(&serial) = self.missing(seen, Fate::is_committed).first() else { return Ok(()) };
         let write = &self.writes[serial];
@@ -249,7 +266,7 @@ impl Model {
         )))
     }
 
-    /// Returns the records that are missing without a reason, among the transactions with some fates.
+    /// Returns the serial numbers of the records that are missing without a reason, and whose fate `has_fate` accepts.
     fn missing(&self, seen: &Observation, has_fate: impl Fn(Fate) -> bool) -> Vec<usize> {
         let records = seen.partitions.values().flat_map(|partition| &partition.records);
         let visible: BTreeSet<_> = records.filter_map(|record| record.serial).collect();
@@ -269,11 +286,13 @@ impl Model {
         missing
     }
 
+    /// Whether the record may be at or after the last stable offset.
     fn may_be_hidden(&self, write: &Write, partition: &SeenPartition) -> bool {
         let offset = write.offset.unwrap_or(partition.end - 1);
         self.may_have_open && (partition.stable..partition.end).contains(&offset)
     }
 
+    /// Whether the record may be below the log start offset, and a request or retention has allowed that.
     fn may_be_deleted(&self, write: &Write, partition: &SeenPartition, now_ms: i64) -> bool {
         let policy = &self.topics[write.place.topic];
         let offset = write.offset.unwrap_or(write.offset_min);
@@ -284,6 +303,7 @@ impl Model {
         offset < partition.start && (is_requested || is_expired)
     }
 
+    /// Whether the cleaner may have removed the record, as superseded or as an expired tombstone.
     fn may_be_compacted(&self, serial: usize, key: &str, partition: &SeenPartition, now_ms: i64) -> bool {
         let write = &self.writes[serial];
         // The cleaner leaves the active segment alone.
@@ -293,6 +313,7 @@ impl Model {
         if !has_passed(policy.compaction_lag_ms) || !is_sealed {
             return false;
         }
+
         let supersedes = |other_serial: usize| {
             let other = &self.writes[other_serial];
             other.place == write.place
@@ -300,15 +321,17 @@ impl Model {
                 && self.fate_of(other).may_be_committed()
                 && self.may_follow(other_serial, serial)
         };
+        // The write that supersedes it is usually among the next ones.
+        if (serial + 1..self.writes.len()).chain(0..serial).any(supersedes) {
+            return true;
+        }
+
         // A tombstone may be removed after `delete.retention.ms`, once no older value of its key can come back.
         let hides_a_value = |record: &SeenRecord| {
             record.key == key && record.serial.is_some_and(|other| !self.may_follow(other, serial))
         };
-        // The write that supersedes it is usually among the next ones.
-        (serial + 1..self.writes.len()).chain(0..serial).any(supersedes)
-            || write.len.is_none()
-                && has_passed(policy.delete_retention_ms)
-                && !partition.records.iter().any(hides_a_value)
+        let is_tombstone = write.len.is_none();
+        is_tombstone && has_passed(policy.delete_retention_ms) && !partition.records.iter().any(hides_a_value)
     }
 
     /// Whether one write may be after another in their log.
@@ -340,12 +363,14 @@ impl Model {
         possible
     }
 
+    /// A reader's position is one of the writes that may be its last.
     fn check_position(&self, reader: &'static str, place: Place, seen: Option<usize>) -> Checked {
         let target = Target::Position { reader };
         let writes = self.writes.iter().enumerate().filter(|(_, write)| {
             write.place == place && write.target == target && self.fate_of(write).may_be_committed()
         });
         let mut possible = self.possibly_last(writes);
+
         // As in Kafka, a client's late commit for a deleted topic replaces that of a new one with its name.
         let is_for_predecessor = |write: &Write| {
             write.target == target
@@ -357,12 +382,15 @@ impl Model {
         if earliest.is_some_and(|serial| self.writes[serial..].iter().any(is_for_predecessor)) {
             possible.push(None);
         }
+
         Invariant::Positions.require(possible.contains(&seen), || {
             format!("{reader} is at {seen:?} in {place:?}, but can only be at one of {possible:?}")
         })
     }
 
     /// Checks an id's identity against the last one that was seen, and replaces that.
+    ///
+    /// The id keeps its producer id, with an epoch that never falls, unless it has run out of epochs or has expired.
     pub(crate) fn check_identity(
         &mut self,
         id: &'static str,
@@ -377,20 +405,23 @@ impl Model {
             let was_unused = |producer_id| {
                 !self.owners.contains_key(&producer_id) || self.later_producer_ids.contains(&producer_id)
             };
-            // A step may use up several epochs, but not thousands.
-            let is_rotated = exhausted_epoch() - last.epoch < 1000
+            let is_rotated = exhausted_epoch() - last.epoch < EPOCHS_PER_STEP_MAX
                 && seen.is_some_and(|seen| was_unused(seen.producer_id));
+
             Invariant::Ids.require(is_kept || is_rotated || may_have_expired && is_new, || {
                 format!("{id} was {last:?}, and is {seen:?} at {now_ms}")
             })?;
+
             self.expired_ids += u64::from(!is_kept && may_have_expired);
             self.rotated_ids += u64::from(!is_kept && !may_have_expired);
         }
+
         let Some(seen) = seen else { return Ok(()) };
         self.ids.insert(id, seen);
         self.check_owner(seen.producer_id, Some(id))
     }
 
+    /// Records the owner of a producer id. Only the same transactional id may get that producer id again.
     pub(crate) fn check_owner(&mut self, producer_id: i64, id: Option<&'static str>) -> Checked {
         let previous = self.owners.insert(producer_id, id);
         Invariant::Ids.require(previous.is_none() || id.is_some() && previous == Some(id), || {

@@ -1,6 +1,6 @@
 //! Runs a history: opens the store when a step needs it, runs the step's operations, and checks the store after each.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
@@ -11,12 +11,11 @@ use redrive_tests::logs::Rng;
 use crate::damage::{self, Image};
 use crate::events;
 use crate::faults::{Fault, FaultKind};
-use crate::history::{Focus, History, Mode, Operation, Step, Tables};
+use crate::history::{Focus, History, Mode, Operation, Step, TableChecks};
 use crate::jobs::{self, check_rest};
 use crate::lookups::{check_lookups, check_state_records};
-use crate::model::Model;
-use crate::observe::{Observer, check_followed_ids, check_replayed_ids, verify};
-use crate::offline;
+use crate::observe::{Access, Observer, check_followed_ids, check_replayed_ids, verify};
+use crate::offline::{self, Backup, BackupTarget};
 use crate::operations::{Action, Unfetched, Waiter};
 use crate::overdue::overdue;
 use crate::planted::Bug;
@@ -28,7 +27,7 @@ use crate::tables::{check_tables, keep_tables};
 use crate::trace;
 use crate::world::{Coverage, DIRECTORY, World};
 
-/// The backups that are checked in a history without that focus. Each costs as much as two restarts.
+/// The most backups that are checked in a history without [`Focus::Backups`]. Each costs as much as two restarts.
 const BACKUPS_MAX: usize = 2;
 /// The changes to the disk by which an operation may start later than the others of its step.
 const START_DELAY_MAX: u64 = 128;
@@ -50,6 +49,7 @@ pub(crate) fn run(history: &History, bug: Option<Bug>) -> Outcome {
     let (result, schedule) = simulate(history.seed, move |scheduler| {
         trace(|| format!("{:?}", history.settings));
         vary_thresholds(history.settings.thresholds);
+        // The counts of the previous run are discarded.
         events::take_counts();
         jobs::take_runs();
         let world = World::new(scheduler, &history, bug);
@@ -88,13 +88,6 @@ struct Runner<'a> {
     images: Vec<Image>,
 }
 
-struct Backup {
-    directory: PathBuf,
-    is_complete: bool,
-    /// The states that it may have.
-    model: Model,
-}
-
 impl Runner<'_> {
     fn run(&mut self, history: &History) -> Checked {
         history.steps.iter().try_for_each(|step| self.run_step(step))?;
@@ -109,10 +102,11 @@ impl Runner<'_> {
 
         // A backup is durable, whatever the store's own durability.
         self.world.disk.crash(FaultKind::PowerLoss, random.draw());
-        for Backup { directory, is_complete, model } in self.backups.drain(..) {
+        for backup in self.backups.drain(..) {
             self.world.scheduler.reseed(random.draw());
-            offline::check_backup(self.world, &directory, is_complete, model, &mut random)?;
+            offline::check_backup(self.world, backup, &mut random)?;
         }
+
         damage::check_copies(self.world, &self.images, &mut random)?;
         damage::check_routes(self.world, &self.images, &mut random)
     }
@@ -130,6 +124,7 @@ impl Runner<'_> {
         if self.world.settings.properties.contains(&("redrive.max.open.files", "4")) {
             return Ok(());
         }
+
         self.world.scheduler.reseed(random.draw());
         // Beyond the delay of every retry.
         self.world.scheduler.step_wall_clock(Duration::from_secs(600));
@@ -137,6 +132,7 @@ impl Runner<'_> {
         if process.store.check().is_err() {
             return Ok(());
         }
+
         process.has_faulted = false;
         // A job may have logged the fault after the last check.
         events::take_failure();
@@ -160,15 +156,9 @@ impl Runner<'_> {
         let operations: Vec<_> = step.operations.iter().map(|(operation, _)| *operation).collect();
         trace(|| format!("step {}: {operations:?}", world.model().step));
         let mut random = Rng::new(step.seed);
+
         if let [operation @ (Operation::OpenReadOnly | Operation::OpenWithoutSegment)] = operations[..] {
-            if self.process.is_some() && random.once_in(2) {
-                world.crash(random.draw());
-            }
-            self.end_process(&mut random)?;
-            if random.once_in(2) {
-                self.interrupt_open(&mut random);
-            }
-            return offline::run(world, operation, step.fault, &mut random);
+            return self.run_offline(operation, step.fault, &mut random);
         }
         if self.process.is_none() {
             // A machine may restart with a clock that is behind.
@@ -179,56 +169,29 @@ impl Runner<'_> {
             world.scheduler.reseed(step.seed);
         }
 
-        let watches_tables = world.settings.tables != Tables::Unused
+        // Tables that are open during a deletion or a change of settings must follow it.
+        let watches_tables = world.settings.tables != TableChecks::Unused
             && operations.iter().any(|operation| operation.is_administrative())
             && !self.process().has_faulted
             && !random.once_in(4);
         if watches_tables {
             keep_tables(world, self.process())?;
         }
-        let before = operations.contains(&Operation::Backup).then(|| world.model().clone());
-        world.disk.arm(step.fault);
-        let backups = self.run_operations(step)?;
-        if step.fault.is_some() {
-            // Markers and syncs follow their calls.
-            thread::sleep(Duration::from_millis(random.below(20)));
-        }
-        self.end_fault(&operations);
-        let limit = if world.settings.focus == Focus::Backups { 3 * BACKUPS_MAX } else { BACKUPS_MAX };
-        for (directory, is_complete) in backups.into_iter().take(limit - self.backups.len()) {
-            let model = world.model().during_step(before.as_ref().expect("the model before a backup"));
-            self.backups.push(Backup { directory, is_complete, model });
-        }
+
+        self.run_with_fault(step, &operations, &mut random)?;
 
         let process = self.process();
         let is_follower = lock(&world.unfetched).is_some();
         if process.is_dead(world) || process.is_closed.load(Ordering::Relaxed) || is_follower {
             return self.end_process(&mut random);
         }
-        // First, so that the background upkeep has had no time to rebuild them.
+
+        // Tables are checked first, so that the background tasks have had no time to rebuild them.
         if watches_tables {
             check_tables(world, &process.store, process.has_faulted)?;
         }
-        if operations == [Operation::Rest] && !process.has_faulted {
-            check_rest(world, &process.store)?;
-            world.scheduler.reseed(step.seed);
-        }
-        if matches!(operations[..], [Operation::StepClock | Operation::Idle | Operation::Rest])
-            && !process.has_faulted
-        {
-            wait_for_none(|| overdue(world, &process.store))?;
-        }
-        if operations == [Operation::Settle] && !process.has_faulted {
-            wait_for_none(|| self.unsettled())?;
-            self.check(Moment { is_settled: true, is_recovered: false })?;
-            self.observer().check_followed_offsets()?;
-            check_followed_ids(world, &self.process().store)?;
-        } else {
-            self.check(Moment::default())?;
-        }
-        if !process.has_faulted {
-            check_lookups(world, &process.store, &mut random)?;
-        }
+        self.check_after_step(step, &operations, &mut random)?;
+
         // An application usually reopens a stopped store, but may keep calling it.
         if self.process().is_stopped() && !random.once_in(4) {
             self.end_process(&mut random)?;
@@ -236,14 +199,76 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Ends the process with a close or a crash, and runs an operation on the directory that it leaves.
+    fn run_offline(&mut self, operation: Operation, fault: Option<Fault>, random: &mut Rng) -> Checked {
+        if self.process.is_some() && random.once_in(2) {
+            self.world.crash(random.draw());
+        }
+        self.end_process(random)?;
+
+        if random.once_in(2) {
+            self.interrupt_open(random);
+        }
+        offline::run(self.world, operation, fault, random)
+    }
+
+    /// Runs the step's operations while its fault is armed, and keeps their backups for the end of the history.
+    fn run_with_fault(&mut self, step: &Step, operations: &[Operation], random: &mut Rng) -> Checked {
+        let world = self.world;
+        let before = operations.contains(&Operation::Backup).then(|| world.model().clone());
+
+        world.disk.arm(step.fault);
+        let backups = self.run_operations(step)?;
+        if step.fault.is_some() {
+            // Markers and syncs follow their calls, and the fault may strike them too.
+            thread::sleep(Duration::from_millis(random.below(20)));
+        }
+        self.end_fault(operations);
+
+        let limit = if world.settings.focus == Focus::Backups { 3 * BACKUPS_MAX } else { BACKUPS_MAX };
+        for target in backups.into_iter().take(limit - self.backups.len()) {
+            let model = world.model().during_step(before.as_ref().expect("the model before a backup"));
+            self.backups.push(Backup { target, model });
+        }
+        Ok(())
+    }
+
+    /// Checks the open store. Unless it has met a fault, it must also finish the work that the step has given it time for.
+    fn check_after_step(&self, step: &Step, operations: &[Operation], random: &mut Rng) -> Checked {
+        let world = self.world;
+        let process = self.process();
+        if process.has_faulted {
+            return self.check(Moment::default());
+        }
+
+        if operations == [Operation::Rest] {
+            check_rest(world, &process.store)?;
+            world.scheduler.reseed(step.seed);
+        }
+        if matches!(operations, [Operation::StepClock | Operation::Idle | Operation::Rest]) {
+            wait_for_none(|| overdue(world, &process.store))?;
+        }
+
+        if operations == [Operation::Settle] {
+            wait_for_none(|| self.unsettled())?;
+            self.check(Moment { is_settled: true, is_recovered: false })?;
+            self.observer().check_followed_offsets()?;
+            check_followed_ids(world, &self.process().store)?;
+        } else {
+            self.check(Moment::default())?;
+        }
+        check_lookups(world, &process.store, random)
+    }
+
     fn process(&self) -> &Process {
         self.process.as_ref().expect("an open store")
     }
 
     /// Runs each operation on its own thread, and returns the backups among them.
-    fn run_operations(&self, step: &Step) -> Checked<Vec<(PathBuf, bool)>> {
+    fn run_operations(&self, step: &Step) -> Checked<Vec<BackupTarget>> {
         let process = self.process();
         lock(&process.changed_topics).clear();
+
         let run = |index: usize| {
             let (operation, seed) = step.operations[index];
             let mut concurrent: Vec<_> = step.operations.iter().map(|(other, _)| *other).collect();
@@ -253,6 +278,7 @@ impl Runner<'_> {
             if !concurrent.is_empty() && random.once_in(2) {
                 self.let_others_run(random.below(START_DELAY_MAX) as usize);
             }
+
             let mut action =
                 Action { world: self.world, process, operation, concurrent, random, backup: None };
             action.run().map(|()| action.backup)
@@ -298,6 +324,7 @@ impl Runner<'_> {
         true
     }
 
+    /// Tries to open the store until a process survives, with the next of `faults` in each attempt, and checks it.
     fn open(&mut self, faults: &[Fault]) -> Checked {
         let world = self.world;
         let mut faults = faults.iter().copied();
@@ -313,6 +340,8 @@ impl Runner<'_> {
             self.process.take_if(|process| process.is_dead(world));
         }
         world.count_success(Operation::Open);
+
+        // In the default mode, an open ends every transaction that it finds.
         let is_settled = world.settings.mode == Mode::Default && !self.process().has_faulted;
         if is_settled {
             let unsettled = self.unsettled();
@@ -328,6 +357,7 @@ impl Runner<'_> {
         if world.model().topics.is_empty() {
             return;
         }
+
         let skip = random.below(OPEN_CHANGES);
         world.disk.arm(Some(Fault {
             kind: FaultKind::Kill,
@@ -336,6 +366,7 @@ impl Runner<'_> {
             repeats: 0,
             seed: random.draw(),
         }));
+
         let started = Process::start(world);
         world.count_event("interrupted opens", started.is_err().into());
         world.crash(random.draw());
@@ -387,22 +418,25 @@ impl Runner<'_> {
             world: self.world,
             store: &process.store,
             may_fail: process.has_faulted,
-            is_read_only: false,
+            access: Access::Writable,
             may_be_truncated: self.world.is_replicated(),
         }
     }
 
+    /// Checks all that the store shows against the model, and joins the waiters whose waits must have ended.
     fn check(&self, moment: Moment) -> Checked {
         let process = self.process();
         let seen = self.observer().observe()?;
         self.world.model().check(&seen, moment)?;
-        if self.world.settings.tables == Tables::EveryStep || moment.is_settled || moment.is_recovered {
+
+        if self.world.settings.tables == TableChecks::EveryStep || moment.is_settled || moment.is_recovered {
             check_tables(self.world, &process.store, process.has_faulted)?;
         }
         if !process.has_faulted && (moment.is_settled || moment.is_recovered) {
             check_producers(self.world, &process.store)?;
             check_state_records(&process.store)?;
         }
+
         if let Some(failure) = events::take_failure().filter(|_| !process.has_faulted) {
             return Err(Invariant::Availability.violated(format!("without a fault:{failure}")));
         }
@@ -410,10 +444,12 @@ impl Runner<'_> {
         Invariant::Availability.require(!is_stopped || process.has_faulted, || {
             format!("the store has stopped without a fault: {:?}", process.store.check())
         })?;
+
         // A replica leaves the positions to its caller, and a stopped store to the next open.
         if !is_stopped && !self.world.is_replicated() {
             self.observer().check_deleted_positions()?;
         }
+
         let must_end = |waiter: &mut Waiter| is_stopped || waiter.must_end(&seen);
         let ending: Vec<_> = lock(&process.waiters).extract_if(.., must_end).collect();
         self.world.count_event("ended waits", ending.len() as u64);
@@ -435,6 +471,7 @@ impl Runner<'_> {
     }
 }
 
+/// Polls until `unfinished` lists nothing, for about [`SETTLING`].
 fn wait_for_none(unfinished: impl Fn() -> Vec<String>) -> Checked {
     let mut pause = Duration::from_millis(50);
     while pause < SETTLING {

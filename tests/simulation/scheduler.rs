@@ -39,7 +39,7 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 const TIME_SLICE: u64 = 20_000;
 /// The time after the last [`Scheduler::reseed`] at which a run counts as hanging. Every timeout of a store is shorter.
 const TIME_LIMIT: Duration = Duration::from_secs(300);
-/// The same without timeouts, when no thread is paused. A loop that sleeps until a request timeout takes longer.
+/// The limit within [`Scheduler::without_timeouts`]. A loop that sleeps until a request timeout takes longer.
 const PROMPT_LIMIT: Duration = Duration::from_secs(20);
 
 /// The monotonic clock at the end of the last run. It never goes back within a process, and starts after any real
@@ -81,14 +81,17 @@ struct State {
     pause_rate: u64,
     /// Whether a wait ends at its timeout. A sleep always does.
     has_timeouts: bool,
+    /// The monotonic clock.
     now: Duration,
     started: Duration,
+    /// The time at which the run counts as hanging.
     limit: Duration,
     wall_clock_offset: Duration,
     /// A hash of every choice so far.
     fingerprint: u64,
 }
 
+/// The scheduler's record of a thread that has not exited.
 struct Slot {
     number: usize,
     turn: Arc<Condvar>,
@@ -103,20 +106,27 @@ struct Slot {
     backtrace: Option<Backtrace>,
 }
 
+/// The event that a blocked thread waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Event {
+    /// A wake-up at this address.
     Futex(usize),
+    /// The exit of the thread with this number.
     Exit(usize),
+    /// The end of a sleep.
     Deadline,
+    /// No other thread can run. A thread that waits for this is *held back*.
     OthersBlocked,
 }
 
+/// A thread's own handle on the scheduler, which serves its system calls.
 struct SimulatedThread {
     scheduler: Arc<Scheduler>,
     number: usize,
     turn: Arc<Condvar>,
 }
 
+/// Locks a mutex even if it is poisoned, because the run reports the panic itself.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -186,7 +196,7 @@ pub(crate) fn hold_back() {
     }
 }
 
-/// The places behind all threads that [`hold_back`] holds. The higher one goes on first.
+/// Fixed priorities for held threads, below the random ones of [`hold_back`]. The higher one goes on first.
 #[derive(Clone, Copy)]
 pub(crate) enum Rank {
     Overtaken = 0,
@@ -199,6 +209,7 @@ pub(crate) fn hold_back_as(rank: Rank) {
     }
 }
 
+/// Returns `None`, without calling `call`, on a thread outside the simulation.
 fn with_current(call: impl FnOnce(&SimulatedThread)) -> Option<()> {
     interpose::with_kernel(|_| {
         CURRENT.with_borrow(|current| call(current.as_ref().expect("a simulated thread")))

@@ -1,4 +1,9 @@
 //! The reference model of a table: a map built from the records that `read_committed` shows.
+//!
+//! [`read_logs`] reads a topic, [`expect`] derives what its table should show, and [`show`] asks the real table.
+//!
+//! A table shows a transaction as a whole, so it can have records after the last stable offset. In some cases it is free
+//! to show them or not, and [`compare`] accepts either: see [`Log::optional`] and [`Log::hidden`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +12,8 @@ use redrive::internals::partition_for_key;
 use redrive::store::{PartitionSnapshot, Record};
 use redrive::{ReadUpTo, Store, StoreError, Table, TableOptions, Topic};
 
-use crate::history::{Focus, Tables};
-use crate::model::{TOPICS, Target};
+use crate::history::{Focus, TableChecks};
+use crate::model::{SERIAL_DIGITS, TOPICS, Target};
 use crate::observe::topic_number;
 use crate::planted::Bug;
 use crate::process::Process;
@@ -18,6 +23,8 @@ use crate::world::World;
 
 /// The keys that a comparison looks up. Iteration covers all.
 const LOOKUPS_MAX: usize = 8;
+/// The key of a commit marker: version 0 and type 1, in two bytes each.
+const COMMIT_MARKER_KEY: &[u8] = &[0, 0, 0, 1];
 
 /// A record in a form that can be compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +42,7 @@ impl Entry {
     }
 }
 
-/// The model checks whole values in the log, and each starts with its serial number.
+/// The start of a key or value. That identifies a value by its serial number, and the model checks the rest in the log.
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(16)]).into_owned()
 }
@@ -74,7 +81,7 @@ pub(crate) fn options(world: &World) -> TableOptions {
 /// Compares each topic's table with its logs, while no client writes. A table that the process holds has followed the
 /// logs, and any other is loaded now.
 pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Checked {
-    if world.settings.tables == Tables::Unused {
+    if world.settings.tables == TableChecks::Unused {
         return Ok(());
     }
     for topic in TOPICS.into_iter().filter_map(|name| store.get_topic(name)) {
@@ -87,7 +94,7 @@ pub(crate) fn check_tables(world: &World, store: &Store, may_fail: bool) -> Chec
     Ok(())
 }
 
-/// Has a process without faults hold a current table of each topic, which must then follow the next change.
+/// Makes the process hold a current table of each topic, which must then follow the next change. It must have met no fault.
 pub(crate) fn keep_tables(world: &World, process: &Process) -> Checked {
     for topic in TOPICS.into_iter().filter_map(|name| process.store.get_topic(name)) {
         let failed = |error| {
@@ -100,6 +107,7 @@ pub(crate) fn keep_tables(world: &World, process: &Process) -> Checked {
     Ok(())
 }
 
+/// Compares one table with its logs. The outer error is a failed call, which a fault may excuse.
 fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     let logs = read_logs(topic)?;
     let step = world.model().step;
@@ -110,6 +118,8 @@ fn compare(world: &World, topic: &Topic) -> Result<Checked, StoreError> {
     for variant in variants(&logs) {
         expected = expect(&variant, step);
         shown = show(world, topic, &table, expected.lookups.keys())?;
+
+        // With several partitions, `iter` and `len` may also show all the hidden commits.
         let whole = expect(&with_hidden_commits(variant), step);
         if logs.len() > 1 && shown.records == whole.records {
             expected = Shown { len: whole.len, is_empty: whole.is_empty, records: whole.records, ..expected };
@@ -154,10 +164,11 @@ fn check_last_writes(world: &World, topic: &Topic, records: &[Entry]) -> Checked
             by_key.entry(key).or_default().push((serial, write));
         }
     }
+
     for (key, writes) in by_key {
         let possible = model.possibly_last(writes.iter().copied());
         let record = records.iter().find(|record| record.key == key);
-        let serial = record.and_then(|record| record.value.as_ref()?.get(..7)?.parse().ok());
+        let serial = record.and_then(|record| record.value.as_ref()?.get(..SERIAL_DIGITS)?.parse().ok());
         Invariant::Tables.require(possible.contains(&serial), || {
             format!("{key} of {} is {record:?}, but its last write is one of {possible:?}", topic.name())
         })?;
@@ -172,44 +183,54 @@ fn read_logs(topic: &Topic) -> Result<Vec<Log>, StoreError> {
         let offsets = topic.offsets(partition)?;
         let replica = topic.partition(partition)?;
         let mut records = entries(topic.read_committed(partition, ..)?)?;
-        let (rest, optional, hidden) = rest_of_transactions(replica.log(), offsets.end)?;
-        records.extend(rest);
+        let LateCommits { required, optional, hidden } = read_late_commits(replica.log(), offsets.end)?;
+        records.extend(required);
         Ok(Log { offsets, records, optional, hidden, addition: read_addition(replica.log())? })
     };
     (0..topic.partition_count()).map(read).collect()
 }
 
-/// The records from `end` on of the committed transactions that begin below it, of those that [may have](Log::optional), and of
-/// [all](Log::hidden).
-#[expect(clippy::type_complexity, reason = "they are three fields of a `Log`")]
-fn rest_of_transactions(
-    log: &redrive::log::Log,
-    end: i64,
-) -> Result<(Vec<Entry>, Vec<Vec<Entry>>, Vec<Entry>), redrive::Error> {
+/// The records of committed transactions that `read_committed` does not show yet.
+struct LateCommits {
+    /// The rest of each transaction whose first record it does show.
+    required: Vec<Entry>,
+    /// See [`Log::optional`].
+    optional: Vec<Vec<Entry>>,
+    /// See [`Log::hidden`].
+    hidden: Vec<Entry>,
+}
+
+/// Scans a log up to its high watermark for committed records from `end` on, where `read_committed` stops.
+fn read_late_commits(log: &redrive::log::Log, end: i64) -> Result<LateCommits, redrive::Error> {
     let view = log.view();
     let mut next = view.offsets().log_start_offset;
     let mut open = BTreeMap::<_, Vec<Entry>>::new();
-    let mut rest = Vec::new();
+    let mut required = Vec::new();
     let mut optional = Vec::new();
     let mut hidden = Vec::new();
     let mut ended = BTreeSet::new();
     let mut decompressor = Decompressor::new();
 
     while view.offsets().high_watermark.0 > end {
-        let bytes = view.read(next, 1, ReadUpTo::HighWatermark, true)?.bytes;
+        // A limit of one byte reads a single batch.
+        let at_least_one = true;
+        let bytes = view.read(next, 1, ReadUpTo::HighWatermark, at_least_one)?.bytes;
         let Ok((frame, _)) = BatchFrame::parse(&bytes) else { break };
         next = frame.last_offset().next();
         let batch = frame.verify().expect("a valid batch");
+
         for record in batch.records(&mut decompressor, &log.limits()).expect("records") {
             let record = record.expect("a record");
             if frame.is_control() {
                 let records = open.remove(&frame.producer_id()).unwrap_or_default();
-                let is_commit = record.key == Some(&[0, 0, 0, 1]);
+                let is_commit = record.key == Some(COMMIT_MARKER_KEY);
+                // Only a producer's first transaction in the log can have begun below the log start offset.
                 let may_lack_start =
                     ended.insert(frame.producer_id()) && view.offsets().log_start_offset.0 > 0;
+
                 hidden.extend(records.iter().filter(|record| is_commit && record.offset >= end).cloned());
                 if is_commit && records.first().is_some_and(|first| first.offset < end) {
-                    rest.extend(records.into_iter().filter(|record| record.offset >= end));
+                    required.extend(records.into_iter().filter(|record| record.offset >= end));
                 } else if is_commit && may_lack_start && !records.is_empty() {
                     optional.push(records);
                 }
@@ -224,8 +245,8 @@ fn rest_of_transactions(
         }
     }
 
-    rest.sort_by_key(|record| record.offset);
-    Ok((rest, optional, hidden))
+    required.sort_by_key(|record| record.offset);
+    Ok(LateCommits { required, optional, hidden })
 }
 
 fn with_hidden_commits(mut logs: Vec<Log>) -> Vec<Log> {
@@ -253,6 +274,7 @@ fn variants(logs: &[Log]) -> Vec<Vec<Log>> {
     variants
 }
 
+/// Reads [`Log::addition`]. After two lines of header, each line of its file ends with one partition's end offset.
 fn read_addition(log: &redrive::log::Log) -> Result<Option<Vec<i64>>, redrive::Error> {
     let path = log.directory().join("redrive-partitions-added");
     let bytes = match log.storage().open(&path).and_then(|file| file.map()) {
@@ -268,7 +290,37 @@ fn entries(records: impl Iterator<Item = Result<Record, StoreError>>) -> Result<
     records.map(|record| Ok(Entry::of(&record?))).collect()
 }
 
-/// `step` chooses the keys to look up.
+/// Decides between the records of one key in several partitions. The fields are compared in order, and the highest wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Precedence {
+    /// How often partitions had been added when the record was written.
+    additions: usize,
+    timestamp: i64,
+    /// Whether the default partitioner chose this partition for the key at that time.
+    is_in_default_partition: bool,
+    partition: i32,
+}
+
+impl Precedence {
+    fn of(record: &Entry, partition: i32, logs: &[Log]) -> Self {
+        let all_additions = || logs.iter().flat_map(|log| &log.addition);
+        let precedes_record =
+            |ends: &&Vec<i64>| ends.get(partition as usize).is_none_or(|end| *end <= record.offset);
+        let additions = all_additions().filter(precedes_record).count();
+
+        // The next addition has an end offset for each partition that existed until then.
+        let partition_count = all_additions().nth(additions).map_or(logs.len(), Vec::len);
+        let default = partition_for_key(record.key.as_bytes(), partition_count as i32);
+        Self {
+            additions,
+            timestamp: record.timestamp,
+            is_in_default_partition: partition == default,
+            partition,
+        }
+    }
+}
+
+/// Returns what a table of these logs must show. `step` chooses the keys to look up.
 fn expect(logs: &[Log], step: usize) -> Shown {
     // By key, the latest record in each partition that has one.
     let mut latest = BTreeMap::<&str, BTreeMap<i32, &Entry>>::new();
@@ -278,20 +330,16 @@ fn expect(logs: &[Log], step: usize) -> Shown {
         }
     }
 
+    // One of those records decides each key's value in the whole table.
     let mut shown = Shown::default();
     let mut deciding = BTreeSet::new();
     let stride = latest.len().div_ceil(LOOKUPS_MAX);
     for (number, (key, records)) in latest.iter().enumerate() {
-        let rank = |(partition, record): &(&i32, &&Entry)| {
-            let is_before =
-                |ends: &&Vec<i64>| ends.get(**partition as usize).is_none_or(|end| *end <= record.offset);
-            let additions = logs.iter().flat_map(|log| &log.addition).filter(is_before).count();
-            let next = logs.iter().flat_map(|log| &log.addition).nth(additions);
-            let default = partition_for_key(key.as_bytes(), next.map_or(logs.len(), Vec::len) as i32);
-            (additions, record.timestamp, **partition == default, **partition)
-        };
-        let (partition, record) = records.iter().max_by_key(rank).expect("a record for each key");
+        let winner =
+            records.iter().max_by_key(|(partition, record)| Precedence::of(record, **partition, logs));
+        let (partition, record) = winner.expect("a record for each key");
         deciding.insert((*partition, record.offset));
+
         let live = record.value.is_some().then(|| (*record).clone());
         if (number + step).is_multiple_of(stride) {
             shown.lookups.insert((*key).to_owned(), (record.value.clone(), live));
@@ -299,6 +347,7 @@ fn expect(logs: &[Log], step: usize) -> Shown {
     }
     shown.lookups.insert("absent".to_owned(), (None, None));
 
+    // A partition's snapshot ignores the other partitions.
     for (partition, log) in (0..).zip(logs) {
         let mut live = log.records.clone();
         live.retain(|record| record.value.is_some() && latest[&*record.key][&partition] == record);
@@ -318,6 +367,7 @@ enum Read {
     Snapshots,
 }
 
+/// Reads a table in every way, and looks up `keys`.
 fn show<'k>(
     world: &World,
     topic: &Topic,

@@ -1,4 +1,8 @@
-//! The broker level: remote clients, whose transactions stay open across steps and restarts, and committed offsets.
+//! Operations of the `Broker` API: remote clients, whose transactions stay open across steps and restarts, and committed
+//! offsets.
+//!
+//! There are two [clients](Client), and a `slot` is an index of [`CLIENT_IDS`]. The first client uses transaction
+//! version 2, and the second version 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +17,42 @@ use redrive::{
 
 use super::{Action, Chosen};
 use crate::history::{Mode, Operation};
-use crate::model::{CLIENT_IDS, Fate, Identity, Place, Policy, READERS, Target, value};
+use crate::model::{CLIENT_IDS, Fate, Identity, POSITION_IS_SET, Place, Policy, READERS, Target, value};
 use crate::observe::{CLIENT_LEADER_EPOCH, topic_id, topic_number};
 use crate::producers::EXPIRATION_MS;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
 const TIMEOUT_MS: i32 = 60_000;
+const INIT_RETRIES: usize = 20;
+const VALUE_BYTES: usize = 16;
 /// The transactional id that writes to the internal topics.
 pub(super) const INTRUDER: &str = "intruder";
+
+/// The result of a client's request that has not failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Request {
+    Done,
+    /// There was no topic to write to, or no transaction to end.
+    Skipped,
+}
+
+/// The calls that delete a group's offsets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OffsetDeletion {
+    Group,
+    Offsets,
+    Expiration,
+}
+
+/// The ways in which a user can try to change an internal topic.
+#[derive(Clone, Copy)]
+enum Intrusion {
+    Append,
+    DeleteRecords,
+    Transaction,
+    IdempotentBatch,
+}
 
 /// A transactional client. After a failed request it starts again, as a new instance of an application would.
 #[derive(Default)]
@@ -33,6 +64,7 @@ pub(crate) struct Client {
     is_previous_fenced: bool,
 }
 
+/// One instance of a client, from its InitProducerId on.
 #[derive(Clone)]
 struct Session {
     slot: usize,
@@ -48,7 +80,7 @@ struct Session {
     created_ms: i64,
     /// The reader and partition of the last offset that it has sent.
     last_offset: Option<(&'static str, TopicPartition)>,
-    /// The model's count when the session began.
+    /// The number of attempts to open the store before the session began.
     opens: usize,
 }
 
@@ -83,31 +115,30 @@ impl Action<'_> {
         self.request(first, Operation::BrokerEnd)
     }
 
+    /// Makes a request of one client, which starts a session if it has none, and checks the consequences.
     fn request(&mut self, slot: usize, operation: Operation) -> Checked {
         let mut client = lock(&self.world.clients[slot]);
         if operation == Operation::BrokerFencedSend {
-            if client.previous.is_none() || self.random.once_in(2) {
-                self.start_session(slot, &mut client, true)?;
-                self.resume_fenced(&client)?;
-            }
-            let fenced = client.previous.clone().filter(|_| client.is_previous_fenced);
-            return fenced.map_or(Ok(()), |session| self.send_fenced(session));
+            return self.request_as_fenced(slot, &mut client);
         }
+
         if operation == Operation::BrokerInit || client.session.is_none() {
-            self.start_session(slot, &mut client, true)?;
+            self.try_start_session(slot, &mut client)?;
         }
         let Some(session) = &mut client.session else { return Ok(()) };
+
         let before = session.clone();
         let commits = !self.random.once_in(3);
         let result = match operation {
             Operation::BrokerSend => self.send(session),
             Operation::BrokerSendOffsets => self.send_offsets(session),
             Operation::BrokerEnd => self.end(session, commits),
-            _ => Ok(true),
+            _ => Ok(Request::Done),
         };
+
         let may_fail = result.as_ref().is_err_and(|error| self.may_refuse(&before, error));
         match self.answer(CLIENT_IDS[slot], result, may_fail)? {
-            Some(true) => {
+            Some(Request::Done) => {
                 self.world.count_success(self.operation);
                 match operation {
                     Operation::BrokerEnd => self.end_again(&before, commits, session.producer)?,
@@ -116,10 +147,21 @@ impl Action<'_> {
                     _ => {}
                 }
             }
-            Some(false) => {}
+            Some(Request::Skipped) => {}
             None => client.abandon_session(),
         }
         Ok(())
+    }
+
+    /// Lets a replaced session try to write. It was replaced either just now or in an earlier step.
+    fn request_as_fenced(&mut self, slot: usize, client: &mut Client) -> Checked {
+        if client.previous.is_none() || self.random.once_in(2) {
+            self.try_start_session(slot, client)?;
+            self.resume_fenced(client)?;
+        }
+
+        let fenced = client.previous.clone().filter(|_| client.is_previous_fenced);
+        fenced.map_or(Ok(()), |session| self.send_fenced(session))
     }
 
     /// Whether the session's transaction may have been aborted, or its id may have expired.
@@ -132,6 +174,7 @@ impl Action<'_> {
             || is_open && is_reopened && self.world.settings.mode == Mode::Default
     }
 
+    /// Whether the store has a reason to answer a request of the session with this error.
     fn may_refuse(&self, session: &Session, error: &StoreError) -> bool {
         use CoordinatorError::{ConcurrentTransactions, CoordinatorLoadInProgress};
         let has_own_reason = match error {
@@ -153,6 +196,7 @@ impl Action<'_> {
         if !self.random.once_in(3) {
             return Ok(());
         }
+
         let id = CLIENT_IDS[session.slot];
         let commits = self.random.once_in(2);
         let ended = block_on(self.store().broker().end_transaction(
@@ -161,19 +205,17 @@ impl Action<'_> {
             commits,
             session.version,
         ));
+
         // As in Kafka, a retry is fenced while the producer id rotates.
         let may_fail = commits != has_committed
             || answer.producer_id != session.producer.producer_id
             || ended.as_ref().is_err_and(|error| self.may_refuse(session, error));
         let Some(again) = self.answer("a second EndTxn", ended, may_fail)? else { return Ok(()) };
-        Invariant::Atomicity.require(
-            commits == has_committed && (again == answer || session.version != TransactionVersion::V2),
-            || {
-                format!(
-                    "{id} has ended with {has_committed} as {answer:?}, and then with {commits} as {again:?}"
-                )
-            },
-        )
+
+        let is_same_answer = again == answer || session.version != TransactionVersion::V2;
+        Invariant::Atomicity.require(commits == has_committed && is_same_answer, || {
+            format!("{id} has ended with {has_committed} as {answer:?}, and then with {commits} as {again:?}")
+        })
     }
 
     /// Before version 2, a batch for a partition that the client has not added would get no marker.
@@ -183,12 +225,14 @@ impl Action<'_> {
             return Ok(());
         }
         let Ok(partition) = topic.partition(place.partition) else { return Ok(()) };
+
         let id = CLIENT_IDS[session.slot];
         let sequence = session.sequences.get(&place).copied().unwrap_or(0);
         let ProducerIdAndEpoch { producer_id, producer_epoch } = session.producer;
-        let mut batch = self.unwanted(
+        let mut batch = self.unwanted_batch(
             BatchBuilder::new(Offset(0)).producer(producer_id, producer_epoch, sequence).transactional(),
         );
+
         let sent = block_on(self.store().broker().append(
             &partition,
             &mut batch,
@@ -198,13 +242,15 @@ impl Action<'_> {
             .require(sent.is_err(), || format!("{id} has written to {place:?} without adding it"))
     }
 
-    /// A fetch of stable offsets must not pass over the one that the session has just sent.
+    /// A fetch of stable offsets must report the offset that the session has just sent as unstable.
     fn check_unstable(&self, session: &Session) -> Checked {
         let Some((reader, name)) = session.last_offset.clone() else { return Ok(()) };
-        let fetched = block_on(self.store().broker().fetch_offsets(reader, Some(&[name]), true));
+        let require_stable = true;
+        let fetched = block_on(self.store().broker().fetch_offsets(reader, Some(&[name]), require_stable));
         let Some(fetched) = self.answer("fetch_offsets", fetched, self.may_be_interrupted())? else {
             return Ok(());
         };
+
         let may_be_stable =
             self.may_have_ended(session) || self.concurrent.contains(&Operation::DeleteOffsets);
         Invariant::Positions.require(fetched[0].1 == FetchedOffset::Unstable || may_be_stable, || {
@@ -217,15 +263,23 @@ impl Action<'_> {
         clients.try_for_each(|(slot, client)| self.start_session(slot, &mut lock(client), self.may_fail()))
     }
 
+    /// Like [`start_session`](Self::start_session), but any error only leaves the client without a session.
+    fn try_start_session(&self, slot: usize, client: &mut Client) -> Checked {
+        let may_fail = true;
+        self.start_session(slot, client, may_fail)
+    }
+
+    /// Replaces the client's session. InitProducerId must return an identity that differs from the last one.
     fn start_session(&self, slot: usize, client: &mut Client, may_fail: bool) -> Checked {
         client.abandon_session();
         let id = CLIENT_IDS[slot];
         let updated_ms = self.world.scheduler.now_ms();
+
         let broker = self.store().broker().with_principal("User:client");
         let request = InitProducerIdRequest::new(TIMEOUT_MS);
         let mut result = block_on(broker.init_producer_id(Some(id.as_bytes()), &request));
         // The broker holds a request only briefly while the id's last transaction completes.
-        for _ in 0..20 {
+        for _ in 0..INIT_RETRIES {
             if let Err(StoreError::Coordinator(_)) = result {
                 result = block_on(broker.init_producer_id(Some(id.as_bytes()), &request));
             }
@@ -233,6 +287,7 @@ impl Action<'_> {
         let Some(producer) = self.answer(id, result, may_fail || self.may_fail())? else { return Ok(()) };
         Invariant::Ids
             .require(producer.producer_epoch <= exhausted_epoch(), || format!("{id} has got {producer:?}"))?;
+
         let version = if slot == 0 { TransactionVersion::V2 } else { TransactionVersion::V1 };
         client.session = Some(Session {
             slot,
@@ -247,6 +302,7 @@ impl Action<'_> {
             opens: self.world.model().opens,
         });
         client.is_previous_fenced = true;
+
         let identity =
             Identity { producer_id: producer.producer_id.0, epoch: producer.producer_epoch, updated_ms };
         let mut model = self.world.model();
@@ -267,13 +323,14 @@ impl Action<'_> {
         *session.transaction.get_or_insert_with(|| model.begin(Fate::Uncommitted))
     }
 
-    /// Like the other requests, it returns whether there was something to do.
-    fn send(&mut self, session: &mut Session) -> Result<bool, StoreError> {
-        let Some(chosen) = self.choose_partition() else { return Ok(false) };
+    /// Sends a batch in the session's transaction.
+    fn send(&mut self, session: &mut Session) -> Result<Request, StoreError> {
+        let Some(chosen) = self.choose_partition() else { return Ok(Request::Skipped) };
         let id = CLIENT_IDS[session.slot].as_bytes();
         let version = session.version;
         let broker = self.store().broker();
         let partition = chosen.topic.partition(chosen.place.partition)?;
+
         let transaction = self.open_transaction(session);
         if version != TransactionVersion::V2 {
             let partitions = PartitionSet::from_iter([(chosen.topic.name(), chosen.place.partition)]);
@@ -281,6 +338,7 @@ impl Action<'_> {
             block_on(broker.verify_partitions(id, session.producer, &partitions))?;
         }
         session.topics.insert(chosen.topic.name().to_owned());
+
         let sequence = session.sequences.entry(chosen.place).or_default();
         let mut batch = BatchBuilder::new(Offset(0));
         batch
@@ -289,11 +347,13 @@ impl Action<'_> {
         let serials = self.fill_batch(&mut batch, transaction, &chosen);
         *sequence += serials.len() as i32;
         let mut bytes = batch.build().expect("a valid batch");
+
         let ack = block_on(broker.append(&partition, &mut bytes, Some((id, version))))?;
         self.note_batch(&serials, block_on(ack)?.first_offset);
-        Ok(true)
+        Ok(Request::Done)
     }
 
+    /// Adds one or two records to a batch and to the model, and returns their serial numbers.
     pub(super) fn fill_batch(
         &mut self,
         batch: &mut BatchBuilder,
@@ -303,12 +363,14 @@ impl Action<'_> {
         if self.random.once_in(6) {
             batch.compression(Compression::Lz4);
         }
+
         let mut serials = Vec::new();
         for _ in 0..=self.random.below(2) {
             let key = self.choose_key();
-            let serial = self.register(transaction, chosen, Target::Record { key: key.clone() }, Some(16));
+            let serial =
+                self.register(transaction, chosen, Target::Record { key: key.clone() }, Some(VALUE_BYTES));
             let timestamp = self.choose_timestamp(serial);
-            let value = value(serial, 16);
+            let value = value(serial, VALUE_BYTES);
             let record =
                 NewRecord { timestamp, key: Some(key.as_bytes()), value: Some(&value), headers: &[] };
             batch.push(&record).expect("a valid record");
@@ -317,6 +379,7 @@ impl Action<'_> {
         serials
     }
 
+    /// Gives the model the offsets of an acknowledged batch.
     pub(super) fn note_batch(&self, serials: &[usize], first_offset: Offset) {
         let mut model = self.world.model();
         for (serial, offset) in serials.iter().zip(first_offset.0..) {
@@ -324,47 +387,47 @@ impl Action<'_> {
         }
     }
 
-    fn send_offsets(&mut self, session: &mut Session) -> Result<bool, StoreError> {
-        let Some(chosen) = self.choose_partition() else { return Ok(false) };
+    fn send_offsets(&mut self, session: &mut Session) -> Result<Request, StoreError> {
+        let Some(chosen) = self.choose_partition() else { return Ok(Request::Skipped) };
         let id = CLIENT_IDS[session.slot].as_bytes();
         let version = session.version;
         let reader = *self.random.pick(&READERS);
         let broker = self.store().broker();
+
         let transaction = self.open_transaction(session);
         if version != TransactionVersion::V2 {
             block_on(broker.add_offsets(id, session.producer, reader, version))?;
         }
         let verified = block_on(broker.verify_offsets(id, session.producer, reader, version))?;
+
         let offsets = [self.offset_commit(transaction, reader, &chosen)];
         session.last_offset = Some((reader, offsets[0].0.clone()));
-        block_on(broker.commit_offsets(reader, &offsets, Some(verified))).map(|()| true)
+        block_on(broker.commit_offsets(reader, &offsets, Some(verified))).map(|()| Request::Done)
     }
 
+    /// Adds a position to the model, and returns the offset commit that sets it.
     fn offset_commit(
         &self,
         transaction: usize,
         reader: &'static str,
         chosen: &Chosen,
     ) -> (TopicPartition, OffsetCommit) {
-        let serial = self.register(transaction, chosen, Target::Position { reader }, Some(0));
-        let commit = OffsetCommit::new(serial as i64, self.world.scheduler.now_ms());
-        let name = TopicPartition::new(chosen.topic.name(), chosen.place.partition);
-        (
-            name,
-            OffsetCommit {
-                topic_id: Some(topic_id(chosen.place.topic).0),
-                leader_epoch: CLIENT_LEADER_EPOCH,
-                ..commit
-            },
-        )
+        let serial = self.register(transaction, chosen, Target::Position { reader }, POSITION_IS_SET);
+        let commit = OffsetCommit {
+            topic_id: Some(topic_id(chosen.place.topic).0),
+            leader_epoch: CLIENT_LEADER_EPOCH,
+            ..OffsetCommit::new(serial as i64, self.world.scheduler.now_ms())
+        };
+        (TopicPartition::new(chosen.topic.name(), chosen.place.partition), commit)
     }
 
-    fn end(&self, session: &mut Session, commits: bool) -> Result<bool, StoreError> {
-        let Some(transaction) = session.transaction.take() else { return Ok(false) };
+    fn end(&self, session: &mut Session, commits: bool) -> Result<Request, StoreError> {
+        let Some(transaction) = session.transaction.take() else { return Ok(Request::Skipped) };
         session.topics.clear();
         crate::trace(|| {
             format!("  transaction {transaction} {}", if commits { "commits" } else { "aborts" })
         });
+
         if commits {
             self.world.model().set_fate(transaction, Fate::Unknown);
         }
@@ -374,11 +437,13 @@ impl Action<'_> {
         if commits && !self.process.is_dead(self.world) {
             self.world.model().set_fate(transaction, Fate::Acknowledged);
         }
+
+        // In version 2, each transaction has a new epoch, whose sequences start at 0.
         if version == TransactionVersion::V2 {
             session.producer = next;
             session.sequences.clear();
         }
-        Ok(true)
+        Ok(Request::Done)
     }
 
     /// A session that was just replaced cannot take its id back by presenting its epoch (KIP-360).
@@ -388,6 +453,7 @@ impl Action<'_> {
         if client.session.is_none() || self.may_be_interrupted() {
             return Ok(());
         }
+
         let id = CLIENT_IDS[fenced.slot];
         let request =
             InitProducerIdRequest { producer: fenced.producer, ..InitProducerIdRequest::new(TIMEOUT_MS) };
@@ -400,12 +466,15 @@ impl Action<'_> {
     fn send_fenced(&mut self, mut session: Session) -> Checked {
         session.transaction = Some(self.world.model().begin(Fate::Fenced));
         let sent = self.send(&mut session);
-        let sent = self.answer("a fenced send", sent, true)?;
+        let sent = self.answer_if_ok("a fenced send", sent)?;
+
         let id = CLIENT_IDS[session.slot].as_bytes();
+        let commits = true;
         let ended =
-            block_on(self.store().broker().end_transaction(id, session.producer, true, session.version));
-        let ended = self.answer("a fenced commit", ended, true)?;
-        Invariant::Fencing.require(sent != Some(true) && ended.is_none(), || {
+            block_on(self.store().broker().end_transaction(id, session.producer, commits, session.version));
+        let ended = self.answer_if_ok("a fenced commit", ended)?;
+
+        Invariant::Fencing.require(sent != Some(Request::Done) && ended.is_none(), || {
             format!("the fenced {:?} has got {sent:?} and {ended:?}", session.producer)
         })?;
         self.world.count_success(self.operation);
@@ -427,6 +496,7 @@ impl Action<'_> {
         let reader = *self.random.pick(&READERS);
         let transaction = self.world.model().begin(Fate::Unknown);
         let offsets = [self.offset_commit(transaction, reader, &chosen)];
+
         let broker = self.store().broker();
         let committed = if self.random.once_in(2) {
             block_on(broker.commit_offsets(reader, &offsets, None))
@@ -439,6 +509,7 @@ impl Action<'_> {
                 partition.commit(reader, &offsets, None)?.await.map(drop)
             })
         };
+
         if self.finish_write("commit_offsets", committed)?.is_some() {
             self.world.model().set_fate(transaction, Fate::Acknowledged);
         }
@@ -459,28 +530,32 @@ impl Action<'_> {
                 deletions.push(transaction);
             }
         }
+
         // A topic that is created or grown during the call would lose positions that the model does not know of.
         if self.concurrent.iter().any(|other| other.changes_topic()) {
             return Ok(());
         }
-        let method = self.random.below(3);
+
+        let method =
+            *self.random.pick(&[OffsetDeletion::Group, OffsetDeletion::Offsets, OffsetDeletion::Expiration]);
         let deleted = block_on(async {
             let partition = self.store().broker().group_partition(reader).await?;
             partition.acknowledged().await?;
             match method {
-                0 => partition.delete_group(reader)?.await.map(|_| true),
-                1 => {
+                OffsetDeletion::Group => partition.delete_group(reader)?.await.map(drop),
+                OffsetDeletion::Offsets => {
                     partition.delete_offsets(Some(reader), |_| true)?;
-                    partition.acknowledged().await.map(|()| true)
+                    partition.acknowledged().await
                 }
-                // Expiration spares some offsets.
-                _ => {
+                OffsetDeletion::Expiration => {
                     partition.expire(reader, false, |_, _| true)?;
-                    partition.acknowledged().await.map(|()| false)
+                    partition.acknowledged().await
                 }
             }
         });
-        if self.finish_write("deleting offsets", deleted)? == Some(true) {
+
+        // Expiration spares some offsets, so the fate of its deletions stays unknown.
+        if self.finish_write("deleting offsets", deleted)?.is_some() && method != OffsetDeletion::Expiration {
             let mut model = self.world.model();
             deletions.into_iter().for_each(|transaction| model.set_fate(transaction, Fate::Acknowledged));
         }
@@ -491,15 +566,18 @@ impl Action<'_> {
     pub(super) fn write_internal(&mut self) -> Checked {
         let name = *self.random.pick(&["__consumer_offsets", "__consumer_offsets", "__transaction_state"]);
         let Some(topic) = self.store().get_topic(name) else { return Ok(()) };
-        let result = match self.random.below(4) {
-            0 => topic.append(0, "key", "value").map(drop),
-            1 => topic.delete_records(0, 1).map(drop),
-            2 => self.store().producer(INTRUDER).and_then(|producer| {
+
+        let intrusions =
+            [Intrusion::Append, Intrusion::DeleteRecords, Intrusion::Transaction, Intrusion::IdempotentBatch];
+        let result = match self.random.pick(&intrusions) {
+            Intrusion::Append => topic.append(0, "key", "value").map(drop),
+            Intrusion::DeleteRecords => topic.delete_records(0, 1).map(drop),
+            Intrusion::Transaction => self.store().producer(INTRUDER).and_then(|producer| {
                 let mut transaction = producer.begin()?;
                 transaction.send(&topic, 0, "key", "value")?;
                 transaction.commit()
             }),
-            _ => {
+            Intrusion::IdempotentBatch => {
                 let Some(producer) = self.idempotent_producer()? else { return Ok(()) };
                 let mut batch = offset_commit_batch("intruder", producer, self.world.scheduler.now_ms());
                 topic
@@ -508,8 +586,9 @@ impl Action<'_> {
                     .map(drop)
             }
         };
+
         self.world.count_success(self.operation);
-        self.answer(name, result, true).map(drop)
+        self.answer_if_ok(name, result).map(drop)
     }
 }
 
@@ -521,6 +600,7 @@ pub(super) fn offset_commit_batch(group: &str, producer: ProducerIdAndEpoch, tim
         .expect("a valid key");
     let mut value = Vec::new();
     OffsetCommit::new(1, timestamp).encode(&mut value).expect("a valid value");
+
     let mut batch = BatchBuilder::new(Offset(0));
     if producer != ProducerIdAndEpoch::NONE {
         batch.producer(producer.producer_id, producer.producer_epoch, 0);

@@ -1,4 +1,16 @@
 //! The operations that run on an open store. Each registers its writes in the model before it calls the store.
+//!
+//! [`Action::run`] leads to every operation. One that finds nothing to work on, such as no topic, does nothing.
+//!
+//! The result of a call goes through one of these methods. They return a violation for an error without an excuse, `None`
+//! if the caller has got no acknowledgement, and otherwise the value.
+//!
+//! | method | excuses an error | counts the operation as a success |
+//! |---|---|---|
+//! | [`Action::answer`] | if its caller says so | no |
+//! | [`Action::answer_if_ok`] | always | no |
+//! | [`Action::finish`] | after a fault, or during a close | yes |
+//! | [`Action::finish_write`] | also during an operation that interrupts writes | yes |
 
 mod broker;
 mod producer;
@@ -9,7 +21,6 @@ mod table;
 mod topic;
 
 use std::fmt::Display;
-use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
@@ -26,10 +37,14 @@ pub(crate) use self::table::KeptSnapshot;
 use crate::history::{Focus, Operation};
 use crate::model::{Place, TOPICS, Target, Write};
 use crate::observe::topic_number;
+use crate::offline::BackupTarget;
 use crate::process::Process;
 use crate::rules::{Checked, Invariant};
 use crate::trace;
 use crate::world::World;
+
+/// Among so many keys, a history seldom draws one twice.
+const MANY_KEYS: u64 = 1 << 20;
 
 /// One operation in progress.
 pub(crate) struct Action<'a> {
@@ -39,8 +54,8 @@ pub(crate) struct Action<'a> {
     /// The other operations of the step.
     pub(crate) concurrent: Vec<Operation>,
     pub(crate) random: Rng,
-    /// The target of a backup, and whether the backup succeeded.
-    pub(crate) backup: Option<(PathBuf, bool)>,
+    /// The result of [`Operation::Backup`].
+    pub(crate) backup: Option<BackupTarget>,
 }
 
 /// A partition that an operation works on.
@@ -90,37 +105,13 @@ impl<'a> Action<'a> {
             Operation::LoadWideTable => self.load_wide_table(),
             Operation::Inspect => self.inspect(),
             Operation::Idle | Operation::Rest => self.idle(Duration::ZERO),
-            Operation::StepClock => {
-                // Beyond a retry, a transaction timeout, a retention limit, and each kind of expiration.
-                let seconds = *self.random.pick(&[11_u64, 70, 70, 4000, 100_000, 700_000]);
-                self.idle(Duration::from_secs(seconds))?;
-                // An id that has expired starts again at epoch 0, while its old producer may still be there.
-                let expires_ids = seconds.cast_signed() * 1000 > self.world.settings.id_expiration_ms;
-                if expires_ids && self.concurrent.is_empty() && self.random.once_in(2) {
-                    self.new_producer()?;
-                    self.commit_together()?;
-                }
-                Ok(())
-            }
-            Operation::SetClockBack => {
-                let step = Duration::from_secs(*self.random.pick(&[2, 30, 300]));
-                trace(|| format!("  the clock is set back by {step:?}"));
-                self.world.set_clock_back(step);
-                self.idle(Duration::ZERO)
-            }
+            Operation::StepClock => self.step_clock(),
+            Operation::SetClockBack => self.set_clock_back(),
             Operation::Diverge => self.diverge(),
             Operation::ChangeRole => self.change_role(),
             Operation::Refetch => self.refetch(),
             Operation::Close => self.finish("close", self.process.close()).map(drop),
-            Operation::Crash => {
-                let answers = *self.random.pick(&[0, 1, 1, 2]);
-                self.process.answers_until_crash.store(answers, Relaxed);
-                let is_aimed = answers > 0 && !self.concurrent.is_empty();
-                thread::sleep(Duration::from_millis(self.random.below(if is_aimed { 300 } else { 30 })));
-                self.world.crash(self.random.draw());
-                self.world.count_success(Operation::Crash);
-                Ok(())
-            }
+            Operation::Crash => self.crash(),
             Operation::Settle => self.end_transactions(),
             Operation::OpenReadOnly | Operation::OpenWithoutSegment | Operation::Open => {
                 unreachable!("{:?} needs a closed store", self.operation)
@@ -132,6 +123,42 @@ impl<'a> Action<'a> {
         &self.process.store
     }
 
+    fn step_clock(&mut self) -> Checked {
+        // Beyond a retry, a transaction timeout, a retention limit, and each kind of expiration.
+        let seconds = *self.random.pick(&[11_u64, 70, 70, 4000, 100_000, 700_000]);
+        self.idle(Duration::from_secs(seconds))?;
+
+        // An id that has expired starts again at epoch 0, while its old producer may still be there.
+        let expires_ids = seconds.cast_signed() * 1000 > self.world.settings.id_expiration_ms;
+        if expires_ids && self.concurrent.is_empty() && self.random.once_in(2) {
+            self.new_producer()?;
+            self.commit_together()?;
+        }
+        Ok(())
+    }
+
+    fn set_clock_back(&mut self) -> Checked {
+        let step = Duration::from_secs(*self.random.pick(&[2, 30, 300]));
+        trace(|| format!("  the clock is set back by {step:?}"));
+        self.world.set_clock_back(step);
+        self.idle(Duration::ZERO)
+    }
+
+    /// Crashes after a random delay. Most crashes are also aimed at the moment after a concurrent acknowledgement.
+    fn crash(&mut self) -> Checked {
+        let answers = *self.random.pick(&[0, 1, 1, 2]);
+        self.process.answers_until_crash.store(answers, Relaxed);
+
+        let is_aimed = answers > 0 && !self.concurrent.is_empty();
+        let delay_ms = self.random.below(if is_aimed { 300 } else { 30 });
+        thread::sleep(Duration::from_millis(delay_ms));
+
+        self.world.crash(self.random.draw());
+        self.world.count_success(Operation::Crash);
+        Ok(())
+    }
+
+    /// Sets the wall clock forward, and gives the background tasks some time.
     fn idle(&mut self, clock_step: Duration) -> Checked {
         trace(|| format!("  the clock steps by {clock_step:?}"));
         self.world.scheduler.step_wall_clock(clock_step);
@@ -147,7 +174,7 @@ impl<'a> Action<'a> {
             || self.concurrent.contains(&Operation::Close)
     }
 
-    /// Whether it also has a reason to fail a call on a partition or a producer.
+    /// Whether the store has a reason to fail a call on a partition or a producer.
     fn may_be_interrupted(&self) -> bool {
         // A replacement fails concurrent commits, whose threads then take new producers.
         let may_be_fenced = self.operation == Operation::ReplaceTopic && !self.concurrent.is_empty();
@@ -163,6 +190,12 @@ impl<'a> Action<'a> {
         Ok(result.ok().filter(|_| !self.process.is_dead(self.world)))
     }
 
+    /// Takes the result of a call that may always fail.
+    fn answer_if_ok<T, E: Display>(&self, call: &str, result: Result<T, E>) -> Checked<Option<T>> {
+        let may_fail = true;
+        self.answer(call, result, may_fail)
+    }
+
     /// Takes the result of an operation's main call, which only a fault may fail.
     fn finish<T>(&self, call: &str, result: Result<T, StoreError>) -> Checked<Option<T>> {
         self.counted(self.answer(call, result, self.may_fail()))
@@ -173,6 +206,7 @@ impl<'a> Action<'a> {
         self.counted(self.answer(call, result, self.may_be_interrupted()))
     }
 
+    /// Counts an acknowledgement as a success, and crashes if [`crash`](Self::crash) has aimed at it.
     fn counted<T>(&self, answer: Checked<Option<T>>) -> Checked<Option<T>> {
         if let Ok(Some(_)) = answer {
             self.world.count_success(self.operation);
@@ -188,7 +222,7 @@ impl<'a> Action<'a> {
     /// Returns the topic names, starting at a random one.
     fn names(&mut self) -> [&'static str; 4] {
         let mut names = TOPICS;
-        names.rotate_left(*self.random.pick(&[0, 0, 0, 0, 0, 1, 1, 1, 2, 3]));
+        names.rotate_left(self.random.pick_weighted(&[(0, 5), (1, 3), (2, 1), (3, 1)]));
         names
     }
 
@@ -199,7 +233,7 @@ impl<'a> Action<'a> {
         Some(Chosen { topic, place })
     }
 
-    /// Returns the user's topic that a history with a focus mostly works on, instead of the internal ones.
+    /// In a history with a focus, usually returns the topic that the focus is about. `None` leaves the choice to the caller.
     fn focused_topic(&mut self) -> Option<Topic> {
         if self.world.settings.focus == Focus::Offsets {
             return self.store().get_topic("__consumer_offsets");
@@ -211,10 +245,8 @@ impl<'a> Action<'a> {
     /// Most histories have few keys, so that compaction removes much. In the others it leaves long runs of records.
     fn choose_key(&mut self) -> String {
         let is_repeated = self.random.once_in(self.world.settings.repeated_key_rate);
-        format!(
-            "key-{}",
-            self.random.below(if is_repeated { self.world.settings.repeated_keys } else { 1 << 20 })
-        )
+        let keys = if is_repeated { self.world.settings.repeated_keys } else { MANY_KEYS };
+        format!("key-{}", self.random.below(keys))
     }
 
     /// Chooses a record's partition and key.
@@ -227,7 +259,7 @@ impl<'a> Action<'a> {
         Some((chosen, key))
     }
 
-    /// Only a batch that spans sectors can be torn.
+    /// Chooses the length of a value. Some are long, because only a batch that spans sectors can be torn.
     fn choose_len(&mut self) -> usize {
         let is_long = self.world.settings.focus == Focus::TornWrites || self.random.once_in(30);
         *self.random.pick(if is_long { &[600, 1500] } else { &[8, 8, 40, 100][..] })

@@ -1,4 +1,7 @@
-//! The application level: `Producer`, `Transaction` and plain appends.
+//! Operations of an application: `Producer`, `Transaction` and plain appends.
+//!
+//! A transaction is filled by [`Action::fill_any`]. The model learns of its commit in [`Action::request_commit`], and of
+//! the answer in [`Action::end_commit`]. A `slot` is an index of [`PRODUCER_IDS`].
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +12,9 @@ use redrive::{
 };
 
 use super::broker::INTRUDER;
-use super::{Action, Chosen};
+use super::{Action, Chosen, MANY_KEYS};
 use crate::history::{Focus, Operation, Syncs};
-use crate::model::{Fate, PRODUCER_IDS, Place, READERS, Target, headers, value};
+use crate::model::{Fate, POSITION_IS_SET, PRODUCER_IDS, Place, READERS, Target, headers, value};
 use crate::observe::topic_number;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
@@ -19,9 +22,35 @@ use crate::scheduler::lock;
 
 /// Three such values make a commit that writes its own batches, and one bypasses the journal.
 const LARGE_BYTES: usize = 90 << 10;
+/// Just enough for a serial number.
+const SMALL_BYTES: usize = 8;
 
 /// An id and a topic outside the model, for commits that must be refused.
 const DOOMED: &str = "doomed";
+
+/// The keys of a run of appends.
+#[derive(Clone, Copy)]
+enum RunKeys {
+    AllNew,
+    OnlyOne,
+    Usual,
+}
+
+#[derive(Clone, Copy)]
+enum AppendCall {
+    KeyValue,
+    Record,
+    KeyValueAsync,
+    RecordAsync,
+}
+
+#[derive(Clone, Copy)]
+enum CommitCall {
+    Plain,
+    WithOffsets,
+    Async,
+    WithOffsetsAsync,
+}
 
 /// A transaction that is filled but not committed.
 pub(crate) struct Prepared {
@@ -52,11 +81,13 @@ impl Action<'_> {
         Ok(())
     }
 
+    /// Starts several commits before it awaits the first. One among them may be doomed, which must not fail the others.
     pub(super) fn commit_together(&mut self) -> Checked {
         let mut filled = Vec::new();
         for _ in 0..2 + self.random.below(4) {
             filled.extend(self.fill_any()?);
         }
+
         let mut started = Vec::new();
         let mut doomed = self.fill_doomed()?;
         let mut refused = None;
@@ -67,9 +98,12 @@ impl Action<'_> {
             self.request_commit(number, &serials);
             started.push((transaction.commit_with_offsets_async(), number, serials, slot));
         }
+
+        let may_fail = false;
         for (commit, number, serials, slot) in started {
-            self.end_commit(block_on(commit).map(Some), number, &serials, slot, false)?;
+            self.end_commit(block_on(commit).map(Some), number, &serials, slot, may_fail)?;
         }
+
         let Some(refused) = refused else { return Ok(()) };
         self.world.count_event("refused commits among others", 1);
         Invariant::Fencing.require(block_on(refused).is_err(), || {
@@ -84,6 +118,7 @@ impl Action<'_> {
         }
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(None) };
         let loses_topic = !self.world.is_replicated() && self.random.once_in(4);
+
         let store = self.store();
         let fill = || {
             let mut transaction = store.producer(DOOMED)?.begin()?;
@@ -121,10 +156,11 @@ impl Action<'_> {
         Ok(())
     }
 
-    /// The transaction's producer may have been fenced since it was filled, and its topics changed.
     pub(super) fn commit_prepared(&mut self) -> Checked {
         let prepared = lock(&self.process.prepared).pop();
-        prepared.map_or(Ok(()), |prepared| self.commit_transaction(prepared, true))
+        // The transaction's producer may have been fenced since it was filled, and its topics changed.
+        let may_fail = true;
+        prepared.map_or(Ok(()), |prepared| self.commit_transaction(prepared, may_fail))
     }
 
     pub(super) fn abort(&mut self) -> Checked {
@@ -153,8 +189,9 @@ impl Action<'_> {
         let Ok(transaction) = producer.begin() else { return Ok(()) };
         let number = self.world.model().begin(Fate::Fenced);
         let mut prepared = Prepared { transaction, number, serials: Vec::new(), slot: 0 };
-        if self.add_record(&mut prepared, 8)? {
-            let committed = self.answer("commit", prepared.transaction.commit(), true)?;
+
+        if self.add_record(&mut prepared, SMALL_BYTES)? {
+            let committed = self.answer_if_ok("commit", prepared.transaction.commit())?;
             Invariant::Fencing
                 .require(committed.is_none(), || format!("the fenced {producer:?} has committed"))?;
             self.world.count_success(self.operation);
@@ -174,14 +211,14 @@ impl Action<'_> {
 
     /// Some runs have only new keys and some only one, so that compaction leaves full segments and wide gaps.
     fn append_many(&mut self, chosen: &Chosen) -> Checked {
-        let kind = self.random.below(3);
+        let keys = *self.random.pick(&[RunKeys::AllNew, RunKeys::OnlyOne, RunKeys::Usual]);
         for _ in 0..10 + self.random.below(50) {
-            let key = match kind {
-                0 => format!("key-{}", self.random.below(1 << 20)),
-                1 => "key-0".to_owned(),
-                _ => self.choose_key(),
+            let key = match keys {
+                RunKeys::AllNew => format!("key-{}", self.random.below(MANY_KEYS)),
+                RunKeys::OnlyOne => "key-0".to_owned(),
+                RunKeys::Usual => self.choose_key(),
             };
-            self.append_to(chosen, key, 8)?;
+            self.append_to(chosen, key, SMALL_BYTES)?;
         }
         Ok(())
     }
@@ -192,13 +229,21 @@ impl Action<'_> {
         let value = value(serial, len);
         let Chosen { topic, place } = chosen;
         let record = NewRecord { key: Some(key.as_bytes()), value: Some(&value), ..NewRecord::default() };
+
         let writes = self.world.disk.writes();
-        let appended = match self.random.below(6) {
-            0 | 1 => topic.append(place.partition, &key, &value),
-            2 | 3 => topic.append_record(place.partition, &record),
-            4 => block_on(topic.append_async(place.partition, &key, &value)),
-            _ => block_on(topic.append_record_async(place.partition, &record)),
+        let call = self.random.pick_weighted(&[
+            (AppendCall::KeyValue, 2),
+            (AppendCall::Record, 2),
+            (AppendCall::KeyValueAsync, 1),
+            (AppendCall::RecordAsync, 1),
+        ]);
+        let appended = match call {
+            AppendCall::KeyValue => topic.append(place.partition, &key, &value),
+            AppendCall::Record => topic.append_record(place.partition, &record),
+            AppendCall::KeyValueAsync => block_on(topic.append_async(place.partition, &key, &value)),
+            AppendCall::RecordAsync => block_on(topic.append_record_async(place.partition, &record)),
         };
+
         if let Err(StoreError::TooLarge { .. }) = appended {
             self.world.model().set_fate(number, Fate::Uncommitted);
         } else if let Some(offset) = self.finish_write("append", appended)? {
@@ -237,23 +282,29 @@ impl Action<'_> {
         Ok(current.clone())
     }
 
+    /// Begins a transaction of a random producer, and adds random records and positions.
     fn fill_any(&mut self) -> Checked<Option<Prepared>> {
         let slot = self.choose_slot();
         let Some(mut prepared) = self.begin(slot, None)? else { return Ok(None) };
+
         let is_large = self.operation == Operation::CommitLarge;
         let count = if is_large { 4 } else { *self.random.pick(&[0, 0, 1, 1, 2, 2, 3, 4, 8]) };
         for _ in 0..count {
             let len = if is_large { LARGE_BYTES } else { self.choose_len() };
             self.add_record(&mut prepared, len)?;
         }
+
+        // These planted bugs make two commits of what the model takes for one transaction.
         if self.world.has_bug(Bug::CommitInTwoParts) || self.world.has_bug(Bug::PositionInOwnCommit) {
             let Some(second) = self.begin(slot, Some(prepared.number))? else { return Ok(None) };
             self.world.model().set_fate(prepared.number, Fate::Unknown);
             let _ = std::mem::replace(&mut prepared, second).transaction.commit();
             if self.world.has_bug(Bug::CommitInTwoParts) {
-                self.add_record(&mut prepared, 8)?;
+                self.add_record(&mut prepared, SMALL_BYTES)?;
             }
         }
+
+        // A transaction without records sets the position of every reader.
         for reader in READERS {
             if self.random.once_in(if count == 0 { 1 } else { 3 })
                 && let Some(chosen) = self.choose_partition()
@@ -264,7 +315,7 @@ impl Action<'_> {
         Ok(Some(prepared))
     }
 
-    /// With `number`, the model counts it as a part of that transaction.
+    /// Begins a transaction. With `number`, the model counts it as a part of that earlier transaction.
     fn begin(&self, slot: usize, number: Option<usize>) -> Checked<Option<Prepared>> {
         let Some(producer) = self.producer(slot)? else { return Ok(None) };
         let begun = producer.begin();
@@ -281,7 +332,8 @@ impl Action<'_> {
         let Chosen { topic, place } = &chosen;
         // With the focus on tables, the key has chosen the partition, and the store sets the timestamps.
         let is_plain = self.world.settings.focus == Focus::Tables;
-        let len = (len == LARGE_BYTES || !self.random.once_in(6)).then_some(len);
+        let is_tombstone = len != LARGE_BYTES && self.random.once_in(6);
+        let len = (!is_tombstone).then_some(len);
         let serial = self.register(prepared.number, &chosen, Target::Record { key: key.clone() }, len);
 
         let digits = serial.to_string();
@@ -309,18 +361,18 @@ impl Action<'_> {
             }
         };
 
-        self.added(prepared, serial, chosen, sent)
+        self.finish_add(prepared, serial, chosen, sent)
     }
 
     fn add_position(&self, prepared: &mut Prepared, reader: &'static str, chosen: Chosen) -> Checked<bool> {
-        let serial = self.register(prepared.number, &chosen, Target::Position { reader }, Some(0));
+        let serial = self.register(prepared.number, &chosen, Target::Position { reader }, POSITION_IS_SET);
         let set =
             prepared.transaction.set_position(reader, &chosen.topic, chosen.place.partition, serial as i64);
-        self.added(prepared, serial, chosen, set)
+        self.finish_add(prepared, serial, chosen, set)
     }
 
-    /// After an error the transaction is unchanged and still usable.
-    fn added(
+    /// Takes the result of adding a write, and returns whether the transaction took it.
+    fn finish_add(
         &self,
         prepared: &mut Prepared,
         serial: usize,
@@ -331,13 +383,17 @@ impl Action<'_> {
             prepared.serials.push((serial, chosen));
             return Ok(true);
         };
+
         let may_fail = self.may_be_interrupted() || matches!(error, StoreError::TooLarge { .. });
         self.answer("send", Err::<(), _>(error), may_fail)?;
+
+        // The transaction is still usable, so the model moves the refused write to one that never commits.
         let mut model = self.world.model();
         model.writes[serial].transaction = model.begin(Fate::Uncommitted);
         Ok(false)
     }
 
+    /// Tells the model that the transaction's writes may reach the log from this step on.
     fn request_commit(&self, number: usize, serials: &[(usize, Chosen)]) {
         let mut model = self.world.model();
         model.set_fate(number, Fate::Unknown);
@@ -349,19 +405,23 @@ impl Action<'_> {
     fn commit_transaction(&mut self, prepared: Prepared, may_fail: bool) -> Checked {
         let Prepared { transaction, number, serials, slot } = prepared;
         self.request_commit(number, &serials);
-        let result = match self.random.below(4) {
+
+        let calls =
+            [CommitCall::Plain, CommitCall::WithOffsets, CommitCall::Async, CommitCall::WithOffsetsAsync];
+        let result = match self.random.pick(&calls) {
             _ if self.world.has_bug(Bug::CommitReturnsEarly) => {
                 drop(transaction.commit_async());
                 Ok(None)
             }
-            0 => transaction.commit().map(|()| None),
-            1 => transaction.commit_with_offsets().map(Some),
-            2 => block_on(transaction.commit_async()).map(|()| None),
-            _ => block_on(transaction.commit_with_offsets_async()).map(Some),
+            CommitCall::Plain => transaction.commit().map(|()| None),
+            CommitCall::WithOffsets => transaction.commit_with_offsets().map(Some),
+            CommitCall::Async => block_on(transaction.commit_async()).map(|()| None),
+            CommitCall::WithOffsetsAsync => block_on(transaction.commit_with_offsets_async()).map(Some),
         };
         self.end_commit(result, number, &serials, slot, may_fail)
     }
 
+    /// Gives the model the answer to a commit, and checks that an acknowledged one can be read.
     fn end_commit(
         &self,
         result: Result<Option<CommittedOffsets>, StoreError>,
@@ -376,15 +436,18 @@ impl Action<'_> {
                 matches!(error, StoreError::Coordinator(CoordinatorError::TransactionAbortable));
             let mut model = self.world.model();
             model.may_have_open = true;
+            // These errors promise that nothing was committed. After any other, the fate stays unknown.
             if error.is_fenced() || is_abortable || matches!(error, StoreError::Rejected(_)) {
                 model.set_fate(number, Fate::Uncommitted);
             }
         }
+
         // A failed commit makes the next operation on its id take a new producer, which fences the others.
         let may_fail =
             may_fail || self.may_be_interrupted() || self.concurrent.contains(&Operation::CommitPrepared);
         let call = format!("commit of transaction {number}");
         let Some(offsets) = self.counted(self.answer(&call, result, may_fail))? else { return Ok(()) };
+
         self.world.model().set_fate(number, Fate::Acknowledged);
         if let Some(offsets) = offsets {
             self.note_offsets(serials, &offsets)?;
@@ -392,6 +455,7 @@ impl Action<'_> {
         serials.iter().try_for_each(|(serial, chosen)| self.check_visible(*serial, chosen))
     }
 
+    /// Gives the model each record's offset. The commit lists those of a partition in the order in which they were sent.
     fn note_offsets(&self, serials: &[(usize, Chosen)], offsets: &CommittedOffsets) -> Checked {
         let mut model = self.world.model();
         let is_record = |serial: &usize| matches!(model.writes[*serial].target, Target::Record { .. });

@@ -171,7 +171,7 @@ impl Action<'_> {
         let broker = store.broker();
         store.metrics();
         self.answer("check", store.check(), self.may_fail())?;
-        self.answer("list_transactions", broker.list_transactions(&TransactionFilter::default()), true)?;
+        self.answer_if_ok("list_transactions", broker.list_transactions(&TransactionFilter::default()))?;
 
         let reader = *self.random.pick(&READERS);
         if !self.world.model().may_have_open && self.concurrent.is_empty() {

@@ -62,6 +62,7 @@ impl Replicator {
         let broker = store.broker();
         let mut epoch = lock(&world.leader_epoch);
         broker.partitions().iter().try_for_each(|partition| lead(partition, &mut epoch))?;
+
         let replicator = Arc::clone(self);
         let replicate = move || {
             while replicator.wait_for_appends() {
@@ -75,6 +76,7 @@ impl Replicator {
                 }
             }
         };
+
         let thread = thread::Builder::new().name("replicator".to_owned()).spawn(replicate);
         *lock(&self.thread) = Some(thread.expect("a thread"));
         Ok(())
@@ -103,6 +105,7 @@ impl Replicator {
     }
 }
 
+/// Makes the whole log visible, and elects the store in the next leader epoch.
 fn lead(partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
     *epoch += 1;
     partition.set_high_watermark(partition.offsets().log_end_offset)?;
@@ -116,6 +119,7 @@ pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
     else {
         return Ok(());
     };
+
     if let Some(topic) = store.get_topic(&name.topic).filter(|topic| topic.id() == topic_id) {
         let partition = store.broker().partition(&name.topic, name.partition)?;
         if let Some(offset) = diverged_at {
@@ -128,6 +132,7 @@ pub(crate) fn catch_up(world: &World, store: &Store) -> Result<(), StoreError> {
         }
         // A follower is in sync only once the batches are durable.
         partition.log().sync()?;
+
         // An interrupted truncation may have lowered the log start offset. A leader sends its own with every fetch.
         if partition.offsets().log_start_offset < log_start_offset {
             partition.set_high_watermark(partition.offsets().log_end_offset)?;
@@ -173,9 +178,11 @@ impl Action<'_> {
         if lock(&self.world.unfetched).is_some() {
             return Ok(());
         }
+
         let focused = self.focused_topic().and_then(|topic| topic.partition(0).ok());
         let partition =
             focused.unwrap_or_else(|| self.random.pick(&self.store().broker().partitions()).clone());
+
         // Transactions wait for the markers of this partition.
         self.world.model().may_have_open = true;
         let result = partition
@@ -185,6 +192,8 @@ impl Action<'_> {
         self.finish_write(&partition.topic_partition().to_string(), result).map(drop)
     }
 
+    /// Appends batches of a leader that is then deposed, makes them visible, and truncates them.
+    ///
     /// Later records reuse the truncated offsets, so nothing that was derived from the old ones may remain.
     fn lose_visible_batches(&mut self, partition: &Partition, epoch: &mut i32) -> Result<(), StoreError> {
         let name = partition.topic_partition().clone();
@@ -192,6 +201,7 @@ impl Action<'_> {
         if !self.may_expose(&topic) {
             return Ok(());
         }
+
         partition.log().sync()?;
         let batches = self.unrelated_batches(&topic);
 
@@ -230,12 +240,13 @@ impl Action<'_> {
                 ProducerIdAndEpoch::NONE,
                 self.world.scheduler.now_ms(),
             ),
-            _ => self.unwanted(&mut BatchBuilder::new(Offset(0))),
+            _ => self.unwanted_batch(&mut BatchBuilder::new(Offset(0))),
         };
         (0..count).map(batch).collect()
     }
 
-    /// Whether such batches can become visible without a client or a cleanup policy acting on them.
+    /// Whether [unrelated batches](Self::unrelated_batches) can become visible without a client or a cleanup policy acting
+    /// on them.
     fn may_expose(&self, topic: &Topic) -> bool {
         let number = topic_number(topic);
         let keeps_all = self
@@ -252,18 +263,22 @@ impl Action<'_> {
         let merges = events::count(OFFSETS_MERGES);
         partition.log().sync()?;
         partition.set_high_watermark(partition.offsets().log_end_offset)?;
+
         let number = topic_number(topic);
         let table = lock(&self.process.tables).get(&number).cloned();
         if let Some(table) = table {
             table.len()?;
             return table.checkpoint();
         }
+
+        // The truncation should meet a merge of the offsets, so this waits a while for one to begin.
         for _ in (0..10).take_while(|_| events::count(OFFSETS_MERGES) == merges) {
             thread::sleep(Duration::from_millis(30));
         }
         Ok(())
     }
 
+    /// Truncates the log at a random batch, and appends the same batches again.
     fn truncate_and_catch_up(&mut self, partition: &Partition) -> Result<(), StoreError> {
         let name = partition.topic_partition().clone();
         let topic_id = self.store().get_topic(&name.topic).and_then(|topic| topic.id());
@@ -274,12 +289,14 @@ impl Action<'_> {
         if batches.is_empty() {
             return Ok(());
         }
+
         batches.drain(..self.random.below(batches.len() as u64) as usize);
         let offset = batches[0].0;
         let refetched = Vec::from_iter(batches.iter().map(|(base_offset, _)| base_offset.0));
         trace(|| format!("  {name} is truncated to {offset}, and then gets the batches at {refetched:?}"));
         *lock(&self.world.unfetched) =
             Some(Unfetched { partition: name, topic_id, log_start_offset, batches, diverged_at: None });
+
         if offset == log_start_offset && self.random.once_in(2) {
             partition.reset(offset)?;
         } else {
@@ -296,7 +313,8 @@ fn read_batches(partition: &Partition) -> Result<Vec<(Offset, Vec<u8>)>, StoreEr
     let mut batches = Vec::new();
     let mut next = offsets.log_start_offset;
     while next < offsets.log_end_offset {
-        let read = view.read(next, u32::MAX >> 1, ReadUpTo::LogEnd, true)?;
+        let at_least_one = true;
+        let read = view.read(next, i32::MAX as u32, ReadUpTo::LogEnd, at_least_one)?;
         if read.bytes.is_empty() {
             break;
         }

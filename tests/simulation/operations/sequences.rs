@@ -11,6 +11,7 @@ use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
 // Kafka's error codes.
+const NO_ERROR: i16 = 0;
 const CORRUPT_MESSAGE: i16 = 2;
 const INVALID_TIMESTAMP: i16 = 32;
 const OUT_OF_ORDER_SEQUENCE: i16 = 45;
@@ -21,6 +22,8 @@ const INVALID_RECORD: i16 = 87;
 
 /// The batches of a producer that a partition recognises as duplicates. After a reload, it may know only the last.
 const BATCHES_RETAINED: usize = 5;
+/// More than the hour that `message.timestamp.after.max.ms` allows by default.
+const TOO_FAR_AHEAD_MS: i64 = 4_000_000;
 
 /// An idempotent producer of one partition. It outlives the store's processes.
 pub(crate) struct Sequencer {
@@ -30,6 +33,7 @@ pub(crate) struct Sequencer {
     last: Option<Sent>,
 }
 
+/// A batch that can be sent again, with its numbers in the model.
 #[derive(Clone)]
 struct Sent {
     bytes: Vec<u8>,
@@ -50,12 +54,13 @@ impl Action<'_> {
                 Sequencer { producer, next_sequence: 0, last: None }
             }
         };
+
         self.send_sequence(&chosen, &mut sequencer)?;
         lock(&self.world.sequencers).insert(chosen.place, sequencer);
         Ok(())
     }
 
-    /// A producer's state expires with time, and with its records.
+    /// Whether the partition must still know the batch's producer, whose state expires with time and with its records.
     fn must_know(&self, chosen: &Chosen, sent: &Sent) -> bool {
         let write = self.world.model().writes[sent.serials[0]].clone();
         let offset = write.offset.unwrap_or(write.offset_min);
@@ -63,6 +68,7 @@ impl Action<'_> {
             && self.is_unexpired(write.time_ms)
     }
 
+    /// Whether producer state from this time is safe from expiration, by a wide margin, and from concurrent operations.
     fn is_unexpired(&self, time_ms: i64) -> bool {
         let may_change = self.concurrent.iter().any(|other| other.interrupts_writes());
         !may_change && self.world.latest_ms() - time_ms < EXPIRATION_MS / 2
@@ -104,7 +110,7 @@ impl Action<'_> {
         // A batch that skips a sequence number, or starts an epoch with another number than 0, must be rejected.
         let next = sequencer.next_sequence;
         let (epoch, sequence) = *self.random.pick(&[(producer_epoch, next + 1), (producer_epoch + 1, next)]);
-        let gap = self.unwanted(BatchBuilder::new(Offset(0)).producer(producer_id, epoch, sequence));
+        let gap = self.unwanted_batch(BatchBuilder::new(Offset(0)).producer(producer_id, epoch, sequence));
         self.require_rejected(chosen, gap, OUT_OF_ORDER_SEQUENCE)
     }
 
@@ -119,13 +125,16 @@ impl Action<'_> {
             }
         }
         drop(model);
+
         let Some(info) = self.finish_write("append", append(chosen, sent.bytes.clone()))? else {
             return Ok(false);
         };
+
         let is_once = known.is_none_or(|offset| info.is_duplicate && info.first_offset.0 == offset);
         let is_whole = info.last_offset.0 - info.first_offset.0 + 1 == sent.serials.len() as i64;
         Invariant::Producers
             .require(is_once && is_whole, || format!("the batch at {known:?} has got {info:?}"))?;
+
         self.note_batch(&sent.serials, info.first_offset);
         self.world.model().set_fate(sent.transaction, Fate::Acknowledged);
         Ok(true)
@@ -139,8 +148,12 @@ impl Action<'_> {
             if last.epoch == 0 || !self.is_unexpired(last.timestamp) {
                 continue;
             }
-            let batch = self.unwanted(BatchBuilder::new(Offset(0)).producer(producer_id, last.epoch - 1, 0));
+
+            let batch =
+                self.unwanted_batch(BatchBuilder::new(Offset(0)).producer(producer_id, last.epoch - 1, 0));
             self.require_rejected(&chosen, batch, INVALID_PRODUCER_EPOCH)?;
+
+            // Only one of the marker's two epochs is old. A partition knows a coordinator epoch only from a marker.
             let (producer_epoch, coordinator_epoch, code) = match last.has_marker && self.random.once_in(2) {
                 true => (i16::MAX, -1, COORDINATOR_FENCED),
                 false => (last.epoch - 1, i32::MAX, INVALID_PRODUCER_EPOCH),
@@ -157,28 +170,30 @@ impl Action<'_> {
         Ok(())
     }
 
+    /// Sends batches and records that are each invalid in one way, and expects Kafka's error code for each.
     pub(super) fn append_invalid(&mut self) -> Checked {
         let Some(chosen) = self.choose_partition() else { return Ok(()) };
-        let mut corrupt = self.unwanted(&mut BatchBuilder::new(Offset(0)));
+        let mut corrupt = self.unwanted_batch(&mut BatchBuilder::new(Offset(0)));
         *corrupt.last_mut().expect("a record") ^= 1;
         self.require_rejected(&chosen, corrupt, CORRUPT_MESSAGE)?;
 
         // No coordinator knows of this transaction, so it would never end.
         let unverified =
-            self.unwanted(BatchBuilder::new(Offset(0)).producer(ProducerId(8), 0, 0).transactional());
+            self.unwanted_batch(BatchBuilder::new(Offset(0)).producer(ProducerId(8), 0, 0).transactional());
         self.require_rejected(&chosen, unverified, INVALID_TXN_STATE)?;
 
         // The other rules depend on the topic's settings and the clock.
         if self.may_be_interrupted() {
             return Ok(());
         }
+
         let config = chosen.topic.config();
         let timestamp = self.world.scheduler.now_ms();
         let keyless = NewRecord { timestamp, value: Some(b"unwanted"), ..NewRecord::default() };
-        let early = NewRecord { timestamp: timestamp + 4_000_000, key: Some(b"unwanted"), ..keyless };
+        let future = NewRecord { timestamp: timestamp + TOO_FAR_AHEAD_MS, key: Some(b"unwanted"), ..keyless };
         for (property, value, record, code) in [
             ("cleanup.policy", "compact", keyless, INVALID_RECORD),
-            ("message.timestamp.type", "CreateTime", early, INVALID_TIMESTAMP),
+            ("message.timestamp.type", "CreateTime", future, INVALID_TIMESTAMP),
         ] {
             if config.properties().get(property).is_some_and(|found| found.contains(value)) {
                 let appended = chosen.topic.append_record(chosen.place.partition, &record);
@@ -191,7 +206,7 @@ impl Action<'_> {
     }
 
     /// Completes a batch with a record that the model does not know, so no reader may ever see it.
-    pub(super) fn unwanted(&self, batch: &mut BatchBuilder) -> Vec<u8> {
+    pub(super) fn unwanted_batch(&self, batch: &mut BatchBuilder) -> Vec<u8> {
         let timestamp = self.world.scheduler.now_ms();
         let record = NewRecord { timestamp, key: Some(b"unwanted"), value: Some(b"unwanted"), headers: &[] };
         batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch")
@@ -201,12 +216,13 @@ impl Action<'_> {
         self.require_code(chosen, code_of(append(chosen, batch)), code)
     }
 
+    /// A request that is interrupted may fail with another code, but must never succeed.
     fn require_code(&self, chosen: &Chosen, found: i16, expected: i16) -> Checked {
         if found == expected {
             self.world.count_success(self.operation);
             return Ok(());
         }
-        Invariant::Producers.require(found != 0 && self.may_be_interrupted(), || {
+        Invariant::Producers.require(found != NO_ERROR && self.may_be_interrupted(), || {
             format!("{:?} has answered with error code {found}, not {expected}", chosen.place)
         })
     }
@@ -217,5 +233,5 @@ fn append(Chosen { topic, place }: &Chosen, mut batch: Vec<u8>) -> Result<Append
 }
 
 fn code_of<T>(result: Result<T, StoreError>) -> i16 {
-    result.map_or_else(|error| error.error_code(), |_| 0)
+    result.map_or_else(|error| error.error_code(), |_| NO_ERROR)
 }

@@ -13,10 +13,13 @@ use crate::history::{Focus, Operation, UNSET};
 use crate::lookups::{frames, stored_bytes};
 use crate::model::{Policy, TOPICS, TopicVersion};
 use crate::observe::{topic_id, version};
+use crate::offline::BackupTarget;
 use crate::planted::Bug;
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
+const PARTITIONS_MAX: i32 = 5;
+/// The cleanup policies, of which a topic gets one unless its history's focus needs another.
 const POLICIES: [&[(&str, &str)]; 11] = [
     &[("cleanup.policy", "delete")],
     &[("cleanup.policy", "delete")],
@@ -34,6 +37,7 @@ const POLICIES: [&[(&str, &str)]; 11] = [
     &[("cleanup.policy", "compact"), ("delete.retention.ms", "1000"), ("min.cleanable.dirty.ratio", "0.01")],
     &[("cleanup.policy", "compact,delete"), ("delete.retention.ms", "0"), ("retention.ms", "60000")],
 ];
+/// The other topic properties, each with the values to draw from.
 const PROPERTIES: [(&str, &[&str]); 7] = [
     ("message.timestamp.type", &["CreateTime", "CreateTime", "CreateTime", "CreateTime", "LogAppendTime"]),
     ("segment.ms", &["60000", UNSET, UNSET, UNSET]),
@@ -43,6 +47,14 @@ const PROPERTIES: [(&str, &[&str]); 7] = [
     ("compression.type", &["producer", "producer", "producer", "producer", "lz4"]),
     ("preallocate", &["false", "false", "false", "false", "true"]),
 ];
+
+/// The calls that manage free disk space.
+#[derive(Clone, Copy)]
+enum SpaceCall {
+    ReleaseReserve,
+    RestoreReserve,
+    RemoveDeleted,
+}
 
 impl Action<'_> {
     pub(super) fn create_topic(&mut self) -> Checked {
@@ -54,12 +66,14 @@ impl Action<'_> {
         let number = model.topics.len();
         model.topics.push(Policy { name, ..Policy::default() });
         drop(model);
+
         let is_narrow =
             !matches!(self.world.settings.focus, Focus::Everything | Focus::Tables | Focus::Recovery);
         let partitions = if is_narrow { 1 } else { *self.random.pick(&[1, 2, 2, 3]) };
         let wanted = TopicVersion { number, partitions, properties: self.choose_properties() };
         let config = config(&wanted).id(topic_id(number));
         self.world.model().propose(name, Some(wanted.clone()));
+
         let created = if self.world.has_bug(Bug::CreationInTwoCalls) {
             let first = self.store().topic(name, TopicConfig::partitions(1).id(topic_id(number)));
             first.and_then(|_| self.store().topic(name, config))
@@ -68,24 +82,26 @@ impl Action<'_> {
         } else {
             self.store().topic(name, config)
         };
+
         // The store reserves the name of its journal.
         if matches!(created, Err(StoreError::InvalidName { .. })) && name == "redrive-journal" {
             self.world.model().names.insert(name, vec![None]);
             return Ok(());
         }
-        self.configured(name, wanted, created)
+        self.finish_change(name, wanted, created)
     }
 
     pub(super) fn change_topic(&mut self) -> Checked {
         let Some((name, Some(topic))) = self.claim(|topic| topic.is_some()) else { return Ok(()) };
         let mut wanted = version(&topic);
         if self.operation == Operation::GrowTopic {
-            wanted.partitions = (wanted.partitions + 1 + self.random.below(2) as i32).min(5);
+            wanted.partitions = (wanted.partitions + 1 + self.random.below(2) as i32).min(PARTITIONS_MAX);
         }
         if self.operation == Operation::ReconfigureTopic || self.random.once_in(3) {
             wanted.properties.extend(self.choose_properties());
         }
         self.world.model().propose(name, Some(wanted.clone()));
+
         // A property that the call leaves out keeps its value.
         let mut change = wanted.clone();
         if !self.random.once_in(3) {
@@ -93,10 +109,11 @@ impl Action<'_> {
             change.properties.retain(|property, value| current.get(property) != Some(value));
         }
         let changed = self.store().topic(name, config(&change));
-        self.configured(name, wanted, changed)
+        self.finish_change(name, wanted, changed)
     }
 
-    fn configured(
+    /// Takes the result of creating or changing a topic. After a success, `wanted` is its only possible state.
+    fn finish_change(
         &self,
         name: &'static str,
         wanted: TopicVersion,
@@ -108,6 +125,7 @@ impl Action<'_> {
         self.lead_new_partitions(&topic)
     }
 
+    /// With one of two planted bugs, gives the first partition a lower limit than the model knows of.
     fn plant_wrong_limits(&self, topic: &Topic) {
         let Some(bug @ (Bug::RetentionKeepsTooLittle | Bug::TombstonesExpireEarly)) = self.world.bug else {
             return;
@@ -139,6 +157,7 @@ impl Action<'_> {
     pub(super) fn replace_topic(&mut self) -> Checked {
         let Some((name, _)) = self.claim(|topic| topic.is_some()) else { return Ok(()) };
         self.world.model().propose(name, None);
+
         let store = self.store();
         thread::scope(|scope| {
             let deletion = scope.spawn(|| store.delete_topic(name));
@@ -154,7 +173,7 @@ impl Action<'_> {
         })
     }
 
-    /// Returns a name that no other operation of this step changes.
+    /// Reserves a name that no other operation of this step changes, and returns it with its topic, if that exists.
     fn claim(
         &mut self,
         is_suitable: impl Fn(&Option<Topic>) -> bool,
@@ -171,6 +190,7 @@ impl Action<'_> {
     fn choose_properties(&mut self) -> BTreeMap<String, String> {
         let mut properties =
             Vec::from(PROPERTIES.map(|(property, values)| (property, *self.random.pick(values))));
+
         // A later value replaces an earlier one.
         properties.extend_from_slice(match self.world.settings.focus {
             Focus::Everything | Focus::Administration => {
@@ -199,6 +219,7 @@ impl Action<'_> {
                 ("segment.bytes", "300"),
             ],
         });
+
         properties.retain(|(_, value)| *value != UNSET);
         // A segment of the default size would fill the simulated disk's memory.
         if !properties.iter().any(|(property, _)| *property == "segment.bytes") {
@@ -212,6 +233,7 @@ impl Action<'_> {
         if self.concurrent.contains(&Operation::Refetch) || self.concurrent.contains(&Operation::Diverge) {
             return Ok(());
         }
+
         let Some(Chosen { topic, place }) = self.choose_partition() else { return Ok(()) };
         let Ok(partition) = topic.partition(place.partition) else { return Ok(()) };
         let end = partition.offsets().high_watermark.0;
@@ -219,6 +241,8 @@ impl Action<'_> {
         if self.random.once_in(2) {
             before = inside_last_long_batch(&partition).filter(|offset| *offset <= end).unwrap_or(before);
         }
+
+        // The log may start there as soon as the call begins, and must once it has succeeded.
         let raise = |starts: &mut BTreeMap<i32, i64>| {
             let start = starts.entry(place.partition).or_default();
             *start = before.max(*start);
@@ -242,6 +266,8 @@ impl Action<'_> {
             return Ok(());
         }
         let topic = self.focused_topic().unwrap_or_else(|| self.random.pick(&topics).clone());
+
+        // A pass must be complete only if no concurrent operation, compaction lag or open transaction limits it.
         let is_stable = |number| {
             let offsets = topic.partition(number).map(|partition| partition.offsets());
             offsets.is_ok_and(|offsets| offsets.last_stable_offset == offsets.log_end_offset)
@@ -250,10 +276,12 @@ impl Action<'_> {
             && TOPICS.contains(&topic.name())
             && !topic.config().properties().contains_key("min.compaction.lag.ms")
             && (0..topic.partition_count()).all(is_stable);
+
         let end_offset = |number| topic.partition(number).ok().map(|one| one.offsets().log_end_offset);
         let end_offsets = || Vec::from_iter((0..topic.partition_count()).map(end_offset));
         let ends_before = end_offsets();
         let compacted = self.finish_write(topic.name(), topic.compact())?;
+
         // A marker that is sent again keeps its segment from being compacted until the replicas have it.
         let is_unchanged = end_offsets() == ends_before;
         if compacted.is_some() && is_cleanable && is_unchanged && !self.may_fail() {
@@ -283,10 +311,11 @@ impl Action<'_> {
     }
 
     pub(super) fn free_space(&mut self) -> Checked {
-        let finished = match self.random.below(3) {
-            0 => self.finish("release_reserve", self.store().release_reserve()),
-            1 => self.finish("restore_reserve", self.store().restore_reserve()),
-            _ => self.finish("remove_deleted", self.store().remove_deleted()),
+        let calls = [SpaceCall::ReleaseReserve, SpaceCall::RestoreReserve, SpaceCall::RemoveDeleted];
+        let finished = match self.random.pick(&calls) {
+            SpaceCall::ReleaseReserve => self.finish("release_reserve", self.store().release_reserve()),
+            SpaceCall::RestoreReserve => self.finish("restore_reserve", self.store().restore_reserve()),
+            SpaceCall::RemoveDeleted => self.finish("remove_deleted", self.store().remove_deleted()),
         };
         finished.map(drop)
     }
@@ -300,8 +329,9 @@ impl Action<'_> {
             storage.create_dir(&target.join("lost+found")).expect("a new directory");
             storage.sync_directory("/".as_ref()).expect("a disk without faults");
         }
+
         let is_complete = self.finish(&target.to_string_lossy(), self.store().backup(&target))?.is_some();
-        self.backup = Some((target, is_complete));
+        self.backup = Some(BackupTarget { directory: target, is_complete });
         Ok(())
     }
 }
