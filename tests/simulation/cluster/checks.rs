@@ -15,13 +15,15 @@ use redrive::{
 
 use super::client::{coordinator_of, name_of};
 use super::cluster::Cluster;
-use super::ledger::{BatchIdentity, CLIENTS, Fate, RECORDS_PER_BATCH};
+use super::ledger::{BatchIdentity, CLIENTS, Fate, RECORDS_PER_BATCH, Transaction};
 use super::network::with_timeout;
 use super::node::{Node, directory};
 use super::plan::{Bug, CLICKS, OFFSETS, ORDERS, STOCK, all_partitions, data_partitions};
 use crate::rules::{Checked, Invariant};
 use crate::scheduler::lock;
 
+const LIST_OFFSETS_VERSION: i16 = 7;
+const CONSUMER_REPLICA_ID: i32 = -1;
 const LATEST: i64 = -1;
 const OFFSET_NOT_AVAILABLE: i16 = 78;
 const READ_UNCOMMITTED: i8 = 0;
@@ -29,6 +31,25 @@ const READ_COMMITTED: i8 = 1;
 
 /// The serial number of each committed record, by offset.
 type Committed = BTreeMap<i64, usize>;
+
+/// A coordinator's answer to OffsetFetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum GroupOffset {
+    /// The coordinator cannot answer now, or an open transaction makes the offset unstable.
+    Unavailable,
+    /// The group has no offset.
+    Absent,
+    At(i64),
+}
+
+/// What a `read_committed` consumer reads from one replica.
+struct ReplicaContent {
+    name: TopicPartition,
+    node_id: usize,
+    /// The records below this offset may have been deleted.
+    retained_from: i64,
+    records: Committed,
+}
 
 impl Cluster {
     /// Asks each current leader for its latest offsets, which must not have gone back.
@@ -47,7 +68,12 @@ impl Cluster {
                 if name.topic == CLICKS && isolation_level == READ_COMMITTED {
                     continue;
                 }
-                let params = ListOffsetsParams { version: 7, replica_id: -1, isolation_level };
+
+                let params = ListOffsetsParams {
+                    version: LIST_OFFSETS_VERSION,
+                    replica_id: CONSUMER_REPLICA_ID,
+                    isolation_level,
+                };
                 let latest = match node.broker.list_offsets(&params, &[wanted]).remove(0) {
                     Ok(found) => found.expect("a latest offset").offset.0,
                     Err(error) if error.error_code() != OFFSET_NOT_AVAILABLE => continue,
@@ -59,6 +85,7 @@ impl Cluster {
                         continue;
                     }
                 };
+
                 let seen = lock(&self.ledger).latest_offsets.insert((name.clone(), isolation_level), latest);
                 Invariant::Lookups.require(seen <= Some(latest), || {
                     format!("the latest offset of {name} at level {isolation_level} has fallen from {seen:?} to {latest}")
@@ -68,10 +95,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// Checks a group's offset against all that its client knows. Returns it, unless it is unstable or unavailable.
-    pub(super) fn check_committed_offset(&self, client: usize) -> Checked<Option<Option<i64>>> {
+    /// Checks a group's offset against all that its client knows, and returns it.
+    pub(super) fn check_committed_offset(&self, client: usize) -> Checked<GroupOffset> {
         let known = lock(&self.ledger).committed_offsets[client];
-        let Some(offset) = self.fetch_offset(client) else { return Ok(None) };
+        let answer = self.fetch_offset(client);
+        let offset = match answer {
+            GroupOffset::Unavailable => return Ok(answer),
+            GroupOffset::Absent => None,
+            GroupOffset::At(offset) => Some(offset),
+        };
         self.count("fetched offsets");
 
         let mut ledger = lock(&self.ledger);
@@ -80,25 +112,28 @@ impl Cluster {
             format!("client {client} has offset {offset:?}, which is {fate:?}, after {known:?}")
         })?;
         ledger.committed_offsets[client] = ledger.committed_offsets[client].max(offset);
-        Ok(Some(offset))
+        Ok(answer)
     }
 
-    fn fetch_offset(&self, client: usize) -> Option<Option<i64>> {
+    fn fetch_offset(&self, client: usize) -> GroupOffset {
         let name = coordinator_of(OFFSETS, client);
         let assignment = self.assignment(&name);
-        let node = self.node(assignment.leader)?;
+        let Some(node) = self.node(assignment.leader) else { return GroupOffset::Unavailable };
         // OffsetFetch has no epoch, so as in Kafka, a deposed coordinator would give an old answer.
-        node.broker.leader_partition(OFFSETS, name.partition, assignment.epoch).ok()?;
+        if node.broker.leader_partition(OFFSETS, name.partition, assignment.epoch).is_err() {
+            return GroupOffset::Unavailable;
+        }
 
         let wanted = [TopicPartition::new(ORDERS, 0)];
         let require_stable = true;
-        let mut offsets =
-            with_timeout(node.broker.fetch_offsets(&name_of(client), Some(&wanted), require_stable))?.ok()?;
+        let response =
+            with_timeout(node.broker.fetch_offsets(&name_of(client), Some(&wanted), require_stable));
+        let Some(Ok(mut offsets)) = response else { return GroupOffset::Unavailable };
         node.broker.hide_stale_offsets(&mut offsets);
         match &offsets[0].1 {
-            FetchedOffset::Committed(commit) => Some(Some(commit.offset)),
-            FetchedOffset::None => Some(None),
-            _ => None,
+            FetchedOffset::Committed(commit) => GroupOffset::At(commit.offset),
+            FetchedOffset::None => GroupOffset::Absent,
+            _ => GroupOffset::Unavailable,
         }
     }
 
@@ -123,7 +158,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// No replica that could be elected may have deleted records.
+    /// No replica that could be elected may still hold records whose deletion was acknowledged.
     pub(super) fn check_deletions(&self) -> Checked {
         let name = TopicPartition::new(CLICKS, 0);
         let deleted_below = lock(&self.ledger).deleted_below;
@@ -175,53 +210,47 @@ impl Cluster {
 
     /// Checks that each replica of a settled cluster has every committed transaction once, and no other.
     pub(super) fn check_transactions(&self) -> Checked {
-        let mut replicas = Vec::new();
-        for name in data_partitions() {
-            for node in self.assignment(&name).replicas.into_iter().filter_map(|id| self.node(id)) {
-                let records = node.expect("a read", read_committed(&node, &name)).unwrap_or_default();
-                let start =
-                    if name.topic == CLICKS { node.partition(&name).offsets().log_start_offset.0 } else { 0 };
-                replicas.push((name.clone(), node.link.id, start, records));
-            }
-        }
+        let replicas = self.read_replicas();
 
         // A transaction whose client has had no answer counts as committed if any replica shows it.
         let visible =
-            BTreeSet::from_iter(replicas.iter().flat_map(|(.., records)| records.values().copied()));
+            BTreeSet::from_iter(replicas.iter().flat_map(|replica| replica.records.values().copied()));
         let mut committed = Vec::from_iter(lock(&self.ledger).transactions.iter().cloned().enumerate());
         committed.retain(|(serial, one)| {
             one.fate == Fate::Committed || one.fate == Fate::Unknown && visible.contains(serial)
         });
 
-        for (name, id, start, records) in replicas {
-            let mut expected = Committed::new();
-            for (serial, transaction) in &committed {
-                for (_, base) in transaction.batches.iter().filter(|(written, _)| *written == name) {
-                    expected.extend((*base..base + RECORDS_PER_BATCH).map(|offset| (offset, *serial)));
-                }
-            }
-            let extra = records.iter().find(|(offset, serial)| expected.get(offset) != Some(serial));
-            Invariant::Atomicity.require(extra.is_none(), || {
-                format!("{name} on node {id} shows the aborted or repeated (offset, transaction) {extra:?}")
-            })?;
-
-            let kept = if name.topic == STOCK { RECORDS_PER_BATCH as usize } else { usize::MAX };
-            let lost =
-                expected.range(start..).rev().take(kept).find(|(offset, _)| !records.contains_key(offset));
-            Invariant::Durability.require(lost.is_none(), || {
-                format!("{name} on node {id} lacks (offset, transaction) {lost:?}")
-            })?;
+        for replica in &replicas {
+            replica.check(&committed)?;
         }
 
         for client in 0..CLIENTS {
             let last = committed.iter().rfind(|(_, one)| one.client == client && one.has_offset);
-            let expected = last.map(|(serial, _)| *serial as i64);
+            let expected = last.map_or(GroupOffset::Absent, |(serial, _)| GroupOffset::At(*serial as i64));
             let offset = self.check_committed_offset(client)?;
-            Invariant::Positions.require(offset == Some(expected), || {
+            Invariant::Positions.require(offset == expected, || {
                 format!("client {client} has {offset:?} instead of {expected:?}")
             })?;
         }
         Ok(())
+    }
+
+    fn read_replicas(&self) -> Vec<ReplicaContent> {
+        let mut replicas = Vec::new();
+        for name in data_partitions() {
+            for node in self.assignment(&name).replicas.into_iter().filter_map(|id| self.node(id)) {
+                let records = node.expect("a read", read_committed(&node, &name)).unwrap_or_default();
+                let retained_from =
+                    if name.topic == CLICKS { node.partition(&name).offsets().log_start_offset.0 } else { 0 };
+                replicas.push(ReplicaContent {
+                    name: name.clone(),
+                    node_id: node.link.id,
+                    retained_from,
+                    records,
+                });
+            }
+        }
+        replicas
     }
 
     /// Runs `verify` and a replay on a closed store.
@@ -230,6 +259,7 @@ impl Cluster {
         if self.has_bug(Bug::RollsAfterGap) {
             self.move_gaps_between_segments(id);
         }
+
         // Gaps are checked strictly only once the cleaner has compacted any log, and so has written its checkpoint.
         let storage = &self.disks[id].storage;
         let checkpoint = Path::new(&directory).join("cleaner-offset-checkpoint");
@@ -267,6 +297,35 @@ impl Cluster {
                 }
             }
         }
+    }
+}
+
+impl ReplicaContent {
+    /// Compares the records with the committed transactions, each of which comes with its serial number.
+    fn check(&self, committed: &[(usize, Transaction)]) -> Checked {
+        let Self { name, node_id, retained_from, records } = self;
+        let mut expected = Committed::new();
+        for (serial, transaction) in committed {
+            for (_, base) in transaction.batches.iter().filter(|(written, _)| written == name) {
+                expected.extend((*base..base + RECORDS_PER_BATCH).map(|offset| (offset, *serial)));
+            }
+        }
+
+        let extra = records.iter().find(|(offset, serial)| expected.get(offset) != Some(serial));
+        Invariant::Atomicity.require(extra.is_none(), || {
+            format!("{name} on node {node_id} shows the aborted or repeated (offset, transaction) {extra:?}")
+        })?;
+
+        // All batches have the same keys, so compaction need keep only the last committed one.
+        let kept = if name.topic == STOCK { RECORDS_PER_BATCH as usize } else { usize::MAX };
+        let lost = expected
+            .range(*retained_from..)
+            .rev()
+            .take(kept)
+            .find(|(offset, _)| !records.contains_key(offset));
+        Invariant::Durability.require(lost.is_none(), || {
+            format!("{name} on node {node_id} lacks (offset, transaction) {lost:?}")
+        })
     }
 }
 

@@ -7,20 +7,18 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
 use std::time::Duration;
 
-use redrive::batch::{BatchBuilder, BatchFrame};
-use redrive::error::error_code_for;
+use redrive::batch::BatchBuilder;
 use redrive::transaction_log::partition_for;
 use redrive::{
-    Ack, Broker, Clock, InitProducerIdRequest, NewRecord, Offset, OffsetCommit, ProduceParams,
-    ProducePartition, ProducerIdAndEpoch, StoreError, SystemClock, TopicPartition, TransactionVersion,
-    VerificationRequest,
+    Broker, Clock, InitProducerIdRequest, NewRecord, Offset, OffsetCommit, ProducerIdAndEpoch, StoreError,
+    SystemClock, TopicPartition, TransactionVersion,
 };
 
 use super::cluster::Cluster;
 use super::ledger::{Fate, RECORDS_PER_BATCH, Transaction};
-use super::network::{ANSWER_DELAY, VERIFICATIONS, spawn, with_timeout};
-use super::node::Node;
-use super::plan::{Bug, COORDINATOR_PARTITIONS, OFFSETS, ORDERS, STATE, data_partitions};
+use super::network::{ANSWER_DELAY, spawn, with_timeout};
+use super::plan::{COORDINATOR_PARTITIONS, OFFSETS, ORDERS, STATE, data_partitions};
+use super::produce::Produce;
 use crate::rules::Invariant;
 use crate::scheduler::lock;
 use crate::trace;
@@ -30,9 +28,16 @@ const ATTEMPTS_MAX: u64 = 12;
 /// Long enough for an abort and its markers.
 const LATE_ANSWER_DELAY: Duration = Duration::from_secs(5);
 
-const PRODUCE: i16 = 0;
+// API keys.
 const END_TXN: i16 = 26;
 const TXN_OFFSET_COMMIT: i16 = 28;
+
+// The versions of requests, with transaction version 2 and before it. EndTxn and TxnOffsetCommit use the same ones.
+const PRODUCE_VERSION_V2: i16 = 12;
+const PRODUCE_VERSION_BEFORE_V2: i16 = 9;
+const COORDINATOR_VERSION_V2: i16 = 5;
+const COORDINATOR_VERSION_BEFORE_V2: i16 = 3;
+const ADD_PARTITIONS_VERSION: i16 = 3;
 
 const PRODUCE_RETRIES: [&str; 4] =
     ["NOT_LEADER_OR_FOLLOWER", "NOT_ENOUGH_REPLICAS", "CONCURRENT_TRANSACTIONS", "KAFKA_STORAGE_ERROR"];
@@ -76,6 +81,9 @@ pub(super) enum Ending {
     Abandon,
 }
 
+/// The client gives up its producer epoch. Its next transaction starts with InitProducerId.
+pub(super) struct GiveUp;
+
 pub(super) struct Client {
     cluster: Arc<Cluster>,
     number: usize,
@@ -102,34 +110,22 @@ impl Client {
     pub(super) fn run_during_faults(mut self) -> Self {
         use Ending::*;
         while self.cluster.has_faults.load(Relaxed) {
-            self.transact(self.cluster.pick(&[
-                Commit,
-                Commit,
-                Commit,
-                Commit,
-                Commit,
-                Abort,
-                AbortDuringProduce,
-                Abandon,
-            ]));
+            let endings = [(Commit, 5), (Abort, 1), (AbortDuringProduce, 1), (Abandon, 1)];
+            let ending = lock(&self.cluster.random).pick_weighted(&endings);
+            // Faults excuse a failure. The final checks use the ledger.
+            let _ = self.transact(ending);
         }
         self
     }
 
-    /// Returns `None` unless the transaction has ended in a way that lets the producer continue.
-    pub(super) fn transact(&mut self, ending: Ending) -> Option<()> {
-        let producer = self.producer.take().or_else(|| self.init())?;
-        let has_offset = !lock(&self.cluster.random).once_in(3);
-        let serial = {
-            let transactions = &mut lock(&self.cluster.ledger).transactions;
-            transactions.push(Transaction {
-                client: self.number,
-                fate: Fate::Uncommitted,
-                batches: Vec::new(),
-                has_offset,
-            });
-            transactions.len() - 1
+    /// Runs one transaction. Succeeds if that has ended in a way that lets the producer continue.
+    pub(super) fn transact(&mut self, ending: Ending) -> Result<(), GiveUp> {
+        let producer = match self.producer.take() {
+            Some(producer) => producer,
+            None => self.init()?,
         };
+        let has_offset = !lock(&self.cluster.random).once_in(3);
+        let serial = self.add_to_ledger(has_offset);
         trace(|| {
             format!(
                 "  client {} begins {serial} with {producer:?}, {:?}, {ending:?}",
@@ -137,18 +133,20 @@ impl Client {
             )
         });
 
+        // Each transaction writes to one partition of `ORDERS`, and to most of the other partitions.
         let orders = TopicPartition::new(ORDERS, self.cluster.pick(&[0, 1]));
         let mut partitions = Vec::from(data_partitions());
         partitions.retain(|name| *name == orders || !lock(&self.cluster.random).once_in(4));
         self.add_partitions(producer, &partitions)?;
-        let mut request = self.build(producer, serial, &partitions);
+
+        let request = self.build(producer, serial, &partitions);
         if ending == Ending::AbortDuringProduce {
             self.abort_during(producer, request, &orders);
-            return None;
+            return Err(GiveUp);
         }
         self.produce(serial, request)?;
         if lock(&self.cluster.random).once_in(4) {
-            request = Produce { is_open: true, ..self.build(producer, serial, &[orders]) };
+            let request = Produce { is_open: true, ..self.build(producer, serial, &[orders]) };
             self.produce(serial, request)?;
         }
         if has_offset {
@@ -158,35 +156,53 @@ impl Client {
         let next = match ending {
             Ending::Commit => self.commit(producer, serial)?,
             Ending::Abort => self.end(producer, Ending::Abort)?,
-            _ => return None,
+            Ending::Abandon | Ending::AbortDuringProduce => return Err(GiveUp),
         };
-        if self.version == TransactionVersion::V2 {
+        if self.is_v2() {
+            // Each transaction has a new epoch, whose sequences start at 0.
             self.sequences.clear();
             self.producer = Some(next);
         } else {
             self.producer = Some(producer);
         }
-        Some(())
+        Ok(())
+    }
+
+    /// Returns the serial number of the new transaction.
+    fn add_to_ledger(&self, has_offset: bool) -> usize {
+        let transactions = &mut lock(&self.cluster.ledger).transactions;
+        transactions.push(Transaction {
+            client: self.number,
+            fate: Fate::Uncommitted,
+            batches: Vec::new(),
+            has_offset,
+        });
+        transactions.len() - 1
+    }
+
+    fn is_v2(&self) -> bool {
+        self.version == TransactionVersion::V2
     }
 
     fn leader(&mut self, name: &TopicPartition) -> usize {
         *self.leaders.entry(name.clone()).or_insert_with(|| self.cluster.assignment(name).leader)
     }
 
-    fn back_off(&mut self, attempt: u64) -> Option<()> {
+    /// Forgets the leaders, and sleeps. Gives up once any thread has reported a violation, so that the run ends.
+    fn back_off(&mut self, attempt: u64) -> Result<(), GiveUp> {
         self.leaders.clear();
         thread::sleep(Duration::from_millis(200 * attempt));
-        self.cluster.checked().ok()
+        self.cluster.checked().map_err(|_| GiveUp)
     }
 
-    /// Returns `None` if the client must give up after this error.
-    fn may_retry(&self, code: i16, retries: &[&str]) -> Option<()> {
+    /// Gives up unless the error is among `retries`. One that is not among the [`REFUSALS`] either is a violation.
+    fn require_retriable(&self, code: i16, retries: &[&str]) -> Result<(), GiveUp> {
         trace(|| format!("  client {} gets error {code}", self.number));
         let is_expected = is_among(code, retries) || is_among(code, &REFUSALS);
         self.cluster.report(
             Invariant::Protocol.require(is_expected, || format!("error {code} is not in {retries:?}")),
         );
-        is_among(code, retries).then_some(())
+        if is_among(code, retries) { Ok(()) } else { Err(GiveUp) }
     }
 
     /// Sends a request to the client's coordinator in `topic`. These are not repeated late, because neither
@@ -195,41 +211,54 @@ impl Client {
         &mut self,
         topic: &str,
         request: impl AsyncFn(&Broker, &str) -> Result<T, StoreError>,
-    ) -> Option<T> {
+    ) -> Result<T, GiveUp> {
         let name = name_of(self.number);
+        // The API key only selects the error codes. The client treats the errors of all requests to the transaction
+        // coordinator alike, so EndTxn stands for them all.
         let api_key = if topic == OFFSETS { TXN_OFFSET_COMMIT } else { END_TXN };
-        let version = if self.version == TransactionVersion::V2 { 5 } else { 3 };
+        let version = if self.is_v2() { COORDINATOR_VERSION_V2 } else { COORDINATOR_VERSION_BEFORE_V2 };
+
         for attempt in 1..=ATTEMPTS_MAX {
             let leader = self.leader(&coordinator_of(topic, self.number));
             match self.cluster.call_once(None, leader, |node| with_timeout(request(&node.broker, &name))) {
-                Some(Ok(answer)) => return Some(answer),
+                Some(Ok(answer)) => return Ok(answer),
                 Some(Err(error)) => {
-                    self.may_retry(error.error_code_for(api_key, version), &COORDINATOR_RETRIES)?
+                    self.require_retriable(error.error_code_for(api_key, version), &COORDINATOR_RETRIES)?
                 }
+                // The request or its answer was lost.
                 None => {}
             }
             self.back_off(attempt)?;
         }
-        None
+        Err(GiveUp)
     }
 
-    fn init(&mut self) -> Option<ProducerIdAndEpoch> {
+    fn init(&mut self) -> Result<ProducerIdAndEpoch, GiveUp> {
         self.sequences.clear();
         let request = InitProducerIdRequest::new(TRANSACTION_TIMEOUT.as_millis() as i32);
         self.ask(STATE, async |broker, id| broker.init_producer_id(Some(id.as_bytes()), &request).await)
     }
 
-    fn add_partitions(&mut self, producer: ProducerIdAndEpoch, partitions: &[TopicPartition]) -> Option<()> {
-        const VERSION: i16 = 3;
-        if self.version == TransactionVersion::V2 {
-            return Some(());
+    fn add_partitions(
+        &mut self,
+        producer: ProducerIdAndEpoch,
+        partitions: &[TopicPartition],
+    ) -> Result<(), GiveUp> {
+        // In version 2, the leader of a partition adds it.
+        if self.is_v2() {
+            return Ok(());
         }
         let names = Vec::from_iter(partitions.iter().map(|name| (name.topic.as_str(), name.partition)));
         self.ask(STATE, async |broker, id| {
-            broker.add_partitions_to_txn(id.as_bytes(), producer, &names, VERSION).await.into_iter().collect()
+            broker
+                .add_partitions_to_txn(id.as_bytes(), producer, &names, ADD_PARTITIONS_VERSION)
+                .await
+                .into_iter()
+                .collect()
         })
     }
 
+    /// Builds a request with one batch for each partition, and advances their sequences.
     fn build(
         &mut self,
         producer: ProducerIdAndEpoch,
@@ -252,12 +281,13 @@ impl Client {
             }
             batches.push((name.clone(), batch.build().expect("a batch")));
         }
-        let version = if self.version == TransactionVersion::V2 { 12 } else { 9 };
-        Produce { client: self.number, producer, version, batches, is_open: false }
+
+        let version = if self.is_v2() { PRODUCE_VERSION_V2 } else { PRODUCE_VERSION_BEFORE_V2 };
+        Produce { transactional_id: name_of(self.number), producer, version, batches, is_open: false }
     }
 
     /// Sends each leader its batches, until all are acknowledged.
-    fn produce(&mut self, serial: usize, mut unsent: Produce) -> Option<()> {
+    fn produce(&mut self, serial: usize, mut unsent: Produce) -> Result<(), GiveUp> {
         let mut attempts = 1..=ATTEMPTS_MAX;
         while let Some((first, _)) = unsent.batches.first() {
             let leader = self.leader(first);
@@ -273,18 +303,19 @@ impl Client {
                         lock(&self.cluster.ledger).transactions[serial].batches.push((name, offset));
                     }
                     Err(code) => {
-                        self.may_retry(code, &PRODUCE_RETRIES)?;
+                        self.require_retriable(code, &PRODUCE_RETRIES)?;
                         has_failed = true;
                     }
                 }
             }
             if has_failed {
-                self.back_off(attempts.next()?)?;
+                self.back_off(attempts.next().ok_or(GiveUp)?)?;
             }
         }
-        Some(())
+        Ok(())
     }
 
+    /// Aborts while the leader of `partition` may still be waiting for the verification of `request`.
     fn abort_during(&mut self, producer: ProducerIdAndEpoch, request: Produce, partition: &TopicPartition) {
         let leader = self.leader(partition);
         let cluster = Arc::clone(&self.cluster);
@@ -293,13 +324,13 @@ impl Client {
             cluster.call_once(None, leader, |node| with_timeout(request.handle(node)));
         });
         self.cluster.delay();
-        if self.end(producer, Ending::Abort).is_some() && !producing.is_finished() {
+        if self.end(producer, Ending::Abort).is_ok() && !producing.is_finished() {
             self.cluster.count("aborts during a Produce");
         }
         producing.join().expect("no panic");
     }
 
-    fn commit_offset(&mut self, producer: ProducerIdAndEpoch, serial: usize) -> Option<()> {
+    fn commit_offset(&mut self, producer: ProducerIdAndEpoch, serial: usize) -> Result<(), GiveUp> {
         let version = self.version;
         if version != TransactionVersion::V2 {
             self.ask(STATE, async |broker, name| {
@@ -317,118 +348,25 @@ impl Client {
         })
     }
 
-    fn commit(&mut self, producer: ProducerIdAndEpoch, serial: usize) -> Option<ProducerIdAndEpoch> {
+    fn commit(&mut self, producer: ProducerIdAndEpoch, serial: usize) -> Result<ProducerIdAndEpoch, GiveUp> {
         lock(&self.cluster.ledger).transactions[serial].fate = Fate::Unknown;
         let next = self.end(producer, Ending::Commit)?;
         trace(|| format!("  client {} has committed {serial}", self.number));
-        let is_v2 = self.version == TransactionVersion::V2;
-        self.cluster.count(if is_v2 { "commits in version 2" } else { "commits before version 2" });
+        self.cluster.count(if self.is_v2() { "commits in version 2" } else { "commits before version 2" });
 
         let mut ledger = lock(&self.cluster.ledger);
         ledger.transactions[serial].fate = Fate::Committed;
         if ledger.transactions[serial].has_offset {
             ledger.committed_offsets[self.number] = Some(serial as i64);
         }
-        Some(next)
+        Ok(next)
     }
 
-    fn end(&mut self, producer: ProducerIdAndEpoch, ending: Ending) -> Option<ProducerIdAndEpoch> {
+    fn end(&mut self, producer: ProducerIdAndEpoch, ending: Ending) -> Result<ProducerIdAndEpoch, GiveUp> {
         let version = self.version;
         let committed = ending == Ending::Commit;
         self.ask(STATE, async |broker, id| {
             broker.end_transaction(id.as_bytes(), producer, committed, version).await
         })
-    }
-}
-
-#[derive(Clone)]
-struct Produce {
-    client: usize,
-    producer: ProducerIdAndEpoch,
-    version: i16,
-    batches: Vec<(TopicPartition, Vec<u8>)>,
-    /// Whether all its partitions have acknowledged an earlier batch of the transaction.
-    is_open: bool,
-}
-
-impl Produce {
-    /// The broker's handler. Returns each partition's base offset or error code.
-    async fn handle(self, node: &Node) -> Vec<(TopicPartition, Result<i64, i16>)> {
-        let cluster = &node.link.cluster;
-        let epochs = Vec::from_iter(self.batches.iter().map(|(name, _)| node.partition(name).leader_epoch()));
-        VERIFICATIONS.set(0);
-        let appended = self.append(node).await;
-        let continues =
-            self.is_open && appended.iter().all(|ack| ack.as_ref().is_ok_and(|ack| !ack.info.is_duplicate));
-        let sent = VERIFICATIONS.get();
-        let allowed = if continues { 0 } else { 1 };
-        cluster.report(Invariant::Protocol.require(sent <= allowed, || {
-            format!("a Produce has sent {sent} verifications instead of {allowed}")
-        }));
-
-        let mut results = Vec::new();
-        for (((name, _), ack), epoch) in self.batches.iter().zip(appended).zip(epochs) {
-            let acknowledged = async { ack?.await }.await;
-            let result = acknowledged.map(|info| info.first_offset.0).map_err(|error| {
-                match cluster.has_bug(Bug::MovedCoordinatorMeansNotLeader) {
-                    true => error_code_for(error.error_code(), PRODUCE, self.version),
-                    false => error.error_code_for(PRODUCE, self.version),
-                }
-            });
-            let leads =
-                epoch.is_some() && epoch == node.partition(name).leader_epoch() && node.link.is_healthy();
-            let denies = result.is_err_and(|code| is_among(code, &["NOT_LEADER_OR_FOLLOWER"]));
-            cluster.report(
-                Invariant::Protocol.require(!(leads && denies), || format!("the leader of {name} denies it")),
-            );
-            results.push((name.clone(), result));
-        }
-        results
-    }
-
-    /// Calls `produce`, with the planted bugs around it.
-    async fn append(&self, node: &Node) -> Vec<Result<Ack, StoreError>> {
-        let cluster = &node.link.cluster;
-        let id = name_of(self.client).into_bytes();
-        let params = ProduceParams { version: self.version, acks: -1, transactional_id: Some(&id) };
-        let partitions = Vec::from_iter(self.batches.iter().map(|(name, records)| ProducePartition {
-            topic: &name.topic,
-            partition: name.partition,
-            records,
-        }));
-        if self.is_open && cluster.has_bug(Bug::AsksForOpenTransaction) {
-            let names = self.batches.iter().map(|(name, _)| name.clone()).collect();
-            let verify_only = true;
-            let codes = node
-                .broker
-                .verify_transaction(&VerificationRequest::new(id.clone(), self.producer, names, verify_only))
-                .await;
-            assert_eq!(codes.len(), self.batches.len());
-            VERIFICATIONS.set(1);
-        }
-
-        let per_call = if cluster.has_bug(Bug::AsksForEachPartition) { 1 } else { partitions.len() };
-        let mut appended = Vec::new();
-        for partitions in partitions.chunks(per_call) {
-            appended.extend(node.broker.produce(&params, partitions).await);
-        }
-
-        for ((name, batch), result) in self.batches.iter().zip(&mut appended) {
-            if cluster.has_bug(Bug::TakesGuardAfterAnswer) && matches!(result, Err(StoreError::Rejected(_))) {
-                let ProducerIdAndEpoch { producer_id, producer_epoch } = self.producer;
-                let partition = node.partition(name);
-                let sequence = BatchFrame::new(batch).expect("a batch").base_sequence();
-                let is_v2 = false;
-                let guard = partition.log().start_verification(
-                    producer_id,
-                    sequence,
-                    producer_epoch,
-                    is_v2,
-                    SystemClock.now_ms(),
-                );
-                *result = partition.append(&mut batch.clone(), guard.ok().flatten());
-            }
-        }
-        appended
     }
 }

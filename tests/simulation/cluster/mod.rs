@@ -2,9 +2,9 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `plan` | chooses the settings, the replicas and the faults |
-//! | `cluster`, `network` | the controller, and the messages between nodes and from clients |
-//! | `node`, `fetcher` | what a broker's author writes around a store |
+//! | `plan` | chooses the settings and the faults |
+//! | `cluster`, `network` | the controller, which assigns the replicas, and the messages between nodes and from clients |
+//! | `node`, `fetcher`, `produce` | what a broker's author writes around a store |
 //! | `client`, `ledger` | transactions, and what their clients were told |
 //! | `checks` | compares the replicas with the ledger and with each other |
 //! | `run`, `search` | runs one seed, and the tests |
@@ -18,5 +18,6 @@ mod ledger;
 mod network;
 mod node;
 mod plan;
+mod produce;
 mod run;
 mod search;

@@ -62,15 +62,18 @@ pub(super) struct Node {
     announced: Mutex<BTreeMap<TopicPartition, Offset>>,
 }
 
+/// What a leader knows about one of its partitions.
 struct Leadership {
     epoch: i32,
-    /// The last fetch of each in-sync follower in this epoch.
+    /// The last fetch of each in-sync follower in this epoch, or `None` before its first.
     followers: BTreeMap<usize, Option<FollowerFetch>>,
-    /// The offset that a follower needs to join them.
-    required: Offset,
+    /// The offset that a follower must reach to join the in-sync replicas: the log end offset at the election, or
+    /// the highest offset that all of them have reached since. So it has every acknowledged record.
+    isr_join_offset: Offset,
 }
 
 impl Node {
+    /// Opens the store, adds the node to the cluster, and starts its threads.
     pub(super) fn start(cluster: &Arc<Cluster>, id: usize) -> Result<(), StoreError> {
         let link = Link::new(cluster, id);
         let transport = Arc::new(Transport(Arc::clone(&link)));
@@ -91,6 +94,7 @@ impl Node {
             let has_id = name != STATE && !cluster.has_bug(Bug::DrawsOwnTopicIds);
             store.topic(name, if has_id { config.id(Uuid([number; 16])) } else { config })?;
         }
+
         let node = Arc::new(Self {
             link,
             broker: store.broker(),
@@ -134,6 +138,7 @@ impl Node {
         result.ok()
     }
 
+    /// Copies the controller's metadata, and takes the role that it gives this node in each partition.
     pub(super) fn apply_metadata(&self) {
         let Link { cluster, id, .. } = &*self.link;
         let mut led = lock(&self.led);
@@ -155,10 +160,14 @@ impl Node {
                 self.expect("become_leader", partition.become_leader(epoch));
                 let followers =
                     assignment.in_sync.iter().filter(|node| *node != id).map(|node| (*node, None));
-                let required = partition.offsets().log_end_offset;
-                led.insert(name.clone(), Leadership { epoch, followers: followers.collect(), required });
+                let isr_join_offset = partition.offsets().log_end_offset;
+                led.insert(
+                    name.clone(),
+                    Leadership { epoch, followers: followers.collect(), isr_join_offset },
+                );
                 self.on_append(name);
             }
+
             let leadership = led.get_mut(name).expect("a led partition");
             leadership.followers.retain(|node, _| assignment.in_sync.contains(node));
             self.raise_high_watermark(&partition, leadership);
@@ -181,6 +190,7 @@ impl Node {
                 return;
             }
         }
+
         lock(&self.appended).insert(name.clone());
         self.has_appended.raise();
         if self.link.cluster.plan.wakeup == Wakeup::OnAppend {
@@ -209,6 +219,8 @@ impl Node {
         }
     }
 
+    /// Notes how far a follower has come, admits it to the in-sync replicas if it has caught up, and raises the high
+    /// watermark.
     pub(super) fn on_progress(&self, follower: &Link, request: &FollowerFetch) {
         let name = &request.partition;
         let mut led = lock(&self.led);
@@ -216,19 +228,26 @@ impl Node {
         else {
             return;
         };
+
         let is_in_sync = match leadership.followers.get(&follower.id) {
+            // A repeated fetch changes nothing.
             Some(last) if last.as_ref() == Some(request) => return,
             Some(_) => true,
-            None => request.fetch_offset >= leadership.required && self.add_to_in_sync(follower, request),
-        };
-        if is_in_sync {
-            let last = leadership.followers.entry(follower.id).or_default();
-            let position = |fetch: &FollowerFetch| (fetch.fetch_offset, fetch.log_start_offset);
-            if last.as_ref().map(position) <= Some(position(request)) {
-                *last = Some(request.clone());
+            None => {
+                request.fetch_offset >= leadership.isr_join_offset && self.add_to_in_sync(follower, request)
             }
-            self.raise_high_watermark(&self.partition(name), leadership);
+        };
+        if !is_in_sync {
+            return;
         }
+
+        // A fetch that arrives after a newer one must not move the follower back.
+        let last = leadership.followers.entry(follower.id).or_default();
+        let position = |fetch: &FollowerFetch| (fetch.fetch_offset, fetch.log_start_offset);
+        if last.as_ref().map(position) <= Some(position(request)) {
+            *last = Some(request.clone());
+        }
+        self.raise_high_watermark(&self.partition(name), leadership);
     }
 
     /// Asks the controller, which refuses a deposed leader and a fenced follower.
@@ -246,11 +265,12 @@ impl Node {
         is_accepted
     }
 
+    /// Raises it to the offset that all in-sync replicas have reached. A follower that has not fetched yet holds it back.
     fn raise_high_watermark(&self, partition: &Partition, leadership: &mut Leadership) {
         let end_of = |last: &Option<FollowerFetch>| last.as_ref().map_or(Offset(0), |last| last.fetch_offset);
         let offsets = partition.offsets();
         let replicated = leadership.followers.values().map(end_of).min().unwrap_or(offsets.log_end_offset);
-        leadership.required = leadership.required.max(replicated);
+        leadership.isr_join_offset = leadership.isr_join_offset.max(replicated);
         if replicated > offsets.high_watermark {
             self.expect("set_high_watermark", partition.set_high_watermark(replicated));
             if self.link.cluster.plan.wakeup == Wakeup::OnAppend {

@@ -24,19 +24,31 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// A fault of the engine, imitated around its API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bug {
+    /// A leader cannot verify a transaction whose coordinator is on another node.
     AsksOnlyOwnCoordinator,
+    /// A Produce sends a verification for each partition, instead of one for all.
     AsksForEachPartition,
+    /// A Produce verifies a transaction that is already open in all of its partitions.
     AsksForOpenTransaction,
+    /// A leader answers NOT_LEADER_OR_FOLLOWER although only the coordinator has moved.
     MovedCoordinatorMeansNotLeader,
+    /// A leader takes its verification guard after the coordinator's answer, and so misses an abort in between.
     TakesGuardAfterAnswer,
+    /// A leader ignores a follower's last epoch, so the follower keeps records that the leader never had.
     IgnoresDivergence,
+    /// `on_append` reports a new log end offset, but not the sync that follows.
     AnnouncesOnlyBeforeSync,
+    /// Each node gives a topic a different id.
     DrawsOwnTopicIds,
+    /// A new leader answers ListOffsets before its high watermark has caught up.
     ListsOffsetsAtOnce,
+    /// If the leader's log starts inside a batch, a follower that resets its log shows the whole batch.
     ResetsToStartOfBatch,
+    /// A segment is named after its first batch, so a gap from the leader's compaction is between two segments.
     RollsAfterGap,
 }
 
+/// What happens to the cluster, or to a random node, while the clients work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     /// The node stays down, and leaves the in-sync replicas.
@@ -54,6 +66,7 @@ pub(super) enum Event {
     MoveLeaders,
     DeleteRecords,
     Compact,
+    /// The wall clock jumps by [`EXPIRATION`], between two compaction passes.
     StepClock,
 }
 
@@ -71,7 +84,8 @@ pub(super) struct Plan {
     pub(super) fetch_bytes: u32,
     /// One in so many messages meets a fault.
     pub(super) message_fault_rate: u64,
-    pub(super) thresholds: u64,
+    /// Chooses the engine's thresholds. With 0 they have their defaults.
+    pub(super) threshold_seed: u64,
     pub(super) events: Vec<Event>,
     hold_ms: u32,
     checkpoint_bytes: u32,
@@ -114,7 +128,7 @@ impl Plan {
             wakeup: *random.pick(&[Wakeup::LongPoll, Wakeup::LongPoll, Wakeup::OnAppend]),
             fetch_bytes: *random.pick(&[300, 1 << 20, 1 << 20]),
             message_fault_rate: *random.pick(&[8, 24, 100]),
-            thresholds: if random.once_in(3) { 0 } else { random.draw() },
+            threshold_seed: if random.once_in(3) { 0 } else { random.draw() },
             events,
             hold_ms: *random.pick(&[0, 3000, 3000]),
             checkpoint_bytes: *random.pick(&[128, 512, 1024, 1 << 20]),
@@ -162,6 +176,7 @@ pub(super) fn topics() -> [(&'static str, TopicConfig); 6] {
     ]
 }
 
+/// The partitions to which transactions write records.
 pub(super) fn data_partitions() -> [TopicPartition; 4] {
     [(ORDERS, 0), (ORDERS, 1), (STOCK, 0), (CLICKS, 0)]
         .map(|(topic, index)| TopicPartition::new(topic, index))

@@ -37,7 +37,7 @@ pub(super) fn run(seed: u64, bug: Option<Bug>) -> Outcome {
     events::listen();
     let (result, _) = simulate(seed, move |scheduler| {
         let cluster = Cluster::new(seed, bug);
-        vary_thresholds(cluster.plan.thresholds);
+        vary_thresholds(cluster.plan.threshold_seed);
         events::take_counts();
         let mut runner = Runner { scheduler, cluster: &cluster, random: Rng::new(!seed) };
         cluster.report(runner.run());
@@ -99,7 +99,7 @@ impl Runner<'_> {
         // Any replica must be able to lead. The first attempt may find that its id has expired.
         self.reseed();
         self.inject(Event::MoveLeaders)?;
-        let has_committed = (0..2).any(|_| clients[0].transact(Ending::Commit).is_some());
+        let has_committed = (0..2).any(|_| clients[0].transact(Ending::Commit).is_ok());
         Invariant::Progress.require(has_committed, || "a client cannot commit without faults".to_owned())?;
         self.settle()?;
         cluster.check_replicas()?;

@@ -15,7 +15,8 @@ const SHORT_RUN: u64 = 20;
 /// The seeds within which each planted bug must show.
 const PLANTED_SEEDS_MAX: u64 = 100;
 
-/// The least count of each event in 100 seeds.
+/// The least count of each event in 100 seeds. The floor of a shorter run is rounded down, so the default run
+/// does not require an event whose floor here is below 5.
 const FLOORS: &[(&str, u64)] = &[
     ("aborts during a Produce", 20),
     ("acknowledged deletions", 15),

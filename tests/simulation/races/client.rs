@@ -32,6 +32,7 @@ impl Client<'_> {
             let repeats = if operation.is_read() { 1 + self.random.below(5) } else { 1 };
             for _ in 0..repeats {
                 self.linger();
+                // The store must not take a panic of its caller for one of its own.
                 let is_unwinding = self.random.once_in(40);
                 let mut attempt =
                     || self.attempt(&format!("{operation:?}"), |client| client.perform(*operation));

@@ -17,23 +17,28 @@ use crate::scheduler::lock;
 pub(super) struct KeptSnapshot {
     pub(super) snapshot: PartitionSnapshot,
     pub(super) partition: i32,
-    /// It does not survive a crash of this process.
+    /// The [`Session::process`] that took the snapshot, which does not survive a crash.
     pub(super) process: u64,
     /// The counts that each counter has had while it was taken.
     pub(super) counts: Vec<RangeInclusive<u64>>,
 }
 
 impl Client<'_> {
+    /// Checks that the closed store refuses every call, and that the kept snapshot still shows its old counts.
     pub(super) fn use_old_handles(&mut self) -> Attempt {
         if let Some(closed) = &self.race.closed_session {
             check_closed(closed)?;
         }
+
         // Most snapshots are kept until their store is closed.
         let is_due = self.race.closed_session.is_some() || self.random.once_in(4);
         let kept = lock(&self.race.snapshot).take_if(|_| is_due);
         let Some(kept) = kept.filter(|kept| kept.process == self.session.process) else { return Ok(()) };
+
+        // The snapshot must outlast the removal of its segments.
         self.session.topics[STATE].compact()?;
         self.session.store.remove_deleted()?;
+
         let records: Vec<_> = kept.snapshot.iter().collect::<Result<_, _>>()?;
         let changes = by_counter(&records, kept.partition);
         for counter in self.counters_in(Place { topic: STATE, partition: kept.partition }) {
@@ -66,7 +71,10 @@ impl Client<'_> {
             transaction.send(&topic, 0, "key", "value")?;
         }
 
-        let commit_and_wait = || transaction.commit().and_then(|()| topic.wait(0, 100, Duration::MAX));
+        // No record gets that far, so the deletion must end the wait.
+        let distant_offset = 100;
+        let commit_and_wait =
+            || transaction.commit().and_then(|()| topic.wait(0, distant_offset, Duration::MAX));
         let (waited, deleted) = concurrently(commit_and_wait, || {
             self.linger();
             // After a failure, only a close ends the wait.
@@ -86,12 +94,13 @@ impl Client<'_> {
 
         // A store that has stopped leaves the positions to the next open.
         store.check()?;
-        let left = block_on(store.broker().fetch_offsets(name, None, false))?;
+        let require_stable = false;
+        let left = block_on(store.broker().fetch_offsets(name, None, require_stable))?;
         Ok(Invariant::Topics.require(left.is_empty(), || format!("a deleted topic has left {left:?}"))?)
     }
 }
 
-/// Another store has the directory now, so any answer could be outdated.
+/// A closed store must refuse every call. Another store has the directory now, so any answer could be outdated.
 fn check_closed(closed: &Session) -> Checked {
     let topic = &closed.topics[STATE];
     refused("a read", topic.read_committed(0, ..))?;

@@ -7,10 +7,12 @@ use redrive_tests::logs::Rng;
 
 use crate::preemption::Window;
 
+/// The rounds before the last one, which restarts the store.
 const ROUNDS: usize = 19;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
+    /// Increments a counter that no other client writes at the time.
     Commit,
     /// Takes an id that other clients take too, reads its counter, and commits an increment.
     Rival,
@@ -22,9 +24,11 @@ pub(super) enum Operation {
     Read,
     Get,
     Snapshot,
+    /// Takes a snapshot that [`Self::UseOldHandles`] reads later.
     KeepSnapshot,
     Scan,
     Position,
+    /// Starts a thread that waits for a partition's next record.
     Wait,
     Backup,
     Compact,
@@ -117,8 +121,8 @@ impl Operation {
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) durability: Durability,
-    /// The seed of the engine's thresholds.
-    pub(super) thresholds: u64,
+    /// The seed of the engine's thresholds. With 0 they have their defaults.
+    pub(super) threshold_seed: u64,
     /// The partitions of each topic.
     pub(super) partitions: i32,
     /// Whether each record of the compacted topic needs a batch of its own.
@@ -152,36 +156,10 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
         operations.extend((0..weight * factor).map(|_| operation));
     }
 
+    // A delayed group commit may have only its timer to start it.
     let needs_timeouts = matches!(settings.durability, Durability::Group(group) if !group.interval.is_zero());
-    let mut rounds = Vec::new();
-    for _ in 0..ROUNDS {
-        let mut clients = vec![Vec::new(); 2 + random.below(4) as usize];
-        for client in &mut clients {
-            client.extend((0..=random.below(2)).map(|_| *random.pick(&operations)));
-        }
-        if random.once_in(2) {
-            clients = random.pick(&MEETINGS).iter().map(|operation| vec![*operation]).collect();
-        }
-        let mut window = None;
-        if random.once_in(80) {
-            clients = vec![vec![Operation::MisplaceKeys]];
-        } else if random.below(5) < 2 {
-            let [first, second] = *random.pick(&PAIRS);
-            let is_short = first.is_read() || first == Operation::Wait;
-            window = Some(if is_short {
-                Window::Early
-            } else {
-                *random.pick(&[Window::NewSite, Window::AfterCheck])
-            });
-            clients = vec![vec![first], vec![second]];
-        }
-        rounds.push(Round {
-            seed: random.draw(),
-            window,
-            has_timeouts: needs_timeouts || random.once_in(4),
-            clients,
-        });
-    }
+    let mut rounds =
+        Vec::from_iter((0..ROUNDS).map(|_| Round::generate(&mut random, &operations, needs_timeouts)));
 
     // The last round leads to a restart, with a snapshot from a table that was just loaded.
     let end = *random.pick(&[Operation::Close, Operation::Crash]);
@@ -201,6 +179,38 @@ pub(super) fn generate(seed: u64) -> (Settings, Vec<Round>) {
     (settings, rounds)
 }
 
+impl Round {
+    /// Each later choice of clients replaces the one before it.
+    fn generate(random: &mut Rng, operations: &[Operation], needs_timeouts: bool) -> Self {
+        // A random mix: two to five clients, with one or two operations each.
+        let mut clients = vec![Vec::new(); 2 + random.below(4) as usize];
+        for client in &mut clients {
+            client.extend((0..=random.below(2)).map(|_| *random.pick(operations)));
+        }
+
+        if random.once_in(2) {
+            clients = random.pick(&MEETINGS).iter().map(|operation| vec![*operation]).collect();
+        }
+
+        let mut window = None;
+        if random.once_in(80) {
+            // This operation starts its own second thread.
+            clients = vec![vec![Operation::MisplaceKeys]];
+        } else if random.below(5) < 2 {
+            let [overtaken, latecomer] = *random.pick(&PAIRS);
+            let is_short = overtaken.is_read() || overtaken == Operation::Wait;
+            window = Some(if is_short {
+                Window::Early
+            } else {
+                *random.pick(&[Window::NewSite, Window::AfterCheck])
+            });
+            clients = vec![vec![overtaken], vec![latecomer]];
+        }
+
+        Self { seed: random.draw(), window, has_timeouts: needs_timeouts || random.once_in(4), clients }
+    }
+}
+
 impl Settings {
     fn generate(random: &mut Rng) -> Self {
         let choices: [(_, &[_]); 11] = [
@@ -218,15 +228,15 @@ impl Settings {
         ];
 
         let delayed = GroupCommit { appends: 3, bytes: 1 << 20, interval: Duration::from_millis(2) };
-        let durability = match random.below(8) {
-            0 => Durability::PageCache,
-            1 => Durability::Group(delayed),
-            _ => Durability::Group(GroupCommit::default()),
-        };
+        let durability = random.pick_weighted(&[
+            (Durability::PageCache, 1),
+            (Durability::Group(delayed), 1),
+            (Durability::Group(GroupCommit::default()), 6),
+        ]);
         let has_large_commits = random.once_in(24);
         Self {
             durability,
-            thresholds: if has_large_commits { 0 } else { random.draw() },
+            threshold_seed: if has_large_commits { 0 } else { random.draw() },
             partitions: *random.pick(&[1, 1, 2]),
             has_small_batches: !has_large_commits && random.once_in(3),
             has_large_commits,

@@ -39,6 +39,7 @@ pub(super) struct Race<'a> {
     pub(super) platform: Platform<'a>,
     pub(super) settings: Settings,
     pub(super) counters: [Counter; NAMES.len()],
+    /// The store before the last restart, whose handles must refuse every call.
     pub(super) closed_session: Option<Session>,
     pub(super) snapshot: Mutex<Option<KeptSnapshot>>,
     pub(super) waiters: Mutex<Vec<Waiter>>,
@@ -55,7 +56,7 @@ pub(super) struct Backup {
 pub(super) fn run(seed: u64, platform: Platform<'_>) -> Checked<Successes> {
     let (settings, rounds) = plan::generate(seed);
     trace(|| format!("{settings:?}"));
-    vary_thresholds(settings.thresholds);
+    vary_thresholds(settings.threshold_seed);
     let mut race = Race {
         platform,
         counters: std::array::from_fn(|number| Counter::new(number, settings.partitions)),
@@ -85,14 +86,17 @@ impl Race<'_> {
                 }
                 _ => self.run_round(&session, round),
             };
-            // A waiter would keep the store's threads running.
-            for operation in succeeded.inspect_err(|_| drop(session.store.close()))? {
+
+            // After a violation the store is closed, because a waiter would keep its threads running.
+            let succeeded = succeeded.inspect_err(|_| drop(session.store.close()))?;
+            for operation in succeeded {
                 *self.successes.entry(operation).or_default() += 1;
             }
             if session.may_fail.load(Relaxed) {
                 session = self.reopen(session)?;
             }
         }
+
         session.store.close()?;
         for backup in lock(&self.backups).iter() {
             self.check_backup(backup).map_err(|stop| stop.into_violation("a backup"))?;
@@ -162,6 +166,7 @@ impl Race<'_> {
         Session::open(options, directory, &self.settings, process)
     }
 
+    /// Restarts the store. Each counter must have kept its durable increments, and may have those with unknown outcomes.
     fn reopen(&mut self, old: Session) -> Attempt<Session> {
         let closed = old.store.close();
         trace(|| format!("close: {closed:?}"));
@@ -172,6 +177,7 @@ impl Race<'_> {
         if let Platform::Simulated(_, disk) = self.platform {
             disk.arm(None);
         }
+
         let session = self.open(&self.path("store"))?;
         for counter in &self.counters {
             let count = session.recovered_count(counter)?;
@@ -181,6 +187,7 @@ impl Race<'_> {
             })?;
             counter.acknowledge(count);
         }
+
         Client { race: self, session: &session, random: Rng::new(0) }.run(&[Operation::UseOldHandles])?;
         Ok(session)
     }

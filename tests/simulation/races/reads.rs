@@ -9,7 +9,9 @@ use redrive::store::Record;
 use redrive::{StoreError, TopicConfig, block_on};
 
 use super::client::Client;
-use super::counter::{Counter, LAST_KEY, NAMES, Place, STATE, View, by_counter, decode, live_keys, values};
+use super::counter::{
+    Counter, LAST_KEY, NAMES, Place, ReadEnd, STATE, View, by_counter, decode, live_keys, values,
+};
 use super::handles::{KeptSnapshot, concurrently};
 use super::race::Backup;
 use super::session::Attempt;
@@ -19,6 +21,14 @@ use crate::scheduler::{Rank, hold_back_as, lock};
 
 /// A count for each counter.
 type Counts = [u64; NAMES.len()];
+
+/// The calls that wait for a record.
+#[derive(Clone, Copy)]
+enum WaitMethod {
+    Blocking,
+    Async,
+    AnyOfSeveral,
+}
 
 /// A thread that waits for a partition's next record.
 pub(super) struct Waiter {
@@ -52,12 +62,16 @@ impl<'a> Client<'a> {
         let view = View::Records(place);
         let floors = self.floors(view);
         let changes = by_counter(&self.session.records(place)?, place.partition);
+
+        // With these settings, a commit can have several batches in one partition.
         let settings = &self.race.settings;
         let may_be_split = (settings.has_large_commits || settings.has_small_batches) && place.topic == STATE;
+        let end = if may_be_split { ReadEnd::Anywhere } else { ReadEnd::AfterIncrement };
+
         let mut counts = Counts::default();
         for counter in self.counters_in(place) {
             let number = counter.number;
-            counts[number] = counter.count_in_log(place, &changes[number], may_be_split)?;
+            counts[number] = counter.count_in_log(place, &changes[number], end)?;
             counter.observe(view, floors[number], counts[number])?;
         }
         Ok(counts)
@@ -72,7 +86,9 @@ impl<'a> Client<'a> {
         Ok(count)
     }
 
-    /// The counters' keys ignore the partitioner, so lookups in their table never skip a partition.
+    /// A lookup skips the other partitions as long as their keys are where the partitioner puts them. This races a
+    /// lookup with a partition's first key that is not. It needs its own topic, because the counters' keys ignore the
+    /// partitioner from the start.
     pub(super) fn misplace_keys(&mut self) -> Attempt {
         const PARTITIONS: i32 = 3;
         let store = &self.session.store;
@@ -83,6 +99,7 @@ impl<'a> Client<'a> {
             let placed = keys.find(|key| topic.partition_for(key) == partition).expect("a key");
             let misplaced = keys.find(|key| topic.partition_for(key) != partition).expect("a key");
             topic.append(partition, placed, "value")?;
+
             overtake(Window::Early, &mut self.random);
             let append = || {
                 hold_back_as(Rank::Latecomer);
@@ -91,6 +108,7 @@ impl<'a> Client<'a> {
             let (appended, read) = concurrently(append, || table.get(misplaced));
             appended?;
             read?;
+
             for key in [misplaced, placed] {
                 Invariant::Tables.require(table.get(key)?.is_some(), || {
                     format!("the acknowledged {key:?} of partition {partition} is missing")
@@ -108,7 +126,7 @@ impl<'a> Client<'a> {
         Ok(count)
     }
 
-    /// Leaves it unread, so that it has not mapped its segments yet.
+    /// Takes a snapshot and leaves it unread, so that it has not mapped its segments yet.
     pub(super) fn keep_snapshot(&self, partition: i32) -> Attempt {
         let floors = self.floors(View::Table(partition));
         let snapshot = self.session.table()?.snapshot(partition)?;
@@ -145,7 +163,8 @@ impl<'a> Client<'a> {
         let floors = Vec::from_iter(partitions.clone().map(|partition| self.floors(View::Table(partition))));
         let len = table.len()?;
         let records: Vec<_> = table.iter()?.collect::<Result<_, _>>()?;
-        // No increment lowers the number of keys.
+
+        // No increment lowers the number of keys. So `len` is between that at the floors and that of the later scan.
         let mut len_min = 0;
         for (partition, floors) in partitions.zip(&floors) {
             self.check_table(partition, floors, &records)?;
@@ -166,6 +185,7 @@ impl<'a> Client<'a> {
         })
     }
 
+    /// Takes a backup, which is checked at the end of the race.
     pub(super) fn back_up(&mut self) -> Attempt {
         let directory = self.race.path(&format!("backup-{}", self.random.draw()));
         let floors = self.race.counters.each_ref().map(|counter| counter.durable.get());
@@ -174,21 +194,23 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
+    /// Starts a [`Waiter`], which may outlast the round.
     pub(super) fn start_wait(&mut self) -> Attempt {
         let place = self.choose_place();
         let partition = place.partition;
         let store = self.session.store.clone();
         let topic = self.session.topics[place.topic].clone();
         let offset = topic.offsets(partition)?.end;
-        let method = self.random.below(3);
+
+        let method = *self.random.pick(&[WaitMethod::Blocking, WaitMethod::Async, WaitMethod::AnyOfSeveral]);
         let waited = topic.clone();
         let wait = move || {
             match method {
-                0 => _ = waited.wait(partition, offset, Duration::MAX)?,
-                1 => block_on(waited.wait_async(partition, offset))?,
-                _ => {
-                    _ = store
-                        .wait_any(&[(&waited, 0, i64::MAX), (&waited, partition, offset)], Duration::MAX)?
+                WaitMethod::Blocking => _ = waited.wait(partition, offset, Duration::MAX)?,
+                WaitMethod::Async => block_on(waited.wait_async(partition, offset))?,
+                WaitMethod::AnyOfSeveral => {
+                    let never_ready = (&waited, 0, i64::MAX);
+                    store.wait_any(&[never_ready, (&waited, partition, offset)], Duration::MAX)?;
                 }
             }
             let record = waited.read_committed(partition, offset..)?.next().transpose()?;
@@ -197,6 +219,7 @@ impl<'a> Client<'a> {
         };
         let thread = thread::Builder::new().name(format!("waiter at {offset} of {place:?}")).spawn(wait);
         lock(&self.race.waiters).push(Waiter { place, offset, thread: thread.expect("a thread") });
+
         // A wait that is cancelled must not take the wake-up of the other with it.
         self.abandon(topic.wait_async(partition, offset)).transpose()?;
         Ok(())
@@ -207,9 +230,10 @@ impl<'a> Client<'a> {
     pub(super) fn end_waits(&mut self) -> Checked {
         let is_ending = self.session.may_fail.load(Relaxed);
         if is_ending {
-            // A later call checks the result.
+            // `Race::reopen` closes it again, and checks the result.
             let _ = self.session.store.close();
         }
+
         let waiters = std::mem::take(&mut *lock(&self.race.waiters));
         for waiter in waiters {
             self.attempt("a wait", |client| {

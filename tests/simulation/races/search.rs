@@ -51,7 +51,8 @@ fn run_real(seed: u64) -> Checked<Successes> {
     result
 }
 
-/// Returns the first seed that has failed.
+/// Runs races, and returns the first seed that has failed. If none has, each operation must have succeeded at least as
+/// often as its weight for every full 100 races.
 fn search(default_count: u64, run: impl Fn(u64) -> Checked<Successes>) -> Result<(), u64> {
     let seeds = seeds(0, default_count);
     let mut totals = Successes::new();
@@ -73,6 +74,7 @@ fn search(default_count: u64, run: impl Fn(u64) -> Checked<Successes>) -> Result
     if let Some(seed) = failed.first() {
         return Err(*seed);
     }
+
     let races = seeds.end - seeds.start;
     for (operation, weight) in WEIGHTS {
         let count = totals.get(&operation).copied().unwrap_or(0);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use redrive::store::Record;
 use redrive::{Producer, Store, StoreError, StoreOptions, Table, Topic, TopicConfig};
 
-use super::counter::{Counter, EVENTS, NAMES, Place, STATE, TOPICS, by_counter};
+use super::counter::{Counter, EVENTS, NAMES, Place, ReadEnd, STATE, TOPICS, by_counter};
 use super::plan::Settings;
 use crate::rules::{Invariant, Violation};
 use crate::scheduler::{hold_back, lock};
@@ -39,7 +39,7 @@ impl From<Violation> for Stop {
 }
 
 impl Stop {
-    /// For a call that had no reason to fail.
+    /// The violation by a call that had no reason to fail.
     pub(super) fn into_violation(self, call: &str) -> Violation {
         match self {
             Self::Failed(error) => Invariant::Availability.violated(format!("{call} failed: {error}")),
@@ -56,7 +56,8 @@ pub(super) struct Session {
     pub(super) process: u64,
     pub(super) topics: Vec<Topic>,
     pub(super) table: Mutex<Option<Table>>,
-    /// By counter, its producer and the last count that this has sent.
+    /// By counter, its producer and the last count that this has sent. The lock also keeps the counter to one
+    /// writer at a time, except for the contested one.
     pub(super) producers: [Mutex<Option<(Producer, u64)>>; NAMES.len()],
     /// The calls of `on_append` up to the one that panics, or 0.
     pub(super) calls_until_panic: Arc<AtomicU64>,
@@ -119,7 +120,7 @@ impl Session {
         self.may_fail.store(true, Relaxed);
     }
 
-    /// Several clients may load it at once.
+    /// The table of the compacted topic. It is loaded without the lock, so that several clients may load it at once.
     pub(super) fn table(&self) -> Result<Table, StoreError> {
         if let Some(table) = lock(&self.table).clone() {
             return Ok(table);
@@ -142,7 +143,7 @@ impl Session {
         let mut counts = Vec::new();
         for place in &counter.places {
             let changes = by_counter(&self.records(*place)?, place.partition);
-            counts.push(counter.count_in_log(*place, &changes[counter.number], false)?);
+            counts.push(counter.count_in_log(*place, &changes[counter.number], ReadEnd::AfterIncrement)?);
         }
         if counter.has_position {
             counts.push(self.position(counter)?);

@@ -10,24 +10,18 @@ use redrive::TransactionVersion::V2;
 use redrive::batch::{BatchBuilder, NewRecord};
 use redrive::store::Record;
 use redrive::{
-    Clock, InitProducerIdRequest, Offset, Producer, Result, Store, StoreError, SystemClock, Table, Topic,
-    TopicConfig, Transaction, block_on,
+    Clock, InitProducerIdRequest, Offset, Producer, ProducerIdAndEpoch, Result, StoreError, SystemClock,
+    Transaction, block_on,
 };
 use redrive_tests::logs::Rng;
 
-use super::checker::{Call, Fate, KEYS, State, Step};
-use super::guarded::Inventory;
+use super::checker::{Call, Fate, KEYS, NO_VALUE, State, Step};
+use super::session::{COMPACTED_KEYS, MOVING_KEY, STREAM, Session, decode, name};
 use super::unpolled::poll_between_commits;
 use crate::scheduler::{hold_back, lock};
 
-/// The keys below this are in [`Session::compacted`], and the next two in [`Session::trimmed`].
-const COMPACTED_KEYS: usize = 4;
-/// Each write of this key goes to any partition, and follows a read of it.
-const MOVING_KEY: usize = 3;
-/// This key stands for the last record of [`Session::stream`].
-const STREAM: usize = KEYS - 1;
-/// The checker's value for a key that has none. Writing it means a tombstone.
-const NO_VALUE: u64 = 0;
+/// The longest timeout that a coordinator accepts by default.
+const TRANSACTION_TIMEOUT_MS: i32 = 900_000;
 
 // A pair is two keys outside the history, one in each partition of the compacted topic. One kind of writer sets both to
 // the same value, so a snapshot in which they differ is torn.
@@ -42,6 +36,7 @@ pub(super) enum Operation {
     Transact,
     /// The same as a future that is polled late, and may be dropped.
     Unpolled,
+    /// See [`super::guarded`].
     GuardedScan,
     /// Writes without reading.
     BlindCommit,
@@ -53,11 +48,21 @@ pub(super) enum Operation {
     Client,
 }
 
+impl Operation {
+    /// Whether it changes keys without a [`Producer`].
+    pub(super) fn is_other_writer(self) -> bool {
+        matches!(self, Self::Append | Self::DeleteRecords | Self::Client)
+    }
+}
+
 /// A check that the workload leaves out, to show that the checker notices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Omission {
+    /// Reads from the table, and not through the transaction.
     Get,
+    /// Reads the stream without telling the transaction.
     ExpectNoRecords,
+    /// Takes a snapshot of each partition in turn.
     SnapshotAll,
 }
 
@@ -82,110 +87,42 @@ enum Pause {
 const PAUSES: [Pause; 6] =
     [Pause::HoldBack, Pause::HoldBack, Pause::Sleep, Pause::Skip, Pause::Skip, Pause::Skip];
 
-/// An open store.
-pub(super) struct Session {
-    pub(super) store: Store,
-    /// A compacted topic with two partitions.
-    compacted: Topic,
-    /// A topic that loses its old records.
-    trimmed: Topic,
-    /// A topic without a table.
-    stream: Topic,
-    compacted_table: Table,
-    trimmed_table: Table,
-    inventory: Inventory,
-    /// Fewer than there are threads, so that some are shared.
-    producers: Vec<Producer>,
-}
-
 /// What the threads of one round share.
 pub(super) struct Round<'a> {
     pub(super) session: &'a Session,
     pub(super) omission: Option<Omission>,
-    /// Gives the times and the values.
+    /// The source of unique numbers, for the times of calls and the values that they write.
     pub(super) counter: &'a AtomicU64,
+    /// The values when the round began.
     pub(super) before: State,
     /// Most calls of the round use these two keys.
     pub(super) hot_keys: [usize; 2],
     pub(super) style: Style,
     /// The end of the topic that loses old records, when the round began.
     pub(super) old_end: i64,
-    /// Whether snapshots are part of the history. Other writers can become visible before a commit that precedes them.
+    /// Whether the round has no [other writer](Operation::is_other_writer). Only then are snapshots part of the
+    /// history, because such a write can become visible before a commit that precedes it.
     pub(super) has_only_producers: bool,
-    /// Two large commits that read nothing may interleave their records, as in Kafka.
+    /// Serializes blind commits, because two large ones may interleave their records, as in Kafka.
     pub(super) blind_writer: Mutex<()>,
+    /// Serializes the transactions of the broker's clients, whose batches could interleave too.
     pub(super) client: Mutex<()>,
+    /// The calls that have returned, for the checker.
     pub(super) calls: Mutex<Vec<Call>>,
+    /// The records of each snapshot that has contradicted itself.
     pub(super) torn_snapshots: Mutex<Vec<String>>,
+    /// A description of each scan that has disagreed with its guard.
     pub(super) wrong_scans: Mutex<Vec<String>>,
-}
-
-fn name(key: usize) -> [u8; 1] {
-    [key as u8]
 }
 
 fn pair_key(pair: &str, partition: i32) -> String {
     format!("{pair}-{partition}")
 }
 
-fn decode(value: Option<&[u8]>) -> u64 {
-    value.map_or(NO_VALUE, |value| u64::from_be_bytes(*value.first_chunk().expect("a value")))
-}
-
-impl Session {
-    pub(super) fn new(store: Store) -> Result<Self> {
-        let config = |partitions| TopicConfig::partitions(partitions).set("segment.bytes", 4000);
-        let compacted = store.topic("compacted", config(2).compacted())?;
-        let trimmed = store.topic("trimmed", config(1).set("compression.type", "lz4"))?;
-        let stream = store.topic("stream", config(1))?;
-
-        let compacted_table = compacted.table()?;
-        let trimmed_table = trimmed.table()?;
-        let producers = ["a", "b", "c"].iter().map(|id| store.producer(id)).collect::<Result<_>>()?;
-        let inventory = Inventory::new(&store)?;
-        Ok(Self { store, compacted, trimmed, stream, compacted_table, trimmed_table, inventory, producers })
-    }
-
-    /// The values, while no call runs.
-    pub(super) fn state(&self) -> Result<State> {
-        let mut state = [NO_VALUE; KEYS];
-        for (key, value) in state.iter_mut().enumerate().take(STREAM) {
-            *value = decode(self.table(key).get(name(key))?.as_deref());
-        }
-        let (last_value, _) = self.read_stream()?;
-        state[STREAM] = last_value;
-        Ok(state)
-    }
-
-    pub(super) fn trimmed_end(&self) -> Result<i64> {
-        Ok(self.trimmed.offsets(0)?.end)
-    }
-
-    fn table(&self, key: usize) -> &Table {
-        if key < COMPACTED_KEYS { &self.compacted_table } else { &self.trimmed_table }
-    }
-
-    /// The topic and the partition for a write of this key.
-    fn place(&self, key: usize, random: &mut Rng) -> (&Topic, i32) {
-        match key {
-            MOVING_KEY => (&self.compacted, random.below(2) as i32),
-            ..COMPACTED_KEYS => (&self.compacted, key as i32 % 2),
-            STREAM => (&self.stream, 0),
-            _ => (&self.trimmed, 0),
-        }
-    }
-
-    /// The value of the last record, and the offset after it.
-    fn read_stream(&self) -> Result<(u64, i64)> {
-        let last = self.stream.read_committed(0, ..)?.last().transpose()?;
-        Ok(last.map_or((NO_VALUE, 0), |record| (decode(record.value()), record.offset() + 1)))
-    }
-}
-
 impl Round<'_> {
     /// Runs an operation, and adds it to the round's calls.
     pub(super) fn run(&self, operation: Operation, random: &mut Rng) -> Result<()> {
-        let started = self.next();
+        let started = self.unique_number();
         let mut steps = Vec::new();
         let producer = random.pick(&self.session.producers);
         let result = match operation {
@@ -212,7 +149,7 @@ impl Round<'_> {
             Err(_) => Fate::Unknown,
         };
 
-        let returned = self.next();
+        let returned = self.unique_number();
         if operation == Operation::DeleteRecords && fate == Fate::Unknown {
             // An interrupted deletion may have removed only some segments.
             let calls = steps.into_iter().map(|step| Call { steps: vec![step], fate, started, returned });
@@ -224,7 +161,7 @@ impl Round<'_> {
     }
 
     /// A number that no other time or value has.
-    fn next(&self) -> u64 {
+    fn unique_number(&self) -> u64 {
         self.counter.fetch_add(1, Relaxed)
     }
 
@@ -276,7 +213,8 @@ impl Round<'_> {
             if random.once_in(3) { block_on(producer.transact_async(body)) } else { producer.transact(body) };
 
         if gives_up {
-            // What it had read before its first write must hold all the same.
+            // The store checks the reads of a closure that gives up. So it counts as a committed read-only call,
+            // without the reads that may have seen its own writes.
             *steps =
                 Vec::from_iter(steps.iter().copied().take_while(|step| matches!(step, Step::Read { .. })));
         }
@@ -307,6 +245,7 @@ impl Round<'_> {
         }
     }
 
+    /// The body of a transaction: for each of up to four keys, usually a read, and usually a write.
     fn read_and_write(
         &self,
         transaction: &mut Transaction,
@@ -361,8 +300,11 @@ impl Round<'_> {
         random: &mut Rng,
     ) -> Result<()> {
         let (topic, partition) = self.session.place(key, random);
-        let value =
-            if key != STREAM && self.is_in_style(Style::Tombstones, random) { NO_VALUE } else { self.next() };
+        let value = if key != STREAM && self.is_in_style(Style::Tombstones, random) {
+            NO_VALUE
+        } else {
+            self.unique_number()
+        };
         steps.push(Step::Write { key, value });
 
         // `put` and `remove` can write only to the key's default partition.
@@ -385,7 +327,7 @@ impl Round<'_> {
         }
 
         if random.once_in(2) {
-            let value = self.next().to_be_bytes();
+            let value = self.unique_number().to_be_bytes();
             for partition in 0..2 {
                 transaction.send(
                     &self.session.compacted,
@@ -400,7 +342,7 @@ impl Round<'_> {
 
     fn append(&self, steps: &mut Vec<Step>, random: &mut Rng) -> Result<Fate> {
         let key = self.fixed_key(random);
-        let value = self.next();
+        let value = self.unique_number();
         let (topic, partition) = self.session.place(key, random);
         steps.push(Step::Write { key, value });
 
@@ -421,7 +363,7 @@ impl Round<'_> {
     fn commit_as_client(&self, steps: &mut Vec<Step>, random: &mut Rng) -> Result<Fate> {
         let _only_client = lock(&self.client);
         let key = self.fixed_key(random);
-        let value = self.next();
+        let value = self.unique_number();
         let (topic, partition) = self.session.place(key, random);
         let mut records = vec![(topic.partition(partition)?, name(key).to_vec())];
         for partition in 0..2 {
@@ -432,7 +374,9 @@ impl Round<'_> {
 
         let broker = self.session.store.broker();
         let id = format!("client-{value}").into_bytes();
-        let producer = block_on(broker.init_producer_id(Some(&id), &InitProducerIdRequest::new(900_000)))?;
+        let producer = block_on(
+            broker.init_producer_id(Some(&id), &InitProducerIdRequest::new(TRANSACTION_TIMEOUT_MS)),
+        )?;
 
         let mut ends = Vec::new();
         for (index, (partition, key)) in records.iter().enumerate() {
@@ -440,16 +384,7 @@ impl Round<'_> {
                 other.topic_partition() == partition.topic_partition()
             };
             let sequence = records[..index].iter().filter(is_same).count() as i32;
-            let mut batch = BatchBuilder::new(Offset(0));
-            batch.producer(producer.producer_id, producer.producer_epoch, sequence).transactional();
-            let value = value.to_be_bytes();
-            let record = NewRecord {
-                timestamp: SystemClock.now_ms(),
-                key: Some(key),
-                value: Some(&value),
-                headers: &[],
-            };
-            let mut bytes = batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch");
+            let mut bytes = transactional_batch(producer, sequence, key, &value.to_be_bytes());
 
             let ack = block_on(broker.append(partition, &mut bytes, Some((&id, V2))))?;
             ends.push((partition, block_on(ack)?.last_offset));
@@ -476,6 +411,7 @@ impl Round<'_> {
                 records.extend(table.snapshot(partition)?.iter().collect::<Result<Vec<_>>>()?);
                 hold_back();
             }
+            // This key can be in both partitions.
             records.retain(|record| record.key() != Some(&name(MOVING_KEY)));
         } else {
             let snapshot = table.snapshot_all()?;
@@ -504,6 +440,15 @@ impl Round<'_> {
     }
 }
 
+fn transactional_batch(producer: ProducerIdAndEpoch, sequence: i32, key: &[u8], value: &[u8]) -> Vec<u8> {
+    let mut batch = BatchBuilder::new(Offset(0));
+    batch.producer(producer.producer_id, producer.producer_epoch, sequence).transactional();
+    let record =
+        NewRecord { timestamp: SystemClock.now_ms(), key: Some(key), value: Some(value), headers: &[] };
+    batch.push(&record).and_then(|batch| batch.build()).expect("a valid batch")
+}
+
+/// Commits by the blocking or the async call.
 fn finish(transaction: Transaction, random: &mut Rng) -> Result<Fate> {
     let committed =
         if random.once_in(3) { block_on(transaction.commit_async()) } else { transaction.commit() };

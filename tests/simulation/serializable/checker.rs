@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 pub(super) const KEYS: usize = 7;
 
-/// The value of each key, or 0 without one.
+/// The value of a key that has none. Writing it deletes the key.
+pub(super) const NO_VALUE: u64 = 0;
+
+/// The value of each key.
 pub(super) type State = [u64; KEYS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,7 @@ pub(super) struct Call {
     pub(super) returned: u64,
 }
 
+/// Concurrent calls, and the state before and after all of them.
 #[derive(Debug)]
 pub(super) struct History {
     pub(super) before: State,
@@ -60,7 +64,7 @@ impl Call {
             match *step {
                 Step::Read { key, value } if state[key] != value => return None,
                 Step::Write { key, value } => state[key] = value,
-                Step::Expire { key, value } if state[key] == value => state[key] = 0,
+                Step::Expire { key, value } if state[key] == value => state[key] = NO_VALUE,
                 Step::Read { .. } | Step::Expire { .. } => {}
             }
         }
@@ -85,7 +89,7 @@ impl History {
             let Fate::Conflict(key) = call.fate else { return false };
             let is_cause = |other: &Call| match other.fate {
                 Fate::Conflict(_) => false,
-                // The writes of an open transaction count until it aborts, and hide those that have returned.
+                // Without strict order, any write of the key may cause a conflict, even an aborted or earlier one.
                 _ if !self.is_strict => other.changes(key),
                 Fate::Aborted => false,
                 Fate::Unknown => other.changes(key),
@@ -97,22 +101,30 @@ impl History {
         })
     }
 
-    /// Whether the calls that are not in the set `done` have an order that leads from `state` to the end.
-    fn can_finish(&self, done: u64, state: State, tried: &mut BTreeSet<(u64, State)>) -> bool {
-        if !tried.insert((done, state)) {
+    /// Whether the remaining calls have an order that leads from `state` to `self.after`. That order must have every
+    /// committed call, and may have those whose fate is unknown.
+    ///
+    /// `placed` has a bit for each call that is in the order already. `tried` keeps the search from repeating itself.
+    fn can_finish(&self, placed: u64, state: State, tried: &mut BTreeSet<(u64, State)>) -> bool {
+        if !tried.insert((placed, state)) {
             return false;
         }
-        let left = || self.calls.iter().enumerate().filter(move |(index, _)| done >> index & 1 == 0);
-        let first_return =
-            left().filter(|(_, call)| call.fate == Fate::Committed).map(|(_, call)| call.returned).min();
-        if first_return.is_none() && state == self.after {
+
+        let remaining = || self.calls.iter().enumerate().filter(move |(index, _)| placed & (1 << index) == 0);
+        let remaining_commits = remaining().filter(|(_, call)| call.fate == Fate::Committed);
+        let first_return = remaining_commits.map(|(_, call)| call.returned).min();
+        let are_all_commits_placed = first_return.is_none();
+        if are_all_commits_placed && state == self.after {
             return true;
         }
-        left().any(|(index, call)| {
-            let is_too_late = self.is_strict && first_return.is_some_and(|returned| returned < call.started);
-            matches!(call.fate, Fate::Committed | Fate::Unknown)
-                && !is_too_late
-                && call.apply(state).is_some_and(|next| self.can_finish(done | 1 << index, next, tried))
+
+        // Try each call as the next one. In strict order, it waits for every commit that returned before it started.
+        remaining().any(|(index, call)| {
+            let may_have_committed = matches!(call.fate, Fate::Committed | Fate::Unknown);
+            let must_wait = self.is_strict && first_return.is_some_and(|returned| returned < call.started);
+            may_have_committed
+                && !must_wait
+                && call.apply(state).is_some_and(|next| self.can_finish(placed | (1 << index), next, tried))
         })
     }
 }
@@ -130,7 +142,7 @@ mod tests {
         Step::Write { key, value }
     }
 
-    /// Concurrent calls on two keys without a value.
+    /// Concurrent calls on the keys 0 and 1, which start without a value, and end with `x` and `y`.
     fn history(calls: &[(&[Step], Fate)], [x, y]: [u64; 2]) -> History {
         let call = |(steps, fate): &(&[Step], Fate)| Call {
             steps: steps.to_vec(),
@@ -170,9 +182,12 @@ mod tests {
         let mut stale =
             history(&[(&[w(0, 1)], Committed), (&[r(0, 0)], Committed), (&[w(1, 2)], Unknown)], [1, 0]);
         assert!(stale.is_serializable());
+
+        // Now the read starts after the write has returned, and still misses it.
         stale.calls[1].started = 2;
         stale.calls[1].returned = 3;
         assert!(!stale.is_serializable());
+
         stale.is_strict = false;
         assert!(stale.is_serializable());
     }

@@ -6,6 +6,7 @@
 //! | file | job |
 //! |---|---|
 //! | `checker` | searches for that order; it knows nothing of the engine |
+//! | `session` | the open store, and where each key is in it |
 //! | `calls` | the operations, which record what they read and write |
 //! | `guarded` | scans that a guard key protects, outside the history |
 //! | `unpolled` | futures that are polled late or dropped |
@@ -17,4 +18,5 @@ mod checker;
 mod guarded;
 mod rounds;
 mod search;
+mod session;
 mod unpolled;

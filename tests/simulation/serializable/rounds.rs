@@ -12,8 +12,9 @@ use redrive::internals::vary_thresholds;
 use redrive::{Durability, GroupCommit, Store, StoreError};
 use redrive_tests::logs::Rng;
 
-use super::calls::{Omission, Operation, Round, Session, Style};
+use super::calls::{Omission, Operation, Round, Style};
 use super::checker::{History, KEYS};
+use super::session::Session;
 use super::unpolled::{SLOW_RUN, longest_delay};
 use crate::disk::Disk;
 use crate::faults::{Fault, FaultKind};
@@ -24,8 +25,8 @@ use crate::trace;
 
 const ROUNDS: usize = 12;
 
-/// The first seven use only `Producer`s.
-pub(super) const OPERATIONS: [(Operation, usize); 10] = [
+/// Each operation, and its weight in the random choice.
+pub(super) const OPERATIONS: [(Operation, u64); 10] = [
     (Operation::Commit, 6),
     (Operation::Transact, 8),
     (Operation::Unpolled, 3),
@@ -41,6 +42,10 @@ pub(super) const OPERATIONS: [(Operation, usize); 10] = [
 /// How often each operation has succeeded, and other events have occurred.
 pub(super) type Counts = BTreeMap<String, u64>;
 
+/// The result of each call of a round.
+type Results = Vec<(Operation, Result<(), StoreError>)>;
+
+/// Why a seed has failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     NoSerialOrder(String),
@@ -81,30 +86,41 @@ pub(super) fn run(seed: u64, scheduler: &Scheduler, omission: Option<Omission>) 
         counter: AtomicU64::new(1),
         counts: Counts::new(),
     };
+
     let mut session = run.open()?;
     for _ in 0..ROUNDS {
         session = run.round(session)?;
     }
+
     scheduler.reseed(seed);
-    let delay = longest_delay(&session.store)?;
+    check_unpolled_priority(&session.store)?;
+    session.store.close()?;
+    Ok(run.counts)
+}
+
+/// A future that is not polled must not keep its priority, which could delay others for four times [`SLOW_RUN`].
+fn check_unpolled_priority(store: &Store) -> Result<(), Finding> {
+    let delay = longest_delay(store)?;
     if delay > 2 * SLOW_RUN {
         return Err(Finding::HeldUp(delay));
     }
-    session.store.close()?;
-    Ok(run.counts)
+    Ok(())
 }
 
 impl Run<'_> {
     fn open(&self) -> Result<Session, StoreError> {
         let durability =
             if self.is_synced { Durability::Group(GroupCommit::default()) } else { Durability::PageCache };
-        // A batch calls this between the partitions that it shows, while other commits queue up for the next batch.
+
+        // A batch of commits calls this after it makes each partition's markers visible. In the pause, readers meet a
+        // partly visible commit, and other commits queue up for the next batch.
         let appends = AtomicU64::new(0);
         let pause = move |_: &_| {
             if appends.fetch_add(1, Relaxed).is_multiple_of(3) {
                 (0..4).for_each(|_| hold_back());
             }
         };
+
         let options = Store::options()
             .on_append(pause)
             .storage(self.disk.mount())
@@ -122,6 +138,7 @@ impl Run<'_> {
         let has_only_producers = self.random.once_in(2);
         let plan = self.plan(has_only_producers);
         trace(|| format!("{plan:?}"));
+
         let before = session.state()?;
         let seed = self.random.draw();
         let round = Round {
@@ -139,13 +156,17 @@ impl Run<'_> {
             torn_snapshots: Mutex::default(),
             wrong_scans: Mutex::default(),
         };
+
+        // A store that does not sync promises nothing after a power loss.
         let crash = if self.is_synced { FaultKind::PowerLoss } else { FaultKind::Kill };
         if has_fault {
             let kind = *self.random.pick(&[crash, crash, FaultKind::Kill, FaultKind::ShortWrite]);
             self.disk.arm(Some(Fault { kind, call: None, skip: self.random.below(40), repeats: 0, seed }));
         }
+
         self.scheduler.reseed(seed);
         let results = run_threads(&round, &plan, seed);
+
         let calls = std::mem::take(&mut *lock(&round.calls));
         if let Some(records) = lock(&round.torn_snapshots).pop() {
             return Err(Finding::TornSnapshot(records));
@@ -153,14 +174,7 @@ impl Run<'_> {
         if let Some(mismatch) = lock(&round.wrong_scans).pop() {
             return Err(Finding::WrongScan(mismatch));
         }
-        for (operation, result) in results {
-            match result {
-                Ok(()) => self.count(format!("{operation:?}")),
-                Err(error) if error.is_conflict() => self.count(format!("{operation:?} conflict")),
-                Err(_) if has_fault => self.count("interrupted".to_owned()),
-                Err(error) => return Err(Finding::Failure(format!("{operation:?}: {error}"))),
-            }
-        }
+        self.count_results(results, has_fault)?;
 
         if has_fault {
             self.disk.crash(crash, seed);
@@ -168,7 +182,8 @@ impl Run<'_> {
             self.disk.arm(None);
             session = self.open()?;
         }
-        // The writes that a client's open transaction hides have returned, but are not in order yet.
+
+        // A client's open transaction hides later writes to its partitions, so a call may miss one that has returned.
         let is_strict = !plan.iter().flatten().any(|operation| *operation == Operation::Client);
         let history = History { before, calls, after: session.state()?, is_strict };
         if !history.is_serializable() {
@@ -180,14 +195,29 @@ impl Run<'_> {
         Ok(session)
     }
 
+    /// Any call may have a conflict, but only a fault excuses another error.
+    fn count_results(&mut self, results: Results, has_fault: bool) -> Result<(), Finding> {
+        for (operation, result) in results {
+            match result {
+                Ok(()) => self.count(format!("{operation:?}")),
+                Err(error) if error.is_conflict() => self.count(format!("{operation:?} conflict")),
+                Err(_) if has_fault => self.count("interrupted".to_owned()),
+                Err(error) => return Err(Finding::Failure(format!("{operation:?}: {error}"))),
+            }
+        }
+        Ok(())
+    }
+
     /// The operations of each thread.
     fn plan(&mut self, has_only_producers: bool) -> Vec<Vec<Operation>> {
-        let allowed = if has_only_producers { &OPERATIONS[..7] } else { &OPERATIONS };
-        let choices =
-            Vec::from_iter(allowed.iter().flat_map(|(operation, weight)| vec![*operation; *weight]));
+        let mut choices = OPERATIONS.to_vec();
+        if has_only_producers {
+            choices.retain(|(operation, _)| !operation.is_other_writer());
+        }
+
         let random = &mut self.random;
         let thread_count = 3 + random.below(4);
-        let operations = |_| Vec::from_iter((0..1 + random.below(3)).map(|_| *random.pick(&choices)));
+        let operations = |_| Vec::from_iter((0..1 + random.below(3)).map(|_| random.pick_weighted(&choices)));
         (0..thread_count).map(operations).collect()
     }
 
@@ -196,12 +226,10 @@ impl Run<'_> {
     }
 }
 
-fn run_threads(
-    round: &Round,
-    plan: &[Vec<Operation>],
-    seed: u64,
-) -> Vec<(Operation, Result<(), StoreError>)> {
+fn run_threads(round: &Round, plan: &[Vec<Operation>], seed: u64) -> Results {
     let mut random = Rng::new(seed);
+    // With a window, the first thread starts alone and stops in the middle of a call. The others, the latecomers, then
+    // run as far as they can, so that whole calls fall between two of its steps.
     let window = *random.pick(&[None, None, None, Some(Window::Early), Some(Window::NewSite)]);
     if let Some(window) = window {
         preemption::overtake(window, &mut random);
