@@ -1,4 +1,7 @@
-//! Neighbouring partitions of one topic, which share a row of the map, with their names and topic id.
+//! Commits of neighbouring partitions.
+//!
+//! The map stores 16 partitions of a group's topic in one *row*, with one copy of the names and the topic id. See
+//! `engine/src/replay/offsets/row.rs`. Partitions that share a row must still keep their own values.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +15,15 @@ use super::writer::{
     segments,
 };
 
-/// Partitions on both sides of the ends of a row, of a byte and of the range.
+/// Where runs of up to 25 partitions start, roughly. From 0 and 9 they cross the end of a row, from 250 and 4090 they carry
+/// into the key's next byte, and from -20 they change their sign. The last run ends near the highest partition.
 const FIRST_PARTITIONS: [i32; 8] = [0, 0, 0, 9, 250, 4090, -20, i32::MAX - 30];
-/// With the topic `t`, keys have 11 more bytes: around each block of 64, and the longest on the fast path.
+/// A key is the group id plus 11 bytes. From 52 on, these lengths make keys straddle the multiples of 64, which is the
+/// number of bytes compared at once. The fast path takes keys of up to 255 bytes.
 const GROUP_LENGTHS: [usize; 14] = [1, 12, 13, 52, 53, 54, 55, 117, 118, 181, 182, 244, 245, 246];
+
+/// The size of a topic id as a tagged field.
+const TOPIC_ID_FIELD_BYTES: usize = 18;
 
 /// How a value differs from the usual one.
 enum Change {
@@ -26,7 +34,7 @@ enum Change {
     Version3WithMetadata,
 }
 
-/// A value in version 3 or 4. Where it has metadata, some have the same size as one with a topic id.
+/// A value, encoded and decoded. The usual one has version 4, always the same topic id, and no metadata.
 fn value(rng: &mut Rng, changes_once_in: u64) -> (Vec<u8>, Value) {
     let mut value = Value {
         offset: rng.draw() as i64,
@@ -56,7 +64,8 @@ fn value(rng: &mut Rng, changes_once_in: u64) -> (Vec<u8>, Value) {
             Change::Version3WithMetadata => {
                 version = 3;
                 value.topic_id = None;
-                value.metadata = format!("{:018}", rng.below(2));
+                // Either of two texts that make the value as long as the usual one, which has a topic id.
+                value.metadata = format!("{:0TOPIC_ID_FIELD_BYTES$}", rng.below(2));
             }
         }
     }
@@ -86,7 +95,7 @@ fn runs(seed: u64, count: usize) -> (Vec<Written>, BTreeMap<i64, usize>) {
         group.replace_range(at..=at, "h");
         let topic = *rng.pick(&["t", "u"]);
         let first = *rng.pick(&FIRST_PARTITIONS) + rng.below(4) as i32;
-        let mut partitions = Vec::from_iter((0..*rng.pick(&[1, 2, 5, 16, 25])).map(|step| first + step));
+        let mut partitions = Vec::from_iter((0..*rng.pick(&[1, 2, 5, 16, 25])).map(|index| first + index));
         if rng.once_in(4) {
             partitions.reverse();
         }
@@ -120,9 +129,9 @@ fn runs_of_partitions_with_changing_values_equal_the_model_on_every_cpu_path() {
             let map = outcome.map().expect("loaded");
             assert_eq!(map.counts().live_bytes, live_bytes as u64, "{what}");
 
-            // A nearby partition is found only if the model has it.
+            // Another partition of the same row, which differs in its last four bits, is found only if the model has it.
             for (group, topic, partition) in model.committed.keys() {
-                let neighbour: Key = (group.clone(), topic.clone(), partition ^ 5);
+                let neighbour: Key = (group.clone(), topic.clone(), partition ^ 0b0101);
                 let found = map.get(group, topic, neighbour.2).map(|found| found.log_offset.0);
                 assert_eq!(found, model.committed.get(&neighbour).map(|entry| entry.0), "{what}");
             }

@@ -1,4 +1,8 @@
-//! Logs in which a few keys repeat, so that threads drop repeats and fill private tables.
+//! Logs in which a few keys repeat. They reach two optimizations in `engine/src/replay/offsets`, which must change no
+//! answer:
+//!
+//! - The filter in `repeats.rs` drops a commit that a later one of the same chunk supersedes.
+//! - With `private_table.rs`, a thread collects commits in a table of its own, and merges that later.
 
 use std::num::NonZero;
 
@@ -8,9 +12,11 @@ use redrive_tests::scale::scaled;
 
 use super::model::Step;
 use super::support::{assert_state, cpu_paths, load_one, root};
-use super::writer::{Written, commits, expected, marker, random_batches, segments};
+use super::writer::{NO_PRODUCER, Written, commits, expected, marker, random_batches, segments};
+use crate::support::HEADER_BYTES;
 
-const NO_PRODUCER: i64 = -1;
+/// Keys are compared in blocks of 64 bytes. With group ids of about these lengths, they take one, two and three blocks.
+const GROUP_LENGTHS: [usize; 3] = [5, 70, 140];
 /// This producer's transaction never ends.
 const HANGING_PRODUCER: i64 = 9;
 
@@ -23,12 +29,12 @@ enum Action {
     CommitAndHang,
 }
 
-/// Consumers that commit the same few partitions again and again. The groups' names fill one to three blocks of a key, and
-/// each differs from another only in its last letter. Towards the end, new partitions appear.
+/// Consumers that commit the same few partitions again and again. The two group ids differ only in their last byte.
+/// Towards the end, new partitions appear.
 fn repeating_batches(seed: u64, count: usize) -> Vec<Written> {
     use Action::*;
     let mut rng = Rng::new(seed);
-    let prefix = "g".repeat([5, 70, 140][seed as usize % 3]);
+    let prefix = "g".repeat(GROUP_LENGTHS[seed as usize % GROUP_LENGTHS.len()]);
 
     let mut batches: Vec<Written> = Vec::new();
     for number in 0..count {
@@ -75,8 +81,9 @@ fn assert_any_threads_equal_the_model(seed: u64, batches: &[Written]) {
     let replay = root(&segments(batches, batches.len() / 5)).replay();
     let paths = Vec::from_iter(cpu_paths());
     let replay = replay.cpu(paths[seed as usize % paths.len()]);
-    // With one batch in each step, no other batch can supersede its commits before they reach the table.
-    let unmerged = description(&load_one(&replay.clone().threads(NonZero::<usize>::MIN).chunk_bytes(61)));
+    // With one batch in each chunk, no other batch can supersede its commits before they reach the table.
+    let unfiltered =
+        description(&load_one(&replay.clone().threads(NonZero::<usize>::MIN).chunk_bytes(HEADER_BYTES)));
 
     for threads in [1, 2, 16, 64] {
         for (io, chunk_bytes) in [(IoChoice::Mmap, 30_000), (IoChoice::Pread, 6000), (IoChoice::Mmap, 500)] {
@@ -84,7 +91,7 @@ fn assert_any_threads_equal_the_model(seed: u64, batches: &[Written]) {
             let replay = replay.clone().io(io).chunk_bytes(chunk_bytes);
             let outcome = load_one(&replay.threads(NonZero::new(threads).expect("threads")));
             assert_state(&outcome, &model, &what);
-            assert!(description(&outcome) == unmerged, "{what}");
+            assert!(description(&outcome) == unfiltered, "{what}");
         }
     }
 }
@@ -96,36 +103,41 @@ fn repeated_keys_equal_the_model_on_any_number_of_threads() {
     }
 }
 
+/// A batch with 20 commits of several consumers, as a broker writes it. A *run* is its consecutive records with one *stem*,
+/// which is a key without its last byte. Stems differ in the group, or in the higher bytes of the partition.
+fn mixed_batch(rng: &mut Rng, groups: &[String], base_offset: i64) -> Written {
+    let (mut batch, mut steps) = commits(base_offset, NO_PRODUCER, "", &[]);
+    // The filter compares one key of each long run, and every key where runs are short. The log has both.
+    let run_len = if (800..1200).contains(&base_offset) { 1 } else { 5 };
+
+    let mut group = String::new();
+    let mut first_partition = 0;
+    for offset_delta in 0..20 {
+        if offset_delta % run_len == 0 {
+            group = rng.pick(groups).clone();
+            first_partition = *rng.pick(&[0, 256, 1 << 16]);
+        }
+
+        let partition = first_partition + rng.pick(&[0, 1, 16, 255]);
+        let offsets = [(partition, base_offset + i64::from(offset_delta))];
+        let (mut single, step) = commits(base_offset, NO_PRODUCER, &group, &offsets);
+        single.records[0].offset_delta = offset_delta;
+        batch.records.extend(single.records);
+        steps.extend(step);
+    }
+    (batch, steps)
+}
+
 #[test]
 fn neighbouring_records_that_differ_in_one_byte_of_their_stems_equal_the_model() {
     for seed in 0..scaled(3, 60) {
         let mut rng = Rng::new(seed);
-        let name_len = [5, 70, 140][seed as usize % 3];
+        let name_len = GROUP_LENGTHS[seed as usize % GROUP_LENGTHS.len()];
         let mut other_group = "g".repeat(name_len - 1);
         other_group.insert(rng.below(name_len as u64) as usize, 'x');
         let groups = ["g".repeat(name_len), other_group];
 
-        // A broker puts the commits of several consumers in one batch.
-        let batch = |base_offset: i64| {
-            let (mut batch, mut steps) = commits(base_offset, NO_PRODUCER, "", &[]);
-            // The filter compares one key of each long run, and every key where runs are short. The log has both.
-            let run_len = if (800..1200).contains(&base_offset) { 1 } else { 5 };
-            let mut group = String::new();
-            let mut first_partition = 0;
-            for offset_delta in 0..20 {
-                if offset_delta % run_len == 0 {
-                    group = rng.pick(&groups).clone();
-                    first_partition = *rng.pick(&[0, 256, 1 << 16]);
-                }
-                let partition = first_partition + rng.pick(&[0, 1, 16, 255]);
-                let offsets = [(partition, base_offset + i64::from(offset_delta))];
-                let (mut single, step) = commits(base_offset, NO_PRODUCER, &group, &offsets);
-                single.records[0].offset_delta = offset_delta;
-                batch.records.extend(single.records);
-                steps.extend(step);
-            }
-            (batch, steps)
-        };
+        let batch = |base_offset| mixed_batch(&mut rng, &groups, base_offset);
         assert_any_threads_equal_the_model(seed, &Vec::from_iter((0..2000).step_by(20).map(batch)));
     }
 }

@@ -13,9 +13,10 @@ use redrive_tests::corpus::fixtures;
 use redrive_tests::harness::log::{Fixture, NOW, every_batch, log_name, memory, on_disk, places};
 use redrive_tests::logs::{BatchSpec, Codec, TRANSACTIONAL};
 
-use super::model::{Model, append, key, keyed, settings};
+use super::model::{CHECKPOINT, Model, append, checkpointed, key, keyed};
 
-const FILE: &str = "redrive-table-checkpoint";
+/// The producer of the transaction in [`batches`].
+const PRODUCER: i64 = 7;
 
 // The outcomes of a marker.
 const COMMIT: bool = true;
@@ -25,7 +26,7 @@ const ABORT: bool = false;
 fn batches() -> Vec<BatchSpec> {
     let aborted = BatchSpec {
         attributes: TRANSACTIONAL,
-        producer_id: 7,
+        producer_id: PRODUCER,
         producer_epoch: 0,
         base_sequence: 0,
         ..keyed(42, Codec::None, 0..3)
@@ -36,7 +37,7 @@ fn batches() -> Vec<BatchSpec> {
         BatchSpec::single(40, key(5), None),
         BatchSpec::single(41, vec![b'k'; 1200], Some(b"long".to_vec())),
         aborted,
-        BatchSpec::marker(45, 7, 0, ABORT, 0),
+        BatchSpec::marker(45, PRODUCER, 0, ABORT, 0),
     ]
 }
 
@@ -47,13 +48,7 @@ fn written(dir: &Fixture, batches: &[BatchSpec]) -> (Log, TableSettings) {
     log.roll(NOW).expect("a roll");
     append(&log, &batches[1..]);
 
-    let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
-    let mut settings = settings(1);
-    TableSnapshot::load(&log, &settings)
-        .expect("a table")
-        .write_checkpoint(&checkpoint)
-        .expect("a checkpoint");
-    settings.checkpoint = Some(checkpoint);
+    let settings = checkpointed(dir, &log);
     (log, settings)
 }
 
@@ -62,8 +57,10 @@ fn a_load_after_a_checkpoint_scans_only_the_tail() {
     for dir in places() {
         let mut batches = batches();
         let (log, settings) = written(&dir, &batches);
-        for base_offset in [46, 56] {
-            let tail = keyed(base_offset, Codec::Lz4, base_offset - 21..base_offset - 11);
+
+        // The first tail has both updates and new keys, and the second only new keys.
+        for (base_offset, keys) in [(46, 25..35), (56, 35..45)] {
+            let tail = keyed(base_offset, Codec::Lz4, keys);
             append(&log, std::slice::from_ref(&tail));
 
             let table = TableSnapshot::load(&log, &settings).expect("a table");
@@ -79,6 +76,7 @@ fn a_load_after_a_checkpoint_scans_only_the_tail() {
 
 #[test]
 fn a_checkpoint_of_another_log_is_rejected() {
+    // Each row has a part of the reason for the rejection, and the change that causes it.
     type Change = fn(&Log, &mut TableSettings, &mut Vec<BatchSpec>);
     let rows: [(&str, Change); 4] = [
         ("the other isolation level", |_, settings, _| settings.isolation = Isolation::ReadUncommitted),
@@ -91,7 +89,7 @@ fn a_checkpoint_of_another_log_is_rejected() {
         }),
         ("was rewritten", |log, _, batches| {
             log.truncate_to(Offset(45), NOW).expect("a truncation");
-            batches[5] = BatchSpec::marker(45, 7, 0, COMMIT, 0);
+            batches[5] = BatchSpec::marker(45, PRODUCER, 0, COMMIT, 0);
             append(log, &batches[5..]);
         }),
     ];
@@ -116,14 +114,14 @@ fn a_checkpoint_of_another_log_is_rejected() {
 #[test]
 fn a_marker_that_changes_after_the_covered_bytes_rejects_the_checkpoint() {
     let mut batches = batches();
-    batches[5] = BatchSpec { base_offset: 45, producer_id: 8, ..batches[4].clone() };
-    batches.push(BatchSpec::marker(48, 7, 0, ABORT, 0));
+    batches[5] = BatchSpec { base_offset: 45, producer_id: PRODUCER + 1, ..batches[4].clone() };
+    batches.push(BatchSpec::marker(48, PRODUCER, 0, ABORT, 0));
     let dir = memory().0;
     let (log, settings) = written(&dir, &batches);
 
     // Replace the abort marker with a commit marker.
     log.truncate_to(Offset(48), NOW).expect("a truncation");
-    batches[6] = BatchSpec::marker(48, 7, 0, COMMIT, 0);
+    batches[6] = BatchSpec::marker(48, PRODUCER, 0, COMMIT, 0);
     append(&log, &batches[6..]);
 
     let table = TableSnapshot::load(&log, &settings).expect("a table");
@@ -137,14 +135,14 @@ fn a_damaged_or_truncated_file_changes_no_answer() {
     let batches = batches();
     let (log, settings) = written(&dir, &batches);
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
-    let good = dir.file(FILE);
+    let good = dir.file(CHECKPOINT);
 
     let mut used = 0;
     for at in (0..good.len()).step_by(11) {
         let mut flipped = good.clone();
         flipped[at] ^= 1 << (at % 8);
         for bytes in [&flipped[..], &good[..at]] {
-            dir.put(FILE, bytes);
+            dir.put(CHECKPOINT, bytes);
             let table = TableSnapshot::load(&log, &settings).expect("a table");
             used += usize::from(table.checkpoint().is_used);
             model.check(&table, &format!("byte {at}"));

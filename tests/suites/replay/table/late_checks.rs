@@ -1,27 +1,31 @@
-//! A checkpoint that is too large to be checked by the load, and the log whose checksums it records.
+//! Damage that is found after the load, by the first read that meets it.
+//!
+//! A load does not check all of a large checkpoint, nor the log that it covers. The checkpoint has checksums for blocks of
+//! both. Damage in the checkpoint must change no answer, and damage in the log must fail the reads that depend on it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 
 use redrive::log::{Log, LogConfig};
-use redrive::replay::{TableCheckpoint, TableSettings, TableSnapshot};
+use redrive::replay::{TableSettings, TableSnapshot};
 use redrive::{Error, Isolation, Offset};
 use redrive_tests::harness::log::{Fixture, NOW, log_name, memory, on_disk};
 use redrive_tests::logs::{BatchSpec, Codec};
 
-use super::model::{Model, append, key, keyed, settings};
+use super::model::{CHECKPOINT, Model, append, checkpointed, key, keyed};
 use crate::support::{BASE_OFFSET, HEADER_BYTES, LENGTH};
 
-const FILE: &str = "redrive-table-checkpoint";
 const KEYS: i64 = 4000;
+/// The bytes that one checksum covers.
 const BLOCK: usize = 4096;
+/// The checkpoint of [`written`] has a header, 16 blocks of index, and the checksums of the log.
+const CHECKPOINT_BLOCKS: usize = 18;
 
 // The last bytes of two fields that a batch's CRC does not cover.
 const IN_BASE_OFFSET: usize = BASE_OFFSET.end - 1;
 const IN_LEADER_EPOCH: usize = 15;
 
-/// Two segments with two batches each, and a checkpoint whose index has 16 blocks.
+/// Two segments with two batches each, and their checkpoint. Each key's number is its offset.
 fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
     let batches = Vec::from_iter((0..KEYS).step_by(1000).map(|at| keyed(at, Codec::None, at..at + 1000)));
     let log = dir.open(&LogConfig::default());
@@ -29,11 +33,7 @@ fn written(dir: &Fixture) -> (Log, Vec<BatchSpec>, TableSettings) {
     log.roll(NOW).expect("a roll");
     append(&log, &batches[2..]);
 
-    let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
-    let mut settings = settings(1);
-    let table = TableSnapshot::load(&log, &settings).expect("a table");
-    table.write_checkpoint(&checkpoint).expect("a checkpoint");
-    settings.checkpoint = Some(checkpoint);
+    let settings = checkpointed(dir, &log);
     (log, batches, settings)
 }
 
@@ -57,13 +57,13 @@ fn damage_in_any_block_of_the_checkpoint_is_found_on_use_and_changes_no_answer()
     let dir = memory().0;
     let (log, batches, settings) = written(&dir);
     let model = Model::of(&batches, &log, Isolation::ReadCommitted);
-    let good = dir.file(FILE);
-    assert_eq!(good.len().div_ceil(BLOCK), 18, "the header, the index, and the checksums of the log");
+    let good = dir.file(CHECKPOINT);
+    assert_eq!(good.len().div_ceil(BLOCK), CHECKPOINT_BLOCKS);
 
-    for block in 1..18 {
+    for block in 1..CHECKPOINT_BLOCKS {
         let mut damaged = good.clone();
         damaged[block * BLOCK + 5] ^= 1;
-        dir.put(FILE, &damaged);
+        dir.put(CHECKPOINT, &damaged);
 
         let table = TableSnapshot::load(&log, &settings).expect("a table");
         assert!(table.checkpoint().is_used);
@@ -92,7 +92,8 @@ fn damage_in_any_block_of_the_checkpoint_is_found_on_use_and_changes_no_answer()
 fn an_index_that_is_rebuilt_late_has_the_records_of_its_checkpoint_whatever_the_log_has_done_since() {
     let dir = memory().0;
     let (log, mut batches, settings) = written(&dir);
-    dir.edit(FILE, |bytes| bytes[3 * BLOCK] ^= 1);
+    // This block is part of the index.
+    dir.edit(CHECKPOINT, |bytes| bytes[3 * BLOCK] ^= 1);
     let loaded = TableSnapshot::load(&log, &settings).expect("a table");
     let model_of_loaded = Model::of(&batches, &log, Isolation::ReadCommitted);
 
@@ -181,11 +182,7 @@ fn a_changed_base_offset_fails_the_reads_that_depend_on_it() {
         let log = dir.open(&LogConfig::default());
         append(&log, &[keyed(0, codec, 0..KEYS), keyed(KEYS + 10, codec, KEYS..KEYS + 1)]);
 
-        let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(FILE) };
-        let mut settings = settings(1);
-        let table = TableSnapshot::load(&log, &settings).expect("a table");
-        table.write_checkpoint(&checkpoint).expect("a checkpoint");
-        settings.checkpoint = Some(checkpoint);
+        let settings = checkpointed(&dir, &log);
 
         let table = TableSnapshot::load(&log, &settings).expect("a table");
         overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
@@ -202,7 +199,7 @@ fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
     let dir = on_disk();
     let (log, _, settings) = written(&dir);
     // The last block has the checksums of the log.
-    dir.edit(FILE, |bytes| bytes[17 * BLOCK] ^= 1);
+    dir.edit(CHECKPOINT, |bytes| bytes[(CHECKPOINT_BLOCKS - 1) * BLOCK] ^= 1);
     let table = TableSnapshot::load(&log, &settings).expect("a table");
     overwrite(&dir, 0, IN_BASE_OFFSET, &[1]);
 
@@ -214,6 +211,8 @@ fn a_segment_that_has_changed_gets_no_new_checksums_in_place_of_damaged_ones() {
 fn a_merge_checks_the_older_keys_that_it_compares() {
     let dir = on_disk();
     let (log, _, settings) = written(&dir);
+
+    // The tail updates key 500, whose older record is damaged after the load.
     let older = dir.file(log_name(0)).windows(7).position(|bytes| bytes == key(500)).expect("the key");
     append(&log, &[keyed(KEYS, Codec::None, (500..600).chain(1000..1400))]);
     let table = TableSnapshot::load(&log, &settings).expect("a table");

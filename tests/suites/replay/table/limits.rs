@@ -27,19 +27,27 @@ fn an_index_above_the_budget_is_refused_and_the_old_snapshot_stays() {
 
 #[test]
 fn memory_follows_the_keys_and_not_the_records() {
+    const KEYS: usize = 3000;
+    const BYTES_PER_KEY_MAX: u64 = 20;
+
     for codec in [Codec::None, Codec::Lz4] {
         let dir = memory().0;
         let log = dir.open(&every_batch());
         let mut table = TableSnapshot::load(&log, &settings(1)).expect("a table");
         for round in 0..40 {
-            let batch = keyed(500 * round, codec, (0..500).map(|number| (500 * round + number) % 3000));
+            let batch =
+                keyed(500 * round, codec, (0..500).map(|number| (500 * round + number) % KEYS as i64));
             append(&log, std::slice::from_ref(&batch));
             table = table.catch_up(&log).expect("a table");
             assert_eq!(table.scanned_bytes(), batch.encode().len() as u64, "only the new batch is read");
-            assert!(table.memory_bytes() <= 3000 * 20, "{} bytes", table.memory_bytes());
+            assert!(
+                table.memory_bytes() <= KEYS as u64 * BYTES_PER_KEY_MAX,
+                "{} bytes",
+                table.memory_bytes()
+            );
         }
 
-        assert_eq!(table.len().expect("a count"), 3000);
+        assert_eq!(table.len().expect("a count"), KEYS);
         assert_eq!(TableSnapshot::load(&log, &settings(1)).expect("a table").memory_bytes(), 32 << 10);
     }
 }
@@ -51,7 +59,8 @@ fn a_value_of_an_uncompressed_batch_is_not_copied() {
     append(&log, &[keyed(0, Codec::None, 0..3)]);
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
 
-    let mapped = log.read(Offset(0), 1 << 20, ReadUpTo::LastStable, true).expect("a read").bytes;
+    let at_least_one = true;
+    let mapped = log.read(Offset(0), 1 << 20, ReadUpTo::LastStable, at_least_one).expect("a read").bytes;
     let value = table.get(&key(1)).expect("a lookup").expect("a value");
     assert!(mapped.as_ptr_range().contains(&value.as_ptr()));
 }
@@ -76,7 +85,7 @@ fn dense_batches_and_huge_keys_are_compared_exactly() {
     append(&log, &batches);
 
     let table = TableSnapshot::load(&log, &settings(1)).expect("a table");
-    assert_eq!(table.len().expect("a count"), 5);
+    assert_eq!(table.len().expect("a count"), 5, "three short keys and two huge ones");
     Model::of(&batches, &log, Isolation::ReadCommitted).check(&table, "huge keys");
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::sync::Arc;
 
 use redrive::log::Log;
-use redrive::replay::{TableRecord, TableSettings, TableSnapshot};
+use redrive::replay::{TableCheckpoint, TableRecord, TableSettings, TableSnapshot};
 use redrive::{Isolation, Offset};
-use redrive_tests::harness::log::follow;
+use redrive_tests::harness::log::{Fixture, follow};
 use redrive_tests::logs::{BatchSpec, CONTROL, Codec, RecordSpec, TRANSACTIONAL, encode_record};
 
 /// A record as a consumer sees it.
@@ -53,10 +54,12 @@ struct Counts {
 pub(super) struct Model {
     latest: BTreeMap<Vec<u8>, Seen>,
     /// Keys of any batch that the table does not have.
-    hidden: Vec<Vec<u8>>,
+    absent_keys: Vec<Vec<u8>>,
     counts: Counts,
 }
 
+/// How many of the largest records a summary is asked for.
+const LARGEST_RECORDS: usize = 3;
 /// The key of an abort marker: version 0 and type 0.
 const ABORT_KEY: [u8; 4] = [0; 4];
 
@@ -79,7 +82,7 @@ impl Model {
         {
             let is_hidden = is_committed && is_aborted(batch, &batches[number..]);
             for record in &batch.records {
-                model.hidden.extend(record.key.clone());
+                model.absent_keys.extend(record.key.clone());
                 let offset = batch.base_offset + i64::from(record.offset_delta);
                 if offset < log.log_start_offset().0 || batch.last_offset() >= end.0 {
                     continue;
@@ -103,27 +106,14 @@ impl Model {
             }
         }
 
-        model.hidden.retain(|key| !model.latest.contains_key(key));
+        model.absent_keys.retain(|key| !model.latest.contains_key(key));
         model
     }
 
     /// Compares every answer of a table with the model's.
     #[track_caller]
     pub(super) fn check(&self, table: &TableSnapshot, what: &str) {
-        for (key, expected) in &self.latest {
-            assert_eq!(table.get(key).expect(what).as_deref(), expected.value.as_deref(), "{what}: {key:?}");
-        }
-        for (key, expected) in self.latest.iter().step_by(7) {
-            assert_eq!(
-                table.latest(key).expect(what).as_ref().map(Seen::of).as_ref(),
-                Some(expected),
-                "{what}"
-            );
-            assert_eq!(table.record(key).expect(what).is_some(), expected.value.is_some(), "{what}");
-        }
-        for key in &self.hidden {
-            assert!(table.latest(key).expect(what).is_none(), "{what}: {key:?}");
-        }
+        self.check_lookups(table, what);
 
         let mut all: Vec<&Seen> = self.latest.values().collect();
         all.sort_by_key(|seen| seen.offset);
@@ -133,6 +123,7 @@ impl Model {
         assert_eq!(found, live, "{what}");
         assert_eq!(table.len().expect(what), live.len(), "{what}");
 
+        // The changes from the middle on must end with the latest record of each key there, including tombstones.
         let from = all.get(all.len() / 2).map_or(0, |seen| seen.offset);
         let changes = table.changes(Offset(from)).expect(what).map(|record| Seen::of(&record.expect(what)));
         let changed: BTreeMap<Vec<u8>, Seen> = changes.map(|seen| (seen.key.clone(), seen)).collect();
@@ -144,10 +135,31 @@ impl Model {
         self.check_summary(table, live, what);
     }
 
+    #[track_caller]
+    fn check_lookups(&self, table: &TableSnapshot, what: &str) {
+        for (key, expected) in &self.latest {
+            assert_eq!(table.get(key).expect(what).as_deref(), expected.value.as_deref(), "{what}: {key:?}");
+        }
+
+        // Whole records are compared for a sample of the keys.
+        for (key, expected) in self.latest.iter().step_by(7) {
+            assert_eq!(
+                table.latest(key).expect(what).as_ref().map(Seen::of).as_ref(),
+                Some(expected),
+                "{what}"
+            );
+            assert_eq!(table.record(key).expect(what).is_some(), expected.value.is_some(), "{what}");
+        }
+
+        for key in &self.absent_keys {
+            assert!(table.latest(key).expect(what).is_none(), "{what}: {key:?}");
+        }
+    }
+
     /// `live` has the latest records without the tombstones, in log order.
     #[track_caller]
     fn check_summary(&self, table: &TableSnapshot, mut live: Vec<Seen>, what: &str) {
-        let summary = table.summary(3).expect(what);
+        let summary = table.summary(LARGEST_RECORDS).expect(what);
         let counts = summary.counts;
         assert_eq!(counts.records, self.counts.records, "{what}");
         assert_eq!(counts.tombstones, self.counts.tombstones, "{what}");
@@ -163,7 +175,7 @@ impl Model {
         assert_eq!(summary.value_bytes, sum(|seen| seen.value.as_ref().map_or(0, Vec::len)), "{what}");
 
         live.sort_by_key(|seen| std::cmp::Reverse(seen.size));
-        live.truncate(3);
+        live.truncate(LARGEST_RECORDS);
         assert_eq!(summary.largest.iter().map(Seen::of).collect::<Vec<_>>(), live, "{what}");
     }
 }
@@ -189,6 +201,19 @@ pub(super) fn keyed(base_offset: i64, codec: Codec, keys: impl IntoIterator<Item
         records: keys.into_iter().zip(0..).map(record).collect(),
         ..BatchSpec::default()
     }
+}
+
+/// The name of a table's checkpoint.
+pub(super) const CHECKPOINT: &str = "redrive-table-checkpoint";
+
+/// Writes a checkpoint of the log's table, and returns the settings that use it.
+pub(super) fn checkpointed(dir: &Fixture, log: &Log) -> TableSettings {
+    let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path(CHECKPOINT) };
+    let mut settings = settings(1);
+    let table = TableSnapshot::load(log, &settings).expect("a table");
+    table.write_checkpoint(&checkpoint).expect("a checkpoint");
+    settings.checkpoint = Some(checkpoint);
+    settings
 }
 
 /// Appends batches, and replicates them.

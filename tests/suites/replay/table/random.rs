@@ -17,12 +17,13 @@ use redrive_tests::logs::{BatchSpec, Codec, RecordSpec, Rng, TRANSACTIONAL};
 use redrive_tests::scale::{scaled, seeds};
 use redrive_tests::{corpus, vectors};
 
-use super::model::{Model, append, key, keyed, settings};
+use super::model::{Model, append, checkpointed, key, keyed, settings};
 use crate::support::HEADER_BYTES;
 
 #[derive(Clone, Copy)]
 enum BatchKind {
     Marker,
+    /// One in three has lost its records to compaction. The others are transactional.
     SometimesEmptied,
     Transactional,
     Plain,
@@ -77,9 +78,9 @@ impl History {
     /// Keys have lengths around those of a varint, a vector and a block. Many differ only in their last byte or their length.
     fn key(&mut self) -> Vec<u8> {
         let number = self.rng.below(self.keys);
-        let padding = [0, 0, 0, 1, 18, 30, 31, 61, 62, 63, 126, 127, 1100][number as usize % 13];
-        let mut key = vec![0; padding];
-        key.extend((number as u16 / 13).to_be_bytes());
+        let paddings = [0, 0, 0, 1, 18, 30, 31, 61, 62, 63, 126, 127, 1100];
+        let mut key = vec![0; paddings[number as usize % paddings.len()]];
+        key.extend((number as u16 / paddings.len() as u16).to_be_bytes());
         if number == 0 { Vec::new() } else { key }
     }
 
@@ -99,9 +100,9 @@ impl History {
     }
 
     fn data_batch(&mut self, base_offset: i64) -> BatchSpec {
-        let step = *self.rng.pick(&[1, 1, 1, 3, 5000, 1 << 20]);
+        let offset_stride = *self.rng.pick(&[1, 1, 1, 3, 5000, 1 << 20]);
         let count = *self.rng.pick(&[1, 1, 2, 10, 80]);
-        let records = (0..count).map(|number| self.record(number * step)).collect();
+        let records = (0..count).map(|number| self.record(number * offset_stride)).collect();
         BatchSpec { base_offset, codec: *self.rng.pick(&self.codecs), records, ..BatchSpec::default() }
     }
 
@@ -145,6 +146,7 @@ impl History {
         batch.map_or(self.log.log_end_offset(), |batch| Offset(batch.base_offset))
     }
 
+    /// Appends some batches, applies a [`LogEvent`], and raises the high watermark, usually to the log end.
     fn step(&mut self) {
         for _ in 0..*self.rng.pick(&[1, 2, 4, 25]) {
             self.append();
@@ -288,6 +290,7 @@ fn compaction_outdates_a_snapshot_and_changes_no_value() {
     assert!(!before.is_current(&log));
     model.check(&before, "the old snapshot");
 
+    // The batches have the keys 0 to 20, and compaction has left one record of each.
     let after = before.catch_up(&log).expect("a table");
     assert_eq!(after.counts().records, 21);
     for number in 0..21 {
@@ -344,13 +347,7 @@ fn messages_of_old_formats_give_the_records_that_kafka_decodes() {
             .expect("an append");
         log.update_high_watermark(log.log_end_offset()).expect("a high watermark");
 
-        let checkpoint = TableCheckpoint { storage: Arc::clone(&dir.storage), path: dir.path("table") };
-        let mut settings = settings(1);
-        TableSnapshot::load(&log, &settings)
-            .expect("a table")
-            .write_checkpoint(&checkpoint)
-            .expect("a checkpoint");
-        settings.checkpoint = Some(checkpoint);
+        let settings = checkpointed(&dir, &log);
 
         let table = TableSnapshot::load(&log, &settings).expect("a table");
         assert_eq!(table.checkpoint().rejected, None);

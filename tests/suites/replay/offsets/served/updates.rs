@@ -1,11 +1,28 @@
 //! Updates of the offsets checkpoint, which append blocks and a header to the file, and then point a link at that header.
 
 use std::ops::Range;
+use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use super::*;
+use redrive::io::Storage;
+use redrive::offsets_log::CONSUMER_OFFSETS_TOPIC;
+use redrive::testing::{CrashFault, CrashStorage};
+use redrive_tests::scale::scaled;
+
+use super::logs::{
+    HISTORY_END, end_of, is_replayed, put_checkpoint, short_history, written, written_in_blocks,
+};
+use super::replica::{ALWAYS, CHECKPOINT, NEVER, Outcome, Replica};
+use crate::offsets::writer::{COMMIT, NO_PRODUCER, Written, commits, marker};
 
 /// The bytes of the link to the newest header.
 const LINK: Range<usize> = 20..36;
+/// A producer that no prepared history has.
+const PRODUCER: i64 = 5;
+/// One before the link is written, and one after it.
+const SYNCS_PER_UPDATE: usize = 2;
 
 fn checkpoint_len(disk: &CrashStorage) -> usize {
     disk.content(CHECKPOINT).map_or(0, |bytes| bytes.len())
@@ -14,8 +31,13 @@ fn checkpoint_len(disk: &CrashStorage) -> usize {
 /// Replicates a transaction that commits `count` offsets of a group.
 fn commit(replica: &Replica, history: &mut Vec<Written>, group: &str, count: i32) -> Outcome {
     let end = end_of(history);
-    history.push(commits(end, 5, group, &Vec::from_iter((0..count).map(|partition| (partition, end)))));
-    history.push(marker(end_of(history), 5, COMMIT));
+    history.push(commits(
+        end,
+        PRODUCER,
+        group,
+        &Vec::from_iter((0..count).map(|partition| (partition, end))),
+    ));
+    history.push(marker(end_of(history), PRODUCER, COMMIT));
     replica.replicate(&history[history.len() - 2..])
 }
 
@@ -59,7 +81,7 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
     for round in 1..=7 {
         commit(&replica, &mut history, "large", 400)?;
         let started = Instant::now();
-        while update_syncs() / 2 + replacements() < round {
+        while update_syncs() / SYNCS_PER_UPDATE + replacements() < round {
             assert!(started.elapsed() < Duration::from_secs(60), "no checkpoint in round {round}");
             thread::sleep(Duration::from_millis(1));
         }
@@ -67,7 +89,7 @@ fn a_running_store_updates_the_file_and_replaces_it_once_it_is_mostly_dead() -> 
     }
 
     // Each update has a third of the size of the live data, so the seven rounds make five updates and two new files.
-    assert_eq!(update_syncs(), 2 * 5);
+    assert_eq!(update_syncs(), 5 * SYNCS_PER_UPDATE);
     assert_eq!(replacements(), 2);
 
     replica.partition.log().sync()?;
@@ -144,7 +166,7 @@ fn a_close_or_a_deletion_ends_a_throttled_merge() -> Outcome {
             replica.store.close()?;
         } else {
             replica.store.close()?;
-            assert_eq!(replica.observed.update_syncs.load(SeqCst), 2);
+            assert_eq!(replica.observed.update_syncs.load(SeqCst), SYNCS_PER_UPDATE);
             assert!(!is_replayed(&disk, &history, "after the close")?);
         }
     }
@@ -156,8 +178,11 @@ fn a_transaction_of_a_whole_group_does_not_replace_a_later_plain_commit() -> Out
     let replica = Replica::open(&written(ALWAYS)?, NEVER)?;
     replica.wait_until_warm();
     let all = Vec::from_iter((0..8).map(|partition| (partition, 50)));
-    let tail =
-        vec![commits(8, 5, "g", &all), commits(16, NO_PRODUCER, "g", &[(3, 60)]), marker(17, 5, COMMIT)];
+    let tail = vec![
+        commits(HISTORY_END, PRODUCER, "g", &all),
+        commits(HISTORY_END + 8, NO_PRODUCER, "g", &[(3, 60)]),
+        marker(HISTORY_END + 9, PRODUCER, COMMIT),
+    ];
     replica.append(&tail)?;
-    replica.check(&[history(), tail].concat(), "after the marker")
+    replica.check(&[short_history(), tail].concat(), "after the marker")
 }
